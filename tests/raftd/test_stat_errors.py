@@ -38,7 +38,7 @@ def tree(tmp_path: Path) -> Path:
 async def test_unreadable_identity_fails_the_probe_without_stopping_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config = bootstrap_config(tmp_path, 1)
+    config = bootstrap_config(tmp_path, size=1)
     monkeypatch.setattr("raftd.executor.health.PROBE_INTERVAL_S", 0.05)
     async with running_member(config) as (server, _):
         with monkeypatch.context() as patch:
@@ -50,12 +50,24 @@ async def test_unreadable_identity_fails_the_probe_without_stopping_the_node(
 @pytest.mark.parametrize(
     ("unreadable", "collect"),
     [
-        ("bad.csv", list_files),
-        ("bad", list_files),
-        ("bad", lambda root: archive_entries(root, "out/")),
-        ("bad.csv", lambda root: find_outputs(["good/*.csv"], root, {})),
-        ("bad/a.csv", lambda root: find_outputs(["*/a.csv"], root, {})),
-        ("bad", lambda root: find_outputs(["**/a.csv"], root, {})),
+        pytest.param("bad.csv", list_files, id="input file"),
+        pytest.param("bad", list_files, id="input directory"),
+        pytest.param("bad", lambda root: archive_entries(root, "out/"), id="archived directory"),
+        pytest.param(
+            "bad.csv",
+            lambda root: find_outputs(["good/*.csv"], root, baseline={}),
+            id="output matched by wildcard",
+        ),
+        pytest.param(
+            "bad/a.csv",
+            lambda root: find_outputs(["*/a.csv"], root, baseline={}),
+            id="output in wildcard directory",
+        ),
+        pytest.param(
+            "bad",
+            lambda root: find_outputs(["**/a.csv"], root, baseline={}),
+            id="directory under recursive wildcard",
+        ),
     ],
 )
 def test_unreadable_file_is_not_omitted_from_inputs_or_outputs(
@@ -94,13 +106,16 @@ def test_tree_removal_skips_an_unreadable_directory(tree: Path, monkeypatch: pyt
 def test_disk_error_during_compaction_is_not_fatal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, function: str
 ) -> None:
-    live, garbage = {digest_of(b"live"): b"live"}, {digest_of(bytes(999)): bytes(999)}
+    live = {digest_of(b"live"): b"live"}
+    garbage = {digest_of(bytes(999)): bytes(999)}
     with closing(PackStore(RealFileSystem(), str(tmp_path))) as packs:
         packs.put(live | garbage, headroom_bytes=0)
         packs.delete_unchanged(item for item in packs.entries() if item[0] in garbage)
+
         with monkeypatch.context() as patch:
             patch.setattr(os, function, raise_io_error)
             with suppress(StorageError):  # the garbage collector retries, whereas OSError stops the node
                 packs.compact()
+
         packs.compact()
         assert packs.read(live) == live

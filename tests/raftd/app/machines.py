@@ -65,7 +65,7 @@ class Machines:
         return StartupServer(
             address,
             member_node(CLUSTER, number, f"n{number}"),
-            FaultTable(f"n{number}", None),
+            FaultTable(f"n{number}", file=None),
             lambda store: incarnations.get(store, 0),
             lambda: members,
             removed,

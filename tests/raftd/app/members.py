@@ -54,4 +54,4 @@ async def running_member(config: NodeConfig) -> AsyncIterator[tuple[MemberServer
         async with channel_to(config.listen) as channel:
             yield server, SchedulerStub(channel)
     finally:
-        await asyncio.wait_for(server.stop(), 30)
+        await asyncio.wait_for(server.stop(), timeout=30)

@@ -13,8 +13,12 @@ pytestmark = pytest.mark.ci
 
 RUN_WITH_BUG = """
 import pkgutil, runpy, sys
+
+def buggy_method(*args):
+    raise ZeroDivisionError
+
 owner, _, method = sys.argv.pop(1).rpartition(".")
-setattr(pkgutil.resolve_name(owner), method, lambda *_: 1 / 0)
+setattr(pkgutil.resolve_name(owner), method, buggy_method)
 runpy.run_module("raftd", run_name="__main__")
 """
 
@@ -28,9 +32,10 @@ runpy.run_module("raftd", run_name="__main__")
     ],
 )
 def test_unexpected_exception_stops_the_node(tmp_path: Path, method: str) -> None:
-    config = bootstrap_config(tmp_path, 2)
+    config = bootstrap_config(tmp_path, size=2)
     options = [f"--data-dir={config.data_dir}", f"--join-file={config.join_file}", "--slots=1"]
     argv = [sys.executable, "-c", RUN_WITH_BUG, method, "run", *options]
+
     result = subprocess.run(argv, capture_output=True, text=True, timeout=40, check=False)
     assert result.returncode == FATAL_EXIT_CODE, result.stderr
     assert "ZeroDivisionError" in result.stderr

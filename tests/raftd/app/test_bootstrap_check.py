@@ -36,7 +36,9 @@ async def test_bootstrap_waits_for_all_members(machines: Machines, caplog: pytes
     async with asyncio.TaskGroup() as group, asyncio.timeout(30):
         first_two = [group.create_task(start_member(number, all_ready)) for number in (1, 2)]
         await eventually(
-            lambda: caplog.text.count("members are up: n3: ") == 2, 30, "n1 and n2 to wait for n3"
+            lambda: caplog.text.count("members are up: n3: ") == 2,
+            timeout_s=30,
+            what="n1 and n2 to wait for n3",
         )
         assert all_ready.n_waiting == 0
         assert not any(task.done() for task in first_two)
@@ -46,14 +48,14 @@ async def test_bootstrap_waits_for_all_members(machines: Machines, caplog: pytes
 async def test_store_known_to_a_peer_is_not_recreated(machines: Machines) -> None:
     async with serving(machines.make_member(2), machines.make_member(3, known_incarnations={1: 4})):
         with pytest.raises(LostStore, match="n3 has seen incarnation 4 of this node") as exc_info:
-            await asyncio.wait_for(machines.start(1), 30)
+            await asyncio.wait_for(machines.start(1), timeout=30)
         assert "raftctl node replace n1" in exc_info.value.hint
 
 
 async def test_first_start_is_rejected_after_membership_change(machines: Machines) -> None:
     async with serving(machines.make_member(2, stores=(1, 2, 4))):
         with pytest.raises(LostStore, match="the cluster has replaced n3"):
-            await asyncio.wait_for(machines.start(1), 30)
+            await asyncio.wait_for(machines.start(1), timeout=30)
 
 
 async def test_first_start_blocks_if_another_process_owns_the_address(
@@ -62,17 +64,21 @@ async def test_first_start_blocks_if_another_process_owns_the_address(
     """If a join file was copied to two machines, both would vote with the same store."""
     async with serving(*(machines.make_member(number) for number in (1, 2, 3))):
         duplicate = machines.start(1, f"127.0.0.1:{free_port()}")
-        await eventually(lambda: "another process responds" in caplog.text, 30, "the address conflict")
+        await eventually(
+            lambda: "another process responds" in caplog.text, timeout_s=30, what="the address conflict"
+        )
         assert not duplicate.done()
         duplicate.cancel()
         await asyncio.gather(duplicate, return_exceptions=True)
 
 
 async def test_response_from_unexpected_store_is_rejected(machines: Machines) -> None:
-    client = PeerClient(member_node(CLUSTER, 1, "n1"), FaultTable("n1", None))
+    client = PeerClient(member_node(CLUSTER, store_id=1, name="n1"), FaultTable("n1", file=None))
     async with serving(machines.make_member(2)):
         with pytest.raises(PeerUnreachable, match="n3 is a worker, or not the expected node"):
-            await fetch_latest_start(client, RemoteNode("n3", 3, machines.addresses[1]), 30)
+            await fetch_latest_start(
+                client, RemoteNode("n3", store_id=3, address=machines.addresses[1]), timeout_s=30
+            )
     await client.close()
 
 
@@ -80,9 +86,9 @@ async def test_member_discovered_from_a_response_is_polled(machines: Machines) -
     machines.initial_members.pop()
     async with serving(machines.make_member(2), machines.make_member(3, known_incarnations={1: 2})):
         with pytest.raises(LostStore, match="n3 has seen"):
-            await asyncio.wait_for(machines.start(1), 30)
+            await asyncio.wait_for(machines.start(1), timeout=30)
 
 
 async def test_removed_member_is_not_polled_even_if_still_listed(machines: Machines) -> None:
     async with serving(machines.make_member(2, stores=(1, 2, 3, 4)), machines.make_member(3, removed=(4,))):
-        await asyncio.wait_for(machines.start(1), 30)
+        await asyncio.wait_for(machines.start(1), timeout=30)

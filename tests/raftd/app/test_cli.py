@@ -101,8 +101,13 @@ def test_first_start_creates_directory_and_restart_reuses_it(
     assert raftd(*argv).exit_code == 0  # "run" is the default command
 
     first, second = opened_directories
-    assert (first.identity.name, first.identity.store_id, first.incarnation) == ("n1", 1, 1)
-    assert (second.identity.name, second.identity.store_id, second.incarnation) == ("n1", 1, 2)
+    assert first.identity.name == "n1"
+    assert first.identity.store_id == 1
+    assert first.incarnation == 1
+    assert second.identity.name == "n1"
+    assert second.identity.store_id == 1
+    assert second.incarnation == 2
+
     (segment,) = (tmp_path / "data" / "log").iterdir()
     assert segment.stat().st_size == SEGMENT_BYTES
 
@@ -128,7 +133,9 @@ def test_capacity_is_detected_unless_configured(
     monkeypatch.setenv("RAFTD_LABELS", "gpus=0,1,mem=2G")
     raftd(*node_args(tmp_path), "--slots", "0")
 
-    assert configs == [(128, {"mem": "6492M", "gpus": "2,3"}), (0, {"mem": "2G", "gpus": "0,1"})]
+    detected, configured = configs
+    assert detected == (128, {"mem": "6492M", "gpus": "2,3"})  # 8000 MiB minus the node's overhead
+    assert configured == (0, {"mem": "2G", "gpus": "0,1"})
 
 
 def test_initial_members_have_identical_first_entry(tmp_path: Path) -> None:
@@ -178,9 +185,12 @@ def test_joining_node_gets_new_store_id_and_empty_log(
 ) -> None:
     for path in (tmp_path / "first", tmp_path / "second"):
         assert raftd(*node_args(path, "n4", address="127.0.0.1:7404")).exit_code == 0
+
     first, second = opened_directories
-    assert (first.identity.name, first.identity.cluster_id) == ("n4", CLUSTER)
-    assert (first.recovered.hard_state, list(first.recovered.entries)) == (HardState(0, 0, 0), [])
+    assert first.identity.name == "n4"
+    assert first.identity.cluster_id == CLUSTER
+    assert first.recovered.hard_state == HardState(term=0, vote=0, commit=0)
+    assert list(first.recovered.entries) == []
     assert first.identity.store_id != second.identity.store_id
 
 
@@ -234,9 +244,9 @@ def test_locked_directory_exits_3(raftd: Raftd, tmp_path: Path) -> None:
 def test_startup_compacts_log_up_to_snapshot(raftd: Raftd, tmp_path: Path) -> None:
     directory = bootstrap_directory(tmp_path)
     for index in range(2, 12):
-        entry = Entry(1, index, EntryType.NORMAL, bytes(40_000))
-        directory.log.append(HardState(1, 0, index), [entry], sync=True)
-    snapshot = directory.snapshots.begin(11, 1, Configuration((1,)), received=False)
+        entry = Entry(term=1, index=index, type=EntryType.NORMAL, data=bytes(40_000))
+        directory.log.append(HardState(term=1, vote=0, commit=index), [entry], sync=True)
+    snapshot = directory.snapshots.begin(index=11, term=1, configuration=Configuration((1,)), received=False)
     snapshot.write(b"no state")
     snapshot.finish()
     directory.snapshots.publish(snapshot)
@@ -280,6 +290,7 @@ def test_corrupt_segment_exits_3_and_names_the_file(raftd: Raftd, tmp_path: Path
     data = bytearray(segment.read_bytes())
     data[100:140] = b"\xff" * 40
     segment.write_bytes(data)
+
     result = raftd(*node_args(tmp_path))
     assert result.exit_code == 3
     assert segment.name in result.stderr
@@ -294,6 +305,7 @@ def test_help_lists_settings(raftd: Raftd, option: str, count: int) -> None:
     result = raftd("run", option)
     assert result.exit_code == 0
     assert "--help-all" in result.stdout
+
     section = result.stdout.split("Options:")[1]
     listed = [setting for setting in SETTINGS.values() if re.search(rf"^  {setting.option}\s", section, re.M)]
     assert len(listed) == count

@@ -59,15 +59,15 @@ from tests.verification.sim.disk import SimulatedDisk
 
 
 async def wait_for_slots(server: MemberServer) -> None:
-    await eventually(lambda: server.member.slots_ready, 30, "the member's slots to be ready")
+    await eventually(lambda: server.member.slots_ready, timeout_s=30, what="the member's slots to be ready")
 
 
 async def wait_for_leadership(server: MemberServer) -> None:
-    await eventually(lambda: server.member.node.is_leader, 30, "the member to become leader")
+    await eventually(lambda: server.member.node.is_leader, timeout_s=30, what="the member to become leader")
 
 
 async def test_single_node_runs_task_and_keeps_it_across_restart(tmp_path: Path) -> None:
-    config = bootstrap_config(tmp_path, 1)
+    config = bootstrap_config(tmp_path, size=1)
     async with running_member(config) as (server, stub):
         await wait_for_slots(server)
         response = await stub.Submit(
@@ -79,7 +79,7 @@ async def test_single_node_runs_task_and_keeps_it_across_restart(tmp_path: Path)
             task = (await stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=20)).task
             return task.state == pb.TASK_STATE_SUCCEEDED
 
-        await eventually(has_succeeded, 30, "the task to succeed")
+        await eventually(has_succeeded, timeout_s=30, what="the task to succeed")
 
     async with running_member(config) as (server, stub):
         await wait_for_leadership(server)
@@ -91,14 +91,14 @@ async def test_single_node_runs_task_and_keeps_it_across_restart(tmp_path: Path)
 async def test_member_releases_its_lease_unless_the_cluster_stops(
     tmp_path: Path, hand_off: bool, health: str
 ) -> None:
-    async with running_member(bootstrap_config(tmp_path, 1)) as (server, _):
-        await eventually(lambda: server.executor.attach.lease_valid, 30, "a lease")
+    async with running_member(bootstrap_config(tmp_path, size=1)) as (server, _):
+        await eventually(lambda: server.executor.attach.lease_valid, timeout_s=30, what="a lease")
         await server.stop(hand_off=hand_off)
         assert server.member.state.nodes["n1"].health_status == health
 
 
 async def test_trace_is_appended_across_restarts(tmp_path: Path) -> None:
-    config = bootstrap_config(tmp_path, 1, trace=tmp_path / "trace")
+    config = bootstrap_config(tmp_path, size=1, trace=tmp_path / "trace")
     for _ in range(2):
         async with running_member(config) as (server, _):
             await wait_for_leadership(server)
@@ -118,28 +118,30 @@ async def test_trace_is_appended_across_restarts(tmp_path: Path) -> None:
 
 async def test_shutdown_fails_pending_rpcs(tmp_path: Path) -> None:
     """Two of the three nodes are never started, so RPCs that need a leader stay pending."""
-    config = bootstrap_config(tmp_path, 3)
+    config = bootstrap_config(tmp_path, size=3)
     async with running_member(config) as (server, stub):
         watch = stub.Watch(pb.WatchRequest())
         assert await watch.read()
+
         calls: list[Any] = [
             stub.Submit(pb.SubmitRequest(submissions=[pb.Submission(kind="noop")]), timeout=60),
             stub.Status(pb.StatusRequest(), timeout=60),
             watch.read(),
         ]
         stale = await stub.Status(pb.StatusRequest(options=pb.ReadOptions(stale=True)), timeout=20)
-        assert (stale.leader, stale.quorum.ok) == ("", False)
+        assert stale.leader == ""
+        assert stale.quorum.ok is False
 
         pending = [asyncio.ensure_future(rpc_failure(call)) for call in calls]
-        await asyncio.wait_for(server.stop(), 30)
+        await asyncio.wait_for(server.stop(), timeout=30)
         for call in pending:
-            code, _ = await asyncio.wait_for(call, 30)
+            code, _ = await asyncio.wait_for(call, timeout=30)
             assert code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
 
 async def test_shutdown_closes_open_streams(tmp_path: Path) -> None:
-    config = bootstrap_config(tmp_path, 1)
-    worker = worker_node(CLUSTER, 9, "w9")
+    config = bootstrap_config(tmp_path, size=1)
+    worker = worker_node(CLUSTER, store_id=9, name="w9")
     async with (
         running_member(config) as (server, stub),
         node_channel(worker, config.listen) as worker_channel,
@@ -149,7 +151,8 @@ async def test_shutdown_closes_open_streams(tmp_path: Path) -> None:
 
         watch = stub.Watch(pb.WatchRequest())
         assert await watch.read()
-        metadata = rpc_metadata(worker, RemoteNode("", 0, config.listen))
+
+        metadata = rpc_metadata(worker, RemoteNode(name="", store_id=0, address=config.listen))
         attach = SchedulerStub(worker_channel).Attach(metadata=metadata)
         run = stub.Run()
         await attach.write(
@@ -158,9 +161,9 @@ async def test_shutdown_closes_open_streams(tmp_path: Path) -> None:
         await attach.read()
         await run.initial_metadata()
 
-        await asyncio.wait_for(server.stop(), 30)
+        await asyncio.wait_for(server.stop(), timeout=30)
         for call in (watch, attach, run):
-            code, _ = await asyncio.wait_for(rpc_failure(drain(call)), 30)
+            code, _ = await asyncio.wait_for(rpc_failure(drain(call)), timeout=30)
             assert code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
 
@@ -173,7 +176,7 @@ async def test_failed_startup_releases_resources(tmp_path: Path, monkeypatch: py
     async def fail_to_start(_: Executor) -> None:
         raise Unavailable("the supervisor does not start")
 
-    config = bootstrap_config(tmp_path, 1)
+    config = bootstrap_config(tmp_path, size=1)
     server = MemberServer(config, open_directory(config), raise_fatal)
     with monkeypatch.context() as patch:
         patch.setattr(Executor, "start", fail_to_start)
@@ -200,19 +203,26 @@ def joiner_config(path: Path, number: int, cluster_id: int = CLUSTER, **override
 @pytest.mark.parametrize("by_snapshot", [False, True])
 async def test_new_member_takes_over_and_removes_the_first(tmp_path: Path, by_snapshot: bool) -> None:
     settings = {"snapshot_entries": 20, "snapshot_catchup_entries": 0} if by_snapshot else {}
-    n1_config = bootstrap_config(tmp_path, 1, **settings)
-    n2_config = joiner_config(tmp_path, 2, **settings)
+    n1_config = bootstrap_config(tmp_path, size=1, **settings)
+    n2_config = joiner_config(tmp_path, number=2, **settings)
     async with running_member(n1_config) as (n1, stub):
         await wait_for_slots(n1)
         for _ in range(30 if by_snapshot else 1):
             await stub.Submit(pb.SubmitRequest(submissions=[pb.Submission(kind="noop")]), timeout=20)
         if by_snapshot:
-            await eventually(lambda: n1.member.node.status().first_index > 1, 30, "a compacted log")
+            await eventually(
+                lambda: n1.member.node.status().first_index > 1, timeout_s=30, what="a compacted log"
+            )
 
+        # n2 joins, takes over the leadership and removes n1.
         async with running_member(n2_config) as (n2, _):
-            await n1.member.membership.add("n2", 2, n2_config.address, learner=False, replaces="", timeout=20)
+            await n1.member.membership.add(
+                "n2", store_id=2, address=n2_config.address, learner=False, replaces="", timeout=20
+            )
             await wait_for_slots(n2)
-            await eventually(lambda: n2.member.node.loop.configuration.voters == (1, 2), 30, "promotion")
+            await eventually(
+                lambda: n2.member.node.loop.configuration.voters == (1, 2), timeout_s=30, what="promotion"
+            )
             assert bool(n2.member.node.status().snapshot_index) is by_snapshot
 
             leader = await n1.member.membership.transfer("n2", timeout=20)
@@ -220,7 +230,7 @@ async def test_new_member_takes_over_and_removes_the_first(tmp_path: Path, by_sn
             await wait_for_leadership(n2)
 
             await n2.member.membership.remove("n1", timeout=20)
-            await asyncio.wait_for(n1.finished(), 30)
+            await asyncio.wait_for(n1.finished(), timeout=30)
             assert n2.member.node.loop.configuration.voters == (2,)
 
     # Start the removed node twice. The second time, it learns of its removal from the snapshot that is taken below.
@@ -230,40 +240,47 @@ async def test_new_member_takes_over_and_removes_the_first(tmp_path: Path, by_sn
             removed = asyncio.ensure_future(restarted.finished())
             await eventually(
                 lambda: restarted.member.node.status().configuration.voters == (2,),
-                30,
-                "n1 to apply its removal",
+                timeout_s=30,
+                what="n1 to apply its removal",
             )
             assert not removed.done()
+
             async with running_member(n2_config):
                 with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-                    await asyncio.wait_for(removed, 30)
+                    await asyncio.wait_for(removed, timeout=30)
             await restarted.member.snapshots.take_snapshot()
             assert restarted.member.node.status().snapshot_index == restarted.member.node.status().applied
 
 
 async def test_learner_removed_while_down_exits_on_restart(tmp_path: Path) -> None:
-    n1_config = bootstrap_config(tmp_path, 1)
-    n2_config = joiner_config(tmp_path, 2)
+    n1_config = bootstrap_config(tmp_path, size=1)
+    n2_config = joiner_config(tmp_path, number=2)
     async with running_member(n1_config) as (n1, _):
         await wait_for_leadership(n1)
         async with running_member(n2_config) as (n2, _):
-            await n1.member.membership.add("n2", 2, n2_config.address, learner=True, replaces="", timeout=20)
-            await eventually(lambda: n2.member.node.loop.configuration.learners == (2,), 30, "n2 to join")
+            await n1.member.membership.add(
+                "n2", store_id=2, address=n2_config.address, learner=True, replaces="", timeout=20
+            )
+            await eventually(
+                lambda: n2.member.node.loop.configuration.learners == (2,), timeout_s=30, what="n2 to join"
+            )
 
         await n1.member.membership.remove("n2", timeout=20)
         async with running_member(n2_config) as (restarted, _):
             with pytest.raises(StoreRemoved, match="n2, store 0000000000000002, was removed"):
-                await asyncio.wait_for(restarted.finished(), 30)
+                await asyncio.wait_for(restarted.finished(), timeout=30)
 
 
 async def test_compacted_entries_are_not_loaded_into_memory(tmp_path: Path) -> None:
     """The log is deleted in whole segments, so the compacted entries of its only segment stay on disk."""
-    config = bootstrap_config(tmp_path, 1, snapshot_entries=20, snapshot_catchup_entries=0)
+    config = bootstrap_config(tmp_path, size=1, snapshot_entries=20, snapshot_catchup_entries=0)
     async with running_member(config) as (server, stub):
         await wait_for_slots(server)
         for _ in range(30):
             await stub.Submit(pb.SubmitRequest(submissions=[pb.Submission(kind="noop")]), timeout=20)
-        await eventually(lambda: server.member.node.status().first_index > 1, 30, "a compacted log")
+        await eventually(
+            lambda: server.member.node.status().first_index > 1, timeout_s=30, what="a compacted log"
+        )
         await server.member.snapshots.take_snapshot()
 
     assert first_index_on_disk(config) == 1
@@ -279,7 +296,7 @@ def first_index_on_disk(config: NodeConfig) -> int:
 
 
 async def test_stale_data_directory_is_fatal_and_tombstoned(tmp_path: Path) -> None:
-    config = bootstrap_config(tmp_path, 1)
+    config = bootstrap_config(tmp_path, size=1)
     async with running_member(config) as (server, _):
         await wait_for_slots(server)  # implies that the incarnation is in the log
     incarnation_file = config.data_dir / "incarnation.json"
@@ -288,14 +305,15 @@ async def test_stale_data_directory_is_fatal_and_tombstoned(tmp_path: Path) -> N
         async with running_member(config) as (server, _):
             await wait_for_slots(server)
 
+    # Roll the directory back to its first incarnation.
     incarnation_file.write_bytes(first_incarnation)
     roll_back_directory(shutil.copytree(config.data_dir, tmp_path / "saved"), config.data_dir)
 
     fatal_errors: list[BaseException] = []
     server = MemberServer(config, open_directory(config), fatal_errors.append)
     await server.start()
-    await eventually(lambda: fatal_errors, 30, "a fatal error")
-    await asyncio.wait_for(server.stop(), 30)
+    await eventually(lambda: fatal_errors, timeout_s=30, what="a fatal error")
+    await asyncio.wait_for(server.stop(), timeout=30)
 
     assert "is a stale copy" in str(fatal_errors[0])
     with pytest.raises(StoreTombstoned, match=r"must not be reused: .* is a stale copy"):
@@ -304,9 +322,15 @@ async def test_stale_data_directory_is_fatal_and_tombstoned(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EIO])
 async def test_incarnation_write_error_is_retryable_only_for_full_disk(tmp_path: Path, code: int) -> None:
-    config = bootstrap_config(tmp_path, 1)
+    config = bootstrap_config(tmp_path, size=1)
     disk = SimulatedDisk()
-    init_directory("/n1", Identity(0xC1, 1, "n1"), HardState(1, 0, 0), [], fs=disk)
+    init_directory(
+        "/n1",
+        Identity(cluster_id=0xC1, store_id=1, name="n1"),
+        HardState(term=1, vote=0, commit=0),
+        entries=[],
+        fs=disk,
+    )
     components = NodeComponents(config, DataDirectory.open("/n1", fs=disk), raise_fatal)
 
     disk.fail_on = lambda operation, _: code if operation == "write" else 0
@@ -319,38 +343,40 @@ async def test_incarnation_write_error_is_retryable_only_for_full_disk(tmp_path:
 
 
 async def test_add_member_verifies_reachability_and_identity(tmp_path: Path) -> None:
-    n1_config = bootstrap_config(tmp_path, 1)
-    n2_config = joiner_config(tmp_path, 2)
-    foreign_config = joiner_config(tmp_path, 3, cluster_id=0xC2)
+    n1_config = bootstrap_config(tmp_path, size=1)
+    n2_config = joiner_config(tmp_path, number=2)
+    foreign_config = joiner_config(tmp_path, number=3, cluster_id=0xC2)
     async with running_member(n1_config) as (n1, _), running_member(foreign_config):
         await wait_for_leadership(n1)
         add = partial(n1.member.membership.add, learner=True, replaces="", timeout=20)
 
         with pytest.raises(PeerUnreachable, match="cannot reach n2 at"):
-            await add("n2", 2, n2_config.address)
+            await add("n2", store_id=2, address=n2_config.address)
         with pytest.raises(PeerUnreachable, match="n3 belongs to another cluster"):
-            await add("n3", 3, foreign_config.address)
+            await add("n3", store_id=3, address=foreign_config.address)
 
         async with running_member(n2_config):
             with pytest.raises(WrongIdentity, match=r"not n2, store 0+7"):
-                await add("n2", 7, n2_config.address)
+                await add("n2", store_id=7, address=n2_config.address)
             with pytest.raises(WrongIdentity, match="not n9, store"):
-                await add("n9", 2, n2_config.address)
+                await add("n9", store_id=2, address=n2_config.address)
             assert not n1.member.node.loop.configuration.learners
 
-            await add("n2", 2, n2_config.address)
+            await add("n2", store_id=2, address=n2_config.address)
             assert n1.member.node.loop.configuration.learners == (2,)
 
 
 @pytest.mark.ci
 async def test_directory_rolled_back_by_one_restart_is_tombstoned(tmp_path: Path) -> None:
     """The node was started once after the copy was made. A start from the copy would use the same incarnation again."""
-    n1_config = bootstrap_config(tmp_path, 1)
-    n2_config = joiner_config(tmp_path, 2)
+    n1_config = bootstrap_config(tmp_path, size=1)
+    n2_config = joiner_config(tmp_path, number=2)
     async with running_member(n1_config) as (n1, _):
         await wait_for_leadership(n1)
         async with running_member(n2_config) as (n2, _):
-            await n1.member.membership.add("n2", 2, n2_config.address, learner=True, replaces="", timeout=20)
+            await n1.member.membership.add(
+                "n2", store_id=2, address=n2_config.address, learner=True, replaces="", timeout=20
+            )
             await wait_for_slots(n2)
         shutil.copytree(n2_config.data_dir, tmp_path / "saved")
         async with running_member(n2_config) as (n2, _):
@@ -360,8 +386,8 @@ async def test_directory_rolled_back_by_one_restart_is_tombstoned(tmp_path: Path
         fatal_errors: list[BaseException] = []
         server = MemberServer(n2_config, open_directory(n2_config), fatal_errors.append)
         await server.start()
-        await eventually(lambda: fatal_errors, 30, "a fatal error")
-        await asyncio.wait_for(server.stop(), 30)
+        await eventually(lambda: fatal_errors, timeout_s=30, what="a fatal error")
+        await asyncio.wait_for(server.stop(), timeout=30)
 
         assert isinstance(fatal_errors[0], StaleStore)
         with pytest.raises(StoreTombstoned, match="is a stale copy"):
@@ -369,7 +395,7 @@ async def test_directory_rolled_back_by_one_restart_is_tombstoned(tmp_path: Path
 
 
 async def test_live_copy_restored_after_shutdown_is_rejected(tmp_path: Path) -> None:
-    config = bootstrap_config(tmp_path, 1)
+    config = bootstrap_config(tmp_path, size=1)
     async with running_member(config) as (server, _):
         await wait_for_slots(server)
         shutil.copytree(config.data_dir, tmp_path / "early")
@@ -379,7 +405,7 @@ async def test_live_copy_restored_after_shutdown_is_rejected(tmp_path: Path) -> 
 
 
 async def test_unknown_allowed_kind_is_rejected_at_startup(tmp_path: Path) -> None:
-    config = bootstrap_config(tmp_path, 1, allow=("shell", "render"))
+    config = bootstrap_config(tmp_path, size=1, allow=("shell", "render"))
     directory = open_directory(config)
     try:
         with pytest.raises(ConfigError, match="allow render: not an opt-in task kind"):
@@ -395,7 +421,7 @@ async def test_kind_load_failure_is_logged_and_reported_on_submit(
         registry.load().kinds, {"count": "ModuleNotFoundError: No module named 'abacus'"}
     )
     monkeypatch.setattr(registry, "load", lambda: broken_registry)
-    async with running_member(bootstrap_config(tmp_path, 1)) as (server, stub):
+    async with running_member(bootstrap_config(tmp_path, size=1)) as (server, stub):
         assert "ignoring the entry point count in raftd.tasks: ModuleNotFoundError" in caplog.text
 
         await wait_for_slots(server)
@@ -406,9 +432,10 @@ async def test_kind_load_failure_is_logged_and_reported_on_submit(
 
 @pytest.mark.parametrize("failure", [DiskFull("no space"), PeerUnreachable("no member responds")])
 async def test_certificate_renewal_is_retried_after_failure(failure: Exception) -> None:
-    signer, key = create_signer(0xC1), create_key()
+    signer = create_signer(cluster_id=0xC1)
+    key = create_key()
     now = datetime.now(UTC)
-    issue_certificate = partial(issue, signer, public_key(key), CertificateSubject(1))
+    issue_certificate = partial(issue, signer, public_key(key), CertificateSubject(store_id=1))
     old = key + issue_certificate(now - timedelta(seconds=5), timedelta(seconds=10))  # due for renewal
     new = key + issue_certificate(now, timedelta(hours=1))
     failures = [failure]
@@ -420,7 +447,7 @@ async def test_certificate_renewal_is_retried_after_failure(failure: Exception) 
         tls.renew(new)
 
     renewal = asyncio.create_task(renewal_loop(tls, renew))
-    await eventually(lambda: tls.identity == new or renewal.done(), 20, "the new certificate")
+    await eventually(lambda: tls.identity == new or renewal.done(), timeout_s=20, what="the new certificate")
     assert not renewal.done()
     renewal.cancel()
 
@@ -428,13 +455,14 @@ async def test_certificate_renewal_is_retried_after_failure(failure: Exception) 
 async def test_bootstrap_check_renews_not_yet_valid_certificate(
     tmp_path: Path,
 ) -> None:
-    config = bootstrap_config(tmp_path, 1)
+    config = bootstrap_config(tmp_path, size=1)
     local = load_member(config, read_identity(RealFileSystem(), str(config.data_dir)))
     subject = CertificateSubject(local.store_id, local.cluster_id)
     issued_at = datetime.now(UTC) + timedelta(hours=5)
     local.tls.renew(issue_tls_config(subject, get_signer(local.cluster_id), issued_at).identity)
     async with asyncio.timeout(30):
         await confirm_first_start(config, local, [f"{local.name}={local.store_id:x}@{config.address}"])
+
     assert not read_validity(local.tls.identity).needs_renewal(datetime.now(UTC))
 
 
@@ -443,7 +471,7 @@ async def test_unwritable_blob_directory_makes_slotless_member_unhealthy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftd.executor.health.PROBE_INTERVAL_S", 0.05)
-    config = bootstrap_config(tmp_path, 1, slots=0)
+    config = bootstrap_config(tmp_path, size=1, slots=0)
     links = [config.data_dir / "blobs" / name for name in ("temp", "cache", "pinned", "packs")]
 
     def redirect(link: Path, target: Path) -> None:
@@ -458,6 +486,8 @@ async def test_unwritable_blob_directory_makes_slotless_member_unhealthy(
     async with running_member(config) as (server, _):
         for link in links:
             redirect(link, Path("/dev/fd"))  # not even root can create files there
-            await eventually(lambda: server.executor.slots.health_error, 20, f"an error in {link.name}")
+            await eventually(
+                lambda: server.executor.slots.health_error, timeout_s=20, what=f"an error in {link.name}"
+            )
             redirect(link, tmp_path / link.name)
-            await eventually(lambda: not server.executor.slots.health_error, 20, "recovery")
+            await eventually(lambda: not server.executor.slots.health_error, timeout_s=20, what="recovery")

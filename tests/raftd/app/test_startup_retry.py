@@ -19,10 +19,12 @@ from tests.support.waiting import eventually
 @pytest.mark.parametrize(
     ("flags", "reason", "listen"),
     [
-        ({}, "no route to m1:1", "127.0.0.1:7411"),
-        ({"advertise": "w1:9"}, "no route to m1:1", "127.0.0.1:7411"),
-        ({"listen": "w1:9"}, "w1 is not a local", "w1:9"),
-        ({"listen": "127.0.0.1:9", "metrics": "w1:7"}, "w1 is not a local", "127.0.0.1:9"),
+        pytest.param({}, "no route to m1:1", "127.0.0.1:7411", id="defaults"),
+        pytest.param({"advertise": "w1:9"}, "no route to m1:1", "127.0.0.1:7411", id="advertise"),
+        pytest.param({"listen": "w1:9"}, "w1 is not a local", "w1:9", id="listen"),
+        pytest.param(
+            {"listen": "127.0.0.1:9", "metrics": "w1:7"}, "w1 is not a local", "127.0.0.1:9", id="metrics"
+        ),
     ],
 )
 async def test_startup_waits_until_hostnames_resolve(
@@ -46,11 +48,13 @@ async def test_startup_waits_until_hostnames_resolve(
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     monkeypatch.setattr(startup_retry, "RETRY_DELAY_S", 0.01)
     join_file = tmp_path / "workers.join"
-    write_join_file(join_file, 0xC1, "workers", ["n1=1@m1:1"], role=WORKER)
-    config = load(flags, {}, None, read(join_file).node_settings(join_file), tmp_path)
+    write_join_file(join_file, cluster_id=0xC1, name="workers", members=["n1=1@m1:1"], role=WORKER)
+    config = load(
+        flags, {}, file=None, join_settings=read(join_file).node_settings(join_file), nodes_dir=tmp_path
+    )
 
     startup = asyncio.create_task(startup_retry.wait_for_network(config, read(join_file)))
-    await eventually(lambda: len(failures) > 2, 30, "repeated lookups")
+    await eventually(lambda: len(failures) > 2, timeout_s=30, what="repeated lookups")
 
     resolvable.update(("m1", "w1"))
     assert (await startup).listen == listen
@@ -61,7 +65,9 @@ async def test_startup_waits_until_hostnames_resolve(
 @pytest.mark.parametrize("option", ["--idle-timeout=1s", "--time-limit=1s"])
 def test_worker_exits_1_if_cluster_stays_unreachable(tmp_path: Path, option: str) -> None:
     """Exit code 1 makes systemd restart the worker."""
-    write_join_file(tmp_path / "w.join", 0xC1, "workers", ["n1=1@127.0.0.1:1"], role=WORKER)
+    write_join_file(
+        tmp_path / "w.join", cluster_id=0xC1, name="workers", members=["n1=1@127.0.0.1:1"], role=WORKER
+    )
     argv = [sys.executable, "-m", "raftd", f"--join-file={tmp_path}/w.join", option]
     result = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 1

@@ -19,6 +19,8 @@ from raftd.slot.syscalls import boottime_ms
 from tests.support.certificates import write_join_file
 from tests.support.ports import free_port
 
+MAX_NAME_CHARS = 64
+
 
 @pytest.fixture(autouse=True)
 def temp_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
@@ -34,9 +36,11 @@ def temp_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def load_config(path: Path, **flags: Any) -> NodeConfig:
     file = path / "workers.join"
     if not file.exists():
-        write_join_file(file, 0xC1, "workers", ["n1=1@127.0.0.1:1"], role=WORKER)
+        write_join_file(file, cluster_id=0xC1, name="workers", members=["n1=1@127.0.0.1:1"], role=WORKER)
     join_file = read(file)
-    return load(flags, {}, None, join_file.node_settings(file), join_file.nodes_dir)
+    return load(
+        flags, {}, file=None, join_settings=join_file.node_settings(file), nodes_dir=join_file.nodes_dir
+    )
 
 
 @pytest.mark.parametrize(
@@ -51,11 +55,12 @@ def test_default_name_includes_batch_job_id(
 ) -> None:
     base_name = load_config(tmp_path).name
     monkeypatch.setenv(variable, value)
-    assert load_config(tmp_path).name == (base_name + suffix)[-64:]
+    assert load_config(tmp_path).name == (base_name + suffix)[-MAX_NAME_CHARS:]
 
 
 def test_suffix_keeps_maximum_length_name_valid() -> None:
-    assert check_name("name", with_suffix("x" * 64)) != "x" * 64
+    longest_name = "x" * MAX_NAME_CHARS
+    assert check_name("name", with_suffix(longest_name)) != longest_name
 
 
 def test_temp_directory_is_cleaned_up_after_error_or_kill(tmp_path: Path, temp_dir: Path) -> None:
@@ -88,7 +93,8 @@ def test_temp_directory_of_another_host_is_kept(tmp_path: Path, monkeypatch: pyt
 
 def test_explicit_data_dir_is_not_temporary(tmp_path: Path) -> None:
     with apply_defaults(load_config(tmp_path, data_dir=tmp_path / "data")) as config:
-        assert (config.temporary, config.data_dir) == (False, tmp_path / "data")
+        assert config.temporary is False
+        assert config.data_dir == tmp_path / "data"
 
 
 def test_busy_port_is_replaced_only_without_explicit_address(tmp_path: Path) -> None:
@@ -109,12 +115,14 @@ def test_invalid_idle_timeout_is_rejected(tmp_path: Path, text: str) -> None:
 @pytest.mark.parametrize(
     ("squeue", "time_limit", "has_end_time", "remaining_s"),
     [
-        ("echo 70 0:30; echo 7 1-02:03:04", "0", False, 93_784 - SLURM_MARGIN_S),
-        ("echo 7 59:00", "1h", False, 3_540 - SLURM_MARGIN_S),
-        ("echo 7 2:00:00", "1h", False, 3_600),
-        ("echo 7 UNLIMITED", "0", True, None),
-        ("exit 1", "0", True, 1_000 - SLURM_MARGIN_S),
-        ("exit 1", "0", False, None),
+        pytest.param(
+            "echo 70 0:30; echo 7 1-02:03:04", "0", False, 93_784 - SLURM_MARGIN_S, id="slurm-limit-with-days"
+        ),
+        pytest.param("echo 7 59:00", "1h", False, 3_540 - SLURM_MARGIN_S, id="slurm-limit-is-earlier"),
+        pytest.param("echo 7 2:00:00", "1h", False, 3_600, id="configured-limit-is-earlier"),
+        pytest.param("echo 7 UNLIMITED", "0", True, None, id="unlimited"),
+        pytest.param("exit 1", "0", True, 1_000 - SLURM_MARGIN_S, id="end-time-fallback"),
+        pytest.param("exit 1", "0", False, None, id="unknown"),
     ],
 )
 def test_deadline_is_earlier_of_slurm_and_configured_limits(
@@ -138,4 +146,6 @@ def test_deadline_is_earlier_of_slurm_and_configured_limits(
     if remaining_s is None:
         assert actual_ms == 0
     else:
-        assert before_ms - 2_000 <= actual_ms - 1_000 * remaining_s <= boottime_ms()
+        measured_at_ms = actual_ms - 1_000 * remaining_s
+        rounding_ms = 2_000
+        assert before_ms - rounding_ms <= measured_at_ms <= boottime_ms()

@@ -72,7 +72,7 @@ async def running_worker(config: NodeConfig, on_fatal: Any = raise_fatal) -> Asy
     try:
         yield worker
     finally:
-        await asyncio.wait_for(worker.stop(), 30)
+        await asyncio.wait_for(worker.stop(), timeout=30)
 
 
 async def call_worker(member: MemberServer, config: NodeConfig, method: str, request: Message) -> bytes:
@@ -80,12 +80,14 @@ async def call_worker(member: MemberServer, config: NodeConfig, method: str, req
     store_id = read_identity(RealFileSystem(), str(config.data_dir)).store_id
     remote = RemoteNode(config.data_dir.name, store_id, config.listen)
     return await member.member.peer_client.unary(
-        remote, f"/raftd.v2.{method}", request.SerializeToString(), 20
+        remote, f"/raftd.v2.{method}", request.SerializeToString(), timeout=20
     )
 
 
 async def wait_for_attach(worker: WorkerServer) -> None:
-    await eventually(lambda: worker.executor.attach.attached_to == "n1", 30, "the worker to attach")
+    await eventually(
+        lambda: worker.executor.attach.attached_to == "n1", timeout_s=30, what="the worker to attach"
+    )
 
 
 async def wait_for_registration(stub: SchedulerStub) -> None:
@@ -93,7 +95,7 @@ async def wait_for_registration(stub: SchedulerStub) -> None:
         status = await stub.Status(pb.StatusRequest(), timeout=20)
         return any(row.name == "w1" and row.health == "up" for row in status.nodes)
 
-    await eventually(is_registered, 60, "the worker to register")
+    await eventually(is_registered, timeout_s=60, what="the worker to register")
 
 
 async def run_task(stub: SchedulerStub, kind: str, *args: str) -> pb.Task:
@@ -108,7 +110,7 @@ async def run_task(stub: SchedulerStub, kind: str, *args: str) -> pb.Task:
         task = (await stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=20)).task
         return task.finished_at_ms > 0
 
-    await eventually(has_finished, 60, f"the {kind} task to finish")
+    await eventually(has_finished, timeout_s=60, what=f"the {kind} task to finish")
     assert task.state == pb.TASK_STATE_SUCCEEDED, task
     return task
 
@@ -119,11 +121,11 @@ async def read_output(stub: SchedulerStub, task_id: str, attempt: int) -> bytes:
 
 
 async def test_worker_runs_tasks_and_is_reachable_through_member(tmp_path: Path) -> None:
-    member = bootstrap_config(tmp_path, 1, allow=("shell",), slots=1)
+    member = bootstrap_config(tmp_path, size=1, allow=("shell",), slots=1)
     config = worker_config(tmp_path, member.listen, allow=("shell",))
     async with running_member(member) as (server, stub), running_worker(config) as worker:
-        await eventually(lambda: worker.node.slots_ready, 30, "the worker's slot")
-        await eventually(lambda: worker.members.leader_known, 30, "leader discovery")
+        await eventually(lambda: worker.node.slots_ready, timeout_s=30, what="the worker's slot")
+        await eventually(lambda: worker.members.leader_known, timeout_s=30, what="leader discovery")
 
         # Occupy one node's slot, so that the next task runs on the other node.
         blocker = pb.Submission(kind="sleep", args=["60"])
@@ -134,13 +136,13 @@ async def test_worker_runs_tasks_and_is_reachable_through_member(tmp_path: Path)
             task = (await stub.GetTask(pb.GetTaskRequest(task_id=blocker_id), timeout=20)).task
             return task.state == pb.TASK_STATE_RUNNING
 
-        await eventually(is_running, 60, "the blocker to start")
-        blocker_node = (
-            (await stub.GetTask(pb.GetTaskRequest(task_id=blocker_id), timeout=20)).task.attempts[0].node
-        )
+        await eventually(is_running, timeout_s=60, what="the blocker to start")
+        running = await stub.GetTask(pb.GetTaskRequest(task_id=blocker_id), timeout=20)
+        blocker_node = running.task.attempts[0].node
+
         task = await run_task(stub, "shell", "echo", "hello")
         assert {blocker_node, task.attempts[0].node} == {"n1", "w1"}
-        assert await read_output(stub, task.task_id, 0) == b"hello\n"
+        assert await read_output(stub, task.task_id, attempt=0) == b"hello\n"
 
         # The worker redirects scheduler RPCs to the leader.
         with pytest.raises(RpcFailed) as exc_info:
@@ -151,7 +153,11 @@ async def test_worker_runs_tasks_and_is_reachable_through_member(tmp_path: Path)
         async with channel_to(member.listen) as channel:
             node_info = AdminStub(channel).NodeInfo
             info = await node_info(admin_pb2.NodeInfoRequest(), metadata=((NODE_KEY, "w1"),))
-            assert (info.name, info.raft_role, info.leader, info.slots_ready) == ("w1", "worker", "n1", True)
+            assert info.name == "w1"
+            assert info.raft_role == "worker"
+            assert info.leader == "n1"
+            assert info.slots_ready is True
+
             _, trailing = await rpc_failure(
                 node_info(admin_pb2.NodeInfoRequest(), metadata=((NODE_KEY, "w2"),))
             )
@@ -166,32 +172,38 @@ async def test_idle_worker_exits_only_after_output_is_acked_and_replicated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker_server, "POLL_S", 0.01)
-    member = bootstrap_config(tmp_path, 1, allow=("shell",), slots=0)
+    member = bootstrap_config(tmp_path, size=1, allow=("shell",), slots=0)
     config = worker_config(tmp_path, member.listen, allow=("shell",), temporary=True, idle_timeout=1)
     async with running_member(member) as (server, stub):
         async with running_worker(config) as worker:
-            await eventually(lambda: worker.node.slots_ready, 30, "the worker's slot")
+            await eventually(lambda: worker.node.slots_ready, timeout_s=30, what="the worker's slot")
             submission = pb.Submission(kind="shell", args=["echo", "hello"], complete_output=True)
             await stub.Submit(pb.SubmitRequest(submissions=[submission]), timeout=20)
-            await eventually(lambda: worker.executor.logs.unread, 30, "unread output")
+            await eventually(lambda: worker.executor.logs.unread, timeout_s=30, what="unread output")
 
+            # Unread output keeps the idle worker alive.
             worker_exit = asyncio.ensure_future(worker.finished())
             await run_task(stub, "noop")
             await asyncio.wait((worker_exit,), timeout=0.1)
             assert not worker_exit.done()
 
-            worker.executor.logs.ack(1, 1, len(b"hello\n"), 0)
-            await asyncio.wait_for(worker_exit, 30)
-            assert server.member.output_replicas.open(1, 1).end("stdout") == len(b"hello\n")
+            # After the acknowledgement, it replicates the output and exits.
+            task_id = attempt = 1
+            stdout_bytes = len(b"hello\n")
+            worker.executor.logs.ack(task_id, attempt, stdout_bytes, stderr_bytes=0)
+            await asyncio.wait_for(worker_exit, timeout=30)
+            assert server.member.output_replicas.open(task_id, attempt).end("stdout") == stdout_bytes
 
-        await eventually(lambda: "w1" not in server.member.state.nodes, 30, "the worker's removal")
-        assert await read_output(stub, "t2", 0) == b""
-        assert await read_output(stub, "t1", 0) == b"hello\n"
+        await eventually(
+            lambda: "w1" not in server.member.state.nodes, timeout_s=30, what="the worker's removal"
+        )
+        assert await read_output(stub, "t2", attempt=0) == b""
+        assert await read_output(stub, "t1", attempt=0) == b"hello\n"
 
 
 async def test_one_way_partition_detaches_worker_until_healed(tmp_path: Path) -> None:
     file = tmp_path / "partitions.json"
-    member = bootstrap_config(tmp_path, 1, partitions_file=file)
+    member = bootstrap_config(tmp_path, size=1, partitions_file=file)
     config = worker_config(tmp_path, member.listen, partitions_file=file)
     async with running_member(member) as (_, stub), running_worker(config) as worker:
         await wait_for_attach(worker)
@@ -199,24 +211,27 @@ async def test_one_way_partition_detaches_worker_until_healed(tmp_path: Path) ->
 
         for blocked_links in ('[["w1", "n1"]]', '[["n1", "w1"]]'):
             file.write_text(blocked_links)
-            await eventually(lambda: not worker.executor.attach.attached_to, 30, "the worker to detach")
+            await eventually(
+                lambda: not worker.executor.attach.attached_to, timeout_s=30, what="the worker to detach"
+            )
             file.unlink()
             await wait_for_attach(worker)
 
 
 async def test_worker_fetches_and_stores_blobs_on_members(tmp_path: Path) -> None:
-    member = bootstrap_config(tmp_path, 1, slots=1)
+    member = bootstrap_config(tmp_path, size=1, slots=1)
     config = worker_config(tmp_path, member.listen, labels={"is": "worker"})
     async with (
         running_member(member) as (server, stub),
         running_worker(config) as worker,
         channel_to(member.listen) as channel,
     ):
-        await eventually(lambda: worker.node.slots_ready, 30, "the worker's slot")
+        await eventually(lambda: worker.node.slots_ready, timeout_s=30, what="the worker's slot")
         blocker = pb.Submission(kind="sleep", args=["60"], require=config.labels)
         await stub.Submit(pb.SubmitRequest(submissions=[blocker]), timeout=20)
-        await eventually(worker.executor.slots.tokens, 30, "t1 to start")
+        await eventually(worker.executor.slots.tokens, timeout_s=30, what="t1 to start")
 
+        # The worker fetches a blob that a client uploaded to the member.
         content = b"scene" * 10_000
         header = blobs_pb2.PutHeader(size_bytes=len(content))
 
@@ -230,12 +245,12 @@ async def test_worker_fetches_and_stores_blobs_on_members(tmp_path: Path) -> Non
         # The blobs that t1 stores are cached on the worker, but only members hold replicas.
         output_file = tmp_path / "output"
         output_file.write_bytes(b"put by a task" * 100_000)
-        file_ref = await worker.blobs.put_file(output_file, 1)
+        file_ref = await worker.blobs.put_file(output_file, task_id=1)
         record = find_blob(server.member.state, file_ref.digest)
         assert record is not None
         assert record.locations == ("n1",)
 
-        result_ref = await worker.blobs.put(b"result" * 200_000, 1)
+        result_ref = await worker.blobs.put(b"result" * 200_000, task_id=1)
         record = find_blob(server.member.state, result_ref.digest)
         assert record is not None
         assert record.locations == ("n1",)
@@ -243,21 +258,18 @@ async def test_worker_fetches_and_stores_blobs_on_members(tmp_path: Path) -> Non
         local_blobs = {path.name: path.parent.name for path in (config.data_dir / "blobs").glob("*/*")}
         assert local_blobs == dict.fromkeys((put.blob.digest, file_ref.digest, result_ref.digest), "cache")
 
+        # Only the member serves blobs.
         with pytest.raises(RpcFailed, match="w1 is a worker"):
             await call_worker(
                 server, config, "Blobs/Stat", blobs_pb2.StatBlobRequest(digest=result_ref.digest)
             )
-        chunks = [
-            frame.data
-            async for frame in BlobsStub(channel).Get(
-                blobs_pb2.GetBlobRequest(digest=result_ref.digest), timeout=20
-            )
-        ]
+        request = blobs_pb2.GetBlobRequest(digest=result_ref.digest)
+        chunks = [frame.data async for frame in BlobsStub(channel).Get(request, timeout=20)]
         assert b"".join(chunks) == b"result" * 200_000
 
 
 async def test_duplicate_worker_name_is_fatal_for_second_worker(tmp_path: Path) -> None:
-    member = bootstrap_config(tmp_path, 1)
+    member = bootstrap_config(tmp_path, size=1)
     first = worker_config(tmp_path, member.listen)
     second = replace(worker_config(tmp_path / "second", member.listen), name="w1")
     fatal_error: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -270,12 +282,12 @@ async def test_duplicate_worker_name_is_fatal_for_second_worker(tmp_path: Path) 
         await wait_for_attach(worker)
         await wait_for_registration(stub)
         async with running_worker(second, on_fatal):
-            assert isinstance(await asyncio.wait_for(fatal_error, 30), NameTaken)
+            assert isinstance(await asyncio.wait_for(fatal_error, timeout=30), NameTaken)
         await wait_for_attach(worker)
 
 
 async def test_worker_needs_a_member_only_for_its_first_certificate(tmp_path: Path) -> None:
-    member = bootstrap_config(tmp_path, 1)
+    member = bootstrap_config(tmp_path, size=1)
     config = worker_config(tmp_path, member.listen)
     path = str(config.data_dir)
     invitation = read(config.join_file)

@@ -44,10 +44,10 @@ class KilledCluster:
         commands += [submission(f"request-{number}", spec) for number, spec in enumerate(specs)]
         self.entries = [
             Entry(
-                1,
-                index,
-                EntryType.NORMAL,
-                encode_batch(Batch(Header(START_MS, 0, wall_ms=DATE_MS), (command,))),
+                term=1,
+                index=index,
+                type=EntryType.NORMAL,
+                data=encode_batch(Batch(Header(START_MS, random_u64=0, wall_ms=DATE_MS), (command,))),
             )
             for index, command in enumerate(commands, 2)
         ]
@@ -56,7 +56,7 @@ class KilledCluster:
             bootstrap.create_bootstrap_dir(store, f"n{number}", cluster_id, members, SEGMENT_BYTES)
             directory = DataDirectory.open(str(store), segment_bytes=SEGMENT_BYTES)
             for entry in self.entries:
-                directory.log.append(HardState(1, 0, entry.index - 1), [entry], sync=True)
+                directory.log.append(HardState(term=1, vote=0, commit=entry.index - 1), [entry], sync=True)
                 directory.log.acknowledge()
             directory.log.close()
             directory.close()
@@ -91,7 +91,8 @@ class KilledCluster:
         """Overwrite the log sector that holds a task's record."""
         for path in (self.stores[number - 1] / "log").iterdir():
             raw = path.read_bytes()
-            if (offset := raw.find(b"<%d>" % task)) >= 0:
+            offset = raw.find(b"<%d>" % task)
+            if offset >= 0:
                 start = offset // 512 * 512
                 path.write_bytes(raw[:start] + b"?" * 512 + raw[start + 512 :])
                 return
@@ -108,10 +109,15 @@ class KilledCluster:
 
     def change_members(self, number: int, change: MembershipChange, *, committed: bool) -> None:
         """Append a membership change to a member's log."""
-        entry = Entry(1, self.entries[-1].index + 1, EntryType.CONF_CHANGE, encode_conf_change([change]))
+        entry = Entry(
+            term=1,
+            index=self.entries[-1].index + 1,
+            type=EntryType.CONF_CHANGE,
+            data=encode_conf_change([change]),
+        )
         commit_index = entry.index if committed else entry.index - 1
         with self.running(number) as directory:
-            directory.log.append(HardState(1, 0, commit_index), [entry], sync=True)
+            directory.log.append(HardState(term=1, vote=0, commit=commit_index), [entry], sync=True)
 
     def move(self, number: int) -> Path:
         """Stop a node cleanly and return a copy of its directory."""
@@ -133,7 +139,9 @@ class KilledCluster:
         if missing:
             machine.state.tasks.remove(missing)
 
-        writer = directory.snapshots.begin(index, 1, Configuration((1, 2, 3)), received=True)
+        writer = directory.snapshots.begin(
+            index, term=1, configuration=Configuration((1, 2, 3)), received=True
+        )
         for chunk in encode_snapshot(machine.state.freeze()):
             writer.write(chunk)
         writer.finish()

@@ -32,9 +32,10 @@ def path(tmp_path: Path) -> Path:
 
 
 def read_state(path: Path) -> State:
-    chunks = [
-        chunk for part in read_backup(path) if part.section == backup_archive.STATE for chunk in part.chunks()
-    ]
+    chunks: list[bytes] = []
+    for part in read_backup(path):
+        if part.section == backup_archive.STATE:
+            chunks.extend(part.chunks())
     return decode_snapshot(chunks)
 
 
@@ -80,7 +81,8 @@ async def test_unreachable_blob_fails_backup_unless_allowed(tmp_path: Path, path
 
     await source.write(path, allow_missing=True)
     report = check_backup(path)
-    assert (report.blob_count, report.missing_count) == (0, 1)
+    assert report.blob_count == 0
+    assert report.missing_count == 1
 
 
 async def test_concurrent_blob_deletion_does_not_fail_backup(tmp_path: Path, path: Path) -> None:
@@ -97,7 +99,8 @@ async def test_concurrent_blob_deletion_does_not_fail_backup(tmp_path: Path, pat
 
     path.write_bytes(first_chunk + b"".join([chunk async for chunk in chunks]))
     report = check_backup(path)
-    assert (report.blob_count, report.missing_count) == (1, 1)
+    assert report.blob_count == 1
+    assert report.missing_count == 1
 
 
 async def test_full_disk_fails_backup(tmp_path: Path) -> None:
@@ -125,15 +128,19 @@ async def test_without_results_keeps_named_and_referenced_blobs(tmp_path: Path, 
     world.accept(submission("later", TaskSpec("noop", files=(("in", used),))))
     # A job's outputs are passed to its dependents only when the whole job has finished.
     job = world.accept(submission("job", TaskSpec("noop"), ArrayRange(0, 2)))
+
     job_output = await finish_with_output(job.first_task_id, b"of the job")
     assert job.job_id is not None
+
     world.accept(submission("all", TaskSpec("noop", inputs=(f"j{job.job_id}:out",))))
 
     await source.write(path, without_results=True)
     assert read_blobs(path).keys() == {named, used, job_output}
     assert read_state(path).blob(unused) is None
+
     report = check_backup(path)
-    assert (report.manifest.without_results, report.missing_count) == (True, 0)
+    assert report.manifest.without_results is True
+    assert report.missing_count == 0
 
     await source.write(path)
     assert read_blobs(path).keys() == {unused, named, used, job_output}
@@ -166,6 +173,7 @@ async def test_environments_of_finished_tasks_are_redacted(tmp_path: Path, path:
     await source.write(path)
     assert b"old-" not in path.read_bytes()
     assert b"needed" in path.read_bytes()
+
     report = check_backup(path)
     assert report.single_host
     assert report.blob_count == (1 if form == "blob" else 0)

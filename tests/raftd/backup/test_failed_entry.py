@@ -24,11 +24,14 @@ from tests.raftd.scheduler.world import START_MS, submission
 
 FAILING_INDEX = SUBMITTED + 5
 """The index of the first entry after those of ``KilledCluster``."""
+TERM = 1
 
 
 def submit_entry(*owners: str, format_version: int = FORMAT) -> tuple[EntryType, bytes]:
     commands = tuple(submission(owner, TaskSpec("noop", name="sweep", owner=owner)) for owner in owners)
-    return EntryType.NORMAL, encode_batch(Batch(Header(START_MS, 0, format_version), commands))
+    return EntryType.NORMAL, encode_batch(
+        Batch(Header(START_MS, random_u64=0, format=format_version), commands)
+    )
 
 
 @pytest.fixture(autouse=True)
@@ -44,19 +47,21 @@ def _inject_bugs(monkeypatch: pytest.MonkeyPatch) -> None:
             raise MemoryError
         return reply
 
+    def buggy_change_members(*_: object) -> None:
+        raise ZeroDivisionError("on purpose")
+
     monkeypatch.setitem(state_machine._RULES, Submit, buggy_submit)
-    monkeypatch.setattr(state_machine, "change_members", lambda *_: 1 // 0)
+    monkeypatch.setattr(state_machine, "change_members", buggy_change_members)
 
 
 def make_cluster(path: Path, failing: tuple[EntryType, bytes], *, committed: bool = True) -> KilledCluster:
     """Return three members whose logs end with this entry and a submission by bert."""
     cluster = KilledCluster(path)
-    entries = [Entry(1, FAILING_INDEX, *failing), Entry(1, FAILING_INDEX + 1, *submit_entry("bert"))]
+    entries = [Entry(TERM, FAILING_INDEX, *failing), Entry(TERM, FAILING_INDEX + 1, *submit_entry("bert"))]
+    commit_index = FAILING_INDEX if committed else FAILING_INDEX - 2
     for number in (1, 2, 3):
         with cluster.running(number) as directory:
-            directory.log.append(
-                HardState(1, 0, FAILING_INDEX if committed else FAILING_INDEX - 2), entries, sync=True
-            )
+            directory.log.append(HardState(term=TERM, vote=0, commit=commit_index), entries, sync=True)
     return cluster
 
 
@@ -64,7 +69,7 @@ FAILING_ENTRIES = {
     "submission": submit_entry("anna", "sam"),
     "membership change": (
         EntryType.CONF_CHANGE,
-        encode_conf_change([MembershipChange(MembershipChangeKind.REMOVE, 3)]),
+        encode_conf_change([MembershipChange(MembershipChangeKind.REMOVE, store_id=3)]),
     ),
     "undecodable commands": (EntryType.NORMAL, b"\xff"),
     "undecodable change": (EntryType.CONF_CHANGE, b"\xff"),
@@ -96,12 +101,11 @@ def test_accept_loss_recovers_up_to_failed_entry(tmp_path: Path, kind: str, comm
 
     recovery = cluster.recover(1, 2, 3, accept_loss=True)
     manifest = check_restorable(tmp_path / "a.backup").manifest
-    assert (manifest.index, manifest.pending) == (FAILING_INDEX - 1, SUBMITTED), "no partial effects"
-    assert (recovery.index, list(recovery.skipped), recovery.other_logs) == (
-        FAILING_INDEX - 1,
-        [FAILING_INDEX, FAILING_INDEX + 1],
-        {},
-    )
+    assert manifest.index == FAILING_INDEX - 1
+    assert manifest.pending == SUBMITTED, "the failed entry was partially applied"
+    assert recovery.index == FAILING_INDEX - 1
+    assert list(recovery.skipped) == [FAILING_INDEX, FAILING_INDEX + 1]
+    assert recovery.other_logs == {}
     assert "are lost" not in recovery.text()
 
 
@@ -109,16 +113,13 @@ def test_skipped_work_is_reported_after_snapshot(tmp_path: Path) -> None:
     cluster = KilledCluster(tmp_path)
     cluster.take_snapshot(1, FAILING_INDEX - 1)
     with cluster.running(1) as directory:
-        directory.log.append(
-            HardState(1, 0, FAILING_INDEX),
-            [Entry(1, FAILING_INDEX, *FAILING_ENTRIES["submission"])],
-            sync=True,
-        )
+        entry = Entry(TERM, FAILING_INDEX, *FAILING_ENTRIES["submission"])
+        directory.log.append(HardState(term=TERM, vote=0, commit=FAILING_INDEX), [entry], sync=True)
+
     recovery = cluster.recover(1, accept_loss=True)
     assert recovery.counts.pending == SUBMITTED
-    assert all(
-        word in recovery.text() for word in ("ZeroDivisionError", "submit (2)", "sweep", "anna", "sam")
-    )
+    for word in ("ZeroDivisionError", "submit (2)", "sweep", "anna", "sam"):
+        assert word in recovery.text()
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ def test_old_directory_is_rejected_unchanged(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftd.storage.identity.BASE_FORMAT", BASE_FORMAT - 1)
         patch.setattr("raftd.storage.identity.__version__", "0.4.0")
-        write_identity(RealFileSystem(), str(tmp_path), Identity(1, 1, "n1"))
+        write_identity(RealFileSystem(), str(tmp_path), Identity(cluster_id=1, store_id=1, name="n1"))
     (tmp_path / LOCK_FILE).write_text("1")
 
     before = fingerprint_tree(tmp_path)

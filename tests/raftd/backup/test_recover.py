@@ -27,6 +27,8 @@ from raftd.storage.start_history import Start
 from raftd.wire.backup_archive import check_backup
 from tests.raftd.backup.killed_cluster import DATE_MS, LARGE, MEMBERS, SEGMENT_BYTES, SUBMITTED, KilledCluster
 
+BLOCK_BYTES = 4096
+
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> KilledCluster:
@@ -36,17 +38,17 @@ def cluster(tmp_path: Path) -> KilledCluster:
 def test_recovers_from_one_of_three_directories(cluster: KilledCluster) -> None:
     recovery = cluster.recover(1)
     last_index = cluster.entries[-1].index
-    assert (recovery.index, recovery.commit_index, recovery.last_wall_ms) == (
-        last_index,
-        last_index - 1,
-        DATE_MS,
-    )
+    assert recovery.index == last_index
+    assert recovery.commit_index == last_index - 1
+    assert recovery.last_wall_ms == DATE_MS
     assert recovery.counts.pending == SUBMITTED
     assert recovery.lost_nodes == ("n2", "n3")
     assert recovery.tasks_without_files == ()
 
     backup = check_backup(cluster.path / "a.backup")
-    assert (backup, backup.blob_count, backup.missing_count) == (recovery.backup, 2, 0)
+    assert backup == recovery.backup
+    assert backup.blob_count == 2
+    assert backup.missing_count == 0
     assert f"complete up to entry {last_index}," in recovery.text()
     assert "Never start n2, n3 again" in recovery.text()
 
@@ -59,7 +61,7 @@ def test_unrelated_file_is_not_overwritten(cluster: KilledCluster) -> None:
 
 
 def test_dry_run_matches_real_recovery(cluster: KilledCluster) -> None:
-    recovery = recover([cluster.stores[2]], None)
+    recovery = recover([cluster.stores[2]], into=None)
     assert replace(cluster.recover(3), backup=None) == recovery
     assert recovery.tasks_without_files == ("t1", "t2")
     assert "missing inputs or results: t1, t2" in recovery.text()
@@ -70,6 +72,7 @@ def test_blobs_are_taken_from_any_intact_replica(cluster: KilledCluster) -> None
     large.write_bytes(b"x" + LARGE[1:])
     cluster.corrupt(2, task=3)  # so that there is no majority
     cluster.corrupt(3, task=3)
+
     assert cluster.recover(1, 3).tasks_without_files == ("t2",)
     assert cluster.recover(1, 2, 3).tasks_without_files == ()
 
@@ -83,82 +86,98 @@ def test_recovery_is_rejected_if_quorum_is_intact(cluster: KilledCluster) -> Non
 
 def test_copies_of_stopped_members_need_recovery(cluster: KilledCluster) -> None:
     copies = [cluster.move(number) for number in (1, 2, 3)]
-    assert recover(copies, None).unusable.keys() == {"n1", "n2", "n3"}
+    assert recover(copies, into=None).unusable.keys() == {"n1", "n2", "n3"}
 
 
 def test_force_overrides_intact_quorum(cluster: KilledCluster) -> None:
     with pytest.raises(StorageError) as exc_info:
-        recover(cluster.stores, None)
+        recover(cluster.stores, into=None)
     assert "--force" in exc_info.value.hint
-    assert recover(cluster.stores, None, force=True).counts.pending == SUBMITTED
+    assert recover(cluster.stores, into=None, force=True).counts.pending == SUBMITTED
 
 
 def test_stale_store_does_not_count_toward_quorum(cluster: KilledCluster) -> None:
     with cluster.running(3) as directory:
-        directory.starts.record(2, Start(1, 77))
+        directory.starts.record(store_id=2, start=Start(incarnation=1, start_id=77))
     assert cluster.recover(2, 3).unusable.keys() == {"n2"}
 
 
 def test_learner_does_not_count_toward_quorum(cluster: KilledCluster) -> None:
-    added = MembershipChange(MembershipChangeKind.ADD_LEARNER, 4, "n4", "127.0.0.1:7004")
+    added = MembershipChange(
+        MembershipChangeKind.ADD_LEARNER, store_id=4, name="n4", address="127.0.0.1:7004"
+    )
     cluster.change_members(1, added, committed=True)
     learners = [cluster.path / "n4"]
-    bootstrap.create_joining_dir(learners[0], Identity(0xC1, 4, "n4"), SEGMENT_BYTES)
-    assert recover([cluster.stores[0], *learners], None).lost_nodes == ("n2", "n3")
+    bootstrap.create_joining_dir(learners[0], Identity(cluster_id=0xC1, store_id=4, name="n4"), SEGMENT_BYTES)
+    assert recover([cluster.stores[0], *learners], into=None).lost_nodes == ("n2", "n3")
 
 
 def test_only_committed_removal_changes_quorum(tmp_path: Path) -> None:
     cluster = KilledCluster(tmp_path, members=MEMBERS[:2])
-    removal = MembershipChange(MembershipChangeKind.REMOVE, 2, "n2", "127.0.0.1:7002")
+    removal = MembershipChange(MembershipChangeKind.REMOVE, store_id=2, name="n2", address="127.0.0.1:7002")
     cluster.change_members(1, removal, committed=False)
     assert cluster.recover(1).lost_nodes == ("n2",)
 
     with cluster.running(1) as directory:
-        directory.log.append(HardState(1, 0, directory.recovered.last_index), [], sync=True)
+        directory.log.append(HardState(term=1, vote=0, commit=directory.recovered.last_index), [], sync=True)
     with pytest.raises(StorageError, match="n1 are intact and form a quorum"):
         cluster.recover(1)
 
 
 def test_divergent_tail_is_reported_unless_ruled_out_by_commit(cluster: KilledCluster) -> None:
     last_index = cluster.entries[-1].index
+
+    # n2 has overwritten the last entry in a later term.
     with cluster.running(2) as directory:
         directory.log.append(
-            HardState(2, 0, last_index - 1), [Entry(2, last_index, EntryType.NORMAL, b"")], sync=True
+            HardState(term=2, vote=0, commit=last_index - 1),
+            [Entry(term=2, index=last_index, type=EntryType.NORMAL, data=b"")],
+            sync=True,
         )
-    recovery = recover(cluster.stores[:2], None, force=True)
-    assert (recovery.counts.pending, recovery.to_json()["other_logs"].keys()) == (SUBMITTED - 1, {"n1"})
+    recovery = recover(cluster.stores[:2], into=None, force=True)
+    assert recovery.counts.pending == SUBMITTED - 1
+    assert recovery.to_json()["other_logs"].keys() == {"n1"}
     assert f"n1 alone gives {SUBMITTED} pending" in recovery.text()
 
+    # Once n1 knows that its own entry was committed, n2's tail is ruled out.
     with cluster.running(1) as directory:
-        directory.log.append(HardState(3, 0, last_index), [], sync=True)
-    recovery = recover(cluster.stores[:2], None, force=True)
-    assert (recovery.counts.pending, recovery.other_logs) == (SUBMITTED, {})
+        directory.log.append(HardState(term=3, vote=0, commit=last_index), [], sync=True)
+    recovery = recover(cluster.stores[:2], into=None, force=True)
+    assert recovery.counts.pending == SUBMITTED
+    assert recovery.other_logs == {}
 
 
 def test_copies_of_killed_members_do_not_form_quorum(cluster: KilledCluster) -> None:
     """A node cannot start from such a copy, because it may be missing votes."""
     copies = [shutil.copytree(store, cluster.path / "copies" / store.parent.name) for store in cluster.stores]
-    recovery = recover(copies, None)
-    assert (recovery.counts.pending, recovery.lost_nodes) == (SUBMITTED, ())
+    recovery = recover(copies, into=None)
+    assert recovery.counts.pending == SUBMITTED
+    assert recovery.lost_nodes == ()
     assert "n1 cannot start from this directory" in recovery.text()
 
 
-def test_directories_must_be_stopped_members_of_one_cluster(cluster: KilledCluster) -> None:
+def test_directories_of_different_clusters_are_rejected(cluster: KilledCluster) -> None:
     other = KilledCluster(cluster.path / "other", "c2")
     with pytest.raises(WrongIdentity, match="different clusters"):
-        recover([cluster.stores[0], other.stores[1]], None)
+        recover([cluster.stores[0], other.stores[1]], into=None)
 
+
+def test_copies_of_the_same_directory_are_rejected(cluster: KilledCluster) -> None:
     shutil.copytree(cluster.stores[0], cluster.path / "copy")
     with pytest.raises(WrongIdentity, match=r"copies of the same directory \(n1"):
-        recover([cluster.stores[0], cluster.path / "copy"], None)
+        recover([cluster.stores[0], cluster.path / "copy"], into=None)
 
-    bootstrap.create_worker_dir(cluster.path / "worker", "w1", 0xC1)
+
+def test_worker_directory_is_rejected(cluster: KilledCluster) -> None:
+    bootstrap.create_worker_dir(cluster.path / "worker", "w1", cluster_id=0xC1)
     with pytest.raises(ConfigError, match="workers have no log"):
-        recover([cluster.path / "worker"], None)
+        recover([cluster.path / "worker"], into=None)
 
+
+def test_directory_of_running_node_is_rejected(cluster: KilledCluster) -> None:
     running = DataDirectory.open(str(cluster.stores[0]), segment_bytes=SEGMENT_BYTES)
     with pytest.raises(DataDirectoryLocked, match=f"process {os.getpid()}"):
-        recover([cluster.stores[0]], None)
+        recover([cluster.stores[0]], into=None)
     running.log.close()
     running.close()
 
@@ -171,7 +190,9 @@ def test_entry_corrupt_on_all_disks_requires_accept_loss(cluster: KilledCluster)
     assert not (cluster.path / "a.backup").exists()
 
     recovery = cluster.recover(1, 2, accept_loss=True)
-    assert (recovery.index, recovery.end_index, recovery.counts.pending) == (9, 12, 5)
+    assert recovery.index == 9
+    assert recovery.end_index == 12
+    assert recovery.counts.pending == SUBMITTED - 3  # each lost entry held one task
     assert "entries 10 to 12 are lost" in recovery.text()
 
 
@@ -216,7 +237,7 @@ class FileWithBadBlock(RealReadableFile):
     """A file whose second block cannot be read."""
 
     def pread(self, length: int, offset: int) -> bytes:
-        if offset <= 4096 < offset + length:
+        if offset <= BLOCK_BYTES < offset + length:
             raise OSError(errno.EIO, "Input/output error")
         return super().pread(length, offset)
 
@@ -224,14 +245,16 @@ class FileWithBadBlock(RealReadableFile):
 def test_unreadable_block_is_read_as_corrupt_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").write_bytes(b"-" * 10_000)
     monkeypatch.setattr("raftd.base.filesystem.RealReadableFile", FileWithBadBlock)
-    assert SalvageFileSystem().read(str(tmp_path / "file")) == b"-" * 4096 + b"\xff" * 4096 + b"-" * 1808
+    data = SalvageFileSystem().read(str(tmp_path / "file"))
+    assert data == b"-" * BLOCK_BYTES + b"\xff" * BLOCK_BYTES + b"-" * (10_000 - 2 * BLOCK_BYTES)
 
 
 def test_unreadable_files_do_not_prevent_recovery(
     cluster: KilledCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bad_store = str(cluster.stores[1])
-    open_read, listdir = RealFileSystem.open_read, RealFileSystem.listdir
+    open_read = RealFileSystem.open_read
+    listdir = RealFileSystem.listdir
 
     def failing_open_read(fs: RealFileSystem, path: str) -> RealReadableFile:
         if path.startswith(f"{bad_store}/log/"):
@@ -245,5 +268,6 @@ def test_unreadable_files_do_not_prevent_recovery(
 
     monkeypatch.setattr(RealFileSystem, "open_read", failing_open_read)
     monkeypatch.setattr(RealFileSystem, "listdir", failing_listdir)
-    recovery = recover([cluster.stores[1], cluster.stores[2]], None, accept_loss=True)
-    assert (recovery.counts.pending, recovery.tasks_without_files) == (SUBMITTED, ("t1",))
+    recovery = recover([cluster.stores[1], cluster.stores[2]], into=None, accept_loss=True)
+    assert recovery.counts.pending == SUBMITTED
+    assert recovery.tasks_without_files == ("t1",)

@@ -65,7 +65,11 @@ def read_blobs(data_dir: Path, initial: InitialState) -> list[bytes]:
     async def read() -> list[bytes]:
         blobs = open_local_blobs(data_dir / BLOBS_DIRECTORY)
         refs = await blobs.load(record.ref.digest for record in initial.state.blobs.values())
-        return sorted([b"".join([frame async for frame in await blobs.open(blob)]) for blob in refs])
+        contents = []
+        for ref in refs:
+            frames = [frame async for frame in await blobs.open(ref)]
+            contents.append(b"".join(frames))
+        return sorted(contents)
 
     return asyncio.run(read())
 
@@ -76,7 +80,8 @@ def test_members_restore_identical_state_and_all_blobs(backup: Path) -> None:
     assert b"".join(encode_snapshot(first.state.freeze())) == b"".join(encode_snapshot(second.state.freeze()))
     assert first.applied == second.applied == (first.state.applied_index, bootstrap.BOOTSTRAP_TERM)
     assert first.configuration.voters == (0xB1, 0xB2)
-    assert (first.state.cluster_id, first.state.epoch) == (0xC2, EPOCH)
+    assert first.state.cluster_id == 0xC2
+    assert first.state.epoch == EPOCH
     assert [task.state for task in first.state.tasks.values()] == [TaskState.PENDING]
 
     for data_dir in directories:
@@ -84,13 +89,16 @@ def test_members_restore_identical_state_and_all_blobs(backup: Path) -> None:
 
 
 def test_epoch_increases_even_if_clock_is_behind(backup: Path) -> None:
-    assert load_state(restore_member(backup, "n1", epoch=0)).state.epoch == 2
+    restored = load_state(restore_member(backup, "n1", epoch=0))
+    assert restored.state.epoch == 2  # the backup has epoch 1
 
 
-def test_modified_backup_is_rejected(backup: Path) -> None:
+def test_backup_with_another_checksum_is_rejected(backup: Path) -> None:
     with pytest.raises(StorageError, match="is not this cluster's initial backup"):
         restore_member(backup, "n1", checksum="ab" * 32)
 
+
+def test_modified_backup_is_rejected(backup: Path) -> None:
     corrupt = bytearray(backup.read_bytes())
     corrupt[len(corrupt) // 2] ^= 1
     backup.write_bytes(corrupt)

@@ -33,7 +33,8 @@ class Node:
         make_log(self.disk, store_id=self.store_id)
         self.wal: Wal = reopen(self.disk, store_id=self.store_id)[0]
         self.log = [BOOTSTRAP]
-        self.term, self.commit = 1, 1
+        self.term = 1
+        self.commit = 1
         self.match_index: dict[int, int] = {}
         """A leader's highest replicated index, by store id."""
 
@@ -45,7 +46,7 @@ class Node:
         """Append entries, replacing any at the same indexes."""
         if entries:
             self.log = [*self.log[: entries[0].index - 1], *entries]
-        self.wal.append(HardState(self.term, 0, self.commit), entries, sync=True)
+        self.wal.append(HardState(term=self.term, vote=0, commit=self.commit), entries, sync=True)
         self.wal.acknowledge()
 
     def lead(self, term: int) -> None:
@@ -68,7 +69,7 @@ class Node:
 
     def corrupt(self, index: int) -> bool:
         """Overwrite a sector of an entry's data. Return False if it is already corrupt."""
-        data = b"".join(self.log[index - 1].data.partition(b">")[:2])
+        data = b"".join(self.log[index - 1].data.partition(b">")[:2])  # the first "<term.index>"
         matches = [(path, self.disk.read(path).find(data)) for path in self.segments()]
         path, offset = max(matches, key=lambda match: match[1])
         if offset > 0:
@@ -84,10 +85,11 @@ class Node:
 
 def lossless_merge(log: Sequence[Entry], base: EntryId = START) -> MergedLog:
     """Return the expected result of a lossless merge."""
-    return MergedLog(base, tuple(log), 0, log[-1].index)
+    return MergedLog(base, tuple(log), lost_index=0, end_index=log[-1].index)
 
 
 def entry_ids(log: Sequence[Entry]) -> list[tuple[int, int]]:
+    """Return the (term, index) of each entry."""
     return [(item.term, item.index) for item in log]
 
 
@@ -102,15 +104,15 @@ def pair() -> tuple[Node, Node]:
     for node in nodes:
         node.term = 2
         for index in range(2, 12):
-            node.write(large_entry(index, 2))
+            node.write(large_entry(index, term=2))
     return nodes
 
 
 def test_longer_log_of_stale_leader_loses() -> None:
     old_leader, new_leader = Node(0), Node(1)
     for node in (old_leader, new_leader):
-        node.write(entry(2))
-    old_leader.write(*(entry(index, 1, b"old") for index in range(3, 20)))
+        node.write(entry(index=2))
+    old_leader.write(*(entry(index, term=1, data=b"old") for index in range(3, 20)))
     new_leader.lead(2)
     assert entry_ids(merge_nodes(old_leader, new_leader).entries) == [(1, 1), (1, 2), (2, 3)]
 
@@ -122,33 +124,37 @@ def make_figure_8(commit_index: int) -> tuple[Node, Node]:
     """
     follower, stale_leader = Node(0), Node(1)
     for node in (follower, stale_leader):
-        node.write(large_entry(2, 1))
+        node.write(large_entry(index=2, term=1))
     stale_leader.lead(2)
-    follower.term, follower.commit = 3, commit_index
-    follower.write(*(large_entry(index, 1) for index in range(3, 23)))
+    follower.term = 3
+    follower.commit = commit_index
+    follower.write(*(large_entry(index, term=1) for index in range(3, 23)))
     return follower, stale_leader
 
 
-def test_commit_index_and_snapshot_outrank_higher_term() -> None:
-    follower, stale_leader = make_figure_8(22)
-    assert (
-        merge_nodes(follower, stale_leader)
-        == merge_nodes(stale_leader, follower)
-        == lossless_merge(follower.log)
-    )
+def test_commit_index_outranks_higher_term() -> None:
+    follower, stale_leader = make_figure_8(commit_index=22)
+    assert merge_nodes(follower, stale_leader) == lossless_merge(follower.log)
+    assert merge_nodes(stale_leader, follower) == lossless_merge(follower.log)
 
-    follower, stale_leader = make_figure_8(2)
+
+def test_higher_term_outranks_uncommitted_entries() -> None:
+    follower, stale_leader = make_figure_8(commit_index=2)
     assert merge_nodes(follower, stale_leader) == lossless_merge(stale_leader.log)
-    assert merge_nodes(follower, stale_leader, snapshots=[EntryId(1, 10)]) == lossless_merge(
-        follower.log[10:], EntryId(1, 10)
-    )
+
+
+def test_snapshot_outranks_higher_term() -> None:
+    follower, stale_leader = make_figure_8(commit_index=2)
+    snapshot = EntryId(term=1, index=10)
+    merged = merge_nodes(follower, stale_leader, snapshots=[snapshot])
+    assert merged == lossless_merge(follower.log[10:], base=snapshot)
 
 
 @pytest.mark.parametrize("is_corrupt", [False, True])
 def test_entries_after_conflict_with_commit_index_are_dropped(is_corrupt: bool) -> None:
-    follower, stale_leader = make_figure_8(4)
+    follower, stale_leader = make_figure_8(commit_index=4)
     for index in range(4, 30):
-        stale_leader.write(large_entry(index, 2))
+        stale_leader.write(large_entry(index, term=2))
     if is_corrupt:
         assert stale_leader.corrupt(10)
     else:
@@ -157,58 +163,64 @@ def test_entries_after_conflict_with_commit_index_are_dropped(is_corrupt: bool) 
 
 
 def test_commit_index_counts_even_if_its_entry_is_corrupt() -> None:
-    follower, stale_leader = make_figure_8(2)
+    follower, stale_leader = make_figure_8(commit_index=2)
     follower.commit = 10
-    follower.write(large_entry(23, 1))
+    follower.write(large_entry(index=23, term=1))
     assert follower.corrupt(10)
     assert merge_nodes(follower, stale_leader) == merge_nodes(follower)
 
 
 def test_prefix_of_conflicting_log_is_still_used() -> None:
-    follower, stale_leader = make_figure_8(22)
+    follower, stale_leader = make_figure_8(commit_index=22)
     assert follower.corrupt(2)
     assert merge_nodes(follower, stale_leader) == lossless_merge(follower.log)
 
 
 def test_corrupt_entry_is_not_filled_from_stale_leader() -> None:
     old_leader, new_leader = Node(0), Node(1)
-    old_leader.write(*(large_entry(index, 1) for index in range(2, 9)))
-    new_leader.write(large_entry(2, 1))
+    old_leader.write(*(large_entry(index, term=1) for index in range(2, 9)))
+    new_leader.write(large_entry(index=2, term=1))
     new_leader.term = 2
     for index in range(3, 9):
-        new_leader.write(large_entry(index, 2))
+        new_leader.write(large_entry(index, term=2))
+
     assert new_leader.corrupt(5)
 
     merged = merge_nodes(old_leader, new_leader)
-    assert (merged.lost_index, entry_ids(merged.entries)) == (5, [(1, 1), (1, 2), (2, 3), (2, 4)])
+    assert merged.lost_index == 5
+    assert entry_ids(merged.entries) == [(1, 1), (1, 2), (2, 3), (2, 4)]
 
 
 def test_overwritten_entry_does_not_hide_lower_term_entries() -> None:
     node = Node(0)
-    node.write(large_entry(2, 1))
+    node.write(large_entry(index=2, term=1))
     node.lead(3)
     node.term = 4  # the leader of term 2 was elected again
-    node.write(*(large_entry(index, 2) for index in range(3, 6)))
-    node.write(large_entry(6, 4))
-    node.write(large_entry(7, 4))
+    node.write(*(large_entry(index, term=2) for index in range(3, 6)))
+    node.write(large_entry(index=6, term=4))
+    node.write(large_entry(index=7, term=4))
+
     assert node.corrupt(6)
 
     merged = merge_nodes(node)
-    assert (merged.lost_index, entry_ids(merged.entries)) == (6, [(1, 1), (1, 2), (2, 3), (2, 4), (2, 5)])
+    assert merged.lost_index == 6
+    assert entry_ids(merged.entries) == [(1, 1), (1, 2), (2, 3), (2, 4), (2, 5)]
 
 
 def test_overwritten_entries_do_not_replace_lost_entries() -> None:
     old_leader, new_leader = Node(0), Node(1)
     for node in (old_leader, new_leader):
-        node.write(large_entry(2, 1))
+        node.write(large_entry(index=2, term=1))
     old_leader.lead(2)
-    old_leader.write(*(large_entry(index, 2) for index in range(4, 9)))
+    old_leader.write(*(large_entry(index, term=2) for index in range(4, 9)))
     new_leader.lead(3)
-    new_leader.write(large_entry(4, 3))
+    new_leader.write(large_entry(index=4, term=3))
+
     assert new_leader.corrupt(3)
 
     merged = merge_nodes(old_leader, new_leader)
-    assert (merged.lost_index, entry_ids(merged.entries)) == (3, [(1, 1), (1, 2)])
+    assert merged.lost_index == 3
+    assert entry_ids(merged.entries) == [(1, 1), (1, 2)]
 
 
 def test_disjoint_corruption_loses_nothing(pair: tuple[Node, Node]) -> None:
@@ -222,24 +234,29 @@ def test_disjoint_corruption_loses_nothing(pair: tuple[Node, Node]) -> None:
 def test_entry_corrupt_in_all_logs_truncates_merge(pair: tuple[Node, Node]) -> None:
     for node in pair:
         assert node.corrupt(7)
-    assert merge_nodes(*pair) == MergedLog(START, tuple(pair[0].log[:6]), 7, 11)
+    assert merge_nodes(*pair) == MergedLog(START, tuple(pair[0].log[:6]), lost_index=7, end_index=11)
     # A snapshot after the corruption needs none of the entries before it.
-    assert merge_nodes(*pair, snapshots=[EntryId(2, 9)]) == lossless_merge(pair[0].log[9:], EntryId(2, 9))
+    snapshot = EntryId(term=2, index=9)
+    assert merge_nodes(*pair, snapshots=[snapshot]) == lossless_merge(pair[0].log[9:], base=snapshot)
 
 
 def test_corrupt_tail_is_detected(pair: tuple[Node, Node]) -> None:
     assert pair[0].corrupt(11)
     salvaged = pair[0].salvage()
-    assert (salvaged.last, salvaged.is_truncated) == (EntryId(2, 10), True)
+    assert salvaged.last == EntryId(term=2, index=10)
+    assert salvaged.is_truncated is True
     assert not pair[1].salvage().is_truncated
 
 
 def test_torn_write_is_not_corruption(pair: tuple[Node, Node]) -> None:
     node = pair[0]
-    node.wal.append(None, [large_entry(12, 2)], sync=True)  # not acknowledged
+    node.wal.append(None, [large_entry(index=12, term=2)], sync=True)  # not acknowledged
     node.lose_last_sector()
+
     salvaged = node.salvage()
-    assert (salvaged.last, salvaged.corruption, salvaged.is_truncated) == (EntryId(2, 11), "", False)
+    assert salvaged.last == EntryId(term=2, index=11)
+    assert salvaged.corruption == ""
+    assert salvaged.is_truncated is False
 
 
 def test_lost_acknowledged_entry_is_detected(pair: tuple[Node, Node]) -> None:
@@ -264,27 +281,36 @@ def test_entries_possibly_overwritten_by_missing_segment_are_dropped() -> None:
     node.disk.remove(second)  # with entry 3 of term 2
 
     merged = merge_nodes(node)
-    assert (merged.lost_index, entry_ids(merged.entries)) == (3, [(1, 1), (1, 2)])
+    assert merged.lost_index == 3
+    assert entry_ids(merged.entries) == [(1, 1), (1, 2)]
 
 
 def test_corrupt_vote_after_committed_entries_loses_nothing() -> None:
     node = Node(0)
-    node.write(large_entry(2, 1))
+    node.write(large_entry(index=2, term=1))
     node.commit = 2
     node.write()
     node.term = 2
     node.write()  # a vote
     node.lose_last_sector(b"?")
-    node.write(large_entry(3, 2))
+    node.write(large_entry(index=3, term=2))
+
     assert merge_nodes(node) == lossless_merge(node.log)
 
 
 def test_log_can_start_after_snapshot(pair: tuple[Node, Node]) -> None:
     node = pair[0]
-    node.wal.install(Snapshot(20, 3, Configuration((1,))), HardState(3, 0, 20), [entry(21, 3)])
-    assert merge_nodes(*pair, snapshots=[EntryId(3, 20)]) == lossless_merge([entry(21, 3)], EntryId(3, 20))
+    snapshot = EntryId(term=3, index=20)
+    entries = [entry(index=21, term=3)]
+    node.wal.install(
+        Snapshot(index=20, term=3, configuration=Configuration((1,))),
+        HardState(term=3, vote=0, commit=20),
+        entries,
+    )
+    assert merge_nodes(*pair, snapshots=[snapshot]) == lossless_merge(entries, base=snapshot)
+
     # Without an intact snapshot, only the old log of the other node is left.
-    assert merge_nodes(*pair) == MergedLog(START, tuple(pair[1].log), 20, 21)
+    assert merge_nodes(*pair) == MergedLog(START, tuple(pair[1].log), lost_index=20, end_index=21)
 
 
 def test_single_bit_flip_is_repaired(pair: tuple[Node, Node]) -> None:
@@ -297,7 +323,7 @@ def test_single_bit_flip_is_repaired(pair: tuple[Node, Node]) -> None:
         salvaged = node.salvage()
         assert salvaged.corruption
         assert not salvaged.is_truncated
-        assert merge_logs([salvaged], ()) == lossless_merge(node.log), (path, bit)
+        assert merge_logs([salvaged], snapshots=()) == lossless_merge(node.log), (path, bit)
         node.disk.flip_bit(path, bit)
 
 
@@ -313,7 +339,7 @@ class History:
         self.rng = rng
         self.nodes = [Node(number) for number in range(5)]
         self.committed = [BOOTSTRAP]
-        self.logs: dict[EntryId, tuple[Entry, ...]] = {EntryId(1, 1): (BOOTSTRAP,)}
+        self.logs: dict[EntryId, tuple[Entry, ...]] = {EntryId(term=1, index=1): (BOOTSTRAP,)}
         self.leaders: list[tuple[int, Node]] = []
         for _ in range(60):
             if rng.random() < 0.2:
@@ -338,7 +364,8 @@ class History:
         leaders = [node for term, node in self.leaders if node.term == term]
         if not leaders:
             return
-        leader, other = self.rng.choice(leaders), self.rng.choice(self.nodes)
+        leader = self.rng.choice(leaders)
+        other = self.rng.choice(self.nodes)
         if other is leader:
             leader.write(large_entry(len(leader.log) + 1, leader.term))
         elif other.term <= leader.term:
@@ -389,9 +416,9 @@ def test_additional_log_never_loses_committed_entries(seed: int) -> None:
             node.corrupt(rng.randint(1, len(node.log)))
 
     salvaged = [node.salvage() for node in nodes]
-    merged = merge_logs(salvaged, ()).entries
+    merged = merge_logs(salvaged, snapshots=()).entries
     for node_log in salvaged:
-        alone = merge_logs([node_log], ())
+        alone = merge_logs([node_log], snapshots=())
         commit_index = max(item.index for item in alone.ids() & {START, *node_log.committed.values()})
         committed_prefix = alone.entries[:commit_index]
         assert merged[: len(committed_prefix)] == committed_prefix
@@ -409,15 +436,17 @@ def test_merge_recovers_best_log_of_any_minority(seed: int) -> None:
     )
     assert merge_nodes(*survivors) == lossless_merge(winner.log)
 
+    # Single bit flips are repaired.
     for node in survivors:
         node.flip_bit(history.rng)
     assert merge_nodes(*survivors) == lossless_merge(winner.log)
 
+    # Overwritten sectors may lose entries, but never silently.
     for _ in range(history.rng.randint(1, 4)):
         node = history.rng.choice(survivors)
         node.corrupt(history.rng.randint(1, len(node.log)))
     salvaged = [node.salvage() for node in survivors]
-    merged = merge_logs(salvaged, ())
+    merged = merge_logs(salvaged, snapshots=())
     if not merged.lost_index and not any(log.is_truncated for log in salvaged):
         assert merged == lossless_merge(winner.log)
     # Despite any corruption, the result is a log that some node once had.

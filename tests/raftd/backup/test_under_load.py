@@ -48,7 +48,10 @@ class Workload:
             batch: list[commands.Command] = []
             for task_id in range(self._task_count + 1, self._task_count + BATCH_TASKS + 1):
                 spec = TaskSpec("noop", args=(str(task_id),), env=(("PASSWORD", "secret"),))
-                batch += [commands.Submit(f"r{task_id}", bytes(16), 0, spec), commands.Cancel(task_id)]
+                batch += [
+                    commands.Submit(f"r{task_id}", bytes(16), created_ms=0, spec=spec),
+                    commands.Cancel(task_id),
+                ]
             self._cluster.propose(*batch)
             self._task_count += BATCH_TASKS
 
@@ -60,13 +63,16 @@ class Workload:
 
     async def verify_backup(self, path: Path) -> None:
         """Take a backup, which must contain everything that was acknowledged before."""
-        task_count, digests = self._task_count, set(self._digests)
+        task_count = self._task_count
+        digests = set(self._digests)
         await self._client.admin.backup(path)
         backup = read_contents(path)
         assert backup.blobs >= digests
         assert len(backup.tasks) >= task_count
         for task_id, task in enumerate(backup.tasks, 1):
-            assert (task.id, task.spec.args, task.state) == (task_id, (str(task_id),), TaskState.CANCELLED)
+            assert task.id == task_id
+            assert task.spec.args == (str(task_id),)
+            assert task.state == TaskState.CANCELLED
             assert dict(task.spec.env)["PASSWORD"] == ""
 
 
@@ -86,7 +92,7 @@ async def assert_replicas_are_equal(cluster: ThreadedCluster) -> None:
 @pytest.mark.ci
 @pytest.mark.timeout(400)
 async def test_backups_snapshots_and_blobs_under_load(tmp_path: Path) -> None:
-    with ThreadedCluster(3, snapshot_entries=4, snapshot_catchup_entries=0) as cluster:
+    with ThreadedCluster(size=3, snapshot_entries=4, snapshot_catchup_entries=0) as cluster:
         async with make_client(cluster, TIMEOUT_S) as client:
             workload = Workload(cluster, client, tmp_path)
             workload.add_finished_tasks()
@@ -98,6 +104,7 @@ async def test_backups_snapshots_and_blobs_under_load(tmp_path: Path) -> None:
                 await asyncio.gather(asyncio.to_thread(cluster.start_node, "n3"), workload.run_round())
             await assert_replicas_are_equal(cluster)
 
+            # The whole cluster restarts from its snapshots.
             cluster.stop(*cluster.nodes)
             for name in cluster.nodes:
                 assert cluster.start_node(name).member.snapshots.newest is not None

@@ -11,6 +11,7 @@ from raftd.base.capacity import AMD, NVIDIA
 
 GIB = 1 << 30
 UUIDS = [f"GPU-{number:08x}-d72c-4106-c12f-20bd9faed9f6" for number in range(30)]
+SHORT_UUIDS = [uuid[: len("GPU-00000000")] for uuid in UUIDS]
 
 
 @pytest.fixture(autouse=True)
@@ -30,13 +31,35 @@ def write_script(path: Path, script: str) -> None:
 @pytest.mark.parametrize(
     ("cgroups", "files", "cores", "gib"),
     [
-        (None, {}, 64, 64),
-        ("0::/a/b", {"a/b/cpu.max": "max 100000", "a/b/memory.max": "max"}, 64, 64),
-        ("0::/a/b", {"a/b/cpu.max": "250000 100000", "a/b/memory.high": 2 * GIB}, 3, 2),
-        ("0::/a/b", {"a/cpu.max": "1000 100000", "a/memory.max": GIB, "a/b/memory.max": 2 * GIB}, 1, 1),
-        ("0::/", {"cpu.max": "9900000 100000", "memory.max": 99 * GIB}, 64, 64),
-        ("1:cpu:/", {"cpu/cpu.cfs_quota_us": -1, "cpu/cpu.cfs_period_us": 100000}, 64, 64),
-        (
+        pytest.param(None, {}, 64, 64, id="no-cgroups"),
+        pytest.param(
+            "0::/a/b", {"a/b/cpu.max": "max 100000", "a/b/memory.max": "max"}, 64, 64, id="v2-unlimited"
+        ),
+        pytest.param(
+            "0::/a/b",
+            {"a/b/cpu.max": "250000 100000", "a/b/memory.high": 2 * GIB},
+            3,
+            2,
+            id="v2-cores-round-up",
+        ),
+        pytest.param(
+            "0::/a/b",
+            {"a/cpu.max": "1000 100000", "a/memory.max": GIB, "a/b/memory.max": 2 * GIB},
+            1,
+            1,
+            id="v2-parent-is-lower",
+        ),
+        pytest.param(
+            "0::/", {"cpu.max": "9900000 100000", "memory.max": 99 * GIB}, 64, 64, id="v2-above-hardware"
+        ),
+        pytest.param(
+            "1:cpu:/",
+            {"cpu/cpu.cfs_quota_us": -1, "cpu/cpu.cfs_period_us": 100000},
+            64,
+            64,
+            id="v1-unlimited",
+        ),
+        pytest.param(
             "4:memory:/on/the:host\n2:cpu,cpuacct:/a\n0::/",
             {
                 "memory/memory.limit_in_bytes": 3 * GIB,
@@ -45,6 +68,7 @@ def write_script(path: Path, script: str) -> None:
             },
             4,
             3,
+            id="v1-limited",
         ),
     ],
 )
@@ -58,39 +82,43 @@ def test_lowest_cgroup_limit_applies(
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
 
-    assert (capacity.cores(tmp_path), capacity.memory_mib(tmp_path)) == (cores, gib * 1024)
+    assert capacity.cores(tmp_path) == cores
+    assert capacity.memory_mib(tmp_path) == gib * 1024
 
 
 @pytest.mark.parametrize(
     ("variables", "cores", "mib"),
     [
-        ({"CPUS_ON_NODE": "8", "CPUS_PER_TASK": "2", "MEM_PER_NODE": "4000"}, 8, 4000),
-        ({"CPUS_PER_TASK": "4", "MEM_PER_CPU": "500"}, 4, 2000),
-        ({"GPUS_ON_NODE": "2", "MEM_PER_GPU": "500"}, 64, 1000),
-        ({"CPUS_ON_NODE": "many", "MEM_PER_NODE": "0"}, 64, 65536),
+        pytest.param(
+            {"CPUS_ON_NODE": "8", "CPUS_PER_TASK": "2", "MEM_PER_NODE": "4000"}, 8, 4000, id="per-node"
+        ),
+        pytest.param({"CPUS_PER_TASK": "4", "MEM_PER_CPU": "500"}, 4, 2000, id="per-cpu"),
+        pytest.param({"GPUS_ON_NODE": "2", "MEM_PER_GPU": "500"}, 64, 1000, id="per-gpu"),
+        pytest.param({"CPUS_ON_NODE": "many", "MEM_PER_NODE": "0"}, 64, 65536, id="invalid-values"),
     ],
 )
 def test_slurm_limits_cores_and_memory(
     tmp_path: Path, variables: dict[str, str], cores: int, mib: int
 ) -> None:
     os.environ.update({f"SLURM_{name}": value for name, value in variables.items()})
-    assert (capacity.cores(tmp_path), capacity.memory_mib(tmp_path)) == (cores, mib)
+    assert capacity.cores(tmp_path) == cores
+    assert capacity.memory_mib(tmp_path) == mib
 
 
 @pytest.mark.parametrize(
     ("variables", "expected"),
     [
-        ({}, "0,1,2"),
-        ({NVIDIA: "2, 0,2"}, "2,0"),
-        ({NVIDIA: ""}, None),
-        ({NVIDIA: "-1"}, None),
-        ({NVIDIA: "1,-1,0"}, "1"),
-        ({NVIDIA: UUIDS[0]}, UUIDS[0]),
-        ({NVIDIA: ",".join(UUIDS[:8])}, ",".join(uuid[:12] for uuid in UUIDS[:8])),
-        ({AMD: "3"}, "3"),
-        ({"SLURM_JOB_ID": "7"}, None),
-        ({"SLURM_JOB_ID": "7", NVIDIA: "NoDevFiles"}, None),
-        ({"SLURM_JOB_ID": "7", NVIDIA: "1", AMD: "1"}, "1"),
+        pytest.param({}, "0,1,2", id="unset"),
+        pytest.param({NVIDIA: "2, 0,2"}, "2,0", id="duplicates"),
+        pytest.param({NVIDIA: ""}, None, id="empty"),
+        pytest.param({NVIDIA: "-1"}, None, id="disabled"),
+        pytest.param({NVIDIA: "1,-1,0"}, "1", id="stops-at-invalid-id"),
+        pytest.param({NVIDIA: UUIDS[0]}, UUIDS[0], id="uuid"),
+        pytest.param({NVIDIA: ",".join(UUIDS[:8])}, ",".join(SHORT_UUIDS[:8]), id="uuids-are-shortened"),
+        pytest.param({AMD: "3"}, "3", id="amd"),
+        pytest.param({"SLURM_JOB_ID": "7"}, None, id="slurm-without-gpus"),
+        pytest.param({"SLURM_JOB_ID": "7", NVIDIA: "NoDevFiles"}, None, id="slurm-without-devices"),
+        pytest.param({"SLURM_JOB_ID": "7", NVIDIA: "1", AMD: "1"}, "1", id="slurm-with-gpu"),
     ],
 )
 def test_gpu_variables_take_precedence_over_driver(
@@ -104,37 +132,52 @@ def test_gpu_variables_take_precedence_over_driver(
 def test_explicit_labels_override_detected_resources() -> None:
     os.environ[NVIDIA] = "0"
     labels = {"mem": "1G", "gpus": "", "zone": "a"}
-    assert capacity.with_resource_labels(labels, 100) == labels
+    assert capacity.with_resource_labels(labels, reserved_mib=100) == labels
 
 
 def test_memory_label_excludes_node_overhead() -> None:
     os.environ["SLURM_MEM_PER_NODE"] = "400"
-    assert capacity.with_resource_labels({}, capacity.overhead_mib(2, is_worker=False))["mem"] == "278M"
-    assert capacity.with_resource_labels({}, 500)["mem"] == "0M"
+    overhead_mib = capacity.overhead_mib(slots=2, is_worker=False)  # 122 MiB
+    assert capacity.with_resource_labels({}, overhead_mib)["mem"] == "278M"
+
+
+def test_memory_label_is_never_negative() -> None:
+    os.environ["SLURM_MEM_PER_NODE"] = "400"
+    assert capacity.with_resource_labels({}, reserved_mib=500)["mem"] == "0M"
 
 
 def test_oversized_gpu_label_is_truncated_with_warning(caplog: pytest.LogCaptureFixture) -> None:
     os.environ[NVIDIA] = ",".join(UUIDS)
     label = capacity.with_resource_labels({})["gpus"]
     assert len(label) <= MAX_TEXT_CHARS
-    assert label.split(",") == [uuid[:12] for uuid in UUIDS[:19]]
+
+    fitting_count = MAX_TEXT_CHARS // len("GPU-00000000,")
+    assert label.split(",") == SHORT_UUIDS[:fitting_count]
     assert "30 GPUs" in caplog.text
 
 
+def test_gpu_vendor_defaults_to_nvidia() -> None:
+    assert capacity.gpu_variable() == NVIDIA
+    assert capacity.gpus() == ()
+
+
 def test_gpu_vendor_is_detected_from_driver(tmp_path: Path) -> None:
-    assert (capacity.gpu_variable(), capacity.gpus()) == (NVIDIA, ())
     write_script(tmp_path / "rocm-smi", r"printf 'device,GPU ID\ncard0,0x738c\ncard1,0x738c\n'")
-    assert (capacity.gpu_variable(), capacity.gpus()) == (AMD, ("0", "1"))
+    assert capacity.gpu_variable() == AMD
+    assert capacity.gpus() == ("0", "1")
+
+    # The driver also decides if both variables are set.
     os.environ.update({NVIDIA: "1", AMD: "1"})
-    assert (capacity.gpu_variable(), capacity.gpus()) == (AMD, ("1",))
+    assert capacity.gpu_variable() == AMD
+    assert capacity.gpus() == ("1",)
 
 
 @pytest.mark.parametrize(
     ("script", "timeout_s", "message"),
     [
-        ("echo 0; echo version mismatch >&2; exit 18", 60, "version mismatch"),
-        ("echo No devices were found", 60, "No devices"),
-        ("exec /bin/sleep 60", 0.01, "timed out"),
+        pytest.param("echo 0; echo version mismatch >&2; exit 18", 60, "version mismatch", id="error-exit"),
+        pytest.param("echo No devices were found", 60, "No devices", id="unexpected-output"),
+        pytest.param("exec /bin/sleep 60", 0.01, "timed out", id="timeout"),
     ],
 )
 def test_driver_failure_is_logged(

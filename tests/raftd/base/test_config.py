@@ -17,9 +17,11 @@ from raftd.spec.limits import MAX_LABELS, MAX_SLOTS
 BASE_FLAGS = {"data_dir": "/data"}
 
 
-def load(flags: dict[str, Any], environment: dict[str, str], file: Path | None) -> NodeConfig:
+def load(
+    flags: dict[str, Any] | None = None, environment: dict[str, str] | None = None, file: Path | None = None
+) -> NodeConfig:
     """Load the config of a node whose join file sets only its name."""
-    return config.load(flags, environment, file, {"name": "n1"}, Path("/nodes"))
+    return config.load(flags or {}, environment or {}, file, {"name": "n1"}, Path("/nodes"))
 
 
 def load_error(
@@ -38,7 +40,7 @@ def write_toml(path: Path, text: str) -> Path:
 
 
 def test_all_settings_have_defaults() -> None:
-    node_config = load({}, {}, None)
+    node_config = load()
     assert node_config == NodeConfig(Path("/nodes/n1"), name="n1")
     assert node_config.address == node_config.listen
 
@@ -46,14 +48,16 @@ def test_all_settings_have_defaults() -> None:
 def test_precedence_is_flag_then_environment_then_file(tmp_path: Path) -> None:
     file = write_toml(tmp_path, 'data_dir = "/file"\nslots = 1\ntick_ms = 11\nlog_level = "debug"')
     node_config = load({"slots": 3}, {"RAFTD_SLOTS": "2", "RAFTD_TICK_MS": "22", "RAFTD_HOME": "x"}, file)
-    assert (node_config.slots, node_config.tick_ms, node_config.log_level) == (3, 22, "debug")
+    assert node_config.slots == 3
+    assert node_config.tick_ms == 22
+    assert node_config.log_level == "debug"
     assert node_config.data_dir == Path("/file")
 
 
 def test_empty_flag_overrides_list_in_file(tmp_path: Path) -> None:
     file = write_toml(tmp_path, 'data_dir = "/file"\nallow = ["shell"]')
-    assert load({}, {}, file).allow == ("shell",)
-    assert load({"allow": [""]}, {}, file).allow == ()
+    assert load(file=file).allow == ("shell",)
+    assert load({"allow": [""]}, file=file).allow == ()
 
 
 def test_flags_environment_and_file_are_equivalent(tmp_path: Path) -> None:
@@ -70,43 +74,55 @@ def test_flags_environment_and_file_are_equivalent(tmp_path: Path) -> None:
         "single_host": "true",
     }  # fmt: skip
 
-    from_environment = load({}, {f"RAFTD_{key.upper()}": value for key, value in settings.items()}, None)
+    from_environment = load(environment={f"RAFTD_{key.upper()}": value for key, value in settings.items()})
     lines = "\n".join(f'{key} = "{value}"' for key, value in settings.items())
-    assert load({}, {}, write_toml(tmp_path, lines)) == from_environment
-    assert load(settings, {}, None) == from_environment
+    assert load(file=write_toml(tmp_path, lines)) == from_environment
+    assert load(settings) == from_environment
     assert from_environment.labels == {"a": "1", "b": "2"}
     assert from_environment.address == "127.0.0.1:2"
 
 
 def test_peer_is_parsed_into_name_store_and_address() -> None:
     peer = "n2=00000000000000ab@127.0.0.1:5"
-    assert load({**BASE_FLAGS, "peers": [peer]}, {}, None).peers == (peer,)
+    assert load({**BASE_FLAGS, "peers": [peer]}).peers == (peer,)
     assert config.parse_member("peers", peer) == ("n2", 0xAB, "127.0.0.1:5")
-    for invalid in ("n2", "n2@127.0.0.1:5", "n2=ab@127.0.0.1:0", "n2=xy@127.0.0.1:5"):
-        assert invalid.partition("=")[0] in load_error({"peers": [invalid]})
+
+
+@pytest.mark.parametrize("peer", ["n2", "n2@127.0.0.1:5", "n2=ab@127.0.0.1:0", "n2=xy@127.0.0.1:5"])
+def test_invalid_peer_is_rejected(peer: str) -> None:
+    name, _, _ = peer.partition("=")
+    assert name in load_error({"peers": [peer]})
 
 
 def test_task_memory_limit_requires_linux(monkeypatch: pytest.MonkeyPatch) -> None:
-    load({"data_dir": "/d", "task_memory_bytes": 1}, {}, None)
+    load({"data_dir": "/d", "task_memory_bytes": 1})
     monkeypatch.setattr("sys.platform", "darwin")
     assert "requires Linux" in load_error({"task_memory_bytes": 1})
 
 
-def test_integer_error_includes_range_and_source(tmp_path: Path) -> None:
-    assert [load({**BASE_FLAGS, "slot_nice": value}, {}, None).slot_nice for value in ("0", 19)] == [0, 19]
-    for invalid in (-1, 20, "20", "", "ten", "1.5", "9" * 5_000, True, 1.5):
-        assert (
-            load_error({"slot_nice": invalid}) == f"--slot-nice = {invalid!r} must be an integer from 0 to 19"
-        )
-    assert load_error({}, {"RAFTD_SLOT_NICE": "20"}).startswith("RAFTD_SLOT_NICE = '20' must be")
+def test_integer_range_is_inclusive() -> None:
+    assert load({**BASE_FLAGS, "slot_nice": "0"}).slot_nice == 0
+    assert load({**BASE_FLAGS, "slot_nice": 19}).slot_nice == 19
+
+
+@pytest.mark.parametrize(
+    "invalid", [-1, 20, "20", "", "ten", "1.5", pytest.param("9" * 5_000, id="huge"), True, 1.5]
+)
+def test_integer_error_includes_range(invalid: object) -> None:
+    assert load_error({"slot_nice": invalid}) == f"--slot-nice = {invalid!r} must be an integer from 0 to 19"
+
+
+def test_integer_error_includes_source(tmp_path: Path) -> None:
+    assert load_error(environment={"RAFTD_SLOT_NICE": "20"}).startswith("RAFTD_SLOT_NICE = '20' must be")
     file = write_toml(tmp_path, "slot_nice = 20")
     assert load_error(file=file).startswith(f"{file}: slot_nice = 20 must be")
 
 
 @pytest.mark.parametrize("setting", SETTINGS.values(), ids=list(SETTINGS))
 def test_setting_has_help_text_and_bounds(setting: config.Setting) -> None:
+    _, valid_values = setting.syntax
     # A missing help text or bound would be formatted as "None".
-    assert "None" not in setting.help + setting.syntax[1]
+    assert "None" not in setting.help + valid_values
 
 
 @pytest.mark.parametrize(
@@ -153,9 +169,9 @@ def test_invalid_setting_is_rejected(flags: dict[str, Any], expected: str) -> No
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
 def test_wildcard_listen_address_requires_advertise(host: str) -> None:
     with pytest.raises(ConfigError) as exc_info:
-        load({**BASE_FLAGS, "listen": f"{host}:7411"}, {}, None)
+        load({**BASE_FLAGS, "listen": f"{host}:7411"})
     assert "--advertise HOST:7411" in exc_info.value.hint
-    assert load({**BASE_FLAGS, "listen": f"{host}:7411", "advertise": "m1:1"}, {}, None).address == "m1:1"
+    assert load({**BASE_FLAGS, "listen": f"{host}:7411", "advertise": "m1:1"}).address == "m1:1"
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "localhost", "::1"])
@@ -196,7 +212,7 @@ def test_invalid_config_file_error_includes_path(tmp_path: Path, text: str, expe
 )
 def test_misspelled_setting_gets_suggestion(tmp_path: Path, key: str, expected: str) -> None:
     with pytest.raises(ConfigError) as exc_info:
-        load(BASE_FLAGS, {}, write_toml(tmp_path, f"{key} = true"))
+        load(BASE_FLAGS, file=write_toml(tmp_path, f"{key} = true"))
     assert exc_info.value.hint.startswith(expected)
 
 
@@ -211,11 +227,11 @@ def test_unreadable_config_file_is_reported(tmp_path: Path) -> None:
 def test_default_slot_count_is_limited_by_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(capacity, "cores", lambda: 128)
     monkeypatch.setattr(capacity, "memory_mib", lambda: 256)
-    assert load(BASE_FLAGS, {}, None).slots == 8
+    assert load(BASE_FLAGS).slots == 8  # 32 MiB each
 
 
 def test_config_limits_match_scheduler_limits() -> None:
     assert config.MAX_LABELS == MAX_LABELS
     assert addresses.MAX_TEXT_CHARS == guards.MAX_TEXT_CHARS
-    assert load({**BASE_FLAGS, "slots": 0}, {}, None).slots == 0
+    assert load({**BASE_FLAGS, "slots": 0}).slots == 0
     assert load_error({"slots": -1}).endswith(f" to {MAX_SLOTS}")

@@ -34,15 +34,16 @@ def test_fire_times_are_consistent_across_dst_transitions(date: str, cron: str, 
 @pytest.mark.parametrize(
     ("cron", "timezone"),
     [
-        ("61 * * * *", "UTC"),
-        ("0 0 30 2 *", "UTC"),
-        ("0 0 */31 2 1#5", "UTC"),
-        ("* * *", "UTC"),
-        ("0," * 200 + "0 * * * *", "UTC"),
-        *[
-            ("* * * * *", timezone)
-            for timezone in ("Mars/Olympus", "Europe", "../etc/passwd", "localtime", "a\0")
-        ],
+        pytest.param("61 * * * *", "UTC", id="minute out of range"),
+        pytest.param("0 0 30 2 *", "UTC", id="February 30"),
+        pytest.param("0 0 */31 2 1#5", "UTC", id="never fires"),
+        pytest.param("* * *", "UTC", id="too few fields"),
+        pytest.param("0," * 200 + "0 * * * *", "UTC", id="too long"),
+        pytest.param("* * * * *", "Mars/Olympus", id="unknown zone"),
+        pytest.param("* * * * *", "Europe", id="zone directory"),
+        pytest.param("* * * * *", "../etc/passwd", id="path traversal"),
+        pytest.param("* * * * *", "localtime", id="host-dependent zone"),
+        pytest.param("* * * * *", "a\0", id="null byte"),
     ],
 )
 def test_invalid_expression_or_timezone_is_rejected(cron: str, timezone: str) -> None:
@@ -51,14 +52,18 @@ def test_invalid_expression_or_timezone_is_rejected(cron: str, timezone: str) ->
     assert exc_info.value.parameter == ("cron" if timezone == "UTC" else "timezone")
 
 
-def test_crontab_aliases() -> None:
+@pytest.mark.parametrize(
+    ("alias", "next_time"),
+    [
+        ("@hourly", "2027-02-02T11:00Z"),
+        ("@daily", "2027-02-03T00:00Z"),
+        ("@weekly", "2027-02-07T00:00Z"),
+        ("@monthly", "2027-03-01T00:00Z"),
+    ],
+)
+def test_crontab_aliases(alias: str, next_time: str) -> None:
     now_ms = epoch_ms("2027-02-02T10:10Z")
-    dates_ms = [
-        next(fire_times(f"@{alias}", "UTC", now_ms)) for alias in ("hourly", "daily", "weekly", "monthly")
-    ]
-    assert dates_ms == [
-        epoch_ms(f"2027-{date}:00Z") for date in ("02-02T11", "02-03T00", "02-07T00", "03-01T00")
-    ]
+    assert next(fire_times(alias, "UTC", now_ms)) == epoch_ms(next_time)
 
 
 def test_format_timestamp_falls_back_to_utc_for_unknown_timezone() -> None:

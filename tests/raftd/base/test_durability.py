@@ -17,7 +17,10 @@ def test_replacing_syncs_contents_before_the_rename(tmp_path: Path, monkeypatch:
     path = tmp_path / "file"
     with replacing(path) as file:
         file.write(b"new")
-    assert [path in tree for _, tree in syncs.calls] == [False, True]
+
+    (_, paths_at_file_sync), (_, paths_at_directory_sync) = syncs.calls
+    assert path not in paths_at_file_sync
+    assert path in paths_at_directory_sync
     assert syncs.unsynced() == []
 
 
@@ -25,7 +28,8 @@ def test_only_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.Mon
     syncs = SyncRecorder(tmp_path, monkeypatch)
     for _ in range(2):
         durability.make_directories(tmp_path / "a/b/c")
-        assert (syncs.unsynced(), len(syncs.calls)) == ([], 3)
+        assert syncs.unsynced() == []
+        assert len(syncs.calls) == 3
 
 
 def test_file_system_without_fsync_is_writable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -51,6 +51,7 @@ def test_connections_may_use_half_of_descriptor_limit() -> None:
     try:
         assert fd_limits.max_connections() == 100
         fd_limits.raise_limit()
-        assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= soft
+        raised_soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        assert raised_soft >= soft
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))

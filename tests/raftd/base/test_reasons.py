@@ -43,4 +43,5 @@ def test_any_reported_reason_can_be_rendered(code: str, fields: dict[str, str], 
 
 def test_truncation_bounds_every_part() -> None:
     long = "x" * 10_000
-    assert encoded_bytes(Reason(long, ((long, long),) * 1_000, long).truncated()) < 2 * MAX_REASON_CHARS
+    reason = Reason(code=long, fields=((long, long),) * 1_000, text=long)
+    assert encoded_bytes(reason.truncated()) < 2 * MAX_REASON_CHARS

@@ -17,6 +17,7 @@ from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork
 from tests.support.waiting import eventually
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
+MAJORITY = 3
 BLOBS = [b"%d" % number * 1000 for number in range(50)]
 
 all_sizes = pytest.mark.parametrize(
@@ -53,7 +54,7 @@ async def test_blob_survives_loss_of_any_minority(tmp_path: Path, data: bytes) -
         cluster.network.partitioned = set()
         blob = data + "".join(failed_nodes).encode()
         locations = await cluster.store(blob, via=failed_nodes[0])
-        assert len(locations) == 3
+        assert len(locations) == MAJORITY
         assert failed_nodes[0] in locations
         assert set(locations) == cluster.network.locations(blob)
 
@@ -64,10 +65,10 @@ async def test_blob_survives_loss_of_any_minority(tmp_path: Path, data: bytes) -
 @all_sizes
 async def test_worker_copy_does_not_count_as_replica(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path)
-    ref = await cluster.blobs["w1"].put(data, 1)
+    ref = await cluster.blobs["w1"].put(data, task_id=1)
     record = cluster.directory.record(ref.digest)
     assert record is not None
-    assert len(record.locations) == 3
+    assert len(record.locations) == MAJORITY
     assert set(record.locations) == cluster.network.locations(data)
 
 
@@ -101,8 +102,8 @@ async def test_concurrent_small_blobs_share_rpc_and_fsync(
 
     await asyncio.gather(*(cluster.store(blob) for blob in BLOBS))
     assert len(cluster.network.pushes) == 2, "expected one RPC to each of two peers"
-    assert len(synced) == 3, "expected one fsync per replica"
-    assert all(len(cluster.network.locations(blob)) == 3 for blob in BLOBS)
+    assert len(synced) == MAJORITY, "expected one fsync per replica"
+    assert all(len(cluster.network.locations(blob)) == MAJORITY for blob in BLOBS)
 
     contents = await cluster.blobs["w1"].read([compute_ref(blob).digest for blob in BLOBS])
     assert sorted(contents.values()) == sorted(BLOBS)
@@ -113,9 +114,9 @@ async def test_large_blobs_do_not_delay_small_ones(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
     cluster.network.frozen = set(NAMES[1:])
     large = [asyncio.create_task(cluster.store(bytes(SMALL_BLOB_BYTES + extra))) for extra in (1, 2, 3)]
-    await eventually(lambda: len(cluster.network.pushes) == 6, 20, "two pushes per blob")
+    await eventually(lambda: len(cluster.network.pushes) == 6, timeout_s=20, what="two pushes per blob")
     cluster.network.frozen = set()
-    assert len(await cluster.store(b"small")) == 3
+    assert len(await cluster.store(b"small")) == MAJORITY
     for task in large:
         task.cancel()
 
@@ -199,7 +200,7 @@ async def test_timeout_cancels_all_transfers(tmp_path: Path, data: bytes) -> Non
 async def test_store_does_not_require_quorum_of_next_voters(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path)
     cluster.directory.set_voters("n1", "n2", "n3", n6="n1")
-    await cluster.directory.propose([SetDecommissioning("n1", True)])
+    await cluster.directory.propose([SetDecommissioning("n1", decommissioning=True)])
     cluster.network.partitioned = {"n3", "n6"}
     assert await cluster.store(data) == ("n1", "n2")
 
@@ -259,7 +260,8 @@ async def test_medium_blobs_are_packed(tmp_path: Path, monkeypatch: pytest.Monke
     cluster = BlobCluster(tmp_path)
     data = bytes(PACKED_BLOB_BYTES)
     locations = await cluster.store(data)
-    assert (len(cluster.network.pushes), len(synced)) == (2, 3)
+    assert len(cluster.network.pushes) == MAJORITY - 1  # one replica is local
+    assert len(synced) == MAJORITY
 
     for name in locations:
         cluster.network.start(name)
@@ -273,9 +275,12 @@ async def test_medium_blobs_are_sent_in_frames(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
     data = bytes(SMALL_BLOB_BYTES + 1)
     local = cluster.network.nodes["n1"]
-    assert len([chunk async for chunk in local.send([await local.ingest(data)], "n2")]) > 1
+    blob = await local.ingest(data)
+    chunks = [chunk async for chunk in local.send([blob], "n2")]
+    assert len(chunks) > 1
+
     await cluster.store(data, b"small")
-    assert len(cluster.network.pushes) == 4
+    assert len(cluster.network.pushes) == 4  # each blob is pushed separately to two peers
 
 
 async def test_bulk_reads_skip_remote_medium_blobs(tmp_path: Path) -> None:

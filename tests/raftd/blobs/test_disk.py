@@ -55,7 +55,11 @@ def list_files(path: Path) -> set[str]:
     return {str(file.relative_to(path / "blobs")) for file in (path / "blobs").rglob("*") if file.is_file()}
 
 
-@pytest.mark.parametrize("data", [b"", b"x", LARGE_DATA[:FRAME_BYTES], LARGE_DATA])
+@pytest.mark.parametrize(
+    "data",
+    [b"", b"x", LARGE_DATA[:FRAME_BYTES], LARGE_DATA],
+    ids=["empty", "one byte", "one frame", "several frames"],
+)
 def test_stored_blob_survives_restart(tmp_path: Path, data: bytes) -> None:
     ref = open_store(tmp_path).put(data)
     assert ref == compute_ref(data)
@@ -65,7 +69,8 @@ def test_stored_blob_survives_restart(tmp_path: Path, data: bytes) -> None:
     assert reopened.path(ref.digest).read_bytes() == data
     stat = reopened.stat(ref.digest)
     assert stat is not None
-    assert (stat.ref, stat.pinned) == (ref, True)
+    assert stat.ref == ref
+    assert stat.pinned
     assert reopened.list() == [stat]
 
 
@@ -87,19 +92,24 @@ def test_invalid_digest_is_rejected(tmp_path: Path, digest: str) -> None:
             operation(digest)
 
 
-def test_upload_with_wrong_digest_or_size_is_discarded(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("digest", "size_bytes"),
+    [
+        pytest.param(compute_ref(b"other").digest, 5, id="wrong digest"),
+        pytest.param(compute_ref(b"right").digest, 6, id="too short"),
+        pytest.param(compute_ref(b"right").digest, 4, id="too long"),
+        pytest.param(None, 9, id="too short without digest"),
+    ],
+)
+def test_upload_with_wrong_digest_or_size_is_discarded(
+    tmp_path: Path, digest: str | None, size_bytes: int
+) -> None:
     blobs = open_store(tmp_path)
-    ref = compute_ref(b"right")
-    for digest, size_bytes, data in (
-        (ref.digest, 5, b"wrong"),
-        (ref.digest, 6, b"right"),
-        (ref.digest, 4, b"right"),
-        (None, 9, b"right"),
-    ):
-        upload = blobs.begin(digest=digest, size_bytes=size_bytes)
-        with pytest.raises(ContentMismatch):
-            write_and_commit(upload, data)
-        upload.abort()
+    upload = blobs.begin(digest=digest, size_bytes=size_bytes)
+    with pytest.raises(ContentMismatch):
+        write_and_commit(upload, b"right")
+
+    upload.abort()
     assert list_files(tmp_path) == set()
     assert blobs.list() == []
 
@@ -135,7 +145,8 @@ def test_uploads_preserve_log_headroom_and_evict_cache(tmp_path: Path) -> None:
         blobs.begin(size_bytes=1_000_001)
 
     # Evicting the cached blob makes room for exactly 1 MB.
-    first, second = blobs.begin(size_bytes=1_000_000), blobs.begin()
+    first = blobs.begin(size_bytes=1_000_000)
+    second = blobs.begin()
     first.write(bytes(1_000_000))
     with pytest.raises(DiskFull):
         second.write(b"x")
@@ -229,6 +240,7 @@ def test_put_replaces_corrupt_replica(tmp_path: Path) -> None:
     blobs.path(ref.digest).write_bytes(b"rot!")
     blobs.put(b"data", pinned=False)
     assert b"".join(blobs.read(ref.digest)) == b"data"
+
     stat = blobs.stat(ref.digest)
     assert stat is not None
     assert stat.pinned, "storing it as a cached copy must not unpin it"
@@ -258,15 +270,16 @@ def test_cache_evicts_least_recently_used_unpinned_blob(tmp_path: Path) -> None:
     clock = FakeClock()
     blobs = open_store(tmp_path, cache_limit_bytes=250, clock_ms=clock)
     pinned = blobs.put(b"p" * 100)
-    refs = []
-    for letter in (b"a", b"b"):
-        refs.append(blobs.put(letter * 100, pinned=False))
-        clock.now_ms += EVICTION_GRACE_MS
-
-    blobs.path(refs[0].digest)
+    reused = blobs.put(b"a" * 100, pinned=False)
     clock.now_ms += EVICTION_GRACE_MS
-    refs.append(blobs.put(b"c" * 100, pinned=False))
-    assert {stat.ref for stat in blobs.list()} == {pinned, refs[0], refs[2]}
+    blobs.put(b"b" * 100, pinned=False)
+    clock.now_ms += EVICTION_GRACE_MS
+
+    blobs.path(reused.digest)
+    clock.now_ms += EVICTION_GRACE_MS
+    newest = blobs.put(b"c" * 100, pinned=False)
+
+    assert {stat.ref for stat in blobs.list()} == {pinned, reused, newest}
     assert blobs.cached_bytes == 200
 
 
@@ -276,6 +289,7 @@ def test_recently_used_blob_is_not_evicted(tmp_path: Path) -> None:
     first = blobs.put(b"a" * 100, pinned=False)
     second = blobs.put(b"b" * 100, pinned=False)
     assert blobs.path(first.digest).exists()
+
     clock.now_ms += EVICTION_GRACE_MS
     third = blobs.put(b"c" * 100, pinned=False)
     assert [stat.ref for stat in blobs.list()] == [third]
@@ -284,13 +298,15 @@ def test_recently_used_blob_is_not_evicted(tmp_path: Path) -> None:
 
 def test_pins_and_lru_order_survive_restart(tmp_path: Path) -> None:
     blobs = open_store(tmp_path)
-    refs = [blobs.put(letter * 100, pinned=False) for letter in (b"a", b"b", b"c")]
-    pinned = blobs.pin(refs[1].digest)
-    for age, ref in enumerate((refs[2], refs[0])):
-        os.utime(blobs.path(ref.digest), (1000 + age, 1000 + age))
+    newer = blobs.put(b"a" * 100, pinned=False)
+    pinned = blobs.pin(blobs.put(b"b" * 100, pinned=False).digest)
+    older = blobs.put(b"c" * 100, pinned=False)
+    os.utime(blobs.path(older.digest), times=(1000, 1000))
+    os.utime(blobs.path(newer.digest), times=(1001, 1001))
 
     reopened = open_store(tmp_path, cache_limit_bytes=150)
-    assert {(stat.ref, stat.pinned) for stat in reopened.list()} == {(pinned, True), (refs[0], False)}
+    assert {(stat.ref, stat.pinned) for stat in reopened.list()} == {(pinned, True), (newer, False)}
+
     reopened.unpin(pinned.digest)
     stat = reopened.stat(pinned.digest)
     assert stat is None or not stat.pinned
@@ -360,7 +376,8 @@ def test_stat_and_list_do_not_block_on_disk(tmp_path: Path, monkeypatch: pytest.
     """The event loop makes these calls. If they waited for the disk, heartbeats would wait too."""
     blobs = open_store(tmp_path)
     ref = blobs.put(b"data", pinned=False)
-    sync_started, release_sync = threading.Event(), threading.Event()
+    sync_started = threading.Event()
+    release_sync = threading.Event()
 
     def sync(path: Path) -> None:
         sync_started.set()
@@ -371,8 +388,8 @@ def test_stat_and_list_do_not_block_on_disk(tmp_path: Path, monkeypatch: pytest.
         future = pool.submit(blobs.put, b"more")
         try:
             assert sync_started.wait(DEADLINE_S)
-            assert pool.submit(blobs.stat, ref.digest).result(DEADLINE_S / 4) == BlobStat(ref, False)
-            assert blobs.list() == [BlobStat(ref, False)]
+            assert pool.submit(blobs.stat, ref.digest).result(DEADLINE_S / 4) == BlobStat(ref, pinned=False)
+            assert blobs.list() == [BlobStat(ref, pinned=False)]
             assert blobs.cached_bytes == ref.size_bytes
         finally:
             release_sync.set()
@@ -381,7 +398,8 @@ def test_stat_and_list_do_not_block_on_disk(tmp_path: Path, monkeypatch: pytest.
 
 def test_cached_bytes_accounting(tmp_path: Path) -> None:
     blobs = open_store(tmp_path)
-    first, second = blobs.put(b"12345", pinned=False), blobs.put(b"123", pinned=False)
+    first = blobs.put(b"12345", pinned=False)
+    second = blobs.put(b"123", pinned=False)
     blobs.put(b"123", pinned=False)
     assert blobs.cached_bytes == 8
 
@@ -417,4 +435,4 @@ def test_idle_time_survives_restart(tmp_path: Path) -> None:
     earlier_s = time.time() - 7_200
     for ref in (old, blobs.put(b"pinned")):
         os.utime(blobs.path(ref.digest), (earlier_s, earlier_s))
-    assert [digest for digest, _ in open_store(tmp_path).list_idle(3_600_000)] == [old.digest]
+    assert [digest for digest, _ in open_store(tmp_path).list_idle(min_idle_ms=3_600_000)] == [old.digest]

@@ -16,8 +16,9 @@ from raftd.spec.records import BlobRef
 from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork, store_replica
 from tests.support.waiting import eventually
 
+WAIT_S = 30
 NAMES = ("n1", "n2", "n3", "n4", "n5")
-DATA = bytes(range(256)) * (PACKED_BLOB_BYTES // 200)
+DATA = bytes(range(256)) * (PACKED_BLOB_BYTES // 200)  # too large for a pack
 
 
 async def store_on_peers(
@@ -53,7 +54,7 @@ async def test_concurrent_requests_share_one_transfer(tmp_path: Path) -> None:
     network, _, blobs, ref = await store_on_peers(tmp_path)
     network.pull_gate.clear()
     tasks = [asyncio.create_task(blobs.fetch(ref.digest)) for _ in range(10)]
-    await eventually(lambda: network.pulls, 30, "the pull")
+    await eventually(lambda: network.pulls, WAIT_S, "the pull")
 
     tasks[0].cancel()
     network.pull_gate.set()
@@ -67,12 +68,12 @@ async def test_transfer_is_cancelled_with_last_request(tmp_path: Path) -> None:
     network, _, blobs, ref = await store_on_peers(tmp_path)
     network.pull_gate.clear()
     task = asyncio.create_task(blobs.fetch(ref.digest))
-    await eventually(lambda: network.pulls, 30, "the pull")
+    await eventually(lambda: network.pulls, WAIT_S, "the pull")
 
     task.cancel()
     with suppress(asyncio.CancelledError):
         await task
-    await eventually(lambda: len(asyncio.all_tasks()) == 1, 30, "the pull to be cancelled")
+    await eventually(lambda: len(asyncio.all_tasks()) == 1, WAIT_S, "the pull to be cancelled")
 
     network.pull_gate.set()
     assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
@@ -87,7 +88,8 @@ async def test_fetch_fails_over_to_next_replica(tmp_path: Path) -> None:
     with pytest.raises(PeerUnreachable) as exc_info:
         await blobs.fetch(ref.digest)
     assert all(name in exc_info.value.message for name in ("n2: ", "n3: ", "n4: "))
-    assert network.nodes["n1"].usage() == (0, 0)
+    blob_count, used_bytes = network.nodes["n1"].usage()
+    assert blob_count == used_bytes == 0
 
     network.pulls.clear()
     network.corrupting = set()
@@ -137,6 +139,9 @@ async def test_blob_without_replicas_is_not_found(tmp_path: Path) -> None:
     with pytest.raises(BlobNotFound, match="n2: no replica"):
         await blobs.fetch(compute_ref(b"gone").digest)
 
+
+async def test_fetch_rejects_invalid_digest(tmp_path: Path) -> None:
+    _, _, blobs, _ = await store_on_peers(tmp_path)
     with pytest.raises(BadDigest):
         await blobs.fetch("../etc/passwd")
 

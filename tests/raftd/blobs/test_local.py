@@ -20,7 +20,8 @@ from raftd.errors import BlobNotFound
 from tests.raftd.blobs.fakes import FaultyFileSystem, open_local_blobs, stream
 from tests.support.waiting import eventually
 
-LARGE_DATA = bytes(range(256)) * (PACKED_BLOB_BYTES // 200)
+WAIT_S = 30
+LARGE_DATA = bytes(range(256)) * (PACKED_BLOB_BYTES // 200)  # too large for a pack
 
 
 async def test_large_blob_lifecycle(tmp_path: Path) -> None:
@@ -66,14 +67,16 @@ async def test_single_frame_blob_needs_one_thread_handoff(tmp_path: Path) -> Non
     for data in (b"", b"tile", bytes(FRAME_BYTES)):
         ref = compute_ref(data)
         executor.calls = 0
-        await local.write([await local.receive(stream([data[:2], data[2:]]), ref.digest, len(data))])
+        blob = await local.receive(stream([data[:2], data[2:]]), ref.digest, len(data))
+        await local.write([blob])
         assert executor.calls == 1
         assert await local.load([ref.digest]) == [(ref, data)]
         assert executor.calls == 2
 
+    # Rejected blobs add nothing to the three above.
     for wrong_size in (b"til", b"tiles", LARGE_DATA):
         with pytest.raises(ContentMismatch):
-            await local.receive(stream([wrong_size]), None, 4)
+            await local.receive(stream([wrong_size]), digest=None, size_bytes=4)
     assert len(local.packs.entries()) == 3
 
 
@@ -81,7 +84,7 @@ async def test_single_frame_blob_needs_one_thread_handoff(tmp_path: Path) -> Non
 async def test_receive_accepts_unknown_size(tmp_path: Path, size_bytes: int) -> None:
     local = open_local_blobs(tmp_path / "blobs")
     data = LARGE_DATA[:size_bytes]
-    blob = await local.receive(stream(split_frames(data)), compute_ref(data).digest, None)
+    blob = await local.receive(stream(split_frames(data)), compute_ref(data).digest, size_bytes=None)
     assert blob == (compute_ref(data), data if size_bytes <= PACKED_BLOB_BYTES else None)
 
 
@@ -92,9 +95,9 @@ async def test_broken_or_mismatched_stream_leaves_no_files(tmp_path: Path) -> No
 
     local = open_local_blobs(tmp_path / "blobs")
     with pytest.raises(ConnectionResetError):
-        await local.receive(broken_stream(), None, None)
+        await local.receive(broken_stream(), digest=None, size_bytes=None)
     with pytest.raises(ContentMismatch):
-        await local.receive(stream([LARGE_DATA]), compute_ref(b"right").digest, None)
+        await local.receive(stream([LARGE_DATA]), compute_ref(b"right").digest, size_bytes=None)
     assert local.disk.list() == []
     assert not list((tmp_path / "blobs" / "temp").iterdir())
 
@@ -108,12 +111,12 @@ async def test_cancelled_put_leaves_no_files(tmp_path: Path) -> None:
         started.set()
         await asyncio.Event().wait()
 
-    put = asyncio.create_task(local.receive(stalled_stream(), None, None))
+    put = asyncio.create_task(local.receive(stalled_stream(), digest=None, size_bytes=None))
     await started.wait()
     put.cancel()
     with suppress(asyncio.CancelledError):
         await put
-    await eventually(lambda: not list((tmp_path / "blobs" / "temp").iterdir()), 30, "the clean-up")
+    await eventually(lambda: not list((tmp_path / "blobs" / "temp").iterdir()), WAIT_S, "the clean-up")
     assert local.disk.list() == []
 
 
@@ -130,11 +133,11 @@ async def test_put_cancelled_during_upload_creation_leaves_no_files(tmp_path: Pa
 
     temp = tmp_path / "blobs" / "temp"
     local = LocalBlobs(SlowDisk(tmp_path / "blobs"), PackStore(FaultyFileSystem(), f"{tmp_path}/blobs/packs"))
-    put = asyncio.create_task(local.receive(stream([LARGE_DATA]), None, None))
-    await eventually(lambda: list(temp.iterdir()), 30, "the temporary file")
+    put = asyncio.create_task(local.receive(stream([LARGE_DATA]), digest=None, size_bytes=None))
+    await eventually(lambda: list(temp.iterdir()), WAIT_S, "the temporary file")
 
     put.cancel()
     with suppress(asyncio.CancelledError):
         await put
     SlowDisk.may_begin.set()
-    await eventually(lambda: not list(temp.iterdir()), 30, "the clean-up")
+    await eventually(lambda: not list(temp.iterdir()), WAIT_S, "the clean-up")

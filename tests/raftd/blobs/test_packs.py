@@ -26,10 +26,16 @@ BIT_STEP = max(1, 41 // EFFORT)
 HEADER_BYTES = 44
 PACK_BYTES = 4 * SECTOR_BYTES
 
-GROUPS = tuple(
-    tuple(random.Random(f"{group}.{number}").randbytes(size) for number, size in enumerate(sizes))
-    for group, sizes in enumerate([(300, 0, 90), (700,), (20,), (400, 900), (5, 6, 7), (1300,), (60,)])
-)
+GROUP_SIZES = [(300, 0, 90), (700,), (20,), (400, 900), (5, 6, 7), (1300,), (60,)]
+DELETED_SIZES = (300, 700, 900)
+DELETE_AFTER_GROUPS = (3, 5)
+
+
+def make_group(seed: int, sizes: Iterable[int]) -> list[bytes]:
+    return [random.Random(f"{seed}.{number}").randbytes(size) for number, size in enumerate(sizes)]
+
+
+GROUPS = [make_group(seed, sizes) for seed, sizes in enumerate(GROUP_SIZES)]
 """The workload's blobs in write order, enough to fill several packs."""
 
 
@@ -71,8 +77,8 @@ def run_workload(packs: PackStore, acknowledged: list[bytes]) -> None:
     for number, group in enumerate(GROUPS):
         put(packs, *group)
         acknowledged += group
-        if number in (3, 5):
-            deleted = [blob for blob in acknowledged if len(blob) in (300, 700, 900)]
+        if number in DELETE_AFTER_GROUPS:
+            deleted = [blob for blob in acknowledged if len(blob) in DELETED_SIZES]
             for blob in deleted:
                 acknowledged.remove(blob)
             delete_blobs(packs, deleted)
@@ -114,7 +120,8 @@ def surviving_sectors(pending: int, seed: int) -> Iterator[Choose]:
 @pytest.mark.parametrize("surviving_names", ["none", "all"])
 def test_acknowledged_blobs_survive_crash_at_any_step(surviving_names: str) -> None:
     for step in workload_steps():
-        for choose in surviving_sectors(run_until_crash(step)[0].pending_sectors(), step):
+        crashed_disk, _ = run_until_crash(step)
+        for choose in surviving_sectors(crashed_disk.pending_sectors(), seed=step):
             disk, acknowledged = run_until_crash(step)
             disk.power_off(choose, lambda count: count if surviving_names == "all" else 0)
             packs = open_packs(disk)
@@ -180,12 +187,13 @@ def test_corrupt_blob_is_missing_until_stored_again() -> None:
     disk = SimulatedDisk()
     packs = open_packs(disk)
     put(packs, b"data", b"other")
-    ref, other = compute_ref(b"data"), compute_ref(b"other")
+    ref = compute_ref(b"data")
+    other = compute_ref(b"other")
 
     disk.flip_bit("/packs/0000000001.pack", 8 * disk.read("/packs/0000000001.pack").index(b"data"))
     packs.scrub_next()
     assert packs.size_bytes(ref.digest) is None
-    assert packs.size_bytes(other.digest) == 5
+    assert packs.size_bytes(other.digest) == other.size_bytes
     assert packs.read([ref.digest]) == {}
 
     put(packs, b"data")
@@ -209,9 +217,10 @@ def test_pack_nested_in_blob_does_not_hide_later_blobs() -> None:
     forged = bytearray(disk.read("/packs/0000000001.pack"))
     disk = SimulatedDisk()
     put(open_packs(disk), bytes(forged), b"next")
-    disk.flip_bit("/packs/0000000001.pack", 100)
+    disk.flip_bit("/packs/0000000001.pack", bit=100)
     packs = open_packs(disk)
     assert_contains(packs, [b"next", b"inner" * 9])
+
     assert packs.read(digests([bytes(forged)])) == {}
 
 
@@ -231,8 +240,9 @@ def test_compaction_bounds_space_amplification() -> None:
         packs.compact()
         assert_contains(packs, live)
 
-    headers = HEADER_BYTES * len(live)
-    assert used_bytes(disk) < 2 * (sum(map(len, live)) + headers) + SECTOR_BYTES * len(list_files(disk)) * 6
+    live_bytes = sum(HEADER_BYTES + len(blob) for blob in live)
+    padding_allowance = 6 * SECTOR_BYTES * len(list_files(disk))
+    assert used_bytes(disk) < 2 * live_bytes + padding_allowance
 
     delete_blobs(packs, live)
     packs.compact()
@@ -290,9 +300,8 @@ def test_failed_write_stores_nothing(failing_operation: str, code: int, error_ty
         packs, [b"later"] if failing_operation in ("create", "fsync_dir") else [b"before", b"later"]
     )
     packs.compact()
-    assert len([name for name in list_files(disk) if name.endswith(".pack")]) <= 2, (
-        "an empty pack was left behind"
-    )
+    pack_files = [name for name in list_files(disk) if name.endswith(".pack")]
+    assert len(pack_files) <= 2, "an empty pack was left behind"
 
 
 def test_put_preserves_log_headroom() -> None:
@@ -323,7 +332,8 @@ def test_batch_needs_one_write_and_one_fsync() -> None:
 def test_compaction_works_on_full_disk(tmp_path: Path) -> None:
     is_full = False
     packs = PackStore(FaultyFileSystem(lambda: is_full), str(tmp_path / "packs"))
-    live, deleted = b"kept", bytes(10_000)
+    live = b"kept"
+    deleted = bytes(10_000)
     put(packs, live, deleted)
 
     is_full = True
@@ -364,7 +374,7 @@ def test_compaction_survives_concurrent_renewals_of_corrupt_blobs() -> None:
     blobs = [b"%d" % number for number in range(200)]
     put(packs, *blobs, bytes(20_000))
     delete_blobs(packs, [bytes(20_000)])
-    disk.overwrite("/packs/0000000001.pack", bytes(20_000), 0)
+    disk.overwrite("/packs/0000000001.pack", bytes(20_000), offset=0)
 
     with frequent_thread_switches(), ThreadPoolExecutor(1) as pool:
         compaction = pool.submit(packs.compact)
@@ -372,4 +382,5 @@ def test_compaction_survives_concurrent_renewals_of_corrupt_blobs() -> None:
             for _ in range(100):
                 packs.touch(digest)
         compaction.result()
-    assert (list_files(disk), packs.bad_replica_count) == ([], len(blobs))
+    assert list_files(disk) == []
+    assert packs.bad_replica_count == len(blobs)

@@ -66,7 +66,7 @@ class Cluster:
 
     async def repair(self) -> None:
         leader = self.member("n1").as_member()
-        await RepairPass(leader, NAMES, 2, {}).run(leader.state.blobs.values())
+        await RepairPass(leader, NAMES, target_count=2, unverified={}).run(leader.state.blobs.values())
 
 
 def list_files(path: Path) -> list[Path]:
@@ -89,7 +89,7 @@ async def test_blob_is_not_lost_while_all_replicas_are_unreadable(
         await cluster.collect_garbage()
     await cluster.repair()
     assert not is_lost(cluster.directory.world.state, cluster.digest)
-    assert blob_health(cluster.directory.world.state, 0).unreadable_count == 1
+    assert blob_health(cluster.directory.world.state, now_ms=0).unreadable_count == 1
     for name in NAMES:
         with pytest.raises(BlobUnreadable):
             await cluster.member(name).blobs.fetch(cluster.digest)
@@ -134,7 +134,7 @@ async def test_blob_is_lost_if_last_unreadable_replica_is_corrupt(tmp_path: Path
 
     cluster.network.unreadable.clear()
     await cluster.collect_garbage()
-    assert blob_health(cluster.directory.world.state, 0).lost_count == 1
+    assert blob_health(cluster.directory.world.state, now_ms=0).lost_count == 1
     with pytest.raises(BlobNotFound):
         await cluster.member("n1").blobs.fetch(cluster.digest)
 
@@ -158,7 +158,9 @@ async def test_unrecorded_unreadable_replica_blocks_decommissioning(tmp_path: Pa
     cluster.directory.set_locations(compute_ref(data))
     cluster.network.unreadable = {"n3"}
     with pytest.raises(InvalidChange, match="unreadable"):
-        await Decommissioner(cluster.member("n1").as_member(), interval_s=0).check("n3", "", None)
+        await Decommissioner(cluster.member("n1").as_member(), interval_s=0).check(
+            "n3", successor="", wait_s=None
+        )
     assert not is_lost(cluster.directory.world.state, cluster.digest)
 
 
@@ -203,11 +205,13 @@ async def test_unreadable_last_replica_blocks_decommissioning(
 
     decommissioner = Decommissioner(cluster.member("n1").as_member(), interval_s=0)
     with pytest.raises(InvalidChange, match=cluster.digest[:12]):
-        await decommissioner.check("n3", "", None)
+        await decommissioner.check("n3", successor="", wait_s=None)
 
     cluster.network.unreadable.clear()
     await cluster.collect_garbage()
-    assert await decommissioner.check("n3", "", None) == DecommissionProgress(True, 0)
+    assert await decommissioner.check("n3", successor="", wait_s=None) == DecommissionProgress(
+        is_done=True, under_replicated_count=0
+    )
     assert cluster.network.locations(data) == set(NAMES)
 
 

@@ -76,12 +76,12 @@ def test_invalid_names_are_rejected(name: str) -> None:
 
 
 def test_sizes_are_checked_against_the_limit() -> None:
-    assert check_size(0, 10) == 0
-    assert check_size(10, 10) == 10
+    assert check_size(size_bytes=0, limit_bytes=10) == 0
+    assert check_size(size_bytes=10, limit_bytes=10) == 10
     with pytest.raises(PayloadTooLarge, match="limit of 10"):
-        check_size(11, 10)
+        check_size(size_bytes=11, limit_bytes=10)
     with pytest.raises(InvalidArguments):
-        check_size(-1, 10)
+        check_size(size_bytes=-1, limit_bytes=10)
 
 
 @given(st.integers(0, 3 * FRAME_BYTES))

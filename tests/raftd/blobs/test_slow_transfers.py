@@ -24,6 +24,8 @@ VOTERS = ("n1", "n2", "n3")
 DATA = bytes(50 * MIN_FRAME_BYTES)
 REF = compute_ref(DATA)
 TASK_ID = 17
+FRAME_S = 4
+HALF_TRANSFER_S = 25 * FRAME_S
 
 
 class SlowCluster:
@@ -33,7 +35,7 @@ class SlowCluster:
         self.now_s = asyncio.get_running_loop().time
         self.slow = set(VOTERS)
         self.network = FakeNetwork(path, (*VOTERS, "w1"), clock_ms=lambda: round(1000 * self.now_s()))
-        self.network.before_chunk = lambda name: sleep(4 if name in self.slow else 0)
+        self.network.before_chunk = lambda name: sleep(FRAME_S if name in self.slow else 0)
         self.directory = FakeDirectory(VOTERS)
         self.blobs = {
             name: self.network.blobs(name, self.directory, is_worker=name == "w1", **asdict(DEFAULT_TIMEOUTS))
@@ -57,7 +59,7 @@ def simulated(test: Callable[[SlowCluster], Coroutine[None, None, None]]) -> Cal
 @simulated
 async def test_slow_upload_reports_progress_and_is_not_hedged(cluster: SlowCluster) -> None:
     upload = asyncio.create_task(cluster.blobs["w1"].put(DATA, TASK_ID))
-    await sleep(102)
+    await sleep(HALF_TRANSFER_S + FRAME_S / 2)
     assert cluster.blobs["w1"].upload_progress(TASK_ID) == (len(DATA) // 2, len(DATA))
     assert await upload == REF
     assert len(cluster.network.pushes) == 2
@@ -67,9 +69,9 @@ async def test_slow_upload_reports_progress_and_is_not_hedged(cluster: SlowClust
 @simulated
 async def test_stalled_transfer_is_hedged_once(cluster: SlowCluster) -> None:
     upload = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
-    await sleep(100)
+    await sleep(HALF_TRANSFER_S)
     stalled = cluster.network.pushes[0]
-    cluster.network.before_chunk = lambda name: sleep(1e6 if name == stalled else 4)
+    cluster.network.before_chunk = lambda name: sleep(1e6 if name == stalled else FRAME_S)
     _, locations = await upload
     assert set(locations) == set(VOTERS) - {stalled}
     assert len(cluster.network.pushes) == 3
@@ -78,18 +80,19 @@ async def test_stalled_transfer_is_hedged_once(cluster: SlowCluster) -> None:
 @simulated
 async def test_hedge_is_cancelled_when_stalled_transfer_resumes(cluster: SlowCluster) -> None:
     upload = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
-    await sleep(50)
+    await sleep(HALF_TRANSFER_S / 2)
     first = cluster.network.pushes[0]
     chunk_counts = Counter[str]()
 
     async def stall_once(name: str) -> None:
         chunk_counts[name] += 1
-        await sleep(12 if name == first and chunk_counts[name] == 1 else 4)
+        await sleep(3 * FRAME_S if name == first and chunk_counts[name] == 1 else FRAME_S)
 
     cluster.network.before_chunk = stall_once
     _, locations = await upload
     assert first in locations
-    assert chunk_counts[cluster.network.pushes[2]] <= 3
+    hedge_target = cluster.network.pushes[2]
+    assert chunk_counts[hedge_target] <= 3
 
 
 @simulated
@@ -117,7 +120,7 @@ async def test_replica_that_cannot_be_renewed_does_not_count(cluster: SlowCluste
     cluster.network.partitioned = {"n3"}
     cluster.slow = {"n2"}
     upload = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
-    await sleep(100)
+    await sleep(HALF_TRANSFER_S)
     cluster.network.partitioned.add("n1")
     with pytest.raises(NotEnoughReplicas) as exc_info:
         await upload
@@ -132,7 +135,8 @@ async def test_pinning_times_out_only_when_stalled(cluster: SlowCluster) -> None
     await sleep(10)
     assert await cluster.blobs["n1"].hold_on("n1", [BlobRecord(REF, ("n2",))]) == {}
     assert (await download).read_bytes() == DATA
-    assert (cluster.network.pulls, cluster.network.locations(DATA)) == (["n2"], {"n1", "n2"})
+    assert cluster.network.pulls == ["n2"]
+    assert cluster.network.locations(DATA) == {"n1", "n2"}
 
     cluster.network.frozen = {"n3"}
     with pytest.raises(PeerUnreachable):
@@ -147,7 +151,7 @@ async def test_keepalives_are_sent_only_after_progress(cluster: SlowCluster) -> 
             await sleep(10)
         yield "done"
 
-    assert [response async for response in with_keepalives(responses(), "")] == ["", "", "", "done"]
+    assert [response async for response in with_keepalives(responses(), keepalive="")] == ["", "", "", "done"]
 
 
 @simulated
@@ -160,9 +164,9 @@ async def test_progress_on_shared_connection_prevents_stall_timeout(cluster: Slo
                 await sleep(frame_s)
                 report_progress()
 
-    await asyncio.gather(with_stall_timeout(transfer(14), 5), transfer(4, 4, 4))
+    await asyncio.gather(with_stall_timeout(transfer(14), timeout_s=5), transfer(4, 4, 4))
     with pytest.raises(TimeoutError):
-        await with_stall_timeout(transfer(14), 5)
+        await with_stall_timeout(transfer(14), timeout_s=5)
 
 
 @pytest.mark.parametrize(("bytes_per_s", "frame_bytes"), [(250e3, MIN_FRAME_BYTES), (100e6, MAX_FRAME_BYTES)])

@@ -24,10 +24,24 @@ PAGE_BYTES = 100_000
 
 
 def test_attempt_duration_is_unaffected_by_wall_clock_jump() -> None:
-    wall_clock = WallClock().with_sample(1_000, 2_000_000).with_sample(5_000, 99_000_000)
-    attempt = Attempt(1, "n1", 0, 1, FencingToken(1, 1), 2_000, started_at_ms=2_000, finished_at_ms=6_000)
+    wall_clock = (
+        WallClock()
+        .with_sample(time_ms=1_000, wall_ms=2_000_000)
+        .with_sample(time_ms=5_000, wall_ms=99_000_000)
+    )
+    attempt = Attempt(
+        number=1,
+        node="n1",
+        slot=0,
+        incarnation=1,
+        token=FencingToken(epoch=1, counter=1),
+        occupied_at_ms=2_000,
+        started_at_ms=2_000,
+        finished_at_ms=6_000,
+    )
     message = encode_attempt(attempt, wall_clock)
-    assert (message.occupied_at_ms, message.finished_at_ms) == (2_001_000, 99_001_000)
+    assert message.occupied_at_ms == 2_001_000
+    assert message.finished_at_ms == 99_001_000
     assert message.finished_at_ms - message.started_at_ms == 4_000
 
 
@@ -52,13 +66,15 @@ def test_listed_task_includes_attempts_but_not_env_values() -> None:
 def test_page_size_is_limited() -> None:
     world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", args=("x" * 20_000,))
-    tasks = [world.state.tasks[world.accept(submission(f"r{n}", spec)).first_task_id] for n in range(9)]
+    replies = [world.accept(submission(f"r{number}", spec)) for number in range(9)]
+    tasks = [world.task(reply.first_task_id) for reply in replies]
+    max_task_bytes = 21_000
 
     remaining = list(tasks)
     listed_ids = []
     while remaining:
         page, has_more = encode_page(remaining, PAGE_BYTES, WALL_CLOCK)
-        assert 0 < sum(task.ByteSize() for task in page) < PAGE_BYTES + 21_000
+        assert 0 < sum(task.ByteSize() for task in page) < PAGE_BYTES + max_task_bytes
         assert has_more == (len(page) < len(remaining))
         listed_ids += [task.task_id for task in page]
         remaining = remaining[len(page) :]
@@ -67,37 +83,50 @@ def test_page_size_is_limited() -> None:
 
 def test_oversized_task_gets_its_own_page() -> None:
     world = SchedulerWorld(["n1"])
-    huge = world.state.tasks[world.accept(submission("r", TaskSpec("noop", args=("x" * 500,)))).first_task_id]
-    assert encode_page([huge, huge], 100, WALL_CLOCK) == ([encode_task(huge, WALL_CLOCK)], True)
-    assert encode_page([], 100, WALL_CLOCK) == ([], False)
+    reply = world.accept(submission("r", TaskSpec("noop", args=("x" * 500,))))
+    huge = world.task(reply.first_task_id)
+
+    page, has_more = encode_page([huge, huge], page_bytes=100, wall_clock=WALL_CLOCK)
+
+    assert page == [encode_task(huge, WALL_CLOCK)]
+    assert has_more
+
+
+def test_empty_listing_is_one_empty_page() -> None:
+    page, has_more = encode_page([], page_bytes=100, wall_clock=WALL_CLOCK)
+    assert page == []
+    assert not has_more
 
 
 def test_prefetched_task_is_encoded_as_pending() -> None:
     world = SchedulerWorld(["n1"])
-    head, task_id = world.submit(), world.submit()
+    head = world.submit()
+    task_id = world.submit()
     world.occupy(head)
     world.prefetch(task_id)
     task = encode_task(world.state.tasks[task_id], WALL_CLOCK)
-    assert (int(task.state), task.attempts[0].prefetched) == (int(TaskState.PENDING), True)
+    assert int(task.state) == int(TaskState.PENDING)
+    assert task.attempts[0].prefetched
 
     world.vacate(head)
     task = encode_task(world.state.tasks[task_id], WALL_CLOCK)
-    assert (int(task.state), task.attempts[0].prefetched) == (int(TaskState.RUNNING), False)
+    assert int(task.state) == int(TaskState.RUNNING)
+    assert not task.attempts[0].prefetched
 
 
 def test_dependencies_are_decoded_and_affect_digest() -> None:
     finished = pb.Dependency(id="j3", condition=pb.DEPENDENCY_CONDITION_ANY)
     message = pb.Submission(kind="noop", after=[pb.Dependency(id="t17"), finished])
-    submit = decode_submission(message, 0)
+    submit = decode_submission(message, created_ms=0)
     assert submit.after == (Dependency(17), Dependency(3, job=True, condition=Condition.ANY))
-    assert submit.digest == submission("r", TaskSpec("noop"), None, submit.after).digest
-    assert submit.digest != decode_submission(pb.Submission(kind="noop"), 0).digest
+    assert submit.digest == submission("r", TaskSpec("noop"), array=None, after=submit.after).digest
+    assert submit.digest != decode_submission(pb.Submission(kind="noop"), created_ms=0).digest
 
 
 @pytest.mark.parametrize("name", ["", "17x", "x17", "jt1"])
 def test_invalid_dependency_id_is_rejected(name: str) -> None:
     with pytest.raises(InvalidRequest):
-        decode_submission(pb.Submission(kind="noop", after=[pb.Dependency(id=name)]), 0)
+        decode_submission(pb.Submission(kind="noop", after=[pb.Dependency(id=name)]), created_ms=0)
 
 
 def test_graph_is_decoded_with_dependencies() -> None:
@@ -110,11 +139,11 @@ def test_graph_is_decoded_with_dependencies() -> None:
         request_id="r", name="graph", tasks=[pb.GraphTask(submission=noop), last], max_failures=2
     )
 
-    command = decode_graph(message, 0)
+    command = decode_graph(message, created_ms=0)
     assert command == graph(
         "r",
-        GraphTask(TaskSpec("noop"), (), (Dependency(17),)),
-        GraphTask(TaskSpec("noop"), (GraphEdge(0), GraphEdge(0, Condition.ANY))),
+        GraphTask(TaskSpec("noop"), after=(), after_others=(Dependency(17),)),
+        GraphTask(TaskSpec("noop"), (GraphEdge(position=0), GraphEdge(position=0, condition=Condition.ANY))),
         max_failures=2,
     )
 
@@ -124,15 +153,17 @@ def test_graph_is_decoded_with_dependencies() -> None:
 )
 def test_graph_task_rejects_array_and_request_id(task: pb.Submission) -> None:
     with pytest.raises(InvalidRequest, match="task 0 of the graph"):
-        decode_graph(pb.Graph(tasks=[pb.GraphTask(submission=task)]), 0)
+        decode_graph(pb.Graph(tasks=[pb.GraphTask(submission=task)]), created_ms=0)
 
 
 def test_encoded_task_lists_pending_dependencies() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
-    job = world.submit_array(1)
+    job = world.submit_array(count=1)
     after = (Dependency(first), Dependency(job.job_id or 0, job=True, condition=Condition.ANY))
-    waiting = encode_task(world.task(world.submit_after(*after).first_task_id), WALL_CLOCK)
+    task_id = world.submit_after(*after).first_task_id
+
+    waiting = encode_task(world.task(task_id), WALL_CLOCK)
     assert [(dependency.id, dependency.condition) for dependency in waiting.waiting_for] == [
         ("t1", pb.DEPENDENCY_CONDITION_OK),
         ("j1", pb.DEPENDENCY_CONDITION_ANY),
@@ -141,7 +172,7 @@ def test_encoded_task_lists_pending_dependencies() -> None:
 
 def test_encoded_job_distinguishes_graph_from_array() -> None:
     world = SchedulerWorld(["n1"])
-    world.submit_array(1)
+    world.submit_array(count=1)
     world.accept(graph("g", GraphTask(TaskSpec("noop"))))
     assert not encode_job(world.state.jobs[1], WALL_CLOCK, TaskSpec("noop")).graph
     assert encode_job(world.state.jobs[2], WALL_CLOCK, TaskSpec("noop")).graph

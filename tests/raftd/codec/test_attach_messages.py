@@ -26,10 +26,34 @@ from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.spec.records import BlobRef, FencingToken
 from tests.support.reasons import task_error
 
-TOKEN = FencingToken(3, 17)
-FINISHED = AttemptFinished(17, 2, TOKEN, AttemptOutcome.FAILED, task_error("boom"), None, ("n1",), 5, 2**63)
-HELLO = Hello(9, "w9", 1, "worker", 2, {"gpu": "yes"}, ("noop",), "w9:1", (TOKEN,), 7, 2**64 - 1, "1.0", 9)
-ASSIGNMENT = Assignment(17, 1, TOKEN, 0, "noop", ())
+TOKEN = FencingToken(epoch=3, counter=17)
+FINISHED = AttemptFinished(
+    task_id=17,
+    attempt=2,
+    token=TOKEN,
+    outcome=AttemptOutcome.FAILED,
+    reason=task_error("boom"),
+    result=None,
+    blob_locations=("n1",),
+    started_at_ms=5,
+    finished_at_ms=2**63,
+)
+HELLO = Hello(
+    store_id=9,
+    name="w9",
+    incarnation=1,
+    role="worker",
+    slots=2,
+    labels={"gpu": "yes"},
+    kinds=("noop",),
+    address="w9:1",
+    running=(TOKEN,),
+    pid=7,
+    start_id=2**64 - 1,
+    version="1.0",
+    format=9,
+)
+ASSIGNMENT = Assignment(task_id=17, attempt=1, token=TOKEN, slot=0, kind="noop", args=())
 
 
 @pytest.mark.parametrize(
@@ -37,24 +61,46 @@ ASSIGNMENT = Assignment(17, 1, TOKEN, 0, "noop", ())
     [
         AttachUp(),
         AttachUp(hello=HELLO),
-        AttachUp(heartbeat=Heartbeat(1, (AttemptProgress(TOKEN, -1.0, "soon"),), out_of_memory=True)),
-        AttachUp(heartbeat=Heartbeat(1, (AttemptProgress(TOKEN, -1.0, "", usage=UsageSample(0, 0)),))),
+        AttachUp(
+            heartbeat=Heartbeat(
+                sequence=1,
+                progress=(AttemptProgress(TOKEN, fraction=-1.0, message="soon"),),
+                out_of_memory=True,
+            )
+        ),
+        AttachUp(
+            heartbeat=Heartbeat(
+                sequence=1,
+                progress=(
+                    AttemptProgress(
+                        TOKEN, fraction=-1.0, message="", usage=UsageSample(milli_cores=0, memory_bytes=0)
+                    ),
+                ),
+            )
+        ),
         AttachUp(waiting=Waiting(()), leaving=True),
         AttachUp(
             finished=tuple(
-                replace(FINISHED, result=result) for result in (b"seven", b"", BlobRef("ab", 7), None)
+                replace(FINISHED, result=result)
+                for result in (b"seven", b"", BlobRef("ab", size_bytes=7), None)
             )
         ),
         AttachUp(
             finished=(
-                replace(FINISHED, stats=AttemptStats(exit_status=0), output_files=(("a", BlobRef("ab", 0)),)),
+                replace(
+                    FINISHED,
+                    stats=AttemptStats(exit_status=0),
+                    output_files=(("a", BlobRef("ab", size_bytes=0)),),
+                ),
             ),
             clock_ms=9,
         ),
     ],
+    ids=["empty", "hello", "progress", "zero usage", "leaving", "result types", "stats and files"],
 )
 def test_executor_messages_round_trip(message: AttachUp) -> None:
-    assert decode_up(pb.AttachUp.FromString(UP.to_message(message).SerializeToString()), "w9", 9) == message
+    data = UP.to_message(message).SerializeToString()
+    assert decode_up(pb.AttachUp.FromString(data), HELLO.name, HELLO.store_id) == message
 
 
 def test_leader_messages_round_trip() -> None:
@@ -62,19 +108,18 @@ def test_leader_messages_round_trip() -> None:
         ASSIGNMENT, array_index=0, job_id=3, stop=StopReason.DRAINED, priority=-5, env={"A": ""}
     )
     message = AttachDown(
-        Welcome(6_000, 2_000, (full_assignment,), "n1"),
-        Renewal(1, (AttemptLease(TOKEN, 9_000),)),
+        Welcome(lease_ms=6_000, heartbeat_ms=2_000, desired=(full_assignment,), leader="n1"),
+        Renewal(sequence=1, attempts=(AttemptLease(TOKEN, lease_ms=9_000),)),
         (ASSIGNMENT,),
         (Stop(TOKEN, StopReason.CANCELLED),),
         (TOKEN,),
     )
-    assert (
-        DOWN.from_message(pb.AttachDown.FromString(DOWN.to_message(message).SerializeToString())) == message
-    )
+    data = DOWN.to_message(message).SerializeToString()
+    assert DOWN.from_message(pb.AttachDown.FromString(data)) == message
 
 
 def test_hello_identity_is_taken_from_authenticated_peer() -> None:
-    hello = decode_up(UP.to_message(AttachUp(hello=HELLO)), "w8", 8).hello
+    hello = decode_up(UP.to_message(AttachUp(hello=HELLO)), "w8", store_id=8).hello
     assert hello == replace(HELLO, name="w8", store_id=8)
 
 

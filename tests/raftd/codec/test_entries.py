@@ -1,6 +1,6 @@
 """Tests for log entry encoding, including golden files from older builds."""
 
-from typing import get_args
+from typing import Any, get_args
 
 import pytest
 from hypothesis import given
@@ -83,8 +83,8 @@ from raftd.spec.encoding import encode
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from tests.raftd.codec.golden_files import golden
 
-TOKEN = FencingToken(2, 2**64 - 1)
-REF = BlobRef("ab" * 32, 12_345)
+TOKEN = FencingToken(epoch=2, counter=2**64 - 1)
+REF = BlobRef("ab" * 32, size_bytes=12_345)
 HEADER = Header(cluster_time_ms=1_800_000_000_000, random_u64=2**64 - 1, release=100)
 RAW_HEADER = (5, 6, FORMAT, 100)  # cluster time, random number, format, release
 # Command tags, for building entries by hand.
@@ -100,7 +100,7 @@ SPEC = TaskSpec(
     name="tile",
     priority=-7,
     retries=3,
-    backoff=Backoff(0, 5),
+    backoff=Backoff(first_ms=0, max_ms=5),
     run_timeout_ms=60_000,
     queue_timeout_ms=1,
     delay_ms=2,
@@ -109,65 +109,118 @@ SPEC = TaskSpec(
 )
 AFTER = (Dependency(17), Dependency(2**64 - 1, job=True, condition=Condition.ANY))
 
+
+def make_submit(spec: TaskSpec, array: ArrayRange | None = None, **fields: Any) -> Submit:
+    return Submit(request_id="id", digest=b"", created_ms=0, spec=spec, array=array, **fields)
+
+
 # The golden files of released formats contain these values, so only append to this list.
 COMMANDS: list[Command] = [
     RegisterNode(
-        "n1", 2**64 - 1, 3, NodeRole.WORKER, 4, (("zone", "a"),), ("noop", "sleep"), "127.0.0.1:7001"
+        name="n1",
+        store_id=2**64 - 1,
+        incarnation=3,
+        role=NodeRole.WORKER,
+        slots=4,
+        labels=(("zone", "a"),),
+        kinds=("noop", "sleep"),
+        address="127.0.0.1:7001",
     ),
-    Submit("id", b"\x00\xff", 1_800_000_000_000, SPEC, ArrayRange(0, 63, 3)),
-    Submit("id", b"", 0, TaskSpec("noop")),
-    Submit("id", b"", 0, TaskSpec("noop"), ArrayRange(0, 0)),
-    Occupy(17, "n1", 3, 0),
-    Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, result=b"", started_at_ms=1, finished_at_ms=2),
-    Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, result=REF, blob_locations=("n1", "n2")),
-    Vacate(17, 1, TOKEN, AttemptOutcome.CRASHED, Reason("test", text="signal 9")),
+    Submit(
+        "id",
+        b"\x00\xff",
+        created_ms=1_800_000_000_000,
+        spec=SPEC,
+        array=ArrayRange(first_index=0, last_index=63, max_failures=3),
+    ),
+    make_submit(TaskSpec("noop")),
+    make_submit(TaskSpec("noop"), ArrayRange(first_index=0, last_index=0)),
+    Occupy(task_id=17, node="n1", incarnation=3, slot=0),
+    Vacate(
+        task_id=17,
+        attempt=1,
+        token=TOKEN,
+        outcome=AttemptOutcome.SUCCEEDED,
+        result=b"",
+        started_at_ms=1,
+        finished_at_ms=2,
+    ),
+    Vacate(
+        task_id=17,
+        attempt=1,
+        token=TOKEN,
+        outcome=AttemptOutcome.SUCCEEDED,
+        result=REF,
+        blob_locations=("n1", "n2"),
+    ),
+    Vacate(
+        task_id=17,
+        attempt=1,
+        token=TOKEN,
+        outcome=AttemptOutcome.CRASHED,
+        reason=Reason("test", text="signal 9"),
+    ),
     Cancel(task_id=0),
     Cancel(job_id=3, reason=Reason("test", text="no more")),
     Cancel(),
-    MarkStopping(17, 1, TOKEN, StopReason.TIMED_OUT),
-    NodeLost("n1", 3),
+    MarkStopping(task_id=17, attempt=1, token=TOKEN, reason=StopReason.TIMED_OUT),
+    NodeLost("n1", incarnation=3),
     RecordBlob(REF, ("n1",)),
-    Submit("id", b"", 0, TaskSpec("noop"), after=AFTER),
+    make_submit(TaskSpec("noop"), after=AFTER),
     SubmitGraph(
         "id",
         b"\x00\xff",
-        1_800_000_000_000,
-        "diamond",
-        (
-            GraphTask(SPEC, (), AFTER, "train"),
-            GraphTask(TaskSpec("noop"), (GraphEdge(0), GraphEdge(2**32 - 1, Condition.ANY))),
+        created_ms=1_800_000_000_000,
+        name="diamond",
+        tasks=(
+            GraphTask(SPEC, after=(), after_others=AFTER, key="train"),
+            GraphTask(
+                TaskSpec("noop"),
+                (GraphEdge(position=0), GraphEdge(position=2**32 - 1, condition=Condition.ANY)),
+            ),
         ),
         max_failures=2,
     ),
-    SubmitGraph("", b"", 0, "", ()),
-    Occupy(17, "n1", 3, 0, (1, 3), prefetch=True),
-    OccupyNew(1, 2, "n1", 3, 4, (5,)),
-    Retry(17, "id", b"\x00\xff", 1_800_000_000_000),
-    Expire(17),
-    Purge((1, 2**64 - 1), (3,), 1_800_000_000_000, (TaskState.FAILED, TaskState.CANCELLED)),
+    SubmitGraph(request_id="", digest=b"", created_ms=0, name="", tasks=()),
+    Occupy(task_id=17, node="n1", incarnation=3, slot=0, extra_slots=(1, 3), prefetch=True),
+    OccupyNew(position=1, offset=2, node="n1", incarnation=3, slot=4, extra_slots=(5,)),
+    Retry(task_id=17, request_id="id", digest=b"\x00\xff", created_ms=1_800_000_000_000),
+    Expire(task_id=17),
+    Purge(
+        task_ids=(1, 2**64 - 1),
+        job_ids=(3,),
+        finished_before_ms=1_800_000_000_000,
+        states=(TaskState.FAILED, TaskState.CANCELLED),
+    ),
     Purge(),
-    SetEligibility("n1", Eligibility.DRAINING, 1_800_000_000_000),
+    SetEligibility("n1", Eligibility.DRAINING, deadline_ms=1_800_000_000_000),
     SetLabels("n1", (("zone", "a"),), ("gpu",)),
     SetSettings((("ageing_ms", 0), ("max_queue", 2**64 - 1))),
     DeleteNode("n1"),
-    SetPriority(-7, task_id=17),
-    SetPriority(7, job_id=3),
+    SetPriority(priority=-7, task_id=17),
+    SetPriority(priority=7, job_id=3),
     DeleteBlobs(("ab" * 32,), immediate=True),
     NameBlob("scene", "ab" * 32),
     RemoveBlobName("scene"),
-    Submit("id", b"", 0, TaskSpec("noop", files=(("scene.xml", "ab" * 32),))),
-    Submit("id", b"", 0, TaskSpec("noop"), ArrayRange(1, 3, 0, (5, 2**53), 4)),
-    Retry(None, "id", b"", 0, job_id=3),
-    Vacate(17, 1, TOKEN, AttemptOutcome.SUCCEEDED, output_files=(("frame 1.png", REF), ("plots/", REF))),
-    SetWaiting("n1", 3, (TOKEN,)),
-    NodeLost("n1", 3, (TOKEN,)),
+    make_submit(TaskSpec("noop", files=(("scene.xml", "ab" * 32),))),
+    make_submit(
+        TaskSpec("noop"),
+        ArrayRange(first_index=1, last_index=3, max_failures=0, extra_indexes=(5, 2**53), max_running=4),
+    ),
+    Retry(task_id=None, request_id="id", digest=b"", created_ms=0, job_id=3),
+    Vacate(
+        task_id=17,
+        attempt=1,
+        token=TOKEN,
+        outcome=AttemptOutcome.SUCCEEDED,
+        output_files=(("frame 1.png", REF), ("plots/", REF)),
+    ),
+    SetWaiting("n1", incarnation=3, attempts=(TOKEN,)),
+    NodeLost("n1", incarnation=3, kept=(TOKEN,)),
     DeclareDead("n1"),
-    Invite("anna", "operator", b"\x00\xff", 86_400_000),
+    Invite("anna", "operator", b"\x00\xff", duration_ms=86_400_000),
     RevokeInvitation("anna"),
-    Submit(
-        "id",
-        b"",
-        0,
+    make_submit(
         TaskSpec("noop"),
         ArrayRange.each({"lr": [0.1, 0.01], "": ["a b.png", "ü"]}, max_running=2),
     ),
@@ -175,33 +228,55 @@ COMMANDS: list[Command] = [
     ContinueRetries(),
     UseFormat(4),
     RecordBackup("n1", "anna"),
-    ChangeKeys(Keys(), Keys(("old", "new"), "new", 1), "anna"),
-    Fire(17, 1_800_000_000_000, 1_800_000_060_000, 1_800_000_120_000, 3, False, "why"),
-    Submit(
-        "id",
-        b"",
-        0,
+    ChangeKeys(Keys(), Keys(("old", "new"), "new", removed_count=1), "anna"),
+    Fire(
+        task_id=17,
+        seen_wall_ms=1_800_000_000_000,
+        wall_ms=1_800_000_060_000,
+        next_wall_ms=1_800_000_120_000,
+        merged=3,
+        is_reset=False,
+        error="why",
+    ),
+    make_submit(
         SPEC,
-        variants=(Variant("b", b"\x00", 5, ("1",), b"x"), Variant("c", b"", 0, (), b"", REF)),
+        variants=(
+            Variant("b", b"\x00", created_ms=5, args=("1",), payload=b"x"),
+            Variant("c", digest=b"", created_ms=0, args=(), payload=b"", payload_ref=REF),
+        ),
     ),
     DropReplicas("n1", ("ab" * 32,)),
-    SetUnreadable("n1", ("ab" * 32,), True),
-    SetDecommissioning("n1", True),
-    CountUnderReplicatedOutput("n1", 2, 1),
-    SetPaused(True, job_id=3, by="anna"),
+    SetUnreadable("n1", ("ab" * 32,), unreadable=True),
+    SetDecommissioning("n1", decommissioning=True),
+    CountUnderReplicatedOutput("n1", count=2, count_before=1),
+    SetPaused(paused=True, job_id=3, by="anna"),
 ]
 
 
-BOOTSTRAP = Bootstrap(2**64 - 1, 1, (Member("n1", 1, "127.0.0.1:7001"), Member("w1", 2, "", voter=False)))
+BOOTSTRAP = Bootstrap(
+    cluster_id=2**64 - 1,
+    epoch=1,
+    members=(
+        Member("n1", store_id=1, address="127.0.0.1:7001"),
+        Member("w1", store_id=2, address="", voter=False),
+    ),
+)
 CHANGE = MembershipChange(
-    MembershipChangeKind.ADD_LEARNER, 7, "n7", "127.0.0.1:7007", promote=True, replaces=2
+    MembershipChangeKind.ADD_LEARNER,
+    store_id=7,
+    name="n7",
+    address="127.0.0.1:7007",
+    promote=True,
+    replaces=2,
 )
 
 
 @pytest.mark.parametrize("number", range(BASE_FORMAT, FORMAT + 1))
 def test_entries_of_older_builds_are_readable(number: int) -> None:
-    batch = decode_batch(golden(f"entry-{number}", encode_batch(Batch(HEADER, tuple(COMMANDS)))))
-    assert (batch.header.cluster_time_ms, batch.header.format) == (HEADER.cluster_time_ms, number)
+    current_encoding = encode_batch(Batch(HEADER, tuple(COMMANDS)))
+    batch = decode_batch(golden(f"entry-{number}", current_encoding))
+    assert batch.header.cluster_time_ms == HEADER.cluster_time_ms
+    assert batch.header.format == number
     assert list(batch.commands) == COMMANDS[: len(batch.commands)]
     assert decode_conf_change(golden(f"change-{number}", encode_conf_change((CHANGE,)))) == (CHANGE,)
 
@@ -239,6 +314,7 @@ def encode_future_entry(*commands: object) -> bytes:
         encode_future_entry((UNKNOWN_TAG, "of a later version")),
         encode_future_entry((NODE_LOST_TAG, "n1", 3, (), 0, "a later field")),
     ],
+    ids=["no commands", "unknown command", "unknown field"],
 )
 def test_newer_entry_error_reports_both_versions(data: bytes) -> None:
     with pytest.raises(IncompatibleVersion) as exc_info:
@@ -261,7 +337,7 @@ def test_unknown_fields_are_ignored() -> None:
             ),
         )
     )
-    assert decode_batch(data).commands == (NodeLost("n1", 3), Submit("id", b"", 0, TaskSpec("noop")))
+    assert decode_batch(data).commands == (NodeLost("n1", incarnation=3), make_submit(TaskSpec("noop")))
 
 
 @pytest.mark.parametrize(
@@ -272,6 +348,7 @@ def test_unknown_fields_are_ignored() -> None:
         (b"\xff\xff\xff", "the data of this entry"),
         (b"", "the data of this entry"),
     ],
+    ids=["unknown command", "unknown enum value", "garbage", "empty"],
 )
 def test_invalid_entry_is_rejected(data: bytes, message: str) -> None:
     with pytest.raises(IncompatibleVersion, match=message) as exc_info:
@@ -284,7 +361,11 @@ def test_bootstrap_round_trip() -> None:
     assert encode_bootstrap(decode_bootstrap(encode_bootstrap(BOOTSTRAP))) == encode_bootstrap(BOOTSTRAP)
 
 
-@pytest.mark.parametrize("data", [b"", b"\xff", encode((FORMAT + 1, BOOTSTRAP)), encode((BASE_FORMAT, 5))])
+@pytest.mark.parametrize(
+    "data",
+    [b"", b"\xff", encode((FORMAT + 1, BOOTSTRAP)), encode((BASE_FORMAT, 5))],
+    ids=["empty", "garbage", "newer format", "wrong type"],
+)
 def test_newer_or_invalid_bootstrap_is_rejected(data: bytes) -> None:
     with pytest.raises(IncompatibleVersion):
         decode_bootstrap(data)
@@ -292,12 +373,12 @@ def test_newer_or_invalid_bootstrap_is_rejected(data: bytes) -> None:
 
 CHANGES = st.builds(
     MembershipChange,
-    st.sampled_from(MembershipChangeKind),
-    st.integers(1, (1 << 64) - 1),
-    st.text(max_size=70),
-    st.text(max_size=70),
-    st.booleans(),
-    st.integers(0, (1 << 64) - 1),
+    kind=st.sampled_from(MembershipChangeKind),
+    store_id=st.integers(1, (1 << 64) - 1),
+    name=st.text(max_size=70),
+    address=st.text(max_size=70),
+    promote=st.booleans(),
+    replaces=st.integers(0, (1 << 64) - 1),
 )
 
 
@@ -341,8 +422,8 @@ def test_invalid_membership_changes_are_not_encoded(
 
 def test_to_core_keeps_only_kind_and_store_id() -> None:
     changes = (
-        MembershipChange(MembershipChangeKind.ADD_VOTER, 6),
-        MembershipChange(MembershipChangeKind.REMOVE, 2),
+        MembershipChange(MembershipChangeKind.ADD_VOTER, store_id=6),
+        MembershipChange(MembershipChangeKind.REMOVE, store_id=2),
     )
     assert to_core(changes).changes == (
         MemberChange(ChangeKind.ADD_VOTER, 6),
@@ -353,13 +434,14 @@ def test_to_core_keeps_only_kind_and_store_id() -> None:
 @pytest.mark.parametrize(
     "data",
     [
-        b"\xff\xff",
-        b"",
-        encode((FORMAT + 1, (CHANGE,))),
-        encode((FORMAT, ((9, 1),))),  # unknown kind
-        encode((FORMAT, ())),  # no changes
-        encode((FORMAT, ((3, 0),))),  # store id 0
-        encode((FORMAT, ((1, 1), (3, 1)))),  # duplicate store id
+        pytest.param(b"\xff\xff", id="garbage"),
+        pytest.param(b"", id="empty"),
+        pytest.param(encode((FORMAT + 1, (CHANGE,))), id="newer format"),
+        pytest.param(encode((FORMAT, ())), id="no changes"),
+        # A raw change is (kind, store id).
+        pytest.param(encode((FORMAT, ((9, 1),))), id="unknown kind"),
+        pytest.param(encode((FORMAT, ((3, 0),))), id="store id 0"),
+        pytest.param(encode((FORMAT, ((1, 1), (3, 1)))), id="duplicate store id"),
     ],
 )
 def test_newer_or_invalid_membership_change_is_rejected(data: bytes) -> None:

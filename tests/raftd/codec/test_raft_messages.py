@@ -24,8 +24,11 @@ from raftd.raft.types import MAX_TERM, Configuration, Entry, EntryType, Snapshot
 NUMBER = st.integers(0, MAX_TERM)
 BOOL = st.booleans()
 STORE_ID = st.integers(1, 2**64 - 1)
-ENTRIES = st.builds(Entry, NUMBER, NUMBER, st.sampled_from(EntryType), st.binary(max_size=30))
-ENDPOINTS = (st.just(7), st.just(9))  # sender and recipient
+ENTRIES = st.builds(
+    Entry, term=NUMBER, index=NUMBER, type=st.sampled_from(EntryType), data=st.binary(max_size=30)
+)
+SENDER = st.just(7)
+RECEIVER = st.just(9)
 CONFIGURATIONS = st.builds(
     lambda voters, learners, outgoing: Configuration(
         tuple(voters), tuple(learners - voters), tuple(outgoing)
@@ -34,25 +37,60 @@ CONFIGURATIONS = st.builds(
     st.sets(STORE_ID, max_size=3),
     st.sets(STORE_ID, max_size=5),
 )
-SNAPSHOTS = st.builds(Snapshot, NUMBER, NUMBER, CONFIGURATIONS, NUMBER)
+SNAPSHOTS = st.builds(Snapshot, index=NUMBER, term=NUMBER, configuration=CONFIGURATIONS, size_bytes=NUMBER)
 MESSAGES: st.SearchStrategy[Message] = st.one_of(
-    st.builds(RequestVote, *ENDPOINTS, NUMBER, NUMBER, NUMBER, BOOL, BOOL, NUMBER, NUMBER),
-    st.builds(RequestVoteReply, *ENDPOINTS, NUMBER, BOOL, BOOL, NUMBER, NUMBER),
+    st.builds(
+        RequestVote,
+        sender=SENDER,
+        receiver=RECEIVER,
+        term=NUMBER,
+        last_log_index=NUMBER,
+        last_log_term=NUMBER,
+        pre_vote=BOOL,
+        transfer=BOOL,
+        commit=NUMBER,
+        commit_term=NUMBER,
+    ),
+    st.builds(
+        RequestVoteReply,
+        sender=SENDER,
+        receiver=RECEIVER,
+        term=NUMBER,
+        granted=BOOL,
+        pre_vote=BOOL,
+        commit=NUMBER,
+        commit_term=NUMBER,
+    ),
     st.builds(
         AppendEntries,
-        *ENDPOINTS,
-        NUMBER,
-        NUMBER,
-        NUMBER,
-        st.lists(ENTRIES, max_size=3).map(tuple),
-        NUMBER,
-        NUMBER,
-        BOOL,
+        sender=SENDER,
+        receiver=RECEIVER,
+        term=NUMBER,
+        prev_log_index=NUMBER,
+        prev_log_term=NUMBER,
+        entries=st.lists(ENTRIES, max_size=3).map(tuple),
+        leader_commit=NUMBER,
+        round=NUMBER,
+        heartbeat=BOOL,
     ),
-    st.builds(InstallSnapshotReply, *ENDPOINTS, NUMBER, BOOL, NUMBER),
-    st.builds(TimeoutNow, *ENDPOINTS, NUMBER),
     st.builds(
-        AppendEntriesReply, *ENDPOINTS, NUMBER, BOOL, NUMBER, NUMBER, NUMBER, NUMBER, NUMBER, BOOL, BOOL, BOOL
+        InstallSnapshotReply, sender=SENDER, receiver=RECEIVER, term=NUMBER, success=BOOL, match_index=NUMBER
+    ),
+    st.builds(TimeoutNow, sender=SENDER, receiver=RECEIVER, term=NUMBER),
+    st.builds(
+        AppendEntriesReply,
+        sender=SENDER,
+        receiver=RECEIVER,
+        term=NUMBER,
+        success=BOOL,
+        match_index=NUMBER,
+        reject_index=NUMBER,
+        hint_index=NUMBER,
+        hint_term=NUMBER,
+        round=NUMBER,
+        heartbeat=BOOL,
+        lost_entries=BOOL,
+        watched=BOOL,
     ),
 )
 NEWER_FIELD = b"\xa2\x06\x00"
@@ -64,7 +102,7 @@ def test_message_round_trip(message: Message) -> None:
     assert decode_message(pb.RaftMessage.FromString(encode_message(message).SerializeToString())) == message
 
 
-@given(st.builds(InstallSnapshot, *ENDPOINTS, NUMBER, SNAPSHOTS))
+@given(st.builds(InstallSnapshot, sender=SENDER, receiver=RECEIVER, term=NUMBER, snapshot=SNAPSHOTS))
 def test_install_snapshot_round_trip(message: InstallSnapshot) -> None:
     assert INSTALL_SNAPSHOT.from_message(INSTALL_SNAPSHOT.to_message(message)) == message
 
@@ -76,12 +114,15 @@ def test_every_core_message_has_wire_type() -> None:
 
 def test_unknown_fields_are_ignored() -> None:
     newer = pb.TimeoutNow.FromString(pb.TimeoutNow(term=3).SerializeToString() + NEWER_FIELD)
-    assert decode_message(pb.RaftMessage(timeout_now=newer)) == TimeoutNow(0, 0, 3)
+    assert decode_message(pb.RaftMessage(timeout_now=newer)) == TimeoutNow(sender=0, receiver=0, term=3)
 
 
-def test_unknown_message_and_entry_types_are_rejected() -> None:
+def test_unknown_message_type_is_rejected() -> None:
     with pytest.raises(IncompatibleVersion, match="message type"):
         decode_message(pb.RaftMessage.FromString(NEWER_FIELD))
+
+
+def test_unknown_entry_type_is_rejected() -> None:
     append = pb.AppendEntries(entries=[pb.Entry(type=pb.EntryType.ValueType(9))])
     with pytest.raises(IncompatibleVersion, match="EntryType 9"):
         decode_message(pb.RaftMessage(append_entries=append))

@@ -31,8 +31,8 @@ def test_newer_features_detects_records_fields_and_enum_values() -> None:
         OK = 1
         LATER = 9
 
-    assert list(newer_features((Cancel(1), Condition.OK), OLD_FORMAT)) == []
-    newer = (UseFormat(FORMAT), Cancel(1, by="ada"), Condition.LATER)
+    assert list(newer_features((Cancel(task_id=1), Condition.OK), OLD_FORMAT)) == []
+    newer = (UseFormat(FORMAT), Cancel(task_id=1, by="ada"), Condition.LATER)
     assert list(newer_features(newer, OLD_FORMAT)) == ["UseFormat", "Cancel.by", "Condition.LATER"]
 
 
@@ -45,10 +45,10 @@ def test_newer_features_detects_settings(monkeypatch: pytest.MonkeyPatch) -> Non
 
 @previous_format()
 def test_newer_command_is_not_encoded_in_old_format() -> None:
-    header = Header(1, 1, format=OLD_FORMAT)
-    assert encode_batch(Batch(header, (Cancel(1),)))
+    header = Header(cluster_time_ms=1, random_u64=1, format=OLD_FORMAT)
+    assert encode_batch(Batch(header, (Cancel(task_id=1),)))
     with pytest.raises(ValueError, match=f"UseFormat is newer than format {OLD_FORMAT}"):
-        encode_batch(Batch(header, (Cancel(1), UseFormat(FORMAT))))
+        encode_batch(Batch(header, (Cancel(task_id=1), UseFormat(FORMAT))))
 
 
 @given(seeds, lengths)
@@ -60,7 +60,7 @@ def test_state_uses_only_features_of_active_format(seed: int, length: int) -> No
     for number in range(BASE_FORMAT, FORMAT):
         machine = StateMachine(State(SMALL_LIMITS))
         history_generator = HistoryGenerator(seed)
-        machine.apply_bootstrap(1, BOOTSTRAP)
+        machine.apply_bootstrap(index=1, bootstrap=BOOTSTRAP)
         machine.state.format = number
         for index in range(2, length + 2):
             entry = history_generator.entry(machine.state)
@@ -101,20 +101,27 @@ def is_compatible(released: str, current: str) -> bool:
     return keeps_name and keeps_types and old_default == new_default
 
 
-def test_breaking_schema_changes_are_detected() -> None:
-    released = {"A": ["one int", "two B | C = ''"], "tag of A": ["1"]}
-    extended = {"A": ["one int", "two B | D | C = ''", "three int = 0"], "tag of A": ["1"], "D": []}
-    assert breaking_changes(released, extended) == []
+SAMPLE_SCHEMA = {"A": ["one int", "two B | C = ''"], "tag of A": ["1"]}
 
-    for broken in (
-        {"A": ["one int"]},
-        {"A": ["two B | C = ''", "one int"]},
-        {"A": ["one str", "two B | C = ''"]},
-        {"A": ["one int", "two B | C = 'x'"]},
-        {"A": ["one int", "two B = ''"]},
-        {"tag of A": ["2"]},
-    ):
-        assert breaking_changes(released, released | broken)
+
+def test_schema_additions_are_compatible() -> None:
+    extended = {"A": ["one int", "two B | D | C = ''", "three int = 0"], "tag of A": ["1"], "D": []}
+    assert breaking_changes(SAMPLE_SCHEMA, extended) == []
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param({"A": ["one int"]}, id="field removed"),
+        pytest.param({"A": ["two B | C = ''", "one int"]}, id="fields reordered"),
+        pytest.param({"A": ["one str", "two B | C = ''"]}, id="type changed"),
+        pytest.param({"A": ["one int", "two B | C = 'x'"]}, id="default changed"),
+        pytest.param({"A": ["one int", "two B = ''"]}, id="union narrowed"),
+        pytest.param({"tag of A": ["2"]}, id="tag changed"),
+    ],
+)
+def test_breaking_schema_changes_are_detected(change: dict[str, list[str]]) -> None:
+    assert breaking_changes(SAMPLE_SCHEMA, SAMPLE_SCHEMA | change)
 
 
 @pytest.mark.parametrize("number", range(BASE_FORMAT, FORMAT + 1))

@@ -26,13 +26,18 @@ from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, submission
 from tests.support.reasons import task_error
 
 LENGTH_PREFIX_BYTES = 4
+# Records are encoded as arrays. These are the positions of the fields that tests access.
+SLICE_HEAD = 0
+SLICE_TASKS = 4
+HEAD_MEMBERS = 6
+MEMBER_STATUS = 3
 CRASHED = Attempt(
-    1,
-    "n1",
-    0,
-    1,
-    FencingToken(1, 1),
-    1,
+    number=1,
+    node="n1",
+    slot=0,
+    incarnation=1,
+    token=FencingToken(epoch=1, counter=1),
+    occupied_at_ms=1,
     outcome=AttemptOutcome.CRASHED,
     reason=task_error("x" * MAX_REASON_CHARS),
 )
@@ -41,15 +46,18 @@ CRASHED = Attempt(
 def make_busy_world() -> SchedulerWorld:
     """Return a cluster with tasks in many states. The golden snapshots depend on this exact history."""
     world = SchedulerWorld(["n1", "n2", "n3"], slots=2, settings=Settings(max_queue=12_345, crash_limit=4))
-    job = world.submit_array(6, max_failures=3, retries=1)
+    job = world.submit_array(count=6, max_failures=3, retries=1)
     world.run(job.task_ids[0])
     world.run(job.task_ids[1], AttemptOutcome.FAILED)
+
     blob_task = world.submit("render-tile", priority=4)
     world.occupy(blob_task, "n2")
-    world.vacate(blob_task, result=BlobRef("ab" * 32, 9), locations=("n1", "n2"))
+    world.vacate(blob_task, result=BlobRef("ab" * 32, size_bytes=9), locations=("n1", "n2"))
+
     inline_task = world.submit(priority=-4)
     world.occupy(inline_task, "n2")
     world.vacate(inline_task, result=b"")
+
     world.occupy(job.task_ids[2], "n1", 1)
     world.cancel(job.task_ids[2])
     world.submit(run_timeout_ms=5)
@@ -61,6 +69,7 @@ def test_state_round_trip() -> None:
     world = make_busy_world()
     state = decode_snapshot(encode_snapshot(world.state.freeze()))
     invariants.check(state)
+
     assert invariants.state_hash(state) == invariants.state_hash(world.state)
     assert state.freeze() == world.state.freeze()
     assert state.bootstrap == BOOTSTRAP
@@ -74,12 +83,12 @@ def test_empty_state_round_trip() -> None:
 
 MEMBERS = st.builds(
     MemberRecord,
-    st.text(max_size=70),
-    st.integers(1, (1 << 64) - 1),
-    st.text(max_size=70),
-    st.sampled_from(MemberStatus),
-    st.booleans(),
-    st.integers(0, (1 << 64) - 1),
+    name=st.text(max_size=70),
+    store_id=st.integers(1, (1 << 64) - 1),
+    address=st.text(max_size=70),
+    status=st.sampled_from(MemberStatus),
+    promote=st.booleans(),
+    replaces=st.integers(0, (1 << 64) - 1),
 )
 
 
@@ -90,7 +99,8 @@ def test_membership_round_trip_preserves_order(members: list[MemberRecord], remo
     state.removed_stores = removed
     encoded = list(encode_snapshot(state.freeze()))
     decoded = decode_snapshot(encoded)
-    assert (decoded.members, decoded.removed_stores) == (tuple(members), removed)
+    assert decoded.members == tuple(members)
+    assert decoded.removed_stores == removed
     assert invariants.state_hash(decoded) == invariants.state_hash(state)
     assert list(encode_snapshot(decoded.freeze())) == encoded
 
@@ -102,11 +112,12 @@ def encode_frame(value: object) -> bytes:
 
 def test_unknown_enum_value_is_rejected() -> None:
     slices = list(encode_snapshot(make_busy_world().state.freeze()))
-    head = msgspec.msgpack.decode(slices[1][LENGTH_PREFIX_BYTES:])
-    members = head[0][6]
-    members[0][3] = 9  # the first member's status
+    head_slice = msgspec.msgpack.decode(slices[1][LENGTH_PREFIX_BYTES:])
+    member, *_ = head_slice[SLICE_HEAD][HEAD_MEMBERS]
+    member[MEMBER_STATUS] = 9
+
     with pytest.raises(StorageError, match="Invalid enum value 9"):
-        decode_snapshot([slices[0], encode_frame(head), *slices[2:]])
+        decode_snapshot([slices[0], encode_frame(head_slice), *slices[2:]])
 
 
 @given(st.integers(1, 400))
@@ -123,7 +134,8 @@ def test_equal_states_have_equal_bytes() -> None:
     task_ids = [world.submit(), world.submit()]
     for slot, task_id in enumerate(task_ids):
         world.occupy(task_id, "n1", slot)
-    world.apply(*[SetPriority(3, task_id) for task_id in task_ids])  # now both have the same spec object
+    # After this, both tasks have the same spec object.
+    world.apply(*[SetPriority(priority=3, task_id=task_id) for task_id in task_ids])
 
     restored = SchedulerWorld()
     restored.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
@@ -136,7 +148,7 @@ def test_equal_states_have_equal_bytes() -> None:
 def test_shared_specs_are_stored_once() -> None:
     world = SchedulerWorld(["n1"])
     spec = TaskSpec("noop", payload=b"p" * 100_000)
-    job = world.accept(submission("job", spec, ArrayRange(0, 999)))
+    job = world.accept(submission("job", spec, ArrayRange(first_index=0, last_index=999)))
     slices = list(encode_snapshot(world.state.freeze()))
     assert sum(map(len, slices)) < 250_000
     state = decode_snapshot(slices)
@@ -146,7 +158,7 @@ def test_shared_specs_are_stored_once() -> None:
 def test_slice_size_is_limited() -> None:
     world = SchedulerWorld(["n1"])
     for part in range(3):
-        world.accept(submission(f"job-{part}", TaskSpec("noop"), ArrayRange(0, 999)))
+        world.accept(submission(f"job-{part}", TaskSpec("noop"), ArrayRange(first_index=0, last_index=999)))
     for number in range(20):
         world.accept(submission(f"big-{number}", TaskSpec("noop", payload=bytes(200_000))))
     # Tasks with many attempts, long reasons and large inline results.
@@ -157,8 +169,8 @@ def test_slice_size_is_limited() -> None:
     _, *slices = encode_snapshot(world.state.freeze())
     for data in slices:
         assert len(data) < 600_000
-        task_count += len(msgspec.msgpack.decode(data[LENGTH_PREFIX_BYTES:])[4])  # Slice.tasks
-    assert task_count == 3_020
+        task_count += len(msgspec.msgpack.decode(data[LENGTH_PREFIX_BYTES:])[SLICE_TASKS])
+    assert task_count == 3 * 1_000 + 20
 
 
 def make_snapshot() -> bytes:
@@ -186,7 +198,8 @@ def test_garbage_is_rejected() -> None:
 
 def test_duplicate_task_ids_are_rejected() -> None:
     world = SchedulerWorld(["n1"])
-    first, second = world.task(world.submit()), world.task(world.submit())
+    first = world.task(world.submit())
+    second = world.task(world.submit())
     frozen = dataclasses.replace(world.state.freeze(), tasks=({1: second, 2: first, 3: second},))
     with pytest.raises(StorageError, match="duplicate"):
         decode_snapshot(encode_snapshot(frozen))
@@ -201,6 +214,8 @@ def test_newer_snapshot_format_is_rejected() -> None:
 def test_snapshots_of_older_builds_are_readable(number: int) -> None:
     expected = make_busy_world().state
     expected.format = number
-    state = decode_snapshot([golden(f"snapshot-{number}", b"".join(encode_snapshot(expected.freeze())))])
+    current_encoding = b"".join(encode_snapshot(expected.freeze()))
+
+    state = decode_snapshot([golden(f"snapshot-{number}", current_encoding)])
     invariants.check(state)
     assert invariants.state_hash(state) == invariants.state_hash(expected)

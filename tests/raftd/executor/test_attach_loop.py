@@ -56,20 +56,20 @@ class AttachHarness:
         self.supervisor_deadlines: list[int] = []
         self.running: asyncio.Task[None] | None = None
         self.loop = AttachLoop(
-            ExecutorConfig(
+            config=ExecutorConfig(
                 NodeConfig(Path("unused"), slots=2),
                 store_id=9,
                 name="n5",
                 kinds=("noop",),
                 progress_ms=10,
             ),
-            1,
-            self.incarnations.next,
-            self.leaders,
-            self.network,
-            self.slots,
-            self.clock,
-            self.supervisor_deadlines.append,
+            incarnation=1,
+            next_incarnation=self.incarnations.next,
+            leaders=self.leaders,
+            transport=self.network,
+            attempts=self.slots,
+            clock=self.clock,
+            set_lease=self.supervisor_deadlines.append,
         )
 
     async def wait_until_attached(self, name: str = "n1") -> None:
@@ -80,7 +80,17 @@ class AttachHarness:
 
 
 def make_report(task_id: int) -> AttemptFinished:
-    return AttemptFinished(task_id, 1, token(task_id), AttemptOutcome.SUCCEEDED, None, None, (), 1, 2)
+    return AttemptFinished(
+        task_id=task_id,
+        attempt=1,
+        token=token(task_id),
+        outcome=AttemptOutcome.SUCCEEDED,
+        reason=None,
+        result=None,
+        blob_locations=(),
+        started_at_ms=1,
+        finished_at_ms=2,
+    )
 
 
 @asynccontextmanager
@@ -102,8 +112,12 @@ async def test_hello_contains_identity_and_running_attempts() -> None:
     async with start_harness() as harness:
         await harness.wait_until_attached()
         hello = harness.n1.hellos[0]
-        assert (hello.store_id, hello.name, hello.incarnation) == (9, "n5", 1)
-        assert (hello.slots, hello.kinds, hello.running) == (2, ("noop",), ())
+        assert hello.store_id == 9
+        assert hello.name == "n5"
+        assert hello.incarnation == 1
+        assert hello.slots == 2
+        assert hello.kinds == ("noop",)
+        assert hello.running == ()
 
 
 async def test_lease_starts_when_heartbeat_is_sent() -> None:
@@ -171,7 +185,7 @@ async def test_report_is_resent_until_recorded() -> None:
         harness.n2.desired = {token(1): make_assignment(1)}
         harness.leaders.set(("n2", "nowhere:2"))
         await eventually(lambda: reported_tokens(harness.n2) == [token(1)], WAIT_S, "the resent report")
-        await asyncio.wait_for(harness.loop.leave(0), WAIT_S)
+        await asyncio.wait_for(harness.loop.leave(limit_ms=0), WAIT_S)
         assert harness.slots.calls == []
 
         harness.leaders.set(("n1", "nowhere:1"))
@@ -187,7 +201,7 @@ async def test_leaving_flag_accompanies_reports_to_every_leader() -> None:
         harness.n1.heartbeat_ms = 60_000
         assert not any(message.leaving for message in harness.n1.received)
 
-        await harness.loop.leave(0)
+        await harness.loop.leave(limit_ms=0)
         harness.loop.on_finished(make_report(1))
         await eventually(lambda: harness.n1.finished, WAIT_S, "the report")
         [report_message] = [message for message in harness.n1.received if message.finished]
@@ -203,17 +217,27 @@ async def test_leaving_is_sent_without_running_attempts() -> None:
         harness.n1.heartbeat_ms = 60_000
         await harness.wait_until_attached()
         await harness.wait_for_lease()
-        await harness.loop.leave(0)
+        await harness.loop.leave(limit_ms=0)
         await eventually(lambda: harness.n1.received[-1].leaving, WAIT_S, "the report to the leader")
 
 
 async def test_late_rejection_does_not_prevent_lease_release() -> None:
     async with start_harness() as harness:
         await harness.wait_until_attached()
-        await harness.loop.leave(0)
+        await harness.loop.leave(limit_ms=0)
         harness.n1.recording = False
         harness.loop.on_finished(
-            AttemptFinished(1, 1, token(1), AttemptOutcome.NOT_STARTED, None, None, (), 0, 2)
+            AttemptFinished(
+                task_id=1,
+                attempt=1,
+                token=token(1),
+                outcome=AttemptOutcome.NOT_STARTED,
+                reason=None,
+                result=None,
+                blob_locations=(),
+                started_at_ms=0,
+                finished_at_ms=2,
+            )
         )
         release = asyncio.create_task(harness.loop.release_lease())
         await eventually(lambda: harness.n1.received[-1].stopped, WAIT_S, "the lease release")
@@ -226,7 +250,7 @@ async def test_large_report_backlog_is_flushed() -> None:
         sent = len(harness.n1.finished)
         for task_id in range(1, 601):
             harness.loop.on_finished(make_report(task_id))
-        await asyncio.wait_for(harness.loop.leave(0), WAIT_S)
+        await asyncio.wait_for(harness.loop.leave(limit_ms=0), WAIT_S)
         assert len(harness.n1.finished) - sent == 600
 
 
@@ -236,10 +260,10 @@ async def test_large_results_are_sent_in_several_messages() -> None:
         await harness.wait_until_attached()
         for task_id in range(1, 21):
             harness.loop.on_finished(replace(make_report(task_id), result=bytes(256 * 1024)))
-        await asyncio.wait_for(harness.loop.leave(0), WAIT_S)
+        await asyncio.wait_for(harness.loop.leave(limit_ms=0), WAIT_S)
         counts = [len(message.finished) for message in harness.n1.received]
         assert sum(counts) == 20
-        assert max(counts) == 4
+        assert max(counts) == 4  # 1 MiB per message
 
 
 async def test_reports_to_busy_leader_are_batched() -> None:
@@ -291,9 +315,10 @@ async def test_attempt_lease_starts_when_heartbeat_is_sent() -> None:
         await eventually(lambda: harness.n1.heartbeats, WAIT_S, "a heartbeat")
         sent_ms = harness.clock.now_ms
         harness.clock.now_ms += 400
-        attempt_lease = AttemptLease(token(1), 50_000)
+        attempt_lease = AttemptLease(token(1), lease_ms=50_000)
         harness.n1.push(AttachDown(renewal=Renewal(harness.n1.heartbeats[0].sequence, (attempt_lease,))))
         await harness.wait_for_lease()
+
         assert harness.slots.leases == {token(1): sent_ms + 50_000}
 
 
@@ -316,7 +341,7 @@ async def test_new_incarnation_waits_for_old_attempts_to_die() -> None:
         harness.loop.on_finished(None)
         await eventually(lambda: len(harness.n1.hellos) > hello_count, WAIT_S, "another Hello")
         assert harness.n1.hellos[-1].incarnation == 2
-        assert 0 in harness.slots.deadlines
+        assert 0 in harness.slots.deadlines  # the old lease was dropped
 
 
 async def test_full_disk_delays_the_next_incarnation_and_is_logged_once(

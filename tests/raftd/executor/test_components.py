@@ -76,7 +76,7 @@ def test_reconciliation(case: ReconcileCase) -> None:
 
 def test_lease_starts_at_send_time_and_never_shrinks() -> None:
     clock = FakeClock()
-    lease = Lease(clock, 1_000)
+    lease = Lease(clock, lease_ms=1_000)
     assert not lease.valid
 
     first = lease.next_heartbeat()
@@ -94,8 +94,9 @@ def test_lease_starts_at_send_time_and_never_shrinks() -> None:
 
 def test_expired_lease_can_be_renewed() -> None:
     clock = FakeClock()
-    lease = Lease(clock, 1_000)
+    lease = Lease(clock, lease_ms=1_000)
     assert lease.renew(lease.next_heartbeat())
+
     late = lease.next_heartbeat()
     clock.now_ms += 1_000
     assert lease.renew(late) is None, "the renewed lease would already have expired"
@@ -104,7 +105,7 @@ def test_expired_lease_can_be_renewed() -> None:
 
 
 def test_dropped_lease_ignores_earlier_heartbeats() -> None:
-    lease = Lease(FakeClock(), 1_000)
+    lease = Lease(FakeClock(), lease_ms=1_000)
     early = lease.next_heartbeat()
     lease.drop()
     assert lease.renew(early) is None
@@ -113,7 +114,7 @@ def test_dropped_lease_ignores_earlier_heartbeats() -> None:
 
 def test_renewal_slower_than_the_lease_has_no_effect() -> None:
     clock = FakeClock()
-    lease = Lease(clock, 1_000)
+    lease = Lease(clock, lease_ms=1_000)
     sequence = lease.next_heartbeat()
     clock.now_ms += 1_000
     assert lease.renew(sequence) is None
@@ -139,13 +140,38 @@ def test_frame_decoding_is_independent_of_chunk_boundaries(
 
 
 def test_request_and_report_round_trip() -> None:
-    request = RunRequest(3, 2, "1.9", "noop", ("a",), b"p", {"K": "v"}, None, 5, 6, 7, 8)
-    report = AttemptReport("1.9", "failed", task_error("why"), "file", b"", b"/some/where\xff", 1, 2, True)
+    request = RunRequest(
+        task_id=3,
+        attempt=2,
+        token="1.9",
+        kind="noop",
+        args=("a",),
+        payload=b"p",
+        env={"K": "v"},
+        array_index=None,
+        deadline_ms=5,
+        inline_bytes=6,
+        result_limit_bytes=7,
+        node_limit_bytes=8,
+    )
+    report = AttemptReport(
+        token="1.9",
+        outcome="failed",
+        reason=task_error("why"),
+        result="file",
+        data=b"",
+        path=b"/some/where\xff",
+        started_at_ms=1,
+        finished_at_ms=2,
+        sigterm=True,
+    )
     assert Decoder().feed(encode(request) + encode(report)) == [request, report]
 
 
 def test_supervisor_message_round_trip() -> None:
-    message = SupervisorMessage(Op.EXITED, 3, 1 << 31, 4_000_000, -1, ExitCause.EXPIRED)
+    message = SupervisorMessage(
+        Op.EXITED, slot=3, serial=1 << 31, pid=4_000_000, value=-1, cause=ExitCause.EXPIRED
+    )
     data = message.encode()
     assert len(data) == MESSAGE_BYTES
     decoded = decode(data)
@@ -154,7 +180,7 @@ def test_supervisor_message_round_trip() -> None:
 
 
 def test_descendants_and_children() -> None:
-    table = {1: 0, 10: 1, 11: 10, 12: 11, 20: 1, 21: 20}
+    table = {1: 0, 10: 1, 11: 10, 12: 11, 20: 1, 21: 20}  # pid -> parent pid
     assert syscalls.descendants((10,), table) == {11, 12}
     assert syscalls.children(1, table) == {10, 20}
 
@@ -166,10 +192,10 @@ def test_process_tables_of_ps_and_proc_agree() -> None:
 @pytest.mark.parametrize(
     ("status", "expected"),
     [
-        (0, ""),
-        (3 << 8, "exit status 3"),
-        (15, "killed by signal 15 (SIGTERM)"),
-        (11 | 128, "killed by signal 11 (SIGSEGV)"),  # with the core dump flag
+        pytest.param(0, "", id="success"),
+        pytest.param(3 << 8, "exit status 3", id="exit status in high byte"),
+        pytest.param(15, "killed by signal 15 (SIGTERM)", id="signal"),
+        pytest.param(11 | 128, "killed by signal 11 (SIGSEGV)", id="signal with core dump flag"),
     ],
 )
 def test_status_reason(status: int, expected: str) -> None:
@@ -186,15 +212,20 @@ def test_tasks_do_not_inherit_raftd_variables(tmp_path: Path, monkeypatch: pytes
 
 
 def test_lease_clock_includes_suspend_unless_excluded(monkeypatch: pytest.MonkeyPatch) -> None:
-    awake_ms, asleep_ms = 5_000, 3_600_000
+    awake_ms = 5_000
+    asleep_ms = 3_600_000
     clocks = {time.CLOCK_MONOTONIC: awake_ms, time.CLOCK_BOOTTIME: awake_ms + asleep_ms}
     monkeypatch.setattr(time, "clock_gettime_ns", lambda number: clocks[number] * 1_000_000)
     monkeypatch.setattr(syscalls._Clock, "clock_id", syscalls._Clock.clock_id)
-    assert (syscalls.includes_suspend(), syscalls.boottime_ms()) == (True, awake_ms + asleep_ms)
+    assert syscalls.includes_suspend()
+    assert syscalls.boottime_ms() == awake_ms + asleep_ms
+
     syscalls.exclude_suspend()
-    assert (syscalls.includes_suspend(), syscalls.boottime_ms()) == (False, awake_ms)
+    assert not syscalls.includes_suspend()
+    assert syscalls.boottime_ms() == awake_ms
 
 
 def test_parents_are_listed_before_their_children() -> None:
     """Processes are killed in this order, so that none sees its child die. A child can have a lower id."""
-    assert descendants_in_order([9], {1: 5, 5: 7, 7: 9, 3: 4}) == [7, 5, 1]
+    parent_by_pid = {1: 5, 5: 7, 7: 9, 3: 4}
+    assert descendants_in_order(roots=[9], table=parent_by_pid) == [7, 5, 1]

@@ -18,4 +18,4 @@ def test_raftd_directory_is_first_on_path(tmp_path: Path, monkeypatch: pytest.Mo
         (f"{tmp_path}/raftd", "/linked/bin:/usr/bin:/venv/bin"),
     ):
         monkeypatch.setattr(sys, "argv", [script])
-        assert ExecutorConfig(NodeConfig(tmp_path), 1, "n1").base_env()["PATH"] == path
+        assert ExecutorConfig(NodeConfig(tmp_path), store_id=1, name="n1").base_env()["PATH"] == path

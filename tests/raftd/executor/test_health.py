@@ -29,11 +29,16 @@ def break_disk_and_fail(directory: Path) -> str:
 
 async def test_failure_counts_as_crash_only_if_probe_fails(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
-        assert (await harness.run(make_assignment(1, "shell", "false"))).outcome is AttemptOutcome.FAILED
+        report = await harness.run(make_assignment(1, "shell", "false"))
+        assert report.outcome is AttemptOutcome.FAILED
+
         script = break_disk_and_fail(tmp_path)
         report = await harness.run(make_assignment(2, "shell", "sh", "-c", script))
         assert report.outcome is AttemptOutcome.CRASHED
-        assert (await harness.run(make_assignment(3, "shell", "true"))).outcome is AttemptOutcome.NOT_STARTED
+
+        # The node is now unhealthy.
+        report = await harness.run(make_assignment(3, "shell", "true"))
+        assert report.outcome is AttemptOutcome.NOT_STARTED
 
 
 async def test_input_that_never_fits_is_not_requeued_forever(tmp_path: Path) -> None:
@@ -44,7 +49,8 @@ async def test_input_that_never_fits_is_not_requeued_forever(tmp_path: Path) -> 
         ):
             harness.store.pending_errors = [StorageError("no space")]
             task = replace(make_assignment(task_id, "shell", "true"), attempt=task_id, files={"in": "0" * 64})
-            assert (await harness.run(task)).outcome is outcome
+            report = await harness.run(task)
+            assert report.outcome is outcome
         assert not harness.executor.slots.health_error
 
 
@@ -58,10 +64,11 @@ def test_unhealthy_node_requeues_only_unstarted_attempts() -> None:
 
 
 def test_node_is_stuck_only_if_all_attempts_are_unkillable() -> None:
-    world = SlotWorld(2)
+    world = SlotWorld(slots=2)
     for slot in (0, 1):
         world.assign(slot + 1, slot=slot)
         world.start_next(slot)
+
     for task_id, is_stuck in ((1, False), (2, True)):
         world.stop(task_id, StopReason.DRAINED)
         world.advance_time(2 * GRACE_MS + KILL_TIMEOUT_MS)
@@ -70,14 +77,21 @@ def test_node_is_stuck_only_if_all_attempts_are_unkillable() -> None:
 
 async def test_chunk_with_failed_call_is_requeued_if_probe_fails(tmp_path: Path) -> None:
     script = break_disk_and_fail(tmp_path)
-    disable_time_limit = "from raftd.tasks import chunks; chunks.SLOW_CALL_S = chunks.LIMIT_S = 100"
-    rows = [
-        pickle.dumps((code,)) for code in (disable_time_limit, f"import os; assert not os.system({script!r})")
-    ]
+    disable_time_limit = """
+from raftd.tasks import chunks
+chunks.SLOW_CALL_S = chunks.LIMIT_S = 100
+"""
+    failing_call = f"""
+import os
+assert not os.system({script!r})
+"""
+    rows = [pickle.dumps((code,)) for code in (disable_time_limit, failing_call)]
     payload = dump_call(run_chunk, (partial(tuple, [exec]), rows), {})
+
     async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
         report = await harness.run(make_assignment(1, "python", PYTHON_VERSION, payload=payload))
-        assert (report.outcome, report.result) == (AttemptOutcome.CRASHED, None)
+        assert report.outcome == AttemptOutcome.CRASHED
+        assert report.result is None
 
 
 @pytest.mark.ci
@@ -97,9 +111,15 @@ async def test_node_is_unhealthy_while_slot_cannot_start(
             await harness.run(make_assignment(1, "shell", "sh", "-c", "kill -9 $PPID"))
         else:
             os.kill(harness.executor.supervisor.pid, signal.SIGKILL)
-            await eventually(lambda: harness.executor.slots.health_error, 60, "the node to become unhealthy")
-        assert (await harness.run(make_assignment(2, "shell", "true"))).outcome is AttemptOutcome.NOT_STARTED
+            await eventually(
+                lambda: harness.executor.slots.health_error, timeout_s=60, what="the node to become unhealthy"
+            )
+        report = await harness.run(make_assignment(2, "shell", "true"))
+        assert report.outcome is AttemptOutcome.NOT_STARTED
 
         venv.symlink_to(sys.prefix)
-        await eventually(lambda: not harness.executor.slots.health_error, 60, "the node to recover")
-        assert (await harness.run(make_assignment(3, "shell", "true"))).outcome is AttemptOutcome.SUCCEEDED
+        await eventually(
+            lambda: not harness.executor.slots.health_error, timeout_s=60, what="the node to recover"
+        )
+        report = await harness.run(make_assignment(3, "shell", "true"))
+        assert report.outcome is AttemptOutcome.SUCCEEDED

@@ -25,32 +25,35 @@ async def test_extra_slot_runs_attempts_during_wait(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(slot_core, "IDLE_TIMEOUT_MS", 100)
     async with ExecutorHarness(tmp_path) as harness:
         harness.leader.start(make_assignment(1, "sleep", "1000"), make_assignment(2))
-        await wait_until_started(harness, 1)
+        await wait_until_started(harness, task_id=1)
 
         with harness.executor.slots.declare_waiting(token(1)):
             # Nothing may be queued behind the waiting attempt.
-            assert (await harness.leader.wait_for_report(token(2))).outcome is AttemptOutcome.RETRACTED
+            report = await harness.leader.wait_for_report(token(2))
+            assert report.outcome is AttemptOutcome.RETRACTED
             await eventually(lambda: waiting_reports(harness)[-1] == [1], WAIT_S, "the wait to be reported")
-            assert (await harness.run(make_assignment(3))).outcome is AttemptOutcome.RETRACTED
+            report = await harness.run(make_assignment(3))
+            assert report.outcome is AttemptOutcome.RETRACTED
 
             harness.leader.start(make_assignment(4, "sleep", "1000", slot=1))
-            await wait_until_started(harness, 4)
+            await wait_until_started(harness, task_id=4)
             assert harness.executor.slots.slots_ready == 1, "added slots do not count"
-            pid = slot_pid(harness, 1)
+            pid = slot_pid(harness, index=1)
             harness.leader.stop(token(4))
             await harness.leader.wait_for_report(token(4))
 
         # The extra slot exits when idle, and restarts on demand.
         await eventually(lambda: waiting_reports(harness)[-1] == [], WAIT_S, "the wait to be cleared")
         await eventually(lambda: pid not in process_table(), WAIT_S, "the extra slot to exit")
-        assert (await harness.run(make_assignment(5, slot=1))).outcome is AttemptOutcome.SUCCEEDED
+        report = await harness.run(make_assignment(5, slot=1))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
         harness.leader.stop(token(1))
 
 
 async def test_wait_is_cleared_when_attempt_finishes(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         harness.leader.start(make_assignment(1, "sleep", "1000"))
-        await wait_until_started(harness, 1)
+        await wait_until_started(harness, task_id=1)
         with harness.executor.slots.declare_waiting(token(1)):
             await eventually(lambda: waiting_reports(harness)[-1] == [1], WAIT_S, "the wait to be reported")
             harness.leader.stop(token(1))

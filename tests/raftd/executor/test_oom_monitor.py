@@ -19,7 +19,7 @@ class FakeOomKiller:
     """Fakes the kernel's OOM kill counter."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.kills = 7
+        self.kills = 7  # kills from before raftd started
         monkeypatch.setattr(capacity, "count_oom_kills", lambda: self.kills)
 
 
@@ -32,7 +32,7 @@ async def test_oom_killer_prefers_tasks_to_raftd(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         report = await harness.run(make_assignment(1, "shell", "cat", "/proc/self/oom_score_adj"))
         assert isinstance(report.result, bytes)
-        assert int(report.result) == min(BASE_OOM_SCORE + 500, 1_000)
+        assert int(report.result) == min(BASE_OOM_SCORE + 500, 1_000)  # the kernel's maximum is 1000
 
 
 async def test_failure_reason_mentions_oom_kill(tmp_path: Path, oom: FakeOomKiller) -> None:
@@ -48,6 +48,7 @@ async def test_failure_reason_mentions_oom_kill(tmp_path: Path, oom: FakeOomKill
             assert report.outcome is AttemptOutcome.FAILED
             assert describe_reason(report.reason).startswith("out of memory: ")
 
+        # Other failures only mention the recent OOM kill.
         report = await harness.run(make_assignment(5, "shell", "sh", "-c", "echo worker died >&2; exit 1"))
         assert describe_reason(report.reason).startswith("exit status 1: worker died")
         assert "OOM killer" in describe_reason(report.reason)
@@ -101,6 +102,7 @@ def test_kernel_count_can_be_read() -> None:
         ("5:cpu:/\n4:memory:/docker/a", {"memory/memory.oom_control": 2}, 2),
         ("0::/", {}, 9),
     ],
+    ids=["own cgroup", "parent cgroup", "cgroup v1", "vmstat fallback"],
 )
 def test_other_cgroups_kills_are_ignored(
     tmp_path: Path, cgroup: str, counters: dict[str, int], expected: int

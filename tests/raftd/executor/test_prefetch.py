@@ -3,8 +3,11 @@
 import os
 import signal
 import socket
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from raftd.executor.slot_link import SlotLink
 from raftd.scheduler.state.attach import Assignment
@@ -78,12 +81,14 @@ async def test_queued_attempt_can_be_stopped_while_the_slot_is_suspended(tmp_pat
         harness.leader.stop(token(5))
         for task_id, outcome in ((4, AttemptOutcome.RETRACTED), (5, AttemptOutcome.CANCELLED)):
             report = await harness.leader.wait_for_report(token(task_id))
-            assert (report.outcome, report.started_at_ms) == (outcome, 0)
+            assert report.outcome == outcome
+            assert report.started_at_ms == 0
 
         os.kill(slot_pid(harness), signal.SIGCONT)
         release_pipe.write_bytes(b"x")
         for task_id in (2, 3, 6):
-            assert (await harness.leader.wait_for_report(token(task_id))).outcome is AttemptOutcome.SUCCEEDED
+            report = await harness.leader.wait_for_report(token(task_id))
+            assert report.outcome is AttemptOutcome.SUCCEEDED
 
 
 async def test_queued_attempts_survive_slot_crash(tmp_path: Path) -> None:
@@ -100,9 +105,8 @@ async def test_queued_attempts_survive_kill_of_running_attempt(tmp_path: Path) -
     async with make_harness_without_renewals(tmp_path, stop_grace_ms=0) as harness:
         await block_slot(harness, tmp_path, make_assignment(3), make_assignment(4))
         os.kill(slot_pid(harness), signal.SIGSTOP)
-        harness.leader.stop(
-            token(2)
-        )  # the suspended process cannot stop attempt 2, so raftd kills the process
+        # The suspended process cannot stop attempt 2, so raftd kills the process.
+        harness.leader.stop(token(2))
         outcomes = [(await harness.leader.wait_for_report(token(task_id))).outcome for task_id in (2, 3, 4)]
         assert outcomes == [AttemptOutcome.CANCELLED, AttemptOutcome.SUCCEEDED, AttemptOutcome.SUCCEEDED]
 
@@ -127,30 +131,58 @@ async def test_request_too_large_for_queue_is_delivered(tmp_path: Path) -> None:
 
 
 def make_request(task_id: int, payload: bytes = b"") -> RunRequest:
-    return RunRequest(task_id, 1, f"1.{task_id}", "noop", (), payload, {}, None, 5, 6, 7)
+    return RunRequest(
+        task_id=task_id,
+        attempt=1,
+        token=f"1.{task_id}",
+        kind="noop",
+        args=(),
+        payload=payload,
+        env={},
+        array_index=None,
+        deadline_ms=5,
+        inline_bytes=6,
+        result_limit_bytes=7,
+    )
 
 
-def test_queued_request_is_either_popped_or_drained() -> None:
+Queue = tuple[QueueWriter, QueueReader]
+
+
+@pytest.fixture
+def queue() -> Iterator[Queue]:
+    """Both ends of a slot's queue. Teardown checks that the reader sees the writer close."""
     writer_end, reader_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     writer = QueueWriter(writer_end, reader_end.dup())
     reader = QueueReader(reader_end.detach())
+    yield writer, reader
+    writer.close()
+    assert reader.pop() is None
+    reader._sock.close()
+
+
+def test_queued_request_is_either_popped_or_drained(queue: Queue) -> None:
+    writer, reader = queue
     for task_id in (1, 2, 3):
         assert writer.put(make_request(task_id))
     assert reader.pop() == make_request(1)
     assert writer.drain_queue() == {"1.2", "1.3"}
     assert writer.drain_queue() == set()
 
+
+def test_large_request_is_queued_as_placeholder(queue: Queue) -> None:
+    writer, reader = queue
     assert writer.put(make_request(4, bytes(70_000)))
     assert reader.pop() == LargeRequest("1.4")
 
-    sent = 0
-    while writer.put(make_request(5 + sent)):
-        sent += 1
-    assert len(writer.drain_queue()) == sent > 50
 
-    writer.close()
-    assert reader.pop() is None
-    reader._sock.close()
+def test_full_queue_can_be_drained(queue: Queue) -> None:
+    writer, _ = queue
+    sent = 0
+    while writer.put(make_request(task_id=sent + 1)):
+        sent += 1
+    assert sent > 50
+    assert len(writer.drain_queue()) == sent
 
 
 class RacingSocket:

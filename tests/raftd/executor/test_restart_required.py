@@ -21,7 +21,20 @@ from tests.raftd.executor.slot_world import SlotWorld
 from tests.support import ROOT
 from tests.support.waiting import eventually
 
+WAIT_S = 60
 OTHER_VERSION = '__version__ = "99.0.0"'
+
+IMPORT_AND_SWALLOW_ERRORS = """
+try:
+    import raftctl.base
+except BaseException:
+    pass
+"""
+
+EXIT_WITH_MISMATCH_STATUS = f"""
+import os
+os._exit({installation.MISMATCH_STATUS})
+"""
 
 
 @pytest.fixture
@@ -62,10 +75,13 @@ def test_incomplete_installation_counts_as_replaced(
     monkeypatch.setattr(installation, "_INSTALLER_FILE", str(tmp_path / "INSTALLER"))
     monkeypatch.setattr(installation, "_HAD_INSTALLER_FILE", True)
     assert installation.is_replaced()
+
     (tmp_path / "INSTALLER").touch()
     assert not installation.is_replaced()
+
     version_file.write_text("")
     assert installation.is_replaced()
+
     version_file.unlink()
     assert installation.is_replaced()
 
@@ -76,33 +92,42 @@ async def test_failure_is_charged_and_reinstalling_clears_the_state(
     async with ExecutorHarness(tmp_path) as harness:
         script = f"rm '{version_file}'; until [ -f '{tmp_path}/finish' ]; do sleep 0.02; done; false"
         running = asyncio.create_task(harness.run(make_assignment(1, "shell", "sh", "-c", script)))
-        await eventually(lambda: harness.executor.slots.restart_required, 60, "restart required")
+        await eventually(lambda: harness.executor.slots.restart_required, WAIT_S, "restart required")
         (tmp_path / "finish").touch()
         assert (await running).outcome is AttemptOutcome.FAILED
 
         version_file.write_text(f'__version__ = "{__version__}"')
-        await eventually(lambda: not harness.executor.slots.restart_required, 60, "the flag to clear")
+        await eventually(lambda: not harness.executor.slots.restart_required, WAIT_S, "the flag to clear")
 
 
 @pytest.mark.usefixtures("_without_polling")
 async def test_late_import_requeues_the_call(version_file: Path, tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
-        assert (await harness.run(exec_task(1, "pass"))).outcome is AttemptOutcome.SUCCEEDED
+        report = await harness.run(exec_task(1, "pass"))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
+
+        # Imports from outside the installation still work.
         version_file.write_text(OTHER_VERSION)
-        assert (await harness.run(exec_task(2, "import colorsys"))).outcome is AttemptOutcome.SUCCEEDED
-        report = await harness.run(exec_task(3, "try: import raftctl.base\nexcept BaseException: pass"))
+        report = await harness.run(exec_task(2, "import colorsys"))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
+
+        report = await harness.run(exec_task(3, IMPORT_AND_SWALLOW_ERRORS))
         assert report.outcome is AttemptOutcome.CANCELLED
         assert code_of(report.reason) == ReasonCode.RESTART_REQUIRED
         assert harness.executor.slots.restart_required
 
 
 @pytest.mark.usefixtures("_without_polling")
-@pytest.mark.parametrize("content", [OTHER_VERSION, "", "__version__ = '"])
+@pytest.mark.parametrize(
+    "content", [OTHER_VERSION, "", "__version__ = '"], ids=["other version", "empty", "half written"]
+)
 async def test_spawn_that_loses_the_race_requeues_the_call(
     version_file: Path, tmp_path: Path, content: str
 ) -> None:
     async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
-        assert (await harness.run(exec_task(1, "pass"))).outcome is AttemptOutcome.SUCCEEDED
+        report = await harness.run(exec_task(1, "pass"))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
+
         version_file.write_text(content)
         report = await harness.run(replace(exec_task(2, "pass"), gpus=("0",)))  # GPU tasks are never forked
         assert report.outcome is AttemptOutcome.CANCELLED
@@ -111,7 +136,7 @@ async def test_spawn_that_loses_the_race_requeues_the_call(
 
 async def test_task_cannot_forge_a_mismatch(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
-        report = await harness.run(exec_task(1, f"import os; os._exit({installation.MISMATCH_STATUS})"))
+        report = await harness.run(exec_task(1, EXIT_WITH_MISMATCH_STATUS))
         assert report.outcome is AttemptOutcome.CRASHED
 
 
@@ -122,11 +147,14 @@ async def test_dead_supervisor_releases_attempts_without_health_error(
         running = asyncio.create_task(
             harness.run(make_assignment(1, "shell", "sh", "-c", f"rm '{version_file}'; sleep 600"))
         )
-        await eventually(lambda: harness.executor.slots.restart_required, 60, "restart required")
+        await eventually(lambda: harness.executor.slots.restart_required, WAIT_S, "restart required")
+
         os.kill(harness.executor.supervisor.pid, signal.SIGKILL)
         assert (await running).outcome is AttemptOutcome.CRASHED
+
+        # An overdue slot start is not a health error while a restart is required.
         monkeypatch.setattr("raftd.executor.slot_pool.START_TIMEOUT_MS", -1)
         assert not harness.executor._pool.startup_health_error()
 
         version_file.write_text(f'__version__ = "{__version__}"')
-        await eventually(lambda: harness.executor.slots.slots_ready > 0, 60, "a new slot")
+        await eventually(lambda: harness.executor.slots.slots_ready > 0, WAIT_S, "a new slot")

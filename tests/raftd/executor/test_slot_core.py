@@ -32,7 +32,7 @@ TIMED_OUT = AttemptOutcome.TIMED_OUT
 RETRACTED = AttemptOutcome.RETRACTED
 
 KILL_AFTER_MS = GRACE_MS + TERM_MARGIN_MS
-BLOB = BlobRef("ab" * 32, 100_000)
+BLOB = BlobRef("ab" * 32, size_bytes=100_000)
 
 
 # --- the queue -------------------------------------------------------------------------------------------------------
@@ -54,10 +54,13 @@ def test_queue_is_refilled_when_half_empty() -> None:
     world.assign(*range(1, 11))
     world.run_one()
     assert world.queue() == [2, 3, 4, 5]
+
     world.run_one()
     assert world.queue() == [3, 4, 5]
+
     world.run_one()
     assert world.queue() == [4, 5, 6, 7]
+
     world.run()
     assert len(world.finished) == 10
 
@@ -155,14 +158,17 @@ def test_stopped_queued_attempt_never_starts() -> None:
     world.run_one()
     world.start_next()
     world.stop(3)
-    assert (world.finished[3].outcome, world.finished[3].started_at_ms) == (CANCELLED, 0)
+
+    assert world.finished[3].outcome == CANCELLED
+    assert world.finished[3].started_at_ms == 0
     assert world.calls == [], "attempt 2 is not disturbed"
 
 
 def test_assignment_with_pending_stop_never_starts() -> None:
     world = SlotWorld()
     world.assign_attempt(make_assignment(1, stop=StopReason.DRAINED))
-    assert (world.finished[1].outcome, world.finished[1].started_at_ms) == (CANCELLED, 0)
+    assert world.finished[1].outcome == CANCELLED
+    assert world.finished[1].started_at_ms == 0
 
 
 def test_only_unstarted_attempt_can_be_retracted() -> None:
@@ -186,7 +192,9 @@ def start_with_long_grace() -> SlotWorld:
     return world
 
 
-@pytest.mark.parametrize("reason", [StopReason.CANCELLED, StopReason.DRAINED, None])
+@pytest.mark.parametrize(
+    "reason", [StopReason.CANCELLED, StopReason.DRAINED, pytest.param(None, id="run timeout")]
+)
 def test_attempt_can_override_grace_period(reason: StopReason | None) -> None:
     world = start_with_long_grace()
     if reason is None:
@@ -214,7 +222,8 @@ def test_shutdown_honors_grace_period_until_limited(is_stopping: bool) -> None:
         world.stop(1)
     world.shut_down()
     world.advance_time(KILL_AFTER_MS)
-    assert (world.calls, world.core.remaining_grace_ms) == (["stop 1"], 120_000 - KILL_AFTER_MS)
+    assert world.calls == ["stop 1"]
+    assert world.core.remaining_grace_ms == 120_000 - KILL_AFTER_MS
 
     world.shut_down(GRACE_MS)
     world.advance_time(KILL_AFTER_MS)
@@ -257,6 +266,7 @@ def test_run_timeout_does_not_extend_earlier_stop() -> None:
     world.stop(3)  # 3 is running, but raftd has not read 2's report yet
     world.deliver()
     world.advance_time(KILL_AFTER_MS)
+
     assert world.calls == ["stop 3", "kill slot 0"]
 
 
@@ -281,7 +291,9 @@ def test_late_stop_does_not_change_outcome() -> None:
     world.finish(result="inline", data=b"7")
     world.stop(1)
     world.deliver()
-    assert (world.finished[1].outcome, world.finished[1].result) == (SUCCEEDED, b"7")
+
+    assert world.finished[1].outcome == SUCCEEDED
+    assert world.finished[1].result == b"7"
 
 
 def test_late_stop_does_not_kill_next_attempt() -> None:
@@ -357,7 +369,9 @@ def test_signalled_slot_gets_no_attempt_until_it_acknowledges(cause: str) -> Non
     world.deliver()
     world.assign(3)
     world.renew()
-    assert (world.calls, world.queue(), world.core.slots_ready) == (["stop 1"], [], 1)
+    assert world.calls == ["stop 1"]
+    assert world.queue() == []
+    assert world.core.slots_ready == 1
 
     world.acknowledge_stop()
     assert world.queue() == [2, 3]
@@ -434,7 +448,7 @@ def test_unstarted_attempt_survives_lease_expiry() -> None:
     assert world.outcomes() == {1: LOST, 2: SUCCEEDED}
 
 
-# --- process exits ----- ----------------------------------------------------------------------------------------------
+# --- process exits ----------------------------------------------------------------------------------------------------
 
 
 def test_slot_exit_crashes_only_running_attempt() -> None:
@@ -485,6 +499,7 @@ def test_slot_continues_after_interpreter_crash() -> None:
     world.start_next()
     world.crash()
     assert not world.start_next(), "the slot waits for raftd"
+
     world.deliver()
     world.run()
     assert world.outcomes() == {1: SUCCEEDED, 2: CRASHED, 3: SUCCEEDED}
@@ -528,6 +543,7 @@ def test_next_attempt_runs_while_result_is_stored() -> None:
     world.deliver()
     world.run()
     assert world.outcomes() == {2: SUCCEEDED}
+
     world.finish_storing(1, BLOB)
     assert world.finished[1].result == BLOB
 
@@ -539,6 +555,7 @@ def test_attempt_fails_if_result_cannot_be_stored() -> None:
     world.finish(result="file")
     world.deliver()
     world.finish_storing(1, "disk error")
+
     assert world.finished[1].outcome == FAILED
     assert describe_reason(world.finished[1].reason) == "disk error"
 
@@ -550,6 +567,7 @@ def test_stop_aborts_result_upload() -> None:
     world.finish(result="file")
     world.deliver()
     world.stop(1)
+
     assert world.outcomes() == {1: CANCELLED}
     assert world.storing == []
 
@@ -563,6 +581,7 @@ def test_result_upload_after_stop_is_limited_to_grace_period() -> None:
     world.deliver()
     world.advance_time(GRACE_MS - 1)
     assert world.storing == [1]
+
     world.advance_time(1)
     assert world.outcomes() == {1: CANCELLED}
 
@@ -571,8 +590,8 @@ def test_unneeded_result_files_are_removed() -> None:
     world = SlotWorld(slots=2)
     world.assign(1)
     world.assign(2, slot=1)
-    world.start_next(0)
-    world.start_next(1)
+    world.start_next(slot=0)
+    world.start_next(slot=1)
 
     world.stop(1, StopReason.CANCELLED)
     world.discard(2)
@@ -631,6 +650,7 @@ def test_waiting_attempt_retracts_queue_despite_unread_report() -> None:
     world.begin_waiting(3)
     world.assign(4)
     world.deliver()
+
     assert world.outcomes() == {1: SUCCEEDED, 2: SUCCEEDED, 4: RETRACTED}
 
 
@@ -668,7 +688,7 @@ def test_extra_slot_has_process_only_while_in_use() -> None:
     world.renew(lease_ms=10 * IDLE_TIMEOUT_MS)
     world.assign(1, slot=1)
     assert world.calls == ["add slot 1"]
-    world.start_process(1)
+    world.start_process(slot=1)
     assert world.core.slots_ready == 1, "added slots do not count"
 
     world.run(1)
@@ -679,7 +699,7 @@ def test_extra_slot_has_process_only_while_in_use() -> None:
     assert world.calls == ["add slot 1", "add slot 1", "remove slot 1"]
 
     world.assign(3, slot=1)
-    assert world.queue(1) == [], "the old process is exiting"
-    world.exit_process(1)
-    world.start_process(1)
-    assert world.queue(1) == [3]
+    assert world.queue(slot=1) == [], "the old process is exiting"
+    world.exit_process(slot=1)
+    world.start_process(slot=1)
+    assert world.queue(slot=1) == [3]

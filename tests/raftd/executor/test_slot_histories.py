@@ -17,7 +17,7 @@ from tests.support import EFFORT
 
 BASE_SLOTS = 2
 SLOTS = BASE_SLOTS + 1  # the last one is an added slot, which has a process only while it is used
-BLOB = BlobRef("ab" * 32, 100_000)
+BLOB = BlobRef("ab" * 32, size_bytes=100_000)
 OUTCOMES = {"succeeded": AttemptOutcome.SUCCEEDED, "failed": AttemptOutcome.FAILED}
 
 
@@ -125,10 +125,12 @@ class RandomSlots(SlotWorld):
                 self.start_process(slot)
         elif process.running is not None:
             self._finish_attempt(slot, process.running.task_id)
-        elif task_id := self.start_next(slot):
-            self.started.append(task_id)
         else:
-            process.acknowledge_stop()
+            task_id = self.start_next(slot)
+            if task_id:
+                self.started.append(task_id)
+            else:
+                process.acknowledge_stop()
 
     def _finish_attempt(self, slot: int, task_id: int) -> None:
         rng = self.rng
@@ -212,10 +214,11 @@ class RandomSlots(SlotWorld):
                 self._required_slots.add(number)
             case "remove slot":
                 self._required_slots.discard(number)
-                self._dying |= {number} & self.processes.keys()
+                if number in self.processes:
+                    self._dying.add(number)
 
 
-@given(st.integers(0, 1 << 32), st.integers(1, 60), st.booleans())
+@given(seed=st.integers(0, 1 << 32), length=st.integers(1, 60), shuts_down=st.booleans())
 @settings(max_examples=200 * EFFORT, deadline=None)
 def test_every_attempt_finishes_once_with_justified_outcome(seed: int, length: int, shuts_down: bool) -> None:
     slots = RandomSlots(Random(seed))

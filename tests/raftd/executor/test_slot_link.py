@@ -18,7 +18,17 @@ def open_link() -> Iterator[tuple[SlotLink, socket.socket]]:
     node_end, slot_end = socket.socketpair()
     slot_end.setblocking(False)
     reader, writer = os.pipe()
-    pipes = SlotPipes(0, 1, 0, node_end, reader, os.dup(reader), *socket.socketpair())
+    queue_writer, queue_reader = socket.socketpair()
+    pipes = SlotPipes(
+        slot=0,
+        serial=1,
+        pid=0,
+        sock=node_end,
+        stdout=reader,
+        stderr=os.dup(reader),
+        queue_writer=queue_writer,
+        queue_reader=queue_reader,
+    )
     with slot_end, os.fdopen(writer, "wb"), closing(SlotLink(pipes, cast(LinkHandler, None))) as link:
         yield link, slot_end
 
@@ -26,9 +36,12 @@ def open_link() -> Iterator[tuple[SlotLink, socket.socket]]:
 async def test_frames_are_buffered_in_order_when_socket_is_full() -> None:
     with open_link() as (link, slot):
         expected = received = b""
+
+        # Fill the socket buffer with zeros.
         with suppress(BlockingIOError):
             while True:
-                expected += bytes(link._sock.send(bytes(65_536)))
+                sent_bytes = link._sock.send(bytes(65_536))
+                expected += bytes(sent_bytes)
 
         for frame in (CommandLine(("x" * 500_000,)), Continue()):
             link.send(frame)

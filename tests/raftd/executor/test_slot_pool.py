@@ -33,7 +33,8 @@ TREE = str(Path(__file__).parent / "tree.py")
 
 RENDEZVOUS = """import pathlib, select, sys
 pathlib.Path(sys.argv[1]).touch()
-while not pathlib.Path(sys.argv[2]).exists(): select.select([], [], [], 0.01)"""
+while not pathlib.Path(sys.argv[2]).exists():
+    select.select([], [], [], 0.01)"""
 
 PRINT_IDENTITY = """import os, sys
 env = {k: v for k, v in os.environ.items() if k.startswith("RAFTD_") and k not in ("RAFTD_SLOT_OF", "RAFTD_PRIORITY")}
@@ -46,13 +47,15 @@ print("up", flush=True)
 signal.pause()"""
 
 FLOOD = """import sys
-for _ in range(400): sys.stdout.write("x" * 10_000)
+for _ in range(400):
+    sys.stdout.write("x" * 10_000)
 print("end")
 print("warning", file=sys.stderr)"""
 
 TWO_LINES = """import pathlib, select, sys
 print("first", flush=True)
-while not pathlib.Path(sys.argv[1]).exists(): select.select([], [], [], 0.01)
+while not pathlib.Path(sys.argv[1]).exists():
+    select.select([], [], [], 0.01)
 print("second")"""
 
 PRINT_WORKDIR = """import os, pathlib
@@ -71,14 +74,16 @@ async def test_noop_succeeds_without_result_or_files(tmp_path: Path) -> None:
 
 async def test_slots_run_in_parallel_with_one_attempt_each(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path, slots=2) as harness:
-        first, second = str(tmp_path / "one"), str(tmp_path / "two")
+        first = str(tmp_path / "one")
+        second = str(tmp_path / "two")
         harness.leader.start(
             make_assignment(1, "shell", PYTHON, "-S", "-c", RENDEZVOUS, first, second, slot=0),
             make_assignment(2, "shell", PYTHON, "-S", "-c", RENDEZVOUS, second, first, slot=1),
             make_assignment(3, slot=0),
         )
         for task_id in (1, 2, 3):
-            assert (await harness.leader.wait_for_report(token(task_id))).outcome is AttemptOutcome.SUCCEEDED
+            report = await harness.leader.wait_for_report(token(task_id))
+            assert report.outcome is AttemptOutcome.SUCCEEDED
         finish_order = [report.token.counter for report in harness.leader.finished]
         assert finish_order.index(1) < finish_order.index(3)
 
@@ -103,12 +108,14 @@ async def test_program_failure_reason_and_exit_status(tmp_path: Path) -> None:
             (5, ("true", "x" * 200_000), "too long", None),
         ):
             report = await harness.run(make_assignment(task_id, "shell", *argv))
-            assert (report.outcome, report.stats.exit_status) == (AttemptOutcome.FAILED, status)
+            assert report.outcome == AttemptOutcome.FAILED
+            assert report.stats.exit_status == status
             assert reason in describe_reason(report.reason)
         assert harness.output(1, "stderr") == b"to-err\n"
 
         report = await harness.run(make_assignment(6, "shell", "true"))
-        assert (report.outcome, report.stats.exit_status) == (AttemptOutcome.SUCCEEDED, 0)
+        assert report.outcome == AttemptOutcome.SUCCEEDED
+        assert report.stats.exit_status == 0
 
 
 async def test_environment_variables_cannot_inject_code(tmp_path: Path) -> None:
@@ -145,10 +152,12 @@ async def test_orphans_are_killed_and_reported(tmp_path: Path, process_tree: Pro
         assert f"sleep (pid {orphans[0]})" in describe_reason(report.reason)
         assert harness.output(1, "stderr").decode() == f"raftd: {describe_reason(report.reason)}\n"
 
+        # The program's own failure is reported first.
         task = make_assignment(2, "shell", "sh", "-c", "sleep 600 & echo oops >&2; exit 3")
         report = await harness.run(task)
         assert describe_reason(report.reason).startswith("exit status 3: oops; killed ")
 
+        # A missing output file also lists the orphans.
         task = replace(make_assignment(3, "shell", "sh", "-c", "sleep 600 &"), outputs=("late",))
         report = await harness.run(task)
         assert report.outcome is AttemptOutcome.FAILED
@@ -171,7 +180,7 @@ async def test_program_can_clean_up_in_the_grace_period(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         original_pid = slot_pid(harness)
         harness.leader.start(program_task(1, EXIT_ON_SIGTERM))
-        await wait_until_started(harness, 1)
+        await wait_until_started(harness, task_id=1)
         await eventually(lambda: harness.output(1) == b"up\n", WAIT_S, "the program to be up")
 
         harness.leader.stop(token(1))
@@ -185,37 +194,41 @@ async def test_program_that_ignores_term_is_killed_and_its_slot_replaced(tmp_pat
     async with ExecutorHarness(tmp_path, stop_grace_ms=100) as harness:
         original_pid = slot_pid(harness)
         harness.leader.start(program_task(1, IGNORE_SIGTERM))
-        await wait_until_started(harness, 1)
+        await wait_until_started(harness, task_id=1)
         await eventually(lambda: harness.output(1) == b"up\n", WAIT_S, "the program to be up")
 
         harness.leader.stop(token(1))
         report = await harness.leader.wait_for_report(token(1))
         assert report.outcome is AttemptOutcome.CANCELLED
         assert describe_reason(report.reason).endswith("within the grace period of 0.1 s")
-        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+        report = await harness.run(make_assignment(2))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
         assert slot_pid(harness) != original_pid
 
 
 async def test_cancel_terminates_sleep_and_its_interpreter(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         harness.leader.start(make_assignment(1, "sleep", "1000"))
-        await wait_until_started(harness, 1)
+        await wait_until_started(harness, task_id=1)
         harness.leader.stop(token(1))
         report = await harness.leader.wait_for_report(token(1))
         assert report.outcome is AttemptOutcome.CANCELLED
         assert not has_first_interpreter(harness)
-        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+
+        report = await harness.run(make_assignment(2))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
 
 
 async def test_late_stop_does_not_stop_the_next_attempt(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         await harness.run(make_assignment(1))
         harness.leader.start(make_assignment(2, "sleep", "3"))
-        await wait_until_started(harness, 2)
+        await wait_until_started(harness, task_id=2)
         link = harness.executor._pool._links[0]
         link.send(StopRequest("1.1"))
         os.kill(link.pid, signal.SIGTERM)
-        assert (await harness.leader.wait_for_report(token(2))).outcome is AttemptOutcome.SUCCEEDED
+        report = await harness.leader.wait_for_report(token(2))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
 
 
 @pytest.mark.parametrize("command", [("sleep", "1000"), ("shell", "sleep", "1000")])
@@ -230,12 +243,14 @@ async def test_run_timeout_stops_an_attempt(tmp_path: Path, command: tuple[str, 
 async def test_attempt_crashes_with_its_slot_and_the_slot_is_replaced(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         harness.leader.start(make_assignment(1, "sleep", "1000"))
-        await wait_until_started(harness, 1)
+        await wait_until_started(harness, task_id=1)
         os.kill(slot_pid(harness), signal.SIGSEGV)
         report = await harness.leader.wait_for_report(token(1))
         assert report.outcome is AttemptOutcome.CRASHED
         assert "signal 11" in describe_reason(report.reason)
-        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+
+        report = await harness.run(make_assignment(2))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
 
 
 async def test_crash_is_reported_when_the_process_tree_is_gone(
@@ -245,7 +260,8 @@ async def test_crash_is_reported_when_the_process_tree_is_gone(
         harness.leader.start(make_assignment(1, "shell", PYTHON, TREE, str(process_tree.file), "stay"))
         await asyncio.to_thread(process_tree.wait_for_pids)
         os.kill(slot_pid(harness), signal.SIGKILL)
-        assert (await harness.leader.wait_for_report(token(1))).outcome is AttemptOutcome.CRASHED
+        report = await harness.leader.wait_for_report(token(1))
+        assert report.outcome is AttemptOutcome.CRASHED
         assert process_tree.alive() == set()
 
 
@@ -253,7 +269,8 @@ async def test_excess_output_is_truncated_without_failing_task(tmp_path: Path) -
     async with ExecutorHarness(tmp_path, output_limit_bytes=50_000) as harness:
         report = await harness.run(program_task(1, FLOOD))
         assert report.outcome is AttemptOutcome.SUCCEEDED
-        assert harness.executor.logs.open(1, 1).finished
+        assert harness.executor.logs.open(task_id=1, attempt=1).finished
+
         stdout = harness.output(1)
         assert 30_000 < len(stdout) <= 50_000
         assert stdout.endswith(b"xend\n")
@@ -264,15 +281,16 @@ async def test_excess_output_is_truncated_without_failing_task(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(
-    ("command", "lengths"), [("true", (0, 0)), ("seq 20000; echo why >&2", (108_894, 4))]
+    ("command", "stdout_bytes", "stderr_bytes"), [("true", 0, 0), ("seq 20000; echo why >&2", 108_894, 4)]
 )
 async def test_report_has_stream_lengths_despite_disk_errors(
-    tmp_path: Path, command: str, lengths: tuple[int, int]
+    tmp_path: Path, command: str, stdout_bytes: int, stderr_bytes: int
 ) -> None:
     async with ExecutorHarness(tmp_path) as harness:
-        harness.executor.logs.path((1, 1), "stdout", 0).mkdir()  # creating the file fails
+        harness.executor.logs.path(key=(1, 1), stream="stdout", start=0).mkdir()  # creating the file fails
         stats = (await harness.run(make_assignment(1, "shell", "sh", "-c", command))).stats
-        assert (stats.stdout_bytes, stats.stderr_bytes) == lengths
+        assert stats.stdout_bytes == stdout_bytes
+        assert stats.stderr_bytes == stderr_bytes
 
 
 async def test_output_is_complete_and_separate_for_each_attempt(tmp_path: Path) -> None:
@@ -286,19 +304,21 @@ async def test_output_can_be_followed(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         release_file = tmp_path / "release"
         harness.leader.start(program_task(1, TWO_LINES, str(release_file)))
-        await wait_until_started(harness, 1)
-        logs = harness.executor.logs.open(1, 1)
+        await wait_until_started(harness, task_id=1)
+        logs = harness.executor.logs.open(task_id=1, attempt=1)
 
         received = b""
         async with asyncio.timeout(WAIT_S):
             while True:
-                received += logs.read("stdout", len(received))[1]
+                _, chunk = logs.read("stdout", len(received))
+                received += chunk
                 if received == b"first\n":
                     release_file.touch()
                 if logs.finished:
                     break
                 await logs.changed()
-        assert received + logs.read("stdout", len(received))[1] == b"first\nsecond\n"
+        _, rest = logs.read("stdout", len(received))
+        assert received + rest == b"first\nsecond\n"
 
 
 async def test_working_directory_is_private_and_removed(tmp_path: Path) -> None:
@@ -318,7 +338,7 @@ async def test_storing_a_large_result_is_retried(tmp_path: Path) -> None:
         assert report.outcome is AttemptOutcome.SUCCEEDED
         assert isinstance(report.result, BlobRef)
         assert harness.store.blobs[report.result.digest] == b"x" * 100_000
-        assert harness.store.puts == 3
+        assert harness.store.puts == 3  # two failures, then success
         assert not list((tmp_path / "work").rglob("*.result"))
 
 
@@ -377,19 +397,24 @@ async def test_isolated_kind_runs_in_its_own_interpreter(tmp_path: Path) -> None
         assert int(pid) not in (slot_pid(harness), os.getpid())
         assert payload == b"input"
 
+        # An exception fails the attempt.
         report = await harness.run(make_assignment(2, "test-isolated", "raise"))
-        assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.FAILED, "ValueError: boom")
+        assert report.outcome == AttemptOutcome.FAILED
+        assert describe_reason(report.reason) == "ValueError: boom"
 
+        # So does an exit of the interpreter.
         report = await harness.run(make_assignment(3, "test-isolated", "die"))
         assert report.outcome is AttemptOutcome.FAILED
         assert describe_reason(report.reason).startswith("exit status 7 [at raftd_test_kinds.py:")
 
+        # A cancelled task can clean up.
         harness.leader.start(make_assignment(4, "test-isolated", "wait"))
-        await wait_until_started(harness, 4)
+        await wait_until_started(harness, task_id=4)
         await eventually(lambda: harness.output(4) == b"up\n", WAIT_S, "the task to be up")
         harness.leader.stop(token(4))
         report = await harness.leader.wait_for_report(token(4))
-        assert (report.outcome, harness.output(4)) == (AttemptOutcome.CANCELLED, b"up\ncleaned up\n")
+        assert report.outcome == AttemptOutcome.CANCELLED
+        assert harness.output(4) == b"up\ncleaned up\n"
 
 
 async def test_failure_can_have_a_result(tmp_path: Path) -> None:
@@ -402,8 +427,10 @@ async def test_failure_can_have_a_result(tmp_path: Path) -> None:
         assert report.result == b"eeeee"
         assert b"Traceback" not in harness.output(1, "stderr")
 
+        # A large result becomes a blob.
         report = await harness.run(make_assignment(2, "test-fails", "100000"))
-        assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.FAILED, "expected failure")
+        assert report.outcome == AttemptOutcome.FAILED
+        assert describe_reason(report.reason) == "expected failure"
         assert isinstance(report.result, BlobRef)
         assert harness.store.blobs[report.result.digest] == b"e" * 100_000
 
@@ -416,7 +443,8 @@ async def test_failure_can_have_a_result(tmp_path: Path) -> None:
 
         harness.store.pending_errors = [StorageError("disk error")]
         report = await harness.run(make_assignment(5, "test-fails", "100000"))
-        assert (report.outcome, report.result) == (AttemptOutcome.CRASHED, None)
+        assert report.outcome == AttemptOutcome.CRASHED
+        assert report.result is None
         assert describe_reason(report.reason).endswith("expected failure")
 
 
@@ -429,7 +457,7 @@ async def test_task_can_store_blobs(tmp_path: Path, source: str) -> None:
         assert isinstance(report.result, bytes)
         expected = f"from {source}".encode()
         assert harness.store.blobs[report.result.decode()] == expected
-        assert harness.store.puts == 3
+        assert harness.store.puts == 3  # two failures, then success
 
         report = await harness.run(make_assignment(2, "test-puts-isolated", source))
         assert report.result == expected + b" " + digest_of(expected).encode()
@@ -457,7 +485,8 @@ async def test_task_can_be_stopped_while_a_blob_is_stored(tmp_path: Path) -> Non
         await eventually(lambda: harness.store.puts, WAIT_S, "the first upload")
 
         harness.leader.stop(token(1))
-        assert (await harness.leader.wait_for_report(token(1))).outcome is AttemptOutcome.CANCELLED
+        report = await harness.leader.wait_for_report(token(1))
+        assert report.outcome is AttemptOutcome.CANCELLED
         transfers = harness.executor._pool._blobs._transfers
         await eventually(lambda: not transfers, WAIT_S, "the upload to be aborted")
         assert harness.store.pending_errors, "the upload should still have been failing"
@@ -472,9 +501,11 @@ async def test_context_identifies_the_attempt_in_all_threads(tmp_path: Path) -> 
         tmp_path, kinds=("test-who",), task_env=plugin_env(), progress_ms=10
     ) as harness:
         report = await harness.run(make_assignment(7, "test-who", payload=b"input", array_index=3))
+        # The task reports its id, attempt, fencing token, array index and payload first.
         assert report.result == b"t7 1 1.7 3 b'input' False"
         assert harness.output(7, "stderr") == b"a task can use blobs only in its main thread\n"
 
+        # The next attempt reuses the interpreter.
         original_pids = interpreters(harness)
         await harness.run(make_assignment(8, "test-who"))
         assert original_pids

@@ -54,7 +54,8 @@ def make_chunk(task_id: int, bug: str, *, is_tagged: bool = True) -> Assignment:
             gc.collect()
         elif behavior == "native thread":
             threading.Thread(target=threading.Event().wait, daemon=True).start()  # must not be blamed
-            libc, thread = ctypes.CDLL(None), ctypes.c_void_p()
+            libc = ctypes.CDLL(None)
+            thread = ctypes.c_void_p()
             libc.pthread_create(ctypes.byref(thread), None, libc.abort, None)
             libc.pthread_join(thread, None)
         elif behavior == "exit":
@@ -87,7 +88,7 @@ async def test_hung_call_is_located_while_running_and_after_cancel(tmp_path: Pat
     async with ExecutorHarness(tmp_path, kinds=("python",), stop_grace_ms=1000) as harness:
         await start_task(harness, make_chunk(1, bug))
         for _ in range(2):
-            stacks = await harness.executor.stack(1)
+            stacks = await harness.executor.stack(task_id=1)
             assert "item 35 " in stacks
             assert stacks.count("in buggy") == 1
             assert "run_chunk" not in stacks
@@ -97,9 +98,10 @@ async def test_hung_call_is_located_while_running_and_after_cancel(tmp_path: Pat
 
         harness.leader.stop(token(1), StopReason.CANCELLED)
         report = await harness.leader.wait_for_report(token(1))
-        assert plain_text(Decoder().feed(harness.output(1, "stderr"))).count(b"in buggy\n") == 1
+        stderr = plain_text(Decoder().feed(harness.output(1, "stderr")))
+        assert stderr.count(b"in buggy\n") == 1
         with pytest.raises(NotRunning):
-            await harness.executor.stack(1)
+            await harness.executor.stack(task_id=1)
 
     # The location also reaches the client's exception.
     assert report.reason is not None
@@ -112,7 +114,7 @@ async def test_hung_call_is_located_while_running_and_after_cancel(tmp_path: Pat
             reason=describe_reason(report.reason),
             reason_fields=dict(report.reason.fields),
         ),
-        b"",
+        data=b"",
     )
     with pytest.raises(Exception, match=r"(?s)\S+:\d+ in buggy.*\nin item 35 "):
         future.result()
@@ -128,7 +130,9 @@ async def test_crash_reason_includes_item_and_location(tmp_path: Path) -> None:
             report = await harness.run(task)
             assert re.search(r"item 35 at \S+:\d+ in buggy", describe_reason(report.reason))
 
-        assert " [at " in describe_reason((await harness.run(make_chunk(4, "exit", is_tagged=False))).reason)
+        # Without item tags, only the location is known.
+        report = await harness.run(make_chunk(4, "exit", is_tagged=False))
+        assert " [at " in describe_reason(report.reason)
 
         await harness.run(make_chunk(5, "breakpoint"))
         assert b"PYTHONBREAKPOINT" in harness.output(5, "stderr")
@@ -157,12 +161,13 @@ async def test_crash_reason_includes_item_with_explicit_chunksize(tmp_path: Path
         if code:
             os._exit(code)
 
+    first_item = 300
     rows = [(0,), (3,), (0,)]
-    payload = cloudpickle.dumps((EachRow(exit_if_nonzero, "exit"), (300, rows), {}))
+    payload = cloudpickle.dumps((EachRow(exit_if_nonzero, "exit"), (first_item, rows), {}))
     async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
         harness.leader.start(make_assignment(1, "python", PYTHON_VERSION, payload=payload))
         report = await harness.leader.wait_for_report(token(1))
-    assert "[item 301" in describe_reason(report.reason)
+    assert f"[item {first_item + 1}" in describe_reason(report.reason)
 
 
 def make_threaded_call(mode: str) -> Assignment:
@@ -183,7 +188,9 @@ def make_threaded_call(mode: str) -> Assignment:
             sum(range(10**15))
         elif mode == "starve the reader":
             sys.setswitchinterval(1000)  # one busy thread keeps the GIL
-        ctypes.CDLL(None).read(os.pipe()[0], ctypes.create_string_buffer(1), 1)
+        # Block forever in native code.
+        empty_pipe, _writer = os.pipe()
+        ctypes.CDLL(None).read(empty_pipe, ctypes.create_string_buffer(1), 1)
 
     return make_assignment(1, "python", PYTHON_VERSION, payload=cloudpickle.dumps((threaded, (), {})))
 
@@ -206,7 +213,7 @@ async def test_dumps_do_not_disturb_busy_threads(
     async with ExecutorHarness(tmp_path, kinds=("python",), stop_grace_ms=100) as harness:
         await start_task(harness, make_threaded_call(mode))
         for _ in range(count):
-            stacks = await harness.executor.stack(1)
+            stacks = await harness.executor.stack(task_id=1)
             assert "in threaded\n" in stacks
             assert stacks.count("Thread 0x") == 2 or "Main thread only" in stacks
 

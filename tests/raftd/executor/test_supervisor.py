@@ -102,11 +102,16 @@ def drivers() -> Iterator[list[Driver]]:
         driver.reap()
 
 
-def start_driver(drivers: list[Driver], directory: Path, lease_ms: int, *argv: str) -> Driver:
+def start_driver(drivers: list[Driver], directory: Path, *argv: str, lease_ms: int = 60_000) -> Driver:
     driver = Driver(directory, lease_ms, *argv)
     drivers.append(driver)
     driver.supervisor = driver.wait_for_event("ready")["supervisor"]
     return driver
+
+
+def tree_command(process_tree: ProcessTree) -> list[str]:
+    """Return a command that runs five processes until they are killed."""
+    return [sys.executable, TREE, str(process_tree.file), "stay"]
 
 
 def is_locked(directory: Path) -> bool:
@@ -125,7 +130,7 @@ def have_exited(pids: set[int]) -> bool:
 def test_all_processes_exit_when_raftd_is_killed(
     tmp_path: Path, process_tree: ProcessTree, drivers: list[Driver]
 ) -> None:
-    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(process_tree.file), "stay")
+    driver = start_driver(drivers, tmp_path, *tree_command(process_tree))
     assert len(process_tree.wait_for_pids()) == 5
     all_pids = driver.descendants()
     assert set(process_tree.pids) < all_pids
@@ -137,11 +142,12 @@ def test_all_processes_exit_when_raftd_is_killed(
 def test_lease_expiry_kills_attempts_of_suspended_raftd(
     tmp_path: Path, process_tree: ProcessTree, drivers: list[Driver]
 ) -> None:
-    driver = start_driver(drivers, tmp_path, 5_000, sys.executable, TREE, str(process_tree.file), "stay")
+    driver = start_driver(drivers, tmp_path, *tree_command(process_tree), lease_ms=5_000)
     process_tree.wait_for_pids()
     driver.signal(signal.SIGSTOP)
     wait_until(lambda: not process_tree.alive(), WAIT_S, "the supervisor to kill the task")
     assert driver.supervisor in process_table()
+
     driver.signal(signal.SIGCONT)
     assert driver.wait_for_event("finished")["outcome"] == "LOST"
     driver.shut_down()
@@ -150,7 +156,7 @@ def test_lease_expiry_kills_attempts_of_suspended_raftd(
 def test_killed_supervisor_is_replaced_with_its_slots(
     tmp_path: Path, process_tree: ProcessTree, drivers: list[Driver]
 ) -> None:
-    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(process_tree.file), "stay")
+    driver = start_driver(drivers, tmp_path, *tree_command(process_tree))
     process_tree.wait_for_pids()
     old_pids = driver.descendants()
     os.kill(driver.supervisor, signal.SIGKILL)
@@ -163,7 +169,7 @@ def test_daemons_exit_when_raftd_and_supervisor_are_killed(
     tmp_path: Path, process_tree: ProcessTree, drivers: list[Driver]
 ) -> None:
     """When a slot notices that the supervisor is dead, it kills the processes of its task, and then exits."""
-    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(process_tree.file), "stay")
+    driver = start_driver(drivers, tmp_path, *tree_command(process_tree))
     process_tree.wait_for_pids()
     all_pids = driver.descendants()
     driver.signal(signal.SIGSTOP)  # a suspended raftd cannot start another supervisor
@@ -174,11 +180,12 @@ def test_daemons_exit_when_raftd_and_supervisor_are_killed(
 
 
 def test_lock_is_held_while_slot_is_alive(tmp_path: Path, drivers: list[Driver]) -> None:
-    driver = start_driver(drivers, tmp_path, 60_000)
+    driver = start_driver(drivers, tmp_path)
     (slot,) = children(driver.supervisor, process_table())
     os.kill(slot, signal.SIGSTOP)
     os.kill(driver.supervisor, signal.SIGSTOP)
     assert is_locked(tmp_path)
+
     send_signal((driver.supervisor, slot), signal.SIGCONT)
     driver.shut_down()
     wait_until(lambda: not is_locked(tmp_path), WAIT_S, "the lock to be free")
@@ -194,7 +201,7 @@ def test_guard_kills_all_task_processes(
     tmp_path: Path, process_tree: ProcessTree, drivers: list[Driver]
 ) -> None:
     """The guard survives a kill by process name because it is not called raftd, and kills even daemonized tasks."""
-    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(process_tree.file), "stay")
+    driver = start_driver(drivers, tmp_path, *tree_command(process_tree))
     process_tree.wait_for_pids()
     all_pids = driver.descendants()
     (guard,) = children(driver.process.pid, process_table())
@@ -213,8 +220,8 @@ def test_restart_kills_survivors_if_guard_was_killed(
     """
     other_dir = tmp_path / "other"
     other_dir.mkdir()
-    other = start_driver(drivers, other_dir, 60_000)
-    driver = start_driver(drivers, tmp_path, 60_000, sys.executable, TREE, str(process_tree.file), "stay")
+    other = start_driver(drivers, other_dir)
+    driver = start_driver(drivers, tmp_path, *tree_command(process_tree))
     program, own_session, in_group, ignorer, daemon = process_tree.wait_for_pids()
 
     kill_together(driver.process.pid, *driver.descendants() - set(process_tree.pids))
@@ -223,7 +230,7 @@ def test_restart_kills_survivors_if_guard_was_killed(
     assert process_tree.alive() == {own_session, ignorer, daemon}, "precondition: these processes survive"
 
     other_pids = other.descendants()
-    restarted = start_driver(drivers, tmp_path, 60_000)
+    restarted = start_driver(drivers, tmp_path)
     assert not process_tree.alive()
     assert other_pids <= process_table().keys(), "processes of another node are not killed"
     restarted.shut_down()
@@ -231,10 +238,10 @@ def test_restart_kills_survivors_if_guard_was_killed(
 
 
 def test_suspended_supervisor_does_not_block_the_next_one(tmp_path: Path, drivers: list[Driver]) -> None:
-    driver = start_driver(drivers, tmp_path, 60_000)
+    driver = start_driver(drivers, tmp_path)
     os.kill(driver.supervisor, signal.SIGSTOP)
     driver.signal(signal.SIGKILL)
-    restarted = start_driver(drivers, tmp_path, 60_000)
+    restarted = start_driver(drivers, tmp_path)
     assert have_exited({driver.supervisor})
     restarted.shut_down()
 
@@ -251,7 +258,8 @@ async def test_expired_lease_kills_idle_slots(tmp_path: Path) -> None:
         )
 
         harness.leader.renewing = True
-        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+        report = await harness.run(make_assignment(2))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
 
 
 async def test_disk_failure_during_new_incarnation_stops_node(tmp_path: Path) -> None:
@@ -265,7 +273,7 @@ async def test_disk_failure_during_new_incarnation_stops_node(tmp_path: Path) ->
 
 async def test_attempt_with_longer_lease_is_killed_later(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path, lease_ms=4_000, slots=2) as harness:
-        harness.leader.attempt_leases = (AttemptLease(token(1), 8_000),)
+        harness.leader.attempt_leases = (AttemptLease(token(1), lease_ms=8_000),)
         harness.leader.start(make_assignment(1, "sleep", "1000"), make_assignment(2, "sleep", "1000", slot=1))
         await eventually(lambda: len(harness.executor.slots.running()) == 2, WAIT_S, "both attempts")
         heartbeat_count = len(harness.leader.heartbeats)
@@ -274,28 +282,31 @@ async def test_attempt_with_longer_lease_is_killed_later(tmp_path: Path) -> None
         )
 
         harness.leader.renewing = False
-        assert (await harness.leader.wait_for_report(token(2))).outcome is AttemptOutcome.LOST
+        report = await harness.leader.wait_for_report(token(2))
+        assert report.outcome is AttemptOutcome.LOST
         assert [attempt.assignment.token for attempt in harness.executor.slots.running()] == [token(1)]
-        assert (await harness.leader.wait_for_report(token(1))).outcome is AttemptOutcome.LOST
+        report = await harness.leader.wait_for_report(token(1))
+        assert report.outcome is AttemptOutcome.LOST
         assert harness.executor.attach.incarnation == 1
 
 
 async def test_running_attempts_crash_with_the_supervisor(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         harness.leader.start(make_assignment(1, "sleep", "1000"))
-        await wait_until_started(
-            harness, 1
-        )  # an attempt that is still in the queue would start on the new slot
+        # An attempt that is still in the queue would start on the new slot.
+        await wait_until_started(harness, task_id=1)
         os.kill(harness.executor.supervisor.pid, signal.SIGKILL)
-        assert (await harness.leader.wait_for_report(token(1))).outcome is AttemptOutcome.CRASHED
-        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+        report = await harness.leader.wait_for_report(token(1))
+        assert report.outcome is AttemptOutcome.CRASHED
+        report = await harness.run(make_assignment(2))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
 
 
 async def test_shutdown_cancels_running_attempts(tmp_path: Path, process_tree: ProcessTree) -> None:
     harness = ExecutorHarness(tmp_path, stop_grace_ms=100)
     async with harness:
         harness.leader.start(
-            make_assignment(1, "shell", sys.executable, TREE, str(process_tree.file), "stay"),
+            make_assignment(1, "shell", *tree_command(process_tree)),
             make_assignment(2, "sleep", "1"),
         )
         await eventually(process_tree.file.exists, WAIT_S, "the pid file")
@@ -318,7 +329,8 @@ async def test_slots_have_the_configured_priority(tmp_path: Path) -> None:
         report = await harness.run(task)
         assert isinstance(report.result, bytes)
         stat, _, autogroup = report.result.decode().partition("\n")
-        nice = int(stat.rpartition(")")[2].split()[16])  # field 19 in proc(5)
+        _, _, after_command = stat.rpartition(")")
+        nice = int(after_command.split()[16])  # field 19 in proc(5)
         assert nice == os.getpriority(os.PRIO_PROCESS, 0) + 7
         assert "nice 7" in autogroup or not autogroup
 
@@ -353,7 +365,8 @@ async def test_slot_without_descriptors_is_replaced(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(socket, "recv_fds", receive_fewer)
     async with ExecutorHarness(tmp_path) as harness:
         assert len(dropped_fds) == FDS_COUNT - 1
-        assert (await harness.run(make_assignment(1))).outcome is AttemptOutcome.SUCCEEDED
+        report = await harness.run(make_assignment(1))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
 
 
 class FakeProcessTable:
@@ -387,8 +400,10 @@ def test_unkillable_process_blocks_only_its_own_slot(tmp_path: Path, monkeypatch
     with node_end, supervisor_end:
         node_end.settimeout(WAIT_S)
         supervisor_end.setblocking(False)
-        instance = supervisor.Supervisor(supervisor_end, str(tmp_path), 1, 2, 0)
-        first, second = instance._slots = [supervisor.SlotProcess(0, 1, 10), supervisor.SlotProcess(1, 2, 20)]
+        instance = supervisor.Supervisor(supervisor_end, str(tmp_path), mark=1, slots=2, nice=0)
+        first = supervisor.SlotProcess(index=0, serial=1, pid=10)
+        second = supervisor.SlotProcess(index=1, serial=2, pid=20)
+        instance._slots = [first, second]
 
         def poll_until(done: Callable[[], bool], description: str) -> None:
             def poll() -> bool:
@@ -416,10 +431,11 @@ def test_unkillable_process_blocks_only_its_own_slot(tmp_path: Path, monkeypatch
 def test_slot_that_outlived_lease_is_covered_by_next_lease(tmp_path: Path) -> None:
     node_end, supervisor_end = socket.socketpair()
     with node_end, supervisor_end:
-        instance = supervisor.Supervisor(supervisor_end, str(tmp_path), 1, 1, 0)
-        slot = supervisor.SlotProcess(0, 1, 10)
+        instance = supervisor.Supervisor(supervisor_end, str(tmp_path), mark=1, slots=1, nice=0)
+        slot = supervisor.SlotProcess(index=0, serial=1, pid=10)
         instance._slots = [slot]
-        past_ms, future_ms = 1, boottime_ms() + 3_600_000
+        past_ms = 1
+        future_ms = boottime_ms() + 3_600_000
 
         def dies_after(op: Op, until_ms: int) -> bool:
             instance._handle(SupervisorMessage(op, slot.index, slot.serial, value=until_ms))
@@ -439,12 +455,14 @@ def test_unknown_orphan_is_attributed_to_all_possibly_dead_slots() -> None:
     slots = [supervisor.SlotProcess(index, index, pid) for index, pid in enumerate((10, 20, 30))]
     slots[0].dying = True
     # The slot process 20 has died, but is not reaped yet. So it is not in the process table.
-    supervisor.update_trees(slots, {10, 21}, {10: own_pid, 21: own_pid, 30: own_pid})
+    supervisor.update_trees(slots, to_kill={10, 21}, table={10: own_pid, 21: own_pid, 30: own_pid})
+
     slots[1].dying = True
-    supervisor.update_trees(slots, {21}, {21: own_pid, 30: own_pid})
+    supervisor.update_trees(slots, to_kill={21}, table={21: own_pid, 30: own_pid})
     assert 21 in slots[1].tree
+
     slots[2].dying = True
-    supervisor.update_trees(slots, {21, 30}, {21: own_pid, 30: own_pid})
+    supervisor.update_trees(slots, to_kill={21, 30}, table={21: own_pid, 30: own_pid})
     assert slots[2].tree == {30}
 
 
@@ -453,7 +471,7 @@ def test_failed_slot_start_is_retried_later(
 ) -> None:
     monkeypatch.setattr(sys, "executable", str(tmp_path / "deleted"))
     with socket.socket() as control:
-        instance = supervisor.Supervisor(control, str(tmp_path), 1, 1, 0)
+        instance = supervisor.Supervisor(control, str(tmp_path), mark=1, slots=1, nice=0)
         instance._lock_fd = control.fileno()
         before_ms = boottime_ms()
         instance._start_due_slots()
@@ -469,11 +487,15 @@ def test_group_kill_fallback_spares_healthy_slots(tmp_path: Path, has_group: boo
         subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=has_group) as dying,
         subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as healthy,
     ):
-        instance = supervisor.Supervisor(control, str(tmp_path), 1, 2, 0)
-        instance._slots = [supervisor.SlotProcess(0, 1, dying.pid), supervisor.SlotProcess(1, 2, healthy.pid)]
+        instance = supervisor.Supervisor(control, str(tmp_path), mark=1, slots=2, nice=0)
+        instance._slots = [
+            supervisor.SlotProcess(index=0, serial=1, pid=dying.pid),
+            supervisor.SlotProcess(index=1, serial=2, pid=healthy.pid),
+        ]
         instance._slots[0].dying = True
         instance._kill_groups()
-    assert (dying.returncode, healthy.returncode) == (-signal.SIGKILL, 0)
+    assert dying.returncode == -signal.SIGKILL
+    assert healthy.returncode == 0
 
 
 @pytest.mark.ci
@@ -482,10 +504,12 @@ async def test_unresponsive_supervisor_is_replaced(tmp_path: Path, caplog: pytes
         await harness.run(make_assignment(1))
         client = harness.executor.supervisor
         old_pids = {client.pid, *children(client.pid, process_table())}
+
         os.kill(client.pid, signal.SIGSTOP)
         while "supervisor is unresponsive" not in caplog.text:
             client.set_lease(boottime_ms() + 600_000)
         await eventually(
             lambda: have_exited(old_pids) and client.pid not in {0, *old_pids}, WAIT_S, "another supervisor"
         )
-        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+        report = await harness.run(make_assignment(2))
+        assert report.outcome is AttemptOutcome.SUCCEEDED

@@ -18,36 +18,46 @@ from tests.raftd.executor.fakes import ExecutorHarness, FakeStore, make_assignme
 
 async def test_slot_that_sends_a_torn_frame_is_replaced(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
-        harness.executor._pool._links[0]._decoder.feed(encode(Continue())[:-1])
-        assert (await harness.run(make_assignment(1, "sleep", "600"))).outcome is AttemptOutcome.CRASHED
-        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+        link = harness.executor._pool._links[0]
+        torn_frame = encode(Continue())[:-1]
+        link._decoder.feed(torn_frame)
+        report = await harness.run(make_assignment(1, "sleep", "600"))
+        assert report.outcome is AttemptOutcome.CRASHED
+        report = await harness.run(make_assignment(2))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
 
 
 def test_process_queries_survive_a_descriptor_shortage() -> None:
     process = process_id(os.getpid())
     oom = OomMonitor(boottime_ms)
-    expected = is_running(process), False
+    was_running = is_running(process)
+
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
     try:
-        actual = is_running(process), oom.killed_recently()
+        still_running = is_running(process)
+        saw_oom_kill = oom.killed_recently()
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    assert actual == expected
+
+    assert still_running == was_running
+    assert not saw_oom_kill
 
 
 def test_cleanup_survives_a_broken_directory(tmp_path: Path) -> None:
-    store = OutputStore(tmp_path / "attempts", 2048, max_attempts=0)
+    store = OutputStore(tmp_path / "attempts", limit_bytes=2048, max_attempts=0)
     store.load()
-    output = store.begin(1, 1)
+    output = store.begin(task_id=1, attempt=1)
     output.write("stdout", b"text")
 
     store.directory.rename(tmp_path / "moved")
     assert store.disk_is_nearly_full()
+
+    # A file now takes the directory's place. Neither cleanup may raise.
     store.directory.touch()
     output.end()
     assert store.get((1, 1)) is None
-    BlobTransfers(FakeStore(tmp_path), 0).remove_file(bytes(store.directory / "result"))
+    BlobTransfers(FakeStore(tmp_path), fetch_timeout_ms=0).remove_file(bytes(store.directory / "result"))
 
 
 async def test_task_that_reads_its_own_output_pipe_succeeds(
@@ -62,4 +72,5 @@ async def test_task_that_reads_its_own_output_pipe_succeeds(
     with halt_on_errors(errors.append):
         async with ExecutorHarness(tmp_path) as harness:
             report = await harness.run(make_assignment(1, "shell", "sh", "-c", "echo text; sleep 0.1"))
-    assert (report.outcome, errors) == (AttemptOutcome.SUCCEEDED, [])
+    assert report.outcome == AttemptOutcome.SUCCEEDED
+    assert errors == []

@@ -19,6 +19,7 @@ from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, stor
 from tests.raftd.scheduler.world import submission
 from tests.support.waiting import eventually
 
+WAIT_S = 60
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 
 
@@ -55,11 +56,8 @@ class RepairCluster:
         record = self.directory.record(ref.digest)
         assert record is not None
         recorded = set(record.locations)
-        pinned = {
-            name
-            for name, node in self.network.nodes.items()
-            if (stat := node.stat(ref.digest)) is not None and stat.pinned
-        }
+        stats = {name: node.stat(ref.digest) for name, node in self.network.nodes.items()}
+        pinned = {name for name, stat in stats.items() if stat is not None and stat.pinned}
         return recorded & pinned
 
 
@@ -89,7 +87,9 @@ async def test_growing_cluster_adds_replicas(tmp_path: Path) -> None:
         refs = [await cluster.put(b"tile %d" % number, "n1") for number in range(10)]
         cluster.directory.set_voters(*NAMES)
         await eventually(
-            lambda: all(len(cluster.locations(ref)) == 3 for ref in refs), 20, "three replicas each"
+            lambda: all(len(cluster.locations(ref)) == 3 for ref in refs),
+            timeout_s=20,
+            what="three replicas each",
         )
 
 
@@ -97,8 +97,10 @@ async def test_replicas_on_lost_voters_are_replaced(tmp_path: Path) -> None:
     async with running_repair(tmp_path, lost_after_ms=0) as cluster:
         ref = await cluster.put(b"tile", "n3", "n4", "n5")
         cluster.directory.down = {"n4", "n5"}
-        await cluster.directory.propose([NodeLost(name, 1) for name in ("n4", "n5")])
-        await eventually(lambda: len(cluster.locations(ref) - {"n4", "n5"}) == 3, 60, "three live replicas")
+        await cluster.directory.propose([NodeLost(name, incarnation=1) for name in ("n4", "n5")])
+        await eventually(
+            lambda: len(cluster.locations(ref) - {"n4", "n5"}) == 3, WAIT_S, "three live replicas"
+        )
         assert cluster.locations(ref) == set(NAMES), "the replicas of n4 and n5 stay recorded"
 
 
@@ -110,7 +112,7 @@ async def test_only_leader_repairs_blobs(tmp_path: Path) -> None:
             await asyncio.sleep(0)
         assert cluster.locations(ref) == {"n2"}
         cluster.member.is_leader = True
-        await eventually(lambda: len(cluster.locations(ref)) == 3, 20, "three replicas")
+        await eventually(lambda: len(cluster.locations(ref)) == 3, timeout_s=20, what="three replicas")
 
 
 async def test_small_blob_repairs_are_batched(tmp_path: Path) -> None:
@@ -121,7 +123,7 @@ async def test_small_blob_repairs_are_batched(tmp_path: Path) -> None:
 
         cluster.member.is_leader = True
         await eventually(
-            lambda: all(len(cluster.locations(ref)) == 3 for ref in refs), 60, "three replicas each"
+            lambda: all(len(cluster.locations(ref)) == 3 for ref in refs), WAIT_S, "three replicas each"
         )
         assert len(cluster.network.pulls) == 1
         assert not cluster.network.pushes
@@ -132,10 +134,11 @@ async def test_partial_repair_is_recorded_and_does_not_block_others(tmp_path: Pa
     async with running_repair(tmp_path) as cluster:
         cluster.network.partitioned = {"n3", "n4", "n5"}
         ref = await cluster.put(b"tile", "n2")
-        await eventually(lambda: cluster.locations(ref) == {"n1", "n2"}, 60, "a second replica")
+        await eventually(lambda: cluster.locations(ref) == {"n1", "n2"}, WAIT_S, "a second replica")
+
         other = await cluster.put(b"other", "n2", "n3")
-        await eventually(lambda: len(cluster.locations(other)) == 3, 60, "a third replica")
-        assert blob_health(cluster.member.state, 0) == BlobHealth(
+        await eventually(lambda: len(cluster.locations(other)) == 3, WAIT_S, "a third replica")
+        assert blob_health(cluster.member.state, now_ms=0) == BlobHealth(
             degraded_count=1, unreadable_count=0, lost_count=0
         )
 
@@ -144,7 +147,7 @@ async def test_lost_blob_is_recovered_from_member_cache(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
         ref = cluster.network.nodes["n4"].disk.put(b"tile" + bytes(cluster.padding_bytes), pinned=False)
         cluster.directory.set_locations(ref)
-        await eventually(lambda: len(cluster.locations(ref)) == 3, 60, "three replicas")
+        await eventually(lambda: len(cluster.locations(ref)) == 3, WAIT_S, "three replicas")
 
 
 async def test_small_inputs_are_replicated_to_all_voters(tmp_path: Path) -> None:
@@ -156,5 +159,7 @@ async def test_small_inputs_are_replicated_to_all_voters(tmp_path: Path) -> None
 
         spec = TaskSpec("noop", files=(("a", environment.digest), ("b", large.digest)))
         cluster.directory.world.accept(submission("request", spec))
-        await eventually(lambda: cluster.locations(environment) == set(NAMES), 10, "a replica on each voter")
+        await eventually(
+            lambda: cluster.locations(environment) == set(NAMES), timeout_s=10, what="a replica on each voter"
+        )
         assert cluster.locations(result) == cluster.locations(large) == set(NAMES[:3])

@@ -15,8 +15,9 @@ from raftd.scheduler.rules.blob_records import remove_location
 from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, store_replica
 from tests.support.waiting import eventually
 
+WAIT_S = 60
 NAMES = ("n1", "n2", "n3", "n4")
-DONE = DecommissionProgress(True, 0)
+DONE = DecommissionProgress(is_done=True, under_replicated_count=0)
 
 pytestmark = pytest.mark.parametrize(
     "data", [b"tile", b"tile" + bytes(PACKED_BLOB_BYTES)], ids=["small", "large"]
@@ -108,7 +109,7 @@ async def test_unreachable_member_can_leave_with_one_verified_replica(tmp_path: 
     # After its removal, the blob is reported until a majority holds it.
     cluster.directory.set_voters("n1", "n2", "n4")
     remove_location(cluster.member.state, "n3")
-    assert await cluster.check() == DecommissionProgress(True, 1)
+    assert await cluster.check() == DecommissionProgress(is_done=True, under_replicated_count=1)
     cluster.network.full = set()
     assert await cluster.check() == DONE
     assert len(await cluster.remaining_replicas(data)) == 2
@@ -122,7 +123,7 @@ async def test_unreachable_member_with_last_intact_replica_cannot_leave(tmp_path
     with pytest.raises(InvalidChange) as exc_info:
         await cluster.check()
     assert exc_info.value.hint.startswith("start n3")
-    assert blob_health(cluster.member.state, 0) == BlobHealth(
+    assert blob_health(cluster.member.state, now_ms=0) == BlobHealth(
         degraded_count=1, unreadable_count=0, lost_count=0
     )
 
@@ -133,7 +134,7 @@ async def test_already_lost_blob_does_not_block_decommission(tmp_path: Path, dat
     for name in ("n2", "n3"):
         cluster.network.corrupt(name, data)
     assert await cluster.check() == DONE
-    assert blob_health(cluster.member.state, 0) == BlobHealth(
+    assert blob_health(cluster.member.state, now_ms=0) == BlobHealth(
         degraded_count=0, unreadable_count=0, lost_count=1
     )
 
@@ -143,7 +144,7 @@ async def test_check_continues_in_background_and_covers_new_blobs(tmp_path: Path
     await cluster.put(data, "n2", "n3")
     cluster.network.pull_gate.clear()
     assert not (await cluster.check(wait_s=0)).is_done
-    await eventually(lambda: cluster.network.pulls, 60, "replication to start")
+    await eventually(lambda: cluster.network.pulls, WAIT_S, "replication to start")
 
     await cluster.put(data + b"late", "n2", "n3")
     _, locations = await cluster.network.blobs("n3", cluster.directory).store([data + b"new"])
@@ -163,7 +164,7 @@ async def test_leadership_change_aborts_decommission(tmp_path: Path, data: bytes
     cluster.network.pull_gate.clear()
     running = asyncio.create_task(cluster.decommissioner.run())
     checking = asyncio.create_task(cluster.check())
-    await eventually(lambda: cluster.network.pulls, 60, "replication to start")
+    await eventually(lambda: cluster.network.pulls, WAIT_S, "replication to start")
 
     cluster.member.is_leader = False
     with pytest.raises(NotLeader):
@@ -173,7 +174,7 @@ async def test_leadership_change_aborts_decommission(tmp_path: Path, data: bytes
     cluster.member.is_leader = True
     await eventually(
         lambda: cluster.directory.next_voters() == ["n1", "n2", "n3"],
-        60,
+        WAIT_S,
         "the new leader to clear the decommissioning flag",
     )
     running.cancel()

@@ -34,6 +34,7 @@ from tests.support import EFFORT
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE
+SCHEDULE_ID = 1  # the first task of a CronWorld; later tasks, including its runs, get 2, 3 and so on
 NOON = epoch_ms("2027-01-04T12:00Z")
 
 
@@ -66,7 +67,7 @@ class CronWorld(SchedulerWorld):
             return
         self.apply(*commands)
         for change in self.last_effects(TaskChanged):
-            if change.task.id == 1:
+            if change.task.id == SCHEDULE_ID:
                 self.events.append((change.change, change.message))
             else:
                 self.run_times.append(change.task.spec.scheduled_wall_ms)
@@ -81,7 +82,11 @@ class CronWorld(SchedulerWorld):
 
     @property
     def coalesced_count(self) -> int:
-        return sum(int(message.partition("coalesced: ")[2] or 0) for _, message in self.events)
+        total = 0
+        for _, message in self.events:
+            _, _, count = message.partition("coalesced: ")
+            total += int(count or 0)
+        return total
 
 
 def test_schedule_stays_idle_until_due_then_creates_run() -> None:
@@ -93,28 +98,33 @@ def test_schedule_stays_idle_until_due_then_creates_run() -> None:
 
     world.tick(NOON + 30 * MINUTE + 200, finish=False)
     world.place()
-    assert (world.task(1).state, world.task(2).spec.name) == (TaskState.SCHEDULED, "backup")
+    assert world.task(SCHEDULE_ID).state == TaskState.SCHEDULED
+    assert world.task(2).spec.name == "backup"
     assert queries.build_assignment(world.task(2)).env == {"RAFTD_SCHEDULED_AT": "2027-01-04T12:30:00Z"}
 
 
 def test_paused_schedule_skips_fire_times() -> None:
     world = CronWorld(make_schedule("* * * * *"))
-    world.propose(SetPaused(True, 1))
+    world.propose(SetPaused(paused=True, task_id=SCHEDULE_ID))
     world.tick(NOON + MINUTE, NOON + 2 * MINUTE)
-    assert "paused" in explain(world.state, world.task(1), world.now_ms).summary
-    world.propose(SetPaused(False, 1))
+    assert "paused" in explain(world.state, world.task(SCHEDULE_ID), world.now_ms).summary
+
+    world.propose(SetPaused(paused=False, task_id=SCHEDULE_ID))
     world.tick(NOON + 2 * MINUTE + 5, NOON + 3 * MINUTE)
-    assert (world.run_times, world.coalesced_count) == ([NOON + 3 * MINUTE], 0)
+    assert world.run_times == [NOON + 3 * MINUTE]
+    assert world.coalesced_count == 0
 
 
 def test_fire_times_during_a_run_are_coalesced() -> None:
     world = CronWorld(make_schedule("* * * * *"))
     world.tick(NOON + MINUTE, NOON + 2 * MINUTE, NOON + 3 * MINUTE, finish=False)
-    world.expect_rejection(Fire(1, NOON + MINUTE, NOON + 2 * MINUTE))
-    assert "t2" in explain(world.state, world.task(1), world.now_ms).summary
+    world.expect_rejection(Fire(SCHEDULE_ID, seen_wall_ms=NOON + MINUTE, wall_ms=NOON + 2 * MINUTE))
+    assert "t2" in explain(world.state, world.task(SCHEDULE_ID), world.now_ms).summary
+
     world.run(2)
     world.tick(NOON + 4 * MINUTE + 5, NOON + 4 * MINUTE + 6)
-    assert (world.run_times, world.coalesced_count) == ([NOON + MINUTE, NOON + 4 * MINUTE], 2)
+    assert world.run_times == [NOON + MINUTE, NOON + 4 * MINUTE]
+    assert world.coalesced_count == 2
 
 
 @pytest.mark.parametrize("missed", [MAX_COALESCED, MAX_COALESCED + 1, MAX_COALESCED + 2, 10**8])
@@ -123,17 +133,25 @@ def test_run_after_downtime_uses_latest_fire_time(missed: int) -> None:
     period_ms = 2_000
     latest_ms = NOON + missed * period_ms
     next_ms = latest_ms + period_ms
-    assert world.due(next_ms - 1) == [Fire(1, NOON, latest_ms, next_ms, min(missed - 1, MAX_COALESCED))]
+    assert world.due(next_ms - 1) == [
+        Fire(
+            SCHEDULE_ID,
+            seen_wall_ms=NOON,
+            wall_ms=latest_ms,
+            next_wall_ms=next_ms,
+            merged=min(missed - 1, MAX_COALESCED),
+        )
+    ]
 
 
 def test_stale_or_non_advancing_fire_is_rejected() -> None:
     world = CronWorld(make_schedule("* * * * *"))
-    world.expect_rejection(Fire(1, NOON - 1, NOON + MINUTE))
-    world.expect_rejection(Fire(1, NOON, NOON))
-    world.expect_rejection(Fire(1, NOON, NOON - 4 * HOUR))
-    world.expect_rejection(Fire(1, NOON, NOON - 3 * HOUR, is_reset=True))
-    world.cancel(1)
-    world.expect_rejection(Fire(1, NOON, NOON + MINUTE))
+    world.expect_rejection(Fire(SCHEDULE_ID, seen_wall_ms=NOON - 1, wall_ms=NOON + MINUTE))
+    world.expect_rejection(Fire(SCHEDULE_ID, seen_wall_ms=NOON, wall_ms=NOON))
+    world.expect_rejection(Fire(SCHEDULE_ID, seen_wall_ms=NOON, wall_ms=NOON - 4 * HOUR))
+    world.expect_rejection(Fire(SCHEDULE_ID, seen_wall_ms=NOON, wall_ms=NOON - 3 * HOUR, is_reset=True))
+    world.cancel(SCHEDULE_ID)
+    world.expect_rejection(Fire(SCHEDULE_ID, seen_wall_ms=NOON, wall_ms=NOON + MINUTE))
 
 
 @pytest.mark.parametrize("seed", range(3 * EFFORT))
@@ -142,8 +160,12 @@ def test_each_fire_time_counts_once_despite_skew_and_delays(seed: int) -> None:
     world = CronWorld(make_schedule("* * * * *"))
     proposed: list[Command] = []
     for now_ms in range(NOON, NOON + 10 * HOUR, 5 * MINUTE):
-        proposed += world.due(now_ms + rng.choice((0, 0, 900, -7 * MINUTE, 4 * MINUTE, -2 * HOUR)))
-        world.commit([rng.choice(proposed[-4:]) for _ in range(rng.randrange(3)) if proposed])
+        skew_ms = rng.choice((0, 0, 900, -7 * MINUTE, 4 * MINUTE, -2 * HOUR))
+        proposed += world.due(now_ms + skew_ms)
+        # Commit up to two recent proposals, which may be stale or duplicates.
+        recent = proposed[-4:]
+        world.commit([rng.choice(recent) for _ in range(rng.randrange(3)) if recent])
+
     assert len(world.run_times) > 10
     assert world.run_times == sorted(set(world.run_times))
     assert len(world.run_times) + world.coalesced_count == (world.run_times[-1] - NOON) // MINUTE
@@ -161,15 +183,20 @@ def test_schedule_resets_after_clock_jump_without_repeating_run() -> None:
     world = CronWorld(make_schedule("0 * * * *"))
     world.tick(NOON + 4 * HOUR)
     assert not world.due(NOON + HOUR), "a skew of three hours is tolerated"
+
     world.tick(NOON + 5)
-    assert (world.events[-1][0], len(world.run_times)) == ("reset", 1)
+    last_event, _ = world.events[-1]
+    assert last_event == "reset"
+    assert len(world.run_times) == 1
+
     world.tick(*range(NOON, NOON + 6 * HOUR, HOUR))
     assert [(wall_ms - NOON) // HOUR for wall_ms in world.run_times] == [4, 1, 2, 3, 5]
 
 
 def test_unset_leader_clock_causes_no_duplicate_run() -> None:
     world = CronWorld(make_schedule("0 13 * * *"))
-    world.tick(NOON + HOUR, 5_000, NOON + 2 * HOUR, NOON + 25 * HOUR)
+    unset_clock_ms = 5_000  # January 1970
+    world.tick(NOON + HOUR, unset_clock_ms, NOON + 2 * HOUR, NOON + 25 * HOUR)
     assert world.run_times == [NOON + HOUR, NOON + 25 * HOUR]
 
 
@@ -177,28 +204,35 @@ def test_unknown_timezone_fails_schedule() -> None:
     command = make_schedule("* * * * *")
     world = CronWorld(replace(command, spec=replace(command.spec, timezone="Mars/Olympus")))
     world.tick(NOON + MINUTE)
-    assert world.task(1).state is TaskState.FAILED
-    assert "Mars/Olympus" in describe_reason(world.task(1).reason)
+    assert world.task(SCHEDULE_ID).state is TaskState.FAILED
+    assert "Mars/Olympus" in describe_reason(world.task(SCHEDULE_ID).reason)
 
 
 def test_runs_bypass_queue_limit_and_share_schedule_payload() -> None:
-    payload = BlobRef("a1" * 32, 5_000)
+    payload = BlobRef("a1" * 32, size_bytes=5_000)
     world = CronWorld(make_schedule("* * * * *", payload_ref=payload))
     world.propose(SetSettings((("max_queue", 1),)))
     world.submit()
     world.tick(NOON + MINUTE, NOON + 2 * MINUTE)
+
     assert len(world.run_times) == 2
     assert world.state.blob(payload.digest) is not None
-    world.cancel(1)
-    world.propose(Purge((1,)))
+    world.cancel(SCHEDULE_ID)
+    world.propose(Purge((SCHEDULE_ID,)))
     assert world.state.blob(payload.digest) is None
 
 
 def test_many_due_schedules_are_fired_in_batches() -> None:
     world = SchedulerWorld(["n1"])
     world.apply(*[replace(make_schedule("* * * * *"), request_id=f"r{number}") for number in range(60)])
-    first = {command.task_id or 0 for command in due_commands(world.state, NOON + MINUTE, 0, frozenset())}
-    second = {command.task_id or 0 for command in due_commands(world.state, NOON + MINUTE, 0, first)}
+    first = {
+        command.task_id or 0
+        for command in due_commands(world.state, NOON + MINUTE, now_ms=0, in_flight=frozenset())
+    }
+    second = {
+        command.task_id or 0
+        for command in due_commands(world.state, NOON + MINUTE, now_ms=0, in_flight=first)
+    }
     assert second
     assert sorted([*first, *second]) == list(range(1, 61))
 
@@ -210,25 +244,30 @@ def make_world_with_invitation(duration_ms: int) -> CronWorld:
 
 
 def test_expired_invitation_cancels_schedule_despite_reinvite() -> None:
-    world = make_world_with_invitation(1_000)
+    world = make_world_with_invitation(duration_ms=1_000)
     delayed_commands = world.due(NOON + MINUTE)
     world.advance(1_000)
     world.propose(Invite("anna", "submitter", b"\1" * 32))
     world.commit(delayed_commands)
     world.tick(NOON)
-    assert (world.task(1).state, world.run_times) == (TaskState.CANCELLED, [])
+
+    assert world.task(SCHEDULE_ID).state == TaskState.CANCELLED
+    assert world.run_times == []
 
 
 def test_restored_schedule_waits_for_uncordon_and_stays_revocable() -> None:
-    world = make_world_with_invitation(0)
+    world = make_world_with_invitation(duration_ms=0)
     world.machine.apply_restore(world.state.applied_index + 1, replace(BOOTSTRAP, epoch=2), ())
     world.register("n1")
     assert not world.due(NOON + HOUR)
+
     world.set_eligibility("n1", Eligibility.READY)
     world.tick(NOON + HOUR)
-    assert (world.run_times, world.coalesced_count) == ([NOON + HOUR], 59)
+    assert world.run_times == [NOON + HOUR]
+    assert world.coalesced_count == 59
+
     world.apply(Invite("anna", "submitter", b"\1" * 32), RevokeInvitation("anna"))
-    assert world.task(1).state is TaskState.CANCELLED
+    assert world.task(SCHEDULE_ID).state is TaskState.CANCELLED
 
 
 def test_options_incompatible_with_schedules_are_rejected() -> None:
@@ -237,20 +276,20 @@ def test_options_incompatible_with_schedules_are_rejected() -> None:
     new = replace(make_schedule("* * * * *"), request_id="new")
     changes: list[dict[str, Any]] = [{"delay_ms": 1}, {"client": "c"}, {"inputs": (f"t{other}:a",)}]
     commands: list[Command] = [
-        replace(new, array=ArrayRange(0, 1)),
+        replace(new, array=ArrayRange(first_index=0, last_index=1)),
         replace(new, after=(Dependency(other),)),
         replace(new, schedule=None),
         *[replace(new, spec=replace(new.spec, **change)) for change in changes],
         submission("new", TaskSpec("noop", timezone=BERLIN)),
-        submission("new", TaskSpec("noop"), after=(Dependency(1),)),
+        submission("new", TaskSpec("noop"), after=(Dependency(SCHEDULE_ID),)),
         submission("new", TaskSpec("noop", inputs=("t1:a",))),
         graph("new", GraphTask(new.spec)),
     ]
 
     for command in commands:
         assert world.expect_rejection(command) == "invalid_request"
-    world.cancel(1)
-    world.expect_rejection(task_retry("new", 1))
+    world.cancel(SCHEDULE_ID)
+    world.expect_rejection(task_retry("new", SCHEDULE_ID))
 
 
 def test_owner_is_limited_to_quarter_of_max_schedules(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -262,7 +301,7 @@ def test_owner_is_limited_to_quarter_of_max_schedules(monkeypatch: pytest.Monkey
 
     world.propose(*world.due(NOON + MINUTE))
     assert world.expect_rejection(make_owned_schedule("sam")) == "rejected"
-    world.cancel(1)
+    world.cancel(SCHEDULE_ID)
     ids = {
         owner: world.accept(make_owned_schedule(owner)).first_task_id
         for owner in ("sam", "bob", "ada", "eve")
@@ -289,8 +328,8 @@ def test_schedule_names_are_unique_per_owner() -> None:
 @pytest.mark.parametrize(("cron", "next_ms"), [("* * * * *", NOON + MINUTE), ("0 * * * *", NOON + HOUR)])
 def test_replacement_inherits_run_pause_and_due_time(cron: str, next_ms: int) -> None:
     world = CronWorld(make_schedule("* * * * *", name="backup"))
-    world.propose(SetPaused(True, 1))
-    world.accept(task_retry("now", 1))
+    world.propose(SetPaused(paused=True, task_id=SCHEDULE_ID))
+    world.accept(task_retry("now", SCHEDULE_ID))
     assert not world.state.tasks[2].spec.paused
 
     for _ in range(2):
@@ -299,7 +338,7 @@ def test_replacement_inherits_run_pause_and_due_time(cron: str, next_ms: int) ->
     assert world.expect_rejection(task_retry("again", 3)) == "rejected"
 
     world.cancel(2)
-    world.propose(Purge((2,)))
+    world.propose(Purge(task_ids=(2,)))
     [(task, schedule)] = world.state.schedules()
     assert task.spec.paused
     assert schedule.next_wall_ms == next_ms
@@ -309,7 +348,7 @@ def test_replacement_inherits_run_pause_and_due_time(cron: str, next_ms: int) ->
 def test_manual_run_keeps_next_fire_time() -> None:
     world = CronWorld(make_schedule("* * * * *"))
     for _ in range(2):
-        assert world.accept(task_retry("now", 1)).first_task_id == 2
+        assert world.accept(task_retry("now", SCHEDULE_ID)).first_task_id == 2
     assert not world.due(NOON + MINUTE)
     world.cancel(2)
     world.tick(NOON + MINUTE)
@@ -318,7 +357,7 @@ def test_manual_run_keeps_next_fire_time() -> None:
 
 def test_manual_run_requires_valid_invitation() -> None:
     world = CronWorld(make_schedule("* * * * *", invitation="gone"))
-    assert world.expect_rejection(task_retry("now", 1)) == "rejected"
+    assert world.expect_rejection(task_retry("now", SCHEDULE_ID)) == "rejected"
 
 
 def outlive_retention(world: CronWorld) -> list[int]:
@@ -333,8 +372,10 @@ def test_last_run_is_retained_until_the_next_one_finishes() -> None:
     world.tick(NOON + MINUTE, finish=False)
     world.run(2)
     assert outlive_retention(world) == [1, 2]
+
     world.tick(NOON + 2 * MINUTE, finish=False)
     assert outlive_retention(world) == [1, 2, 3]
+
     world.run(3)
     assert outlive_retention(world) == [1, 3]
 

@@ -1,5 +1,6 @@
 """Tests for leases: they expire on the executor first, and a new leader restarts them in full."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -7,12 +8,21 @@ from raftd.scheduler.state.attach import AttemptLease, LeasePolicy, LeaseTable
 from raftd.spec.records import FencingToken
 
 POLICY = LeasePolicy(lease_ms=6_000, drift_permille=10, margin_ms=500)
-N1, N2 = ("n1", 1), ("n2", 1)
+# Leases are keyed by node name and incarnation.
+N1 = ("n1", 1)
+N2 = ("n2", 1)
 
 
 def test_leader_lease_includes_drift_and_margin() -> None:
-    assert POLICY.leader_lease_ms == 6_000 + 60 + 500
-    assert LeasePolicy(lease_ms=6_001, drift_permille=1, margin_ms=0).leader_lease_ms == 6_008
+    drift_ms = POLICY.lease_ms // 100
+    assert POLICY.leader_lease_ms == POLICY.lease_ms + drift_ms + POLICY.margin_ms
+
+
+def test_drift_is_rounded_up() -> None:
+    assert LeasePolicy(lease_ms=6_001, drift_permille=1, margin_ms=0).leader_lease_ms == 6_001 + 7
+
+
+def test_heartbeat_interval_is_third_of_lease() -> None:
     assert POLICY.heartbeat_ms == 2_000
 
 
@@ -57,6 +67,7 @@ def test_leader_stall_extends_all_leases() -> None:
     table.record_stall(3_000)
     assert table.expired(POLICY.leader_lease_ms + 3_000) == ()
     assert table.expired(POLICY.leader_lease_ms + 3_001) == (N1, N2)
+
     table.renew(N1, received_ms=10_000)
     assert table.deadline_ms(N1) == 10_000 + POLICY.leader_lease_ms
 
@@ -67,6 +78,7 @@ def test_revoked_incarnation_is_never_renewed() -> None:
     assert not table.renew(N1, received_ms=1)
     table.grant(N1, now_ms=1)
     assert table.deadline_ms(N1) == POLICY.leader_lease_ms
+
     restarted = ("n1", 2)
     table.grant(restarted, now_ms=50)
     assert table.renew(restarted, received_ms=60)
@@ -80,9 +92,18 @@ def test_name_and_incarnation_are_reusable_after_removal() -> None:
     assert table.renew(N1, received_ms=60)
 
 
-def test_attempt_lease_is_clamped_tenth_of_run_time() -> None:
-    lengths = [POLICY.attempt_lease_ms(run_ms) for run_ms in (0, 60_000, 90_000, 6_000_000, 10**9)]
-    assert lengths == [6_000, 6_000, 9_000, 600_000, 600_000]
+@pytest.mark.parametrize(
+    ("run_ms", "lease_ms"),
+    [
+        pytest.param(0, 6_000, id="below minimum"),
+        pytest.param(60_000, 6_000, id="at minimum"),
+        pytest.param(90_000, 9_000, id="in range"),
+        pytest.param(6_000_000, 600_000, id="at maximum"),
+        pytest.param(10**9, 600_000, id="above maximum"),
+    ],
+)
+def test_attempt_lease_is_clamped_tenth_of_run_time(run_ms: int, lease_ms: int) -> None:
+    assert POLICY.attempt_lease_ms(run_ms) == lease_ms
 
 
 @given(st.integers(0, 10**8), st.integers(0, 10**8), st.integers(300, 700_000))
@@ -93,8 +114,13 @@ def test_attempt_lease_never_shrinks(run_ms: int, extra_ms: int, lease_ms: int) 
 
 def test_attempt_lease_outlives_node_lease() -> None:
     table = LeaseTable(POLICY, [N1], now_ms=0)
-    first, second = FencingToken(1, 1), FencingToken(1, 2)
-    table.renew(N1, 1_000, (AttemptLease(first, 10_000), AttemptLease(second, 20_000)))
+    first = FencingToken(epoch=1, counter=1)
+    second = FencingToken(epoch=1, counter=2)
+    table.renew(
+        N1,
+        received_ms=1_000,
+        attempts=(AttemptLease(first, lease_ms=10_000), AttemptLease(second, lease_ms=20_000)),
+    )
     first_deadline_ms = 1_000 + POLICY.with_margin_ms(10_000)
 
     now_ms = 1_000 + POLICY.leader_lease_ms + 1
@@ -112,15 +138,15 @@ def test_attempt_lease_outlives_node_lease() -> None:
 
 def test_unreachable_node_is_renewed_after_reconnecting() -> None:
     table = LeaseTable(POLICY, [N1], now_ms=0)
-    lease = AttemptLease(FencingToken(1, 1), 100_000)
-    table.renew(N1, 1_000, (lease,))
+    lease = AttemptLease(FencingToken(epoch=1, counter=1), lease_ms=100_000)
+    table.renew(N1, received_ms=1_000, attempts=(lease,))
     table.revoke(N1, (lease.token,))
     table.mark_unreachable(N1)
 
-    table.grant(N1, 8_000)
+    table.grant(N1, now_ms=8_000)
     assert table.deadline_ms(N1) == 8_000 + POLICY.leader_lease_ms
     assert table.attempt_deadline_ms(N1, lease.token) == 1_000 + POLICY.with_margin_ms(100_000)
-    assert table.renew(N1, 9_000, (lease,))
+    assert table.renew(N1, received_ms=9_000, attempts=(lease,))
     assert table.attempt_deadline_ms(N1, lease.token) == 9_000 + POLICY.with_margin_ms(100_000)
 
 

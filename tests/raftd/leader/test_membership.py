@@ -24,7 +24,16 @@ from tests.raftd.node.cluster import FakeDecommissioner
 from tests.support.waiting import eventually
 
 CHANGE_INDEX = 99
-LEARNER = ProgressStatus(4, "replicate", 50, 51, 0, 0, True, True)
+LEARNER = ProgressStatus(
+    node=4,
+    state="replicate",
+    match_index=50,
+    next_index=51,
+    inflight_messages=0,
+    inflight_bytes=0,
+    recent_active=True,
+    is_learner=True,
+)
 
 
 def make_status(commit: int, learner: ProgressStatus) -> Status:
@@ -42,7 +51,7 @@ def make_status(commit: int, learner: ProgressStatus) -> Status:
         uncommitted_bytes=0,
         pending_reads=0,
         outstanding_readies=0,
-        configuration=Configuration((1, 2, 3), (4,)),
+        configuration=Configuration(voters=(1, 2, 3), learners=(4,)),
         progress=(learner,),
     )
 
@@ -67,22 +76,27 @@ class ScriptedLeader:
 async def count_checks_until_promotion(*statuses: Status) -> int:
     """Promote n4 while the leader reports these statuses, and return how many were read."""
     state = State()
-    state.members = (MemberRecord("n4", 4, "h:4", MemberStatus.LEARNER),)
+    state.members = (MemberRecord("n4", store_id=4, address="h:4", status=MemberStatus.LEARNER),)
     node = ScriptedLeader(*statuses)
-    member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), client=None)
+    member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), local_id=1), client=None)
     membership = MembershipManager(
         cast("MemberContext", member), cast("Decommissioner", FakeDecommissioner())
     )
     assert await membership.promote("n4", timeout=30) == CHANGE_INDEX
     (change,) = node.changes
-    assert (change.kind, change.store_id) == (MembershipChangeKind.ADD_VOTER, 4)
+    assert change.kind == MembershipChangeKind.ADD_VOTER
+    assert change.store_id == 4
     return len(statuses) - len(node.statuses)
 
 
 async def test_learner_is_promoted_on_reaching_previous_commit_index() -> None:
-    behind = [make_status(100 + 20 * step, replace(LEARNER, match_index=50 + 10 * step)) for step in range(3)]
-    caught_up = make_status(160, replace(LEARNER, match_index=140))
-    assert await count_checks_until_promotion(*behind, caught_up) == 4
+    behind = [
+        make_status(commit=100, learner=replace(LEARNER, match_index=50)),
+        make_status(commit=120, learner=replace(LEARNER, match_index=60)),
+        make_status(commit=140, learner=replace(LEARNER, match_index=70)),
+    ]
+    caught_up = make_status(commit=160, learner=replace(LEARNER, match_index=140))
+    assert await count_checks_until_promotion(*behind, caught_up) == len(behind) + 1
 
 
 @pytest.mark.parametrize(
@@ -97,12 +111,8 @@ async def test_learner_is_promoted_on_reaching_previous_commit_index() -> None:
 )
 async def test_learner_is_not_promoted_unless_replicating(learner: ProgressStatus) -> None:
     caught_up = replace(LEARNER, match_index=100)
-    assert (
-        await count_checks_until_promotion(
-            make_status(100, learner), make_status(100, learner), make_status(100, caught_up)
-        )
-        == 3
-    )
+    statuses = [make_status(commit=100, learner=progress) for progress in (learner, learner, caught_up)]
+    assert await count_checks_until_promotion(*statuses) == len(statuses)
 
 
 async def test_replacement_waits_for_blob_replication(
@@ -112,22 +122,26 @@ async def test_replacement_waits_for_blob_replication(
     monkeypatch.setattr("raftd.leader.membership.DECOMMISSION_RETRY_S", 0)
     state = State()
     state.members = (
-        MemberRecord("n1", 1, "h:1", MemberStatus.VOTER),
-        MemberRecord("n2", 2, "h:2", MemberStatus.VOTER),
-        MemberRecord("n4", 4, "h:4", MemberStatus.LEARNER, promote=True, replaces=2),
+        MemberRecord("n1", store_id=1, address="h:1", status=MemberStatus.VOTER),
+        MemberRecord("n2", store_id=2, address="h:2", status=MemberStatus.VOTER),
+        MemberRecord("n4", store_id=4, address="h:4", status=MemberStatus.LEARNER, promote=True, replaces=2),
     )
     node = ScriptedLeader()
     decommissioner = FakeDecommissioner()
-    monkeypatch.setattr(node, "status", lambda: make_status(50, LEARNER))
+    monkeypatch.setattr(node, "status", lambda: make_status(commit=50, learner=LEARNER))
     decommissioner.sole_locations.add("n2")
-    member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), 1), client=None)
+    member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), local_id=1), client=None)
 
     promoting = asyncio.create_task(
         MembershipManager(cast("MemberContext", member), cast("Decommissioner", decommissioner)).run()
     )
-    await eventually(lambda: node.changes or decommissioner.rejected_count > 1, 10, "two decommission checks")
+    await eventually(
+        lambda: node.changes or decommissioner.rejected_count > 1,
+        timeout_s=10,
+        what="two decommission checks",
+    )
     assert not node.changes
 
     decommissioner.sole_locations.clear()
-    await eventually(lambda: node.changes, 10, "the promotion")
+    await eventually(lambda: node.changes, timeout_s=10, what="the promotion")
     promoting.cancel()

@@ -17,7 +17,7 @@ from tests.support.waiting import eventually
 
 async def test_task_costs_two_entries_and_no_commit_broadcasts() -> None:
     counts: Counter[str] = Counter()
-    executor = FakeExecutor("n2", 2)
+    executor = FakeExecutor("n2", store_id=2)
     recorded = asyncio.Event()
 
     def on_raft_messages(messages: Sequence[Message]) -> None:
@@ -34,7 +34,7 @@ async def test_task_costs_two_entries_and_no_commit_broadcasts() -> None:
     async with MemberCluster(3, tick_ms=600_000) as cluster:
         leader = await cluster.leader()
         executor.attach(leader)
-        await eventually(lambda: leader.sessions.attached, 10, "the executor to attach")
+        await eventually(lambda: leader.sessions.attached, timeout_s=10, what="the executor to attach")
         leader.node.loop.on_messages(on_raft_messages)
         executor.on_message = on_attach_message
 
@@ -46,13 +46,17 @@ async def test_task_costs_two_entries_and_no_commit_broadcasts() -> None:
         await run_task("warm-up")
         # A follower that is still being probed would receive several entries in one append.
         peers = [progress for _, progress in leader.raw.state.tracker.peers()]
-        await eventually(lambda: all(peer.match_index for peer in peers), 10, "both followers to reply")
+        await eventually(
+            lambda: all(peer.match_index for peer in peers), timeout_s=10, what="both followers to reply"
+        )
+
         counts.clear()
         first_index = leader.node.status().last_index
-        for number in range(10):
+        task_count = 10
+        for number in range(task_count):
             await run_task(f"r{number}")
 
-        assert leader.node.status().last_index - first_index == 20
-        assert counts["AppendEntries"] == 40, "one per entry and follower"
-        assert counts["AttachDown"] == 20, "one assignment and one acknowledgement per task"
+        assert leader.node.status().last_index - first_index == 2 * task_count
+        assert counts["AppendEntries"] == 2 * task_count * len(peers)
+        assert counts["AttachDown"] == 2 * task_count, "one assignment and one acknowledgement per task"
         await executor.detach()

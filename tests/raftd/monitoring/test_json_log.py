@@ -9,7 +9,9 @@ from raftd.monitoring.json_log import JsonFormatter
 
 def format_record(message: str, *args: object, **fields: object) -> dict[str, str]:
     """Format a warning, check that it is a single line, and parse it."""
-    record = logging.LogRecord("raftd.node.loop", logging.WARNING, "", 0, message, args, None)
+    record = logging.LogRecord(
+        "raftd.node.loop", logging.WARNING, pathname="", lineno=0, msg=message, args=args, exc_info=None
+    )
     record.created = 1_800_000_000.25
     vars(record).update(fields)
     line = JsonFormatter("n1").format(record)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from raftd.base.histogram import Histogram
 from raftd.monitoring.measurements import LeaderStats
@@ -19,7 +19,13 @@ def test_histogram_bucket_bounds_are_inclusive() -> None:
     histogram = Histogram([1, 2])
     for value in (0.5, 1, 1.5, 2, 3):
         histogram.add(value)
-    assert (histogram.counts, histogram.total) == ([2, 2, 1], 8)
+    assert histogram.counts == [2, 2, 1]
+    assert histogram.total == 8
+
+
+class RoundTrips(NamedTuple):
+    samples: int
+    total_s: float
 
 
 class FakeNode:
@@ -30,7 +36,12 @@ class FakeNode:
         self.is_leader = True
         self.loop = self
         self.stats = LeaderStats(
-            cast("Any", SimpleNamespace(node=self, applier=self, local=simulated_node(1, 1, "n1"))),
+            cast(
+                "Any",
+                SimpleNamespace(
+                    node=self, applier=self, local=simulated_node(cluster_id=1, store_id=1, name="n1")
+                ),
+            ),
             lambda: self.now_s,
         )
 
@@ -42,43 +53,59 @@ class FakeNode:
 
     def send_append(self, at_s: float, term: int = 1, *, heartbeat: bool = True) -> None:
         self.now_s = at_s
-        self.observe((AppendEntries(1, 2, term, 0, 0, (), 0, heartbeat=heartbeat),))
+        self.observe(
+            (
+                AppendEntries(
+                    sender=1,
+                    receiver=2,
+                    term=term,
+                    prev_log_index=0,
+                    prev_log_term=0,
+                    entries=(),
+                    leader_commit=0,
+                    heartbeat=heartbeat,
+                ),
+            )
+        )
 
     def receive_reply(self, at_s: float, term: int = 1, *, heartbeat: bool = True) -> None:
         self.now_s = at_s
-        self.observe((AppendEntriesReply(2, 1, term, True, heartbeat=heartbeat),))
+        self.observe(
+            (AppendEntriesReply(sender=2, receiver=1, term=term, success=True, heartbeat=heartbeat),)
+        )
 
-    def round_trips(self) -> tuple[int, float]:
-        """The number of measured round trips, and their sum in seconds."""
+    def round_trips(self) -> RoundTrips:
         histogram = self.stats.round_trips_s.get(2)
-        return (0, 0.0) if histogram is None else (sum(histogram.counts), histogram.total)
+        if histogram is None:
+            return RoundTrips(samples=0, total_s=0)
+        return RoundTrips(sum(histogram.counts), histogram.total)
 
 
 def test_only_heartbeats_are_measured() -> None:
     leader = FakeNode()
-    leader.send_append(1, heartbeat=False)
-    leader.receive_reply(2, heartbeat=False)
-    assert leader.round_trips() == (0, 0)
-    leader.send_append(3)
-    leader.receive_reply(3.25)
-    assert leader.round_trips() == (1, 0.25)
+    leader.send_append(at_s=1, heartbeat=False)
+    leader.receive_reply(at_s=2, heartbeat=False)
+    assert leader.round_trips() == RoundTrips(samples=0, total_s=0)
+    leader.send_append(at_s=3)
+    leader.receive_reply(at_s=3.25)
+    assert leader.round_trips() == RoundTrips(samples=1, total_s=0.25)
 
 
 def test_round_trip_starts_at_oldest_unacknowledged_heartbeat() -> None:
     leader = FakeNode()
-    leader.send_append(1)
-    leader.send_append(2)
-    leader.receive_reply(2.5)
-    leader.receive_reply(2.6)  # a late reply to the first heartbeat
-    assert leader.round_trips() == (1, 1.5)
+    leader.send_append(at_s=1)
+    leader.send_append(at_s=2)
+    leader.receive_reply(at_s=2.5)
+    leader.receive_reply(at_s=2.6)  # a late reply to the first heartbeat
+    assert leader.round_trips() == RoundTrips(samples=1, total_s=1.5)
 
 
 def test_heartbeat_from_earlier_term_is_ignored() -> None:
     leader = FakeNode()
-    leader.send_append(1, term=1)
-    leader.send_append(100, term=5)
-    leader.receive_reply(100.5, term=5)
-    assert leader.round_trips() == (1, 0.5)
+    leader.send_append(at_s=1, term=1)
+    leader.send_append(at_s=100, term=5)
+    leader.receive_reply(at_s=100.5, term=5)
+    assert leader.round_trips() == RoundTrips(samples=1, total_s=0.5)
 
 
 def test_only_leader_counts_task_starts_and_completions() -> None:
@@ -109,4 +136,5 @@ def test_only_leader_counts_task_starts_and_completions() -> None:
     publish_effects()
     assert sum(leader.start_delays_s.counts) == 1, "a retry is not a first start"
     assert leader.finished == {("noop", TaskState.SUCCEEDED): 1}
-    assert (sum(follower.start_delays_s.counts), follower.finished) == (0, {})
+    assert sum(follower.start_delays_s.counts) == 0
+    assert follower.finished == {}

@@ -80,8 +80,10 @@ async def test_incomplete_request_is_disconnected(
         monkeypatch.setattr(metrics_server, "REQUEST_TIMEOUT_S", 0.1)
         reader, writer = await asyncio.open_connection(*address.split(":"))
         writer.write(request_bytes)
-        assert await asyncio.wait_for(reader.read(), 30) == b""
+        assert await asyncio.wait_for(reader.read(), timeout=30) == b""
         writer.close()
+
+        # The server still works.
         monkeypatch.undo()
         assert "\na 1.0\n" in await scrape(address)
 
@@ -89,7 +91,7 @@ async def test_incomplete_request_is_disconnected(
 async def test_collector_error_returns_503_and_is_logged(
     caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    values = iter([{}, {"a": 1}])
+    values = iter([{}, {"a": 1}])  # the first scrape raises KeyError
     async with serve_metrics(lambda: [gauge("a", "First.", next(values)["a"])]) as address:
         with pytest.raises(urllib.error.HTTPError, match="503") as exc_info:
             await scrape(address)
@@ -110,12 +112,17 @@ def test_kind_label_cardinality_is_capped() -> None:
     kinds = [f"k{number}" for number in range(MAX_KIND_LABELS + 2)]
     counts = cap_kinds(kinds, {kinds[0]: 3, kinds[-2]: 4, kinds[-1]: 5})
     assert len(counts) == MAX_KIND_LABELS + 1
-    assert (counts[kinds[0]], counts[kinds[1]], counts[OTHER]) == (3, 0, 9)
+    assert counts[kinds[0]] == 3
+    assert counts[kinds[1]] == 0
+    assert counts[OTHER] == 4 + 5
 
 
 def test_certificate_metrics_report_issue_and_expiry_times() -> None:
     certificate = issue(
-        create_signer(1), public_key(create_key()), CertificateSubject(2, 1), datetime.now(UTC)
+        create_signer(cluster_id=1),
+        public_key(create_key()),
+        CertificateSubject(store_id=2, cluster_id=1),
+        datetime.now(UTC),
     )
     validity = read_validity(certificate)
     assert [metric.samples[0].value for metric in certificate_metrics(certificate)] == [

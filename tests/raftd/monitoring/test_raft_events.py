@@ -29,6 +29,16 @@ def make_event_log(*, is_first_start: bool = True, max_events: int = 100) -> Raf
     )
 
 
+def make_append(*, sender: int, term: int) -> AppendEntries:
+    return AppendEntries(
+        sender=sender, receiver=1, term=term, prev_log_index=0, prev_log_term=0, entries=(), leader_commit=0
+    )
+
+
+def make_vote_request(*, sender: int, term: int, pre_vote: bool = False) -> RequestVote:
+    return RequestVote(sender, receiver=1, term=term, last_log_index=0, last_log_term=0, pre_vote=pre_vote)
+
+
 class Member:
     """The Raft core and event log of n1 in a three-node cluster. Writes are durable immediately."""
 
@@ -39,8 +49,8 @@ class Member:
         self.log = MemoryLog()
         self.raw = RawNode(
             Config(id=1, jitter=lambda _: 0),
-            Configuration((1, 2, 3)),
-            HardState(term, 0, 0),
+            Configuration(voters=(1, 2, 3)),
+            HardState(term, vote=0, commit=0),
             self.log,
             on_transition=self.events.on_transition,
         )
@@ -85,21 +95,28 @@ def test_every_event_kind_has_message_template() -> None:
 def test_granted_and_denied_votes_are_recorded() -> None:
     member = Member()
     assert member.new_events() == ["n1 starts in term 4"]
-    assert member.step(RequestVote(3, 1, 5, 0, 0, pre_vote=True)) == ["n1 grants n3 a pre-vote for term 5"]
-    assert member.step(RequestVote(3, 1, 5, 0, 0)) == ["n1 votes for n3 in term 5"]
-    assert member.step(RequestVote(2, 1, 5, 0, 0)) == ["n1 denies n2 a vote in term 5"]
-    assert member.step(AppendEntries(3, 1, 5, 0, 0, (), 0)) == ["n1 follows n3 in term 5"]
-    assert not member.step(AppendEntries(3, 1, 5, 0, 0, (), 0)), "a heartbeat is not an event"
+    assert member.step(make_vote_request(sender=3, term=5, pre_vote=True)) == [
+        "n1 grants n3 a pre-vote for term 5"
+    ]
+    assert member.step(make_vote_request(sender=3, term=5)) == ["n1 votes for n3 in term 5"]
+    assert member.step(make_vote_request(sender=2, term=5)) == ["n1 denies n2 a vote in term 5"]
+    assert member.step(make_append(sender=3, term=5)) == ["n1 follows n3 in term 5"]
+    assert not member.step(make_append(sender=3, term=5)), "a heartbeat is not an event"
 
 
 def test_election_and_step_down_are_recorded() -> None:
     member = Member()
-    member.step(AppendEntries(2, 1, 4, 0, 0, (), 0))
+    member.step(make_append(sender=2, term=4))
     events = member.tick_until(lambda: bool(member.sent) and isinstance(member.sent[-1], RequestVote))
     assert events == ["n1 loses contact with leader n2", "n1 requests pre-votes for term 5"]
-    assert member.step(RequestVoteReply(3, 1, 5, True, pre_vote=True)) == ["n1 requests votes in term 5"]
-    assert member.step(RequestVoteReply(3, 1, 5, True)) == ["n1 is the leader in term 5"]
-    assert member.step(AppendEntries(3, 1, 7, 0, 0, (), 0)) == [
+
+    pre_vote = RequestVoteReply(sender=3, receiver=1, term=5, granted=True, pre_vote=True)
+    assert member.step(pre_vote) == ["n1 requests votes in term 5"]
+
+    vote = RequestVoteReply(sender=3, receiver=1, term=5, granted=True)
+    assert member.step(vote) == ["n1 is the leader in term 5"]
+
+    assert member.step(make_append(sender=3, term=7)) == [
         "n1 steps down: saw term 7",
         "n1 follows n3 in term 7",
     ]
@@ -115,7 +132,7 @@ def test_consecutive_pre_vote_events_are_deduplicated() -> None:
     assert events == ["n1 starts in term 4", "n1 requests pre-votes for term 5"]
 
     # After an unrelated event, the next pre-vote is recorded again.
-    member.events.on_peer_exited(2)
+    member.events.on_peer_exited(store_id=2)
     previous_count = count_requests()
     member.tick_until(lambda: count_requests() > previous_count)
     assert member.events.after(0)[-1].kind is RaftEventKind.REQUESTED_PRE_VOTES
@@ -150,10 +167,12 @@ def test_partition_events_name_peers_and_direction() -> None:
 def test_peer_names_are_resolved_retroactively() -> None:
     names: dict[int, str] = {}
     events = RaftEventLog(lambda store_id: names.get(store_id, ""), is_first_start=True)
-    events.on_peer_exited(7)
-    assert events.after(0)[0].peers == ("0000000000000007",)
+    events.on_peer_exited(store_id=7)
+    [unnamed] = events.after(0)
+    assert unnamed.peers == ("0000000000000007",)
+
     names[7] = "n7"
-    events.on_peer_exited(7)
+    events.on_peer_exited(store_id=7)
     del names[7]
     assert [event.peers for event in events.after(0)] == [("n7",), ("n7",)], "names outlive removal"
 
@@ -161,12 +180,22 @@ def test_peer_names_are_resolved_retroactively() -> None:
 def test_membership_changes_are_recorded() -> None:
     events = make_event_log()
     make_transition = partial(
-        Transition, 1, Event.CONFIGURATION_CHANGED, Role.FOLLOWER, 5, vote=0, leader=0, last_index=7, commit=7
+        Transition,
+        node=1,
+        event=Event.CONFIGURATION_CHANGED,
+        role=Role.FOLLOWER,
+        term=5,
+        vote=0,
+        leader=0,
+        last_index=7,
+        commit=7,
     )
-    events.on_transition(make_transition(configuration=Configuration((1, 2, 3))))
-    events.on_transition(make_transition(configuration=Configuration((1, 2, 3), (7,))))
-    events.on_transition(make_transition(configuration=Configuration((1, 2, 7), (), (1, 2, 3))))
-    events.on_transition(make_transition(configuration=Configuration((1, 2, 7))))
+    events.on_transition(make_transition(configuration=Configuration(voters=(1, 2, 3))))
+    events.on_transition(make_transition(configuration=Configuration(voters=(1, 2, 3), learners=(7,))))
+    events.on_transition(
+        make_transition(configuration=Configuration(voters=(1, 2, 7), learners=(), outgoing=(1, 2, 3)))
+    )
+    events.on_transition(make_transition(configuration=Configuration(voters=(1, 2, 7))))
     assert [event.describe("n1") for event in events.after(0)] == [
         "n1 learns that 0000000000000007 is now a learner",
         "n1 learns that 0000000000000007 is now a voter",
@@ -181,7 +210,7 @@ def test_oldest_events_are_evicted() -> None:
         events.on_new_term(term, term)
     assert events.since_us == 0, "nothing is lost yet"
 
-    events.on_new_term(3, 3)
+    events.on_new_term(term=3, index=3)
     assert [event.number for event in events.after(0)] == [2, 3]
     assert [event.number for event in events.after(2)] == [3]
     assert events.after(3) == []
@@ -190,7 +219,7 @@ def test_oldest_events_are_evicted() -> None:
 
 def test_history_begins_at_restart() -> None:
     restarted = make_event_log(is_first_start=False)
-    restarted.on_new_term(3, 3)
+    restarted.on_new_term(term=3, index=3)
     assert restarted.since_us == 1, "the events of earlier starts are lost"
 
 
@@ -199,6 +228,6 @@ async def test_new_event_wakes_waiter() -> None:
     waiter = asyncio.create_task(events.changed())
     await asyncio.sleep(0)
     assert not waiter.done()
-    events.on_new_term(1, 1)
+    events.on_new_term(term=1, index=1)
     async with asyncio.timeout(20):
         await waiter

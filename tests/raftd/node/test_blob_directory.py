@@ -11,7 +11,7 @@ from raftd.spec.records import BlobRef
 from tests.raftd.node.cluster import MemberCluster
 from tests.support.waiting import eventually
 
-REF = BlobRef("ab" * 32, 200_000)
+REF = BlobRef("ab" * 32, size_bytes=200_000)
 
 
 async def test_lagging_follower_finds_unapplied_blob_record() -> None:
@@ -35,4 +35,4 @@ async def test_lagging_follower_finds_unapplied_blob_record() -> None:
                 return False  # this member does not know the leader yet
             return record is not None and record.locations == ("n1", "n2")
 
-        await eventually(finds_record, 20, "the record")
+        await eventually(finds_record, timeout_s=20, what="the record")

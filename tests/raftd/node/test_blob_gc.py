@@ -109,9 +109,9 @@ async def test_new_replica_is_kept_during_grace_period(tmp_path: Path, data: byt
 @any_size
 async def test_store_and_renew_restart_grace_period(tmp_path: Path, data: bytes) -> None:
     cluster = GcCluster(tmp_path, idle_ms=2)
-    for number in range(4):
+    for action in ("store", "store", "renew", "renew"):
         local = cluster.network.nodes["n2"]
-        if number < 2:
+        if action == "store":
             await store_replica(local, data)
         else:
             await local.renew([compute_ref(data)])
@@ -166,6 +166,7 @@ async def test_corrupt_and_missing_files_are_restored(tmp_path: Path) -> None:
     await cluster.put(LARGE)
     (tmp_path / "n2" / "pinned" / digest).write_bytes(b"same" + LARGE[4:])
     await cluster.run_gc("n2", passes=1)
+
     cluster.network.nodes["n1"].disk.delete(digest)
     await cluster.run_gc("n1", passes=1)
     for name in NAMES:
@@ -189,6 +190,7 @@ async def test_corrupt_small_blobs_are_restored_in_one_rpc(tmp_path: Path) -> No
     pack = tmp_path / "n1" / "packs" / "0000000001.pack"
     pack.write_bytes(bytes(pack.stat().st_size))
     await cluster.run_gc("n1", passes=1)
+
     restored = cluster.network.nodes["n1"].packs.read(compute_ref(data).digest for data in blobs)
     assert len(restored) == len(blobs)
     assert cluster.network.pulls == ["n2"]
@@ -207,19 +209,19 @@ async def test_unrecoverable_replica_is_unlisted_without_blocking_repairs(
 
     await cluster.run_gc("n1", passes=1)
     assert cluster.network.locations(recoverable) == {"n1", "n2"}
-    assert blob_health(cluster.directory.world.state, 0) == BlobHealth(
+    assert blob_health(cluster.directory.world.state, now_ms=0) == BlobHealth(
         degraded_count=1, unreadable_count=0, lost_count=0
     )
 
     await cluster.run_gc("n2", passes=1)
-    assert blob_health(cluster.directory.world.state, 0) == BlobHealth(
+    assert blob_health(cluster.directory.world.state, now_ms=0) == BlobHealth(
         degraded_count=0, unreadable_count=0, lost_count=1
     )
 
 
 async def test_worker_evicts_idle_blobs_after_running_attempts_finish(tmp_path: Path) -> None:
     now_ms = 0
-    running = frozenset({FencingToken(1, 1)})
+    running = frozenset({FencingToken(epoch=1, counter=1)})
     local = open_local_blobs(tmp_path, clock_ms=lambda: now_ms)
     collector = WorkerGarbageCollector(local, lambda: running)
     idle, used = (local.disk.put(data, pinned=False) for data in (LARGE, b"other"))
@@ -229,7 +231,7 @@ async def test_worker_evicts_idle_blobs_after_running_attempts_finish(tmp_path: 
         await collector.collect()
     assert local.stat(idle.digest) is not None
 
-    running = frozenset({FencingToken(1, 2)})
+    running = frozenset({FencingToken(epoch=1, counter=2)})
     await local.path(used.digest)
     await collector.collect()
     assert [stat.ref for stat in local.disk.list()] == [used]

@@ -32,7 +32,7 @@ async def test_idle_cluster_time_survives_restart() -> None:
         for interval in range(1, 11):
             leader.clock.shift_ms += TIMESTAMP_INTERVAL_MS
             due_ms = start_ms + interval * TIMESTAMP_INTERVAL_MS
-            await eventually(partial(has_reached, leader, due_ms), 10, "a timestamp entry")
+            await eventually(partial(has_reached, leader, due_ms), timeout_s=10, what="a timestamp entry")
 
         await leader.stop()
         restarted = cluster.start(1)
@@ -51,14 +51,21 @@ async def test_no_timestamp_entries_without_waiting_tasks() -> None:
 
 def test_client_lease_expires_after_timeout() -> None:
     leases = ClientLeases()
-    assert leases.expired(["a", "b"], 1_000, 500) == (), "a new leader gives each client the full time"
-    leases.renew("b", 1_400)
-    assert leases.expired(["a", "b"], 1_500, 500) == ()
-    leases.stalled(100)
-    assert leases.expired(["a", "b"], 1_600, 500) == (), "the leader may not have read the reports yet"
-    assert leases.expired(["a", "b"], 1_601, 500) == ("a",)
-    assert leases.expired(["a"], 9_000, 500) == ("a",)
-    assert leases.expired(["b"], 9_000, 500) == (), "a client without tasks is evicted"
+    expired = partial(leases.expired, timeout_ms=500)
+
+    # A new leader gives each client the full timeout.
+    assert expired(["a", "b"], now_ms=1_000) == ()
+    leases.renew("b", now_ms=1_400)
+    assert expired(["a", "b"], now_ms=1_500) == ()
+
+    # A stall extends the leases, because the leader may not have read the renewals yet.
+    leases.stalled(stall_ms=100)
+    assert expired(["a", "b"], now_ms=1_600) == ()
+    assert expired(["a", "b"], now_ms=1_601) == ("a",)
+
+    # Client b is evicted while it has no tasks, and then gets a new lease.
+    assert expired(["a"], now_ms=9_000) == ("a",)
+    assert expired(["b"], now_ms=9_000) == ()
 
 
 async def test_committing_old_leaders_entry_does_not_rewind_clock() -> None:
@@ -73,7 +80,9 @@ async def test_committing_old_leaders_entry_does_not_rewind_clock() -> None:
         proposal = asyncio.create_task(old_leader.node.propose([make_submit("left over")], timeout=10))
         index = old_leader.node.status().last_index + 1
         await eventually(
-            lambda: all(member.node.status().last_index >= index for member in followers), 10, "the entry"
+            lambda: all(member.node.status().last_index >= index for member in followers),
+            timeout_s=10,
+            what="the entry",
         )
 
         cluster.network.isolate(old_leader.store_id)

@@ -23,6 +23,8 @@ from tests.raftd.node.proposals import propose_with_retry
 from tests.support.reasons import task_error
 from tests.support.waiting import eventually
 
+WAIT_S = 20
+
 
 class CheckerGroup(dict[int, ConsistencyChecker]):
     """A cluster's consistency checkers by store id. Members without one are unreachable."""
@@ -35,9 +37,8 @@ class CheckerGroup(dict[int, ConsistencyChecker]):
     def start(self, member: Member, interval_s: float = 0) -> None:
         """Start a member's checker."""
         config = replace(member.context.config, consistency_check_interval=Duration(1000 * interval_s))
-        checker = self[member.store_id] = ConsistencyChecker(
-            dataclasses.replace(member.context, config=config)
-        )
+        checker = ConsistencyChecker(dataclasses.replace(member.context, config=config))
+        self[member.store_id] = checker
         member.network.checkers = self
         self._running += [
             self._tasks.create_task(checker.run()),
@@ -50,7 +51,7 @@ class CheckerGroup(dict[int, ConsistencyChecker]):
 
     def digest(self, store_id: int) -> StateDigest | None:
         """Return a member's latest digest, as its peers receive it."""
-        digest = self[store_id].receive(0, StateDigest())
+        digest = self[store_id].receive(store_id=0, digest=StateDigest())
         return digest if digest.index else None
 
 
@@ -95,7 +96,7 @@ async def test_minority_node_with_diverged_state_halts(on_leader: bool) -> None:
         diverge(diverged)
         await trigger_check(cluster)
 
-        await eventually(lambda: diverged.fatal_errors, 20, "a fatal error")
+        await eventually(lambda: diverged.fatal_errors, WAIT_S, "a fatal error")
         assert isinstance(diverged.fatal_errors.pop(), StateDiverged)
         for member in cluster.members:
             if member is not diverged:
@@ -107,34 +108,37 @@ async def test_divergence_without_majority_is_reported_but_not_fatal() -> None:
     async with checked_cluster(2) as (cluster, checkers):
         diverge(cluster.members[0])
         await trigger_check(cluster)
-        await eventually(lambda: checkers[1].diverged and checkers[2].diverged, 20, "a difference")
-        assert (checkers[1].diverged, checkers[2].diverged) == ({2}, {1})
+        await eventually(lambda: checkers[1].diverged and checkers[2].diverged, WAIT_S, "a difference")
+        assert checkers[1].diverged == {2}
+        assert checkers[2].diverged == {1}
 
+        # The report clears once the states are equal again.
         (task,) = cluster.members[0].state.tasks.values()
         cluster.members[1].state.tasks.put(task.id, task)
         await trigger_check(cluster)
-        await eventually(lambda: not (checkers[1].diverged or checkers[2].diverged), 20, "equal states")
+        await eventually(lambda: not (checkers[1].diverged or checkers[2].diverged), WAIT_S, "equal states")
 
 
 async def test_restarted_node_runs_missed_check() -> None:
     async with checked_cluster(3, exclude=[3]) as (cluster, checkers):
         await cluster.network.members[3].stop()
         await trigger_check(cluster)
-        await eventually(lambda: checkers.digest(1) and checkers.digest(2), 20, "digests")
+        await eventually(lambda: checkers.digest(1) and checkers.digest(2), WAIT_S, "digests")
 
+        # The restarted node diverges while it replays its log.
         restarted = cluster.start(3)
         restarted.applier.on_effects(
             lambda _index, _effects: restarted.state.kinds.setdefault("another kind")
         )
         checkers.start(restarted)
-        await eventually(lambda: restarted.fatal_errors, 20, "a fatal error")
+        await eventually(lambda: restarted.fatal_errors, WAIT_S, "a fatal error")
         assert isinstance(restarted.fatal_errors.pop(), StateDiverged)
 
 
 async def test_digests_from_other_versions_are_ignored() -> None:
     async with checked_cluster(3, exclude=[2, 3]) as (cluster, checkers):
         await trigger_check(cluster)
-        digest = await eventually(lambda: checkers.digest(1), 20, "a digest")
+        digest = await eventually(lambda: checkers.digest(1), WAIT_S, "a digest")
         assert digest is not None
         for version, expected in (("another version", set()), (digest.version, {2, 3})):
             for store_id in (2, 3):
@@ -142,20 +146,20 @@ async def test_digests_from_other_versions_are_ignored() -> None:
             assert checkers[1].diverged == expected
 
         member = cluster.network.members[1]
-        await eventually(lambda: member.fatal_errors, 20, "a fatal error")
+        await eventually(lambda: member.fatal_errors, WAIT_S, "a fatal error")
         member.fatal_errors.clear()
 
 
 async def test_leader_triggers_checks_periodically() -> None:
     async with checked_cluster(3, interval_s=0.2) as (_, checkers):
-        first = await eventually(lambda: checkers.digest(1), 20, "a digest")
+        first = await eventually(lambda: checkers.digest(1), WAIT_S, "a digest")
         assert first is not None
 
         def has_newer_digest() -> bool:
             digest = checkers.digest(1)
             return digest is not None and digest.index > first.index
 
-        await eventually(has_newer_digest, 20, "another digest")
+        await eventually(has_newer_digest, WAIT_S, "another digest")
         assert not any(checker.diverged for checker in checkers.values())
 
 

@@ -7,12 +7,13 @@ import pytest
 from raftd.node.role import RETRY_ELECTIONS, DiskFailover
 from tests.raftd.raft.cluster import CoreCluster
 
+FIRST_LEADER = 1
 RETRY_TICKS = RETRY_ELECTIONS * 10  # the election timeout is 10 ticks
 
 
 def test_successor_is_found_right_after_quorum_check() -> None:
-    cluster = CoreCluster(3).elect(1)
-    cluster.propose(1, b"x")
+    cluster = CoreCluster(3).elect(FIRST_LEADER)
+    cluster.propose(FIRST_LEADER, b"x")
     leader = cluster[1].raw
     while any(row.recent_active for row in leader.status().progress if row.node != 1):
         leader.tick()
@@ -20,21 +21,22 @@ def test_successor_is_found_right_after_quorum_check() -> None:
 
 
 def test_responsive_voter_is_preferred_as_successor() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(3).elect(FIRST_LEADER)
     cluster.isolate(2)
     cluster.tick(30)
     assert cluster.leaders() == [1]
-    cluster.propose(1, b"x")
+    cluster.propose(FIRST_LEADER, b"x")
     assert DiskFailover(cluster[1].raw).successor() == 3
 
 
 def test_failed_transfer_is_retried_with_another_voter() -> None:
-    cluster = CoreCluster(3).elect(1)
-    cluster.propose(1, b"x")
+    cluster = CoreCluster(3).elect(FIRST_LEADER)
+    cluster.propose(FIRST_LEADER, b"x")
     failover = DiskFailover(cluster[1].raw)
     cluster.isolate(2)
     failover.check(disk_full=True, stalled_ms=0)
     assert cluster[1].raw.status().transfer_target == 2, "node 2 still counts as active"
+
     for _ in range(RETRY_TICKS + 1):
         cluster.tick()
         failover.check(disk_full=True, stalled_ms=0)
@@ -43,18 +45,18 @@ def test_failed_transfer_is_retried_with_another_voter() -> None:
 
 
 def test_transfers_back_off_when_all_disks_are_full() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(3).elect(FIRST_LEADER)
     failovers = [DiskFailover(peer.raw) for peer in cluster.peers.values()]
     for _ in range(3_000):
         cluster.tick()
         for failover in failovers:
             failover.check(disk_full=True, stalled_ms=0)
-    assert cluster.terms()[1] < 20
+    assert cluster.terms()[FIRST_LEADER] < 20  # each transfer starts a new term
 
 
 def test_leadership_reaches_voter_with_free_space() -> None:
     """If the leader's disk is full, no node writes anything. So the logs do not show which node has free space."""
-    cluster = CoreCluster(5).elect(1)
+    cluster = CoreCluster(5).elect(FIRST_LEADER)
     full_nodes = {1: DiskFailover(cluster[1].raw), 2: DiskFailover(cluster[2].raw)}
     for _ in range(RETRY_TICKS * 2):
         cluster.tick()
@@ -65,7 +67,7 @@ def test_leadership_reaches_voter_with_free_space() -> None:
 
 
 def test_transfers_resume_when_a_voter_regains_space() -> None:
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(3).elect(FIRST_LEADER)
     failovers = {node: DiskFailover(peer.raw) for node, peer in cluster.peers.items()}
     for ticks, full_nodes in ((1_000, (1, 2, 3)), (3_000, (1, 2))):
         for _ in range(ticks):
@@ -90,10 +92,10 @@ def test_slow_leader_transfers_only_to_much_faster_followers(
     writes: list[tuple[int, int]], leader: int
 ) -> None:
     """Each write is a pair of latencies in milliseconds: the leader's and the followers'."""
-    cluster = CoreCluster(3).elect(1)
+    cluster = CoreCluster(3).elect(FIRST_LEADER)
     failover = DiskFailover(cluster[1].raw)
     for leader_ms, followers_ms in writes:
-        cluster.propose(1, b"x")
+        cluster.propose(FIRST_LEADER, b"x")
         for age_ms in range(0, leader_ms, 50):
             quorum_ms = age_ms if age_ms >= followers_ms else math.inf
             failover.check(disk_full=False, stalled_ms=age_ms, quorum_ms=quorum_ms)

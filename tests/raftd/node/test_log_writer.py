@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from raftd.node.log_writer import LogWriter
 from raftd.raft.messages import Message, RequestVoteReply
@@ -14,10 +14,19 @@ from raftd.storage.writer_thread import LogStore
 REPLY = RequestVoteReply(sender=1, receiver=2, term=1, granted=True, pre_vote=False)
 
 
+class Write(NamedTuple):
+    """A write that was submitted to storage."""
+
+    ready: int
+    commit: int | None
+    entry_count: int
+    must_sync: bool
+
+
 class CallRecorder:
     """Fake storage, log and peers that record all calls in one list.
 
-    A write is recorded as ``("submit", ready number, commit index, entry count, must_sync)``.
+    The list holds ``Write`` records, ``("visible", last index)`` for appends, and ``("send", message count)``.
     """
 
     first_index = 1
@@ -40,7 +49,7 @@ class CallRecorder:
         if install is not None:
             self.calls.append(("install", install))
         commit = None if hard_state is None else hard_state.commit
-        self.calls.append(("submit", number, commit, len(entries), must_sync))
+        self.calls.append(Write(number, commit, len(entries), must_sync))
 
     def compaction_index(self, index: int, snapshot_catchup_entries: int, kept_bytes: int) -> int:
         return index - snapshot_catchup_entries
@@ -70,8 +79,8 @@ def make_ready(
     return Ready(
         number=number,
         soft_state=None,
-        hard_state=HardState(1, 0, commit) if commit else None,
-        entries=(Entry(1, entry, EntryType.NORMAL, b"x"),) if entry else (),
+        hard_state=HardState(term=1, vote=0, commit=commit) if commit else None,
+        entries=(Entry(term=1, index=entry, type=EntryType.NORMAL, data=b"x"),) if entry else (),
         must_sync=sync or bool(entry),
         messages=(),
         messages_after_persist=(REPLY,) if reply else (),
@@ -86,12 +95,20 @@ def make_writer() -> tuple[LogWriter, CallRecorder]:
     return LogWriter(recorder, cast("LogStore", recorder), recorder.send, lambda: 0), recorder
 
 
+def drain(writer: LogWriter) -> int:
+    """Process completed writes. Return the number of the last newly durable ``Ready``, or 0 if there is none."""
+    number, snapshots = writer.drain_durable()
+    assert snapshots == []
+    return number
+
+
 def test_commit_index_is_deferred_to_next_write() -> None:
     writer, recorder = make_writer()
     writer.write(make_ready(1, commit=5))
     assert recorder.take_calls() == []
+
     writer.write(make_ready(2, entry=6))
-    assert recorder.take_calls() == [("submit", 2, 5, 1, True)]
+    assert recorder.take_calls() == [Write(ready=2, commit=5, entry_count=1, must_sync=True)]
     writer.flush_commit()
     assert recorder.take_calls() == [], "the commit index is written only once"
 
@@ -101,26 +118,27 @@ def test_newer_commit_index_replaces_deferred_one() -> None:
     writer.write(make_ready(1, commit=5))
     writer.write(make_ready(2, commit=6))
     writer.flush_commit()
-    assert recorder.take_calls() == [("submit", 2, 6, 0, False)]
+    assert recorder.take_calls() == [Write(ready=2, commit=6, entry_count=0, must_sync=False)]
+
     writer.write(make_ready(3, commit=7))
     writer.write(make_ready(4, commit=8, entry=9))
-    assert recorder.take_calls() == [("submit", 4, 8, 1, True)]
+    assert recorder.take_calls() == [Write(ready=4, commit=8, entry_count=1, must_sync=True)]
 
 
 def test_entries_and_replies_wait_for_durability() -> None:
     writer, recorder = make_writer()
     writer.write(make_ready(1, entry=1, reply=True))
     writer.write(make_ready(2, entry=2, reply=True))
-    assert writer.drain_durable() == (0, [])
-    assert [call[0] for call in recorder.take_calls()] == ["submit", "submit"]
+    assert drain(writer) == 0
+    assert [type(call) for call in recorder.take_calls()] == [Write, Write]
 
     writer.durable(1)
-    assert writer.drain_durable() == (1, [])
+    assert drain(writer) == 1
     assert recorder.take_calls() == [("visible", 1), ("send", 1)]
 
     writer.durable(2)
     writer.durable(1)  # late completions change nothing
-    assert writer.drain_durable() == (2, [])
+    assert drain(writer) == 2
     assert recorder.take_calls() == [("visible", 2), ("send", 1)]
 
 
@@ -128,26 +146,29 @@ def test_reply_without_write_waits_only_for_earlier_writes() -> None:
     writer, recorder = make_writer()
     writer.write(make_ready(1, commit=4))
     writer.write(make_ready(2, reply=True))
-    assert writer.drain_durable() == (2, [])
+    assert drain(writer) == 2
     assert recorder.take_calls() == [("send", 1)], "the commit index is still not written"
 
     writer.write(make_ready(3, entry=5))
     writer.write(make_ready(4, reply=True))
-    assert writer.drain_durable() == (0, [])
-    assert recorder.take_calls() == [("submit", 3, 4, 1, True), ("submit", 4, None, 0, False)]
+    assert drain(writer) == 0
+    assert recorder.take_calls() == [
+        Write(ready=3, commit=4, entry_count=1, must_sync=True),
+        Write(ready=4, commit=None, entry_count=0, must_sync=False),
+    ]
 
     writer.durable(4)
-    assert writer.drain_durable() == (4, [])
+    assert drain(writer) == 4
     assert recorder.take_calls() == [("visible", 5), ("send", 1)]
 
 
 def test_vote_is_persisted_before_reply() -> None:
     writer, recorder = make_writer()
     writer.write(make_ready(1, commit=1, reply=True, sync=True))
-    assert writer.drain_durable() == (0, [])
-    assert recorder.take_calls() == [("submit", 1, 1, 0, True)]
+    assert drain(writer) == 0
+    assert recorder.take_calls() == [Write(ready=1, commit=1, entry_count=0, must_sync=True)]
     writer.durable(1)
-    assert writer.drain_durable() == (1, [])
+    assert drain(writer) == 1
     assert recorder.take_calls() == [("send", 1)]
 
 

@@ -29,6 +29,8 @@ from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.node.proposals import make_register, make_submit, submit
 from tests.support.waiting import eventually
 
+WAIT_S = 10
+
 
 def make_higher_term_message(member: Member) -> AppendEntriesReply:
     """Return a message that makes a leader step down as soon as its core handles it."""
@@ -68,10 +70,10 @@ async def test_stall_within_iteration_does_not_expire_leases() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         leader.set_lease(30_000)
-        executor = FakeExecutor("n1", 1)
+        executor = FakeExecutor("n1", store_id=1)
         executor.auto_heartbeat = True
         executor.attach(leader)
-        await eventually(lambda: executor.renewals, 10, "a renewal")
+        await eventually(lambda: executor.renewals, WAIT_S, "a renewal")
 
         def stall(_index: int, _effects: Sequence[Effect]) -> None:
             leader.clock.shift_ms += 60_000
@@ -79,7 +81,7 @@ async def test_stall_within_iteration_does_not_expire_leases() -> None:
         leader.applier.on_effects(stall)
         assert isinstance(await submit(leader, "a"), Accepted)
         renewal_count = len(executor.renewals)
-        await eventually(lambda: len(executor.renewals) > renewal_count, 10, "another renewal")
+        await eventually(lambda: len(executor.renewals) > renewal_count, WAIT_S, "another renewal")
         assert leader.state.nodes["n1"].health is Health.UP
         await executor.detach()
 
@@ -88,10 +90,10 @@ async def test_paused_leader_steps_down_without_expiring_leases() -> None:
     async with MemberCluster(3) as cluster:
         old_leader = await cluster.leader()
         old_leader.set_lease(30_000)
-        executor = FakeExecutor("w1", 101)
+        executor = FakeExecutor("w1", store_id=101)
         executor.auto_heartbeat = True
         executor.attach(old_leader)
-        await eventually(lambda: executor.renewals, 10, "a renewal")
+        await eventually(lambda: executor.renewals, WAIT_S, "a renewal")
 
         # Simulate a paused process: it is partitioned, and its clock jumps.
         cluster.network.isolate(old_leader.store_id)
@@ -100,9 +102,9 @@ async def test_paused_leader_steps_down_without_expiring_leases() -> None:
         old_leader.clock.shift_ms += 60_000
         cluster.network.heal()
 
-        await eventually(lambda: not old_leader.node.is_leader, 10, "the old leader to step down")
+        await eventually(lambda: not old_leader.node.is_leader, WAIT_S, "the old leader to step down")
         await eventually(
-            lambda: old_leader.node.leader == new_leader.store_id, 10, "the old leader to follow"
+            lambda: old_leader.node.leader == new_leader.store_id, WAIT_S, "the old leader to follow"
         )
         assert old_leader.node.status().last_index >= last_index
         await cluster.converge()
@@ -118,10 +120,10 @@ async def test_shutdown_fails_requests_waiting_for_quorum() -> None:
             asyncio.create_task(leader.node.propose([make_submit("a")], timeout=50)),
             asyncio.create_task(leader.node.read_barrier(timeout=50)),
         ]
-        await eventually(lambda: leader.node.status().pending_reads, 10, "both requests to be pending")
+        await eventually(lambda: leader.node.status().pending_reads, WAIT_S, "both requests to be pending")
 
         stopping = asyncio.create_task(leader.stop())
-        write, read = await asyncio.wait_for(asyncio.gather(*requests, return_exceptions=True), 30)
+        write, read = await asyncio.wait_for(asyncio.gather(*requests, return_exceptions=True), timeout=30)
         await stopping
         assert isinstance(write, OutcomeUnknown)
         assert isinstance(read, ShuttingDown)
@@ -136,7 +138,7 @@ async def test_cancelled_proposal_does_not_affect_its_batch() -> None:
         cancelled = asyncio.create_task(submit(leader, "cancelled"))
         surviving = asyncio.create_task(submit(leader, "surviving"))
         log_end = leader.node.status().last_index
-        await eventually(lambda: leader.node.status().last_index > log_end, 10, "the append")
+        await eventually(lambda: leader.node.status().last_index > log_end, WAIT_S, "the append")
 
         cancelled.cancel()
         reply = await surviving
@@ -176,7 +178,7 @@ async def test_read_after_restart_waits_for_log_replay() -> None:
         await leader.stop()
 
         restarted = cluster.start(1)
-        await eventually(lambda: restarted.node.is_leader, 20, "reelection")
+        await eventually(lambda: restarted.node.is_leader, timeout_s=20, what="reelection")
         await restarted.node.read_barrier(timeout=10)
         for reply in replies:
             assert isinstance(reply, Accepted)
@@ -208,19 +210,20 @@ async def test_slow_applies_yield_to_event_loop() -> None:
 
         restarted.applier.on_effects(apply_slowly)
         counter = asyncio.create_task(count_iterations())
-        await eventually(lambda: restarted.node.is_leader, 20, "reelection")
+        await eventually(lambda: restarted.node.is_leader, timeout_s=20, what="reelection")
         counter.cancel()
-        assert len(apply_iterations) >= 11
+        assert len(apply_iterations) >= 11  # the registration and ten submissions
         assert len(set(apply_iterations)) == len(apply_iterations)
 
 
 async def test_rejected_plan_is_not_retried_immediately() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        executor = FakeExecutor("n1", 1).attach(leader)
-        await eventually(lambda: "n1" in leader.state.nodes, 10, "registration")
+        executor = FakeExecutor("n1", store_id=1).attach(leader)
+        await eventually(lambda: "n1" in leader.state.nodes, WAIT_S, "registration")
         assert isinstance(await submit(leader, "a"), Accepted)
-        await eventually(lambda: executor.started, 10, "the assignment")
+        await eventually(lambda: executor.started, WAIT_S, "the assignment")
+
         leader.leadership.plan(leader.clock.monotonic_ms())
         leader.leadership.on_settled((), Unavailable("rejected"))
         assert not leader.leadership.plan(leader.clock.monotonic_ms())
@@ -232,15 +235,13 @@ async def test_internal_command_overtakes_queued_submissions() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         term = leader.node.status().term
-        flood = [
-            asyncio.create_task(
-                leader.node.propose([make_submit(f"f{call}-{n}") for n in range(500)], timeout=120)
-            )
-            for call in range(60)
-        ]
+        flood = []
+        for batch in range(60):
+            commands = [make_submit(f"f{batch}-{number}") for number in range(500)]
+            flood.append(asyncio.create_task(leader.node.propose(commands, timeout=120)))
         await asyncio.sleep(0)  # now all these calls are in the queue
 
-        await leader.node.propose([NodeLost("nobody", 1)], timeout=60)
+        await leader.node.propose([NodeLost("nobody", incarnation=1)], timeout=60)
         completed = sum(call.done() for call in flood)
         assert completed < len(flood) // 2, f"{completed} of {len(flood)} submissions completed first"
         await asyncio.gather(*flood)
@@ -278,13 +279,14 @@ async def test_uncommitted_quota_reserves_space_for_internal_commands() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         quota = leader.raw.state.quota
+        client_limit = quota.limit_bytes * 3 // 4
         used = quota.limit_bytes * 4 // 5
         quota.bytes += used
-        with pytest.raises(TooManyUncommitted, match=str(quota.limit_bytes * 3 // 4)) as exc_info:
+        with pytest.raises(TooManyUncommitted, match=str(client_limit)) as exc_info:
             await leader.node.propose([make_submit("one")], timeout=10)
         assert exc_info.value.retryable
 
-        (reply,) = await leader.node.propose([NodeLost("nobody", 1)], timeout=10)
+        (reply,) = await leader.node.propose([NodeLost("nobody", incarnation=1)], timeout=10)
         assert isinstance(reply, Rejection)
         quota.bytes -= used
         await leader.node.propose([make_submit("one")], timeout=10)
@@ -302,11 +304,25 @@ async def test_node_with_lost_entries_notifies_leader_and_halts() -> None:
 
         cluster.network.send = record  # type: ignore[method-assign]  # the other members are stopped
         # According to this heartbeat, the node has acknowledged entry 7. But its log does not contain that entry.
-        victim.node.loop.deliver([AppendEntries(2, 1, 99, 7, 5, (), 7, heartbeat=True)])
-        await eventually(lambda: victim.fatal_errors, 10, "a fatal error")
+        victim.node.loop.deliver(
+            [
+                AppendEntries(
+                    sender=2,
+                    receiver=1,
+                    term=99,
+                    prev_log_index=7,
+                    prev_log_term=5,
+                    entries=(),
+                    leader_commit=7,
+                    heartbeat=True,
+                )
+            ]
+        )
+        await eventually(lambda: victim.fatal_errors, WAIT_S, "a fatal error")
         assert isinstance(victim.fatal_errors.pop(), LostEntries)
         [reply] = [message for message in sent if isinstance(message, AppendEntriesReply)]
-        assert (reply.receiver, reply.lost_entries) == (2, True)
+        assert reply.receiver == 2
+        assert reply.lost_entries
 
 
 async def test_leader_sends_heartbeats_immediately_after_stall(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -338,7 +354,7 @@ async def test_ticks_slept_before_heartbeat_do_not_advance_election_timer() -> N
         follower = next(member for member in cluster.members if member is not leader)
         await leader.node.propose([make_register(), make_submit("a")], timeout=10)
         status = leader.node.status()
-        await eventually(lambda: follower.node.status().last_index >= status.last_index, 10, "the entry")
+        await eventually(lambda: follower.node.status().last_index >= status.last_index, WAIT_S, "the entry")
 
         slept_ticks = follower.raw.quiet_ticks()
         assert slept_ticks > 0
@@ -346,7 +362,16 @@ async def test_ticks_slept_before_heartbeat_do_not_advance_election_timer() -> N
         # Deliver directly: any later message or wakeup would hide a miscounted sleep.
         term = status.term
         receiver = follower.raw.state.id
-        heartbeat = AppendEntries(status.id, receiver, term, status.last_index, term, (), 0, heartbeat=True)
+        heartbeat = AppendEntries(
+            sender=status.id,
+            receiver=receiver,
+            term=term,
+            prev_log_index=status.last_index,
+            prev_log_term=term,
+            entries=(),
+            leader_commit=0,
+            heartbeat=True,
+        )
         follower.node.loop.deliver([heartbeat])
         await asyncio.sleep(0)
         assert follower.raw.state.election_elapsed == 0

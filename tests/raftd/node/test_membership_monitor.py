@@ -39,13 +39,13 @@ class MonitorHarness:
         self.fatal_errors: list[BaseException] = []
         applier = Applier(StateMachine(self.state), ClusterClock(SystemClock()))
         member = SimpleNamespace(
-            local=simulated_node(0xC1, 1, "n1"),
+            local=simulated_node(cluster_id=0xC1, store_id=1, name="n1"),
             node=SimpleNamespace(
                 loop=SimpleNamespace(halt=self.fatal_errors.append), members_changed=lambda: None
             ),
             applier=applier,
             state=self.state,
-            members=MemberDirectory(applier.machine, 1),
+            members=MemberDirectory(applier.machine, local_id=1),
         )
         self.monitor = MembershipMonitor(
             cast("Any", member), cast("Any", SimpleNamespace(incarnation=3)), self._set_peers
@@ -65,7 +65,7 @@ class MonitorHarness:
             for name, store in zip(names, stores, strict=True)
         )
         self.state.removed_stores |= removed
-        self.monitor.on_effects(1, (MembersChanged(1, self.state.members),))
+        self.monitor.on_effects(1, (MembersChanged(index=1, members=self.state.members),))
 
     def reject_from(self, *stores: int) -> None:
         """Have these nodes report that store 1 was removed."""
@@ -74,9 +74,20 @@ class MonitorHarness:
 
     def register(self, store_id: int, incarnation: int) -> None:
         """Register a node named n1."""
-        health, eligibility = Health.UP, Eligibility.READY
         self.state.put_node(
-            Node("n1", store_id, incarnation, NodeRole.VOTER, (), (), "h:1", health, eligibility, (), 1)
+            Node(
+                name="n1",
+                store_id=store_id,
+                incarnation=incarnation,
+                role=NodeRole.VOTER,
+                labels=(),
+                kinds=(),
+                address="h:1",
+                health=Health.UP,
+                eligibility=Eligibility.READY,
+                executing=(),
+                changed_index=1,
+            )
         )
         self.monitor.on_restored()
 
@@ -85,7 +96,7 @@ async def test_removal_while_running_exits_cleanly() -> None:
     harness = MonitorHarness()
     harness.apply_membership("n2", removed=frozenset({1}))
     harness.reject_from(2)
-    await harness.monitor.wait_for_exit(0)
+    await harness.monitor.wait_for_exit(startup_commit=0)
 
 
 async def test_removal_committed_before_startup_raises() -> None:
@@ -93,18 +104,18 @@ async def test_removal_committed_before_startup_raises() -> None:
     harness.apply_membership("n2", removed=frozenset({1}))
     harness.reject_from(2)
     with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-        await harness.monitor.wait_for_exit(1)  # the removal is entry 1
+        await harness.monitor.wait_for_exit(startup_commit=1)  # the removal is entry 1
 
 
 async def test_only_store_removed_rejection_signals_removal() -> None:
     harness = MonitorHarness()
     harness.monitor.on_rejected(2, WrongIdentity("n1 is of cluster 00000000000000c1, n2 of another"))
-    exit_task = asyncio.ensure_future(harness.monitor.wait_for_exit(99))
+    exit_task = asyncio.ensure_future(harness.monitor.wait_for_exit(startup_commit=99))
     await asyncio.sleep(0)
     assert not exit_task.done()
     harness.reject_from(2)
     with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-        await asyncio.wait_for(exit_task, 10)
+        await asyncio.wait_for(exit_task, timeout=10)
 
 
 async def test_rejection_shortly_before_removal_entry_exits_cleanly() -> None:
@@ -114,7 +125,7 @@ async def test_rejection_shortly_before_removal_entry_exits_cleanly() -> None:
     await asyncio.sleep(0)
     assert not exit_task.done()
     harness.apply_membership("n2", removed=frozenset({1}))
-    await asyncio.wait_for(exit_task, 10)
+    await asyncio.wait_for(exit_task, timeout=10)
 
 
 def test_duplicate_or_stale_store_rejection_is_fatal() -> None:
@@ -132,7 +143,7 @@ async def test_peers_follow_membership_changes() -> None:
     expected = [["n1", "n2"], ["n1", "n2", "n3"], ["n1", "n3"]]
     for count, names in enumerate(expected, 1):
         harness.apply_membership(*names)
-        await eventually(partial(harness.has_connected, count), 10, "the peer update")
+        await eventually(partial(harness.has_connected, count), timeout_s=10, what="the peer update")
     assert harness.connected_to == expected
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
@@ -140,13 +151,15 @@ async def test_peers_follow_membership_changes() -> None:
 
 async def test_only_removal_of_own_store_sets_is_removed() -> None:
     harness = MonitorHarness()
-    is_removed = []
-    for names, removed in ((("n1", "n2"), 9), (("n2",), 1)):
-        harness.apply_membership(*names, removed=frozenset({removed}))
-        is_removed.append(harness.monitor.is_removed)
-    assert is_removed == [False, True]
+    harness.apply_membership("n1", "n2", removed=frozenset({9}))
+    removed_with_other_store = harness.monitor.is_removed
+    assert not removed_with_other_store
+
+    harness.apply_membership("n2", removed=frozenset({1}))
+    assert harness.monitor.is_removed
+
     harness.reject_from(2)
-    await asyncio.wait_for(harness.monitor.wait_for_exit(), 10)
+    await asyncio.wait_for(harness.monitor.wait_for_exit(), timeout=10)
 
 
 async def test_removal_in_snapshot_waits_for_peer_confirmation() -> None:
@@ -156,9 +169,10 @@ async def test_removal_in_snapshot_waits_for_peer_confirmation() -> None:
     exit_task = asyncio.ensure_future(harness.monitor.wait_for_exit())
     await asyncio.sleep(0)
     assert not exit_task.done()
+
     harness.reject_from(2)
     with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-        await asyncio.wait_for(exit_task, 10)
+        await asyncio.wait_for(exit_task, timeout=10)
 
 
 async def test_removed_node_runs_until_majority_confirms() -> None:
@@ -172,7 +186,7 @@ async def test_removed_node_runs_until_majority_confirms() -> None:
         await asyncio.sleep(0)
         assert not exit_task.done(), "repeated rejections and unknown nodes do not count"
     harness.reject_from(3)
-    await asyncio.wait_for(exit_task, 10)
+    await asyncio.wait_for(exit_task, timeout=10)
 
 
 async def test_removal_learned_from_rejection_waits_for_majority() -> None:
@@ -181,12 +195,13 @@ async def test_removal_learned_from_rejection_waits_for_majority() -> None:
     harness.apply_membership("n1", "n2", "n3", "n4")
     exit_task = asyncio.ensure_future(harness.monitor.wait_for_exit())
     harness.reject_from(2)
-    await asyncio.wait_for(harness.monitor.wait_for_removal(), 10)
+    await asyncio.wait_for(harness.monitor.wait_for_removal(), timeout=10)
     await asyncio.sleep(0)
     assert not exit_task.done()
+
     harness.reject_from(4)
     with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
-        await asyncio.wait_for(exit_task, 10)
+        await asyncio.wait_for(exit_task, timeout=10)
 
 
 async def test_single_confirmation_suffices_after_timeout(
@@ -197,17 +212,20 @@ async def test_single_confirmation_suffices_after_timeout(
     harness = MonitorHarness()
     harness.apply_membership("n2", "n3", removed=frozenset({1}))
     exit_task = asyncio.ensure_future(harness.monitor.wait_for_exit())
-    await eventually(lambda: "waiting for one of n2, n3" in caplog.text, 10, "the timeout")
+    await eventually(lambda: "waiting for one of n2, n3" in caplog.text, timeout_s=10, what="the timeout")
     assert not exit_task.done()
+
     harness.reject_from(3)
-    await asyncio.wait_for(exit_task, 10)
+    await asyncio.wait_for(exit_task, timeout=10)
 
 
 def test_later_registered_incarnation_reveals_stale_directory() -> None:
     harness = MonitorHarness()
-    harness.register(1, 3)
-    harness.register(7, 4)  # the incarnation of another store, which has the same name, does not matter
+    harness.register(store_id=1, incarnation=3)
+    # The incarnation of another store with the same name does not matter.
+    harness.register(store_id=7, incarnation=4)
     assert not harness.fatal_errors
-    harness.register(1, 4)
+
+    harness.register(store_id=1, incarnation=4)
     (error,) = harness.fatal_errors
     assert "stale copy" in str(error)

@@ -13,6 +13,8 @@ from tests.raftd.node.cluster import MemberCluster
 from tests.raftd.node.proposals import make_register, make_submit, propose_with_retry, submit
 from tests.support.waiting import eventually
 
+WAIT_S = 20
+
 
 async def test_concurrent_proposals_are_batched() -> None:
     async with MemberCluster(3) as cluster:
@@ -20,6 +22,7 @@ async def test_concurrent_proposals_are_batched() -> None:
         await leader.node.propose([make_register()], timeout=10)
         last_index = leader.node.status().last_index
         replies = await asyncio.gather(*(submit(leader, f"r{i}") for i in range(500)))
+
         ids = [reply.first_task_id for reply in replies if isinstance(reply, Accepted)]
         assert len(set(ids)) == 500
         assert leader.node.status().last_index - last_index < 50
@@ -39,6 +42,7 @@ async def test_follower_rejects_proposals_and_serves_linearizable_reads() -> Non
         await follower.node.read_barrier(timeout=10)
         assert reply.first_task_id in follower.state.tasks
 
+        # A follower cannot confirm a read without the leader.
         with pytest.raises(Unavailable):
             await follower.node.read_index(timeout=1)
         cluster.network.isolate(follower.store_id)
@@ -56,9 +60,9 @@ async def test_leader_tracks_which_followers_have_watchers() -> None:
 
         with follower.node.watch():
             with follower.node.watch():
-                await eventually(is_watched, 20, "the leader to learn of the first watch")
+                await eventually(is_watched, WAIT_S, "the leader to learn of the first watch")
             assert follower.raw.state.watched
-        await eventually(lambda: not is_watched(), 20, "the leader to learn that the last watch closed")
+        await eventually(lambda: not is_watched(), WAIT_S, "the leader to learn that the last watch closed")
 
 
 async def test_acknowledged_tasks_survive_leader_failure() -> None:
@@ -83,6 +87,7 @@ async def test_retry_after_failover_is_deduplicated() -> None:
         cluster.network.isolate(leader.store_id)
         new_leader = await cluster.leader(exclude=leader.store_id)
         (retry,) = await new_leader.node.propose([make_submit("same")], timeout=10)
+
         assert isinstance(first, Accepted)
         assert isinstance(retry, Accepted)
         assert retry.duplicate
@@ -97,14 +102,16 @@ async def test_isolated_leader_steps_down_and_fails_requests() -> None:
         pending = asyncio.gather(
             submit(old_leader, "lost"), old_leader.node.read_barrier(timeout=10), return_exceptions=True
         )
-        await eventually(lambda: old_leader.node.status().pending_reads, 10, "both requests to be pending")
+        await eventually(
+            lambda: old_leader.node.status().pending_reads, timeout_s=10, what="both requests to be pending"
+        )
 
         new_leader = await cluster.leader(exclude=old_leader.store_id)
         await new_leader.node.propose([make_submit("kept")], timeout=10)
         write, read = await pending
         assert isinstance(write, RaftdError)
         assert isinstance(read, RaftdError)
-        await eventually(lambda: not old_leader.node.is_leader, 20, "the old leader to step down")
+        await eventually(lambda: not old_leader.node.is_leader, WAIT_S, "the old leader to step down")
 
         cluster.network.heal()
         await cluster.converge()
@@ -129,7 +136,7 @@ async def test_unencodable_command_does_not_fail_its_batch() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         await leader.node.propose([make_register()], timeout=10)
-        invalid = leader.node.propose([Expire(1 << 80)], timeout=10)
+        invalid = leader.node.propose([Expire(task_id=1 << 80)], timeout=10)  # exceeds 64 bits
         error, reply = await asyncio.gather(invalid, submit(leader, "good"), return_exceptions=True)
         assert isinstance(error, InvalidRequest)
         assert isinstance(reply, Accepted)
@@ -144,5 +151,6 @@ async def test_proposals_fail_without_quorum_and_recover_with_it() -> None:
             await member.stop()
         with pytest.raises(Unavailable):
             await leader.node.propose([make_submit("alone")], timeout=0.2)
+
         cluster.start(followers[0].store_id)
         assert isinstance(await propose_with_retry(cluster, "together"), Accepted)

@@ -20,10 +20,15 @@ class RecordingNetwork:
 
 
 async def test_only_vote_messages_are_delayed() -> None:
-    append: Message = AppendEntries(1, 2, 5, 0, 0, (), 0)
-    votes: list[Message] = [RequestVote(1, 2, 5, 0, 0), RequestVoteReply(1, 3, 5, granted=True)]
+    append: Message = AppendEntries(
+        sender=1, receiver=2, term=5, prev_log_index=0, prev_log_term=0, entries=(), leader_commit=0
+    )
+    votes: list[Message] = [
+        RequestVote(sender=1, receiver=2, term=5, last_log_index=0, last_log_term=0),
+        RequestVoteReply(sender=1, receiver=3, term=5, granted=True),
+    ]
     network = RecordingNetwork()
     delayer = VoteDelayer(network, delay_ms=1)
     delayer.send([votes[0], append, votes[1]])
     assert network.sent == [append]
-    await eventually(lambda: network.sent == [append, *votes], 20, "the delayed messages")
+    await eventually(lambda: network.sent == [append, *votes], timeout_s=20, what="the delayed messages")

@@ -23,7 +23,8 @@ from raftd.scheduler.state.members import Bootstrap, Member
 from tests.raftd.node.snapshot_files import MemorySnapshotStore
 from tests.support.waiting import eventually
 
-CONFIGURATION = Configuration((1, 2, 3))
+WAIT_S = 30
+CONFIGURATION = Configuration(voters=(1, 2, 3))
 
 
 class RecordingLoop:
@@ -53,7 +54,10 @@ async def run_inline(function: Callable[..., Any], *args: Any, **kwargs: Any) ->
 def encode_state(entries: int) -> bytes:
     """Return the encoded state after this many entries."""
     machine = StateMachine()
-    machine.apply_bootstrap(1, Bootstrap(0xC1, 1, (Member("n1", 1, "h:1"),)))
+    machine.apply_bootstrap(
+        index=1,
+        bootstrap=Bootstrap(cluster_id=0xC1, epoch=1, members=(Member("n1", store_id=1, address="h:1"),)),
+    )
     for index in range(2, entries + 1):
         machine.apply_noop(index)
     return b"".join(encode_snapshot(machine.state.freeze()))
@@ -65,7 +69,12 @@ class SnapshotReceiver:
     def __init__(self, blocking: ThreadRunner = run_inline) -> None:
         self.files = MemorySnapshotStore()
         self.loop = RecordingLoop()
-        self.announcement = InstallSnapshot(2, 1, 7, Snapshot(4, 6, CONFIGURATION, 100))
+        self.announcement = InstallSnapshot(
+            sender=2,
+            receiver=1,
+            term=7,
+            snapshot=Snapshot(index=4, term=6, configuration=CONFIGURATION, size_bytes=100),
+        )
         self.incoming = IncomingSnapshot(
             cast("SnapshotFiles", self.files), self.loop, blocking, self.announcement
         )
@@ -81,11 +90,12 @@ class SnapshotReceiver:
 
 async def test_complete_snapshot_is_decoded_and_delivered() -> None:
     receiver = SnapshotReceiver()
-    data = encode_state(4)
+    data = encode_state(entries=4)
     await receiver.stream(data[:10], data[10:])
     (received,) = receiver.loop.received
     assert received.announcement is receiver.announcement
     assert received.state.applied_index == 4
+
     (file,) = receiver.files.created
     assert file.finished
     assert not file.aborted
@@ -94,10 +104,10 @@ async def test_complete_snapshot_is_decoded_and_delivered() -> None:
 @pytest.mark.parametrize(
     "chunks",
     [
-        (encode_state(3),),
-        (encode_state(5),),
-        (encode_state(4)[:-1],),
-        (encode_state(4), b"more"),
+        (encode_state(entries=3),),
+        (encode_state(entries=5),),
+        (encode_state(entries=4)[:-1],),
+        (encode_state(entries=4), b"more"),
         (b"",),
         (),
     ],
@@ -114,7 +124,8 @@ async def test_mismatched_snapshot_is_rejected_and_deleted(
 
 
 async def test_cancel_during_file_creation_leaves_no_file() -> None:
-    started, cancelled = asyncio.Event(), asyncio.Event()
+    started = asyncio.Event()
+    cancelled = asyncio.Event()
 
     async def run_after_cancel(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         started.set()
@@ -122,7 +133,7 @@ async def test_cancel_during_file_creation_leaves_no_file() -> None:
         return function(*args, **kwargs)
 
     receiver = SnapshotReceiver(run_after_cancel)
-    stream = asyncio.create_task(receiver.stream(encode_state(4)))
+    stream = asyncio.create_task(receiver.stream(encode_state(entries=4)))
     await started.wait()
     stream.cancel()
     cancelled.set()
@@ -152,24 +163,26 @@ async def test_new_stream_supersedes_previous_one_to_same_follower() -> None:
     files = MemorySnapshotStore()
     loop = RecordingLoop()
     transport = GatedTransport()
-    files.newest = Snapshot(4, 1, CONFIGURATION)
+    files.newest = Snapshot(index=4, term=1, configuration=CONFIGURATION)
     files.published[files.newest] = b"state"
-    applier = Applier(StateMachine(), ClusterClock(SystemClock()), (0, 0))
+    applier = Applier(StateMachine(), ClusterClock(SystemClock()), applied=(0, 0))
     snapshots = SnapshotManager(
         cast("SnapshotFiles", files), transport, applier, loop, NodeConfig(Path()), run_inline
     )
-    superseded = InstallSnapshot(1, 3, 1, files.newest)
-    other = InstallSnapshot(1, 2, 1, files.newest)
-    new = InstallSnapshot(1, 3, 2, files.newest)
+    superseded = InstallSnapshot(sender=1, receiver=3, term=1, snapshot=files.newest)
+    other = InstallSnapshot(sender=1, receiver=2, term=1, snapshot=files.newest)
+    new = InstallSnapshot(sender=1, receiver=3, term=2, snapshot=files.newest)
 
     snapshots.send(superseded)
     snapshots.send(other)
-    await eventually(lambda: transport.sending == [superseded, other], 30, "both streams to begin")
+    await eventually(lambda: transport.sending == [superseded, other], WAIT_S, "both streams to begin")
     snapshots.send(new)
-    await eventually(lambda: transport.sending == [other, new], 5, "the new stream to replace the first one")
+    await eventually(
+        lambda: transport.sending == [other, new], timeout_s=5, what="the new stream to replace the first one"
+    )
     assert loop.reports == []
 
     transport.release.set()
-    await eventually(lambda: len(loop.reports) == 2, 30, "the other streams to be reported")
+    await eventually(lambda: len(loop.reports) == 2, WAIT_S, "the other streams to be reported")
     assert sorted(loop.reports) == [(2, True), (3, True)]
     await snapshots.close()

@@ -17,14 +17,13 @@ TICK_MS = 1_000_000
 @pytest.mark.parametrize(
     ("quiet_ticks", "elapsed_ticks", "expected"),
     [
-        (0, 0, ElapsedTicks(0, 0, 0)),
-        (0, 2, ElapsedTicks(0, 2, 0)),
-        (0, 3, ElapsedTicks(0, 2, TICK_MS)),
-        (4, 3, ElapsedTicks(3, 0, 0)),
-        (4, 6, ElapsedTicks(4, 2, 0)),
-        (4, 7, ElapsedTicks(0, 2, 5 * TICK_MS)),
+        pytest.param(0, 0, ElapsedTicks(quiet=0, due=0, stalled_ms=0), id="none"),
+        pytest.param(0, 2, ElapsedTicks(quiet=0, due=2, stalled_ms=0), id="late"),
+        pytest.param(0, 3, ElapsedTicks(quiet=0, due=2, stalled_ms=TICK_MS), id="stalled"),
+        pytest.param(4, 3, ElapsedTicks(quiet=3, due=0, stalled_ms=0), id="woken early"),
+        pytest.param(4, 6, ElapsedTicks(quiet=4, due=2, stalled_ms=0), id="slept as planned"),
+        pytest.param(4, 7, ElapsedTicks(quiet=0, due=2, stalled_ms=5 * TICK_MS), id="stalled while asleep"),
     ],
-    ids=["none", "late", "stalled", "woken early", "slept as planned", "stalled while asleep"],
 )
 async def test_planned_sleep_counts_as_ticks_but_stall_does_not(
     quiet_ticks: int, elapsed_ticks: int, expected: ElapsedTicks
@@ -34,18 +33,19 @@ async def test_planned_sleep_counts_as_ticks_but_stall_does_not(
     ticker.schedule(quiet_ticks)
     clock.shift_ms += elapsed_ticks * TICK_MS
     assert ticker.advance() == expected
-    assert ticker.advance() == ElapsedTicks(0, 0, 0)
+    assert ticker.advance() == ElapsedTicks(quiet=0, due=0, stalled_ms=0)
     ticker.stop()
 
 
 async def test_rescheduling_replaces_previous_wakeup() -> None:
     clock = ShiftedClock()
     woken = asyncio.Event()
-    ticker = Ticker(clock, 10, woken.set)
-    ticker.schedule(0)
-    ticker.schedule(TICK_MS)
-    await eventually(lambda: clock.monotonic_ms() > ticker.last_ms + 30, 10, "three ticks")
+    ticker = Ticker(clock, tick_ms=10, wake=woken.set)
+    ticker.schedule(quiet=0)
+    ticker.schedule(quiet=1_000_000)
+    await eventually(lambda: clock.monotonic_ms() > ticker.last_ms + 30, timeout_s=10, what="three ticks")
     assert not woken.is_set()
-    ticker.schedule(0)
-    await asyncio.wait_for(woken.wait(), 10)
+
+    ticker.schedule(quiet=0)
+    await asyncio.wait_for(woken.wait(), timeout=10)
     ticker.stop()

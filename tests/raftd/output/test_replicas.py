@@ -30,7 +30,7 @@ def open_replicas(directory: Path, max_attempts: int = 1000) -> ReplicaStore:
 
 
 def write(outputs: OutputStore, task_id: int, text: bytes, stream: str = "stdout") -> None:
-    output = outputs.begin(task_id, 1)
+    output = outputs.begin(task_id, attempt=1)
     output.write(stream, text)
     output.end()
 
@@ -52,6 +52,11 @@ async def replicate(outputs: OutputStore, replicas: ReplicaStore) -> list[bytes]
     return batches
 
 
+def batch_body(batch: bytes) -> bytes:
+    _header, _, body = batch.partition(b"\n")
+    return body
+
+
 def read_stderr(reader: OutputReader) -> dict[int, bytes]:
     """Return the stderr chunks by offset."""
     chunks: dict[int, bytes] = {}
@@ -65,67 +70,77 @@ def read_stderr(reader: OutputReader) -> dict[int, bytes]:
 
 
 async def test_output_is_replicated_once_in_large_batches(tmp_path: Path) -> None:
-    outputs, replicas = open_outputs(tmp_path), open_replicas(tmp_path)
+    outputs = open_outputs(tmp_path)
+    replicas = open_replicas(tmp_path)
     for task_id in range(1, 301):
         write(outputs, task_id, b"%d\n" % task_id)
-    write(outputs, 301, bytes(range(256)) * 8 * 4096, "stderr")  # long enough to be truncated
-    outputs.begin(302, 1).end()
+    long_text = bytes(range(256)) * 8 * 4096  # long enough to be truncated
+    write(outputs, task_id=301, text=long_text, stream="stderr")
+    outputs.begin(task_id=302, attempt=1).end()
 
     batches = await replicate(outputs, replicas)
     assert len(batches) == 2, "short outputs should share a batch with the head of the long one"
-    assert max(len(batch.partition(b"\n")[2]) for batch in batches) <= BATCH_BYTES
-    original = read_stderr(outputs.open(301, 1))
+    assert max(len(batch_body(batch)) for batch in batches) <= BATCH_BYTES
+
+    original = read_stderr(outputs.open(task_id=301, attempt=1))
     assert sum(map(len, original.values())) > LIMIT // 2
     for store in (replicas, open_replicas(tmp_path)):
-        assert store.open(300, 1).read("stdout", 0) == (0, b"300\n")
-        assert read_stderr(store.open(301, 1)) == original
+        assert store.open(task_id=300, attempt=1).read("stdout", 0) == (0, b"300\n")
+        assert read_stderr(store.open(task_id=301, attempt=1)) == original
 
     assert not await take_batches(open_outputs(tmp_path))
     assert Watermarks(outputs.directory).get(PEER_ID + 1) == 0, "a new peer must receive everything"
 
 
 async def test_interrupted_output_is_replicated_after_restart(tmp_path: Path) -> None:
-    outputs, replicas = open_outputs(tmp_path), open_replicas(tmp_path)
-    outputs.begin(1, 1).write("stderr", b"the last words\n")
-    write(outputs, 2, b"later\n")
+    outputs = open_outputs(tmp_path)
+    replicas = open_replicas(tmp_path)
+    outputs.begin(task_id=1, attempt=1).write("stderr", b"the last words\n")
+    write(outputs, task_id=2, text=b"later\n")
     await replicate(outputs, replicas)
     with pytest.raises(OutputLost):
-        replicas.open(1, 1)  # the attempt is still running
+        replicas.open(task_id=1, attempt=1)  # the attempt is still running
 
     await replicate(open_outputs(tmp_path), replicas)
-    assert read_stderr(replicas.open(1, 1)) == {0: b"the last words\n"}
+    assert read_stderr(replicas.open(task_id=1, attempt=1)) == {0: b"the last words\n"}
 
 
 async def test_missing_batch_does_not_hide_the_others(tmp_path: Path) -> None:
-    outputs, replicas = open_outputs(tmp_path), open_replicas(tmp_path)
-    write(outputs, 1, b"x" * LIMIT, "stderr")
+    outputs = open_outputs(tmp_path)
+    replicas = open_replicas(tmp_path)
+    write(outputs, task_id=1, text=b"x" * LIMIT, stream="stderr")
     first, second = await take_batches(outputs)
     await replicas.store(first)
     (tmp_path / "replicas" / "2").write_bytes(second[:-1])
     after_restart = open_replicas(tmp_path)
     for store in (replicas, after_restart):
-        assert b"".join(read_stderr(store.open(1, 1)).values()) == first.partition(b"\n")[2]
+        assert b"".join(read_stderr(store.open(task_id=1, attempt=1)).values()) == batch_body(first)
 
     await after_restart.store(second)
-    assert read_stderr(after_restart.open(1, 1)) == read_stderr(outputs.open(1, 1))
+    assert read_stderr(after_restart.open(task_id=1, attempt=1)) == read_stderr(
+        outputs.open(task_id=1, attempt=1)
+    )
 
 
 async def test_oldest_replicas_are_evicted_first(tmp_path: Path) -> None:
-    outputs, replicas = open_outputs(tmp_path), open_replicas(tmp_path, max_attempts=2)
+    outputs = open_outputs(tmp_path)
+    replicas = open_replicas(tmp_path, max_attempts=2)
     for task_id in (1, 2, 3):
         write(outputs, task_id, b"why\n", "stderr")
         await replicate(outputs, replicas)
     for store in (replicas, open_replicas(tmp_path, max_attempts=2)):
-        assert read_stderr(store.open(2, 1)) == read_stderr(store.open(3, 1)) == {0: b"why\n"}
+        for task_id in (2, 3):
+            assert read_stderr(store.open(task_id, attempt=1)) == {0: b"why\n"}
         with pytest.raises(OutputLost):
-            store.open(1, 1)
+            store.open(task_id=1, attempt=1)
     assert len(list((tmp_path / "replicas").iterdir())) == 2
 
 
 async def test_duplicate_batch_is_stored_once(tmp_path: Path) -> None:
     """A node resends a batch if the response is late."""
-    outputs, replicas = open_outputs(tmp_path), open_replicas(tmp_path)
-    write(outputs, 1, b"why\n", "stderr")
+    outputs = open_outputs(tmp_path)
+    replicas = open_replicas(tmp_path)
+    write(outputs, task_id=1, text=b"why\n", stream="stderr")
     (batch,) = await take_batches(outputs)
     for _ in range(3):
         await replicas.store(batch)
@@ -136,10 +151,13 @@ async def test_replica_is_tracked_even_if_store_is_cancelled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise its file would not count towards the limits, and nothing would delete it."""
-    outputs, replicas = open_outputs(tmp_path), open_replicas(tmp_path)
-    write(outputs, 1, b"why\n", "stderr")
+    outputs = open_outputs(tmp_path)
+    replicas = open_replicas(tmp_path)
+    write(outputs, task_id=1, text=b"why\n", stream="stderr")
     (batch,) = await take_batches(outputs)
-    started, may_write, written = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    started = asyncio.Event()
+    may_write = asyncio.Event()
+    written = asyncio.Event()
 
     async def slow_disk(function: Callable[..., None], *args: object) -> None:
         started.set()
@@ -157,7 +175,7 @@ async def test_replica_is_tracked_even_if_store_is_cancelled(
     may_write.set()
     async with asyncio.timeout(20):
         await written.wait()
-    assert read_stderr(replicas.open(1, 1)) == {0: b"why\n"}
+    assert read_stderr(replicas.open(task_id=1, attempt=1)) == {0: b"why\n"}
 
 
 async def test_evicted_and_corrupt_batches_are_skipped(tmp_path: Path) -> None:
@@ -173,7 +191,15 @@ async def test_evicted_and_corrupt_batches_are_skipped(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "batch", [b"", b"[]", b"{}\n", b'[[1,1,"stdout",0,5]]\nfour', b'[[1,1,"\xfftdout",0,1]]\nx', b"no JSON\n"]
+    "batch",
+    [
+        pytest.param(b"", id="empty"),
+        pytest.param(b"[]", id="unterminated header"),
+        pytest.param(b"{}\n", id="header is not a list"),
+        pytest.param(b'[[1,1,"stdout",0,5]]\nfour', id="truncated body"),
+        pytest.param(b'[[1,1,"\xfftdout",0,1]]\nx', id="invalid UTF-8"),
+        pytest.param(b"no JSON\n", id="invalid JSON"),
+    ],
 )
 async def test_corrupt_batch_is_rejected(tmp_path: Path, batch: bytes) -> None:
     replicas = open_replicas(tmp_path)
@@ -184,12 +210,13 @@ async def test_corrupt_batch_is_rejected(tmp_path: Path, batch: bytes) -> None:
 
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_handoff_never_evicts_other_output(tmp_path: Path, restarts: bool) -> None:
-    outputs, replicas = open_outputs(tmp_path), open_replicas(tmp_path, max_attempts=2)
+    outputs = open_outputs(tmp_path)
+    replicas = open_replicas(tmp_path, max_attempts=2)
     for task_id, is_handoff, expected in (
         (8, False, {8}),
-        (2, True, {2, 8}),
-        (1, True, {2, 8}),
-        (9, False, {8, 9}),
+        (2, True, {2, 8}),  # a handoff uses free capacity
+        (1, True, {2, 8}),  # but is dropped if the store is full
+        (9, False, {8, 9}),  # and is evicted first
     ):
         write(outputs, task_id, b"line\n" * (BATCH_BYTES // 4))
         for batch in await take_batches(outputs):
@@ -212,18 +239,19 @@ async def test_longer_replica_wins_in_either_order(tmp_path: Path, sizes: tuple[
     replicas = open_replicas(tmp_path)
     for size in sizes:
         outputs = open_outputs(tmp_path / str(size))
-        write(outputs, 1, b"x" * size, "stderr")
+        write(outputs, task_id=1, text=b"x" * size, stream="stderr")
         await replicate(outputs, replicas)
     for store in (replicas, open_replicas(tmp_path)):
-        assert b"".join(read_stderr(store.open(1, 1)).values()) == b"x" * max(sizes)
+        assert b"".join(read_stderr(store.open(task_id=1, attempt=1)).values()) == b"x" * max(sizes)
 
 
 async def test_replica_is_durable_before_it_is_acknowledged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    outputs, replicas = open_outputs(tmp_path), open_replicas(tmp_path)
+    outputs = open_outputs(tmp_path)
+    replicas = open_replicas(tmp_path)
     syncs = SyncRecorder(tmp_path / "replicas", monkeypatch)
-    write(outputs, 1, b"text")
+    write(outputs, task_id=1, text=b"text")
     await replicate(outputs, replicas)
     assert replicas.get((1, 1))
     assert not syncs.unsynced()

@@ -45,29 +45,29 @@ def file_sizes(directory: Path) -> dict[str, int]:
 
 
 def test_short_output_is_stored_in_full(tmp_path: Path) -> None:
-    output = open_store(tmp_path).begin(1, 1)
+    output = open_store(tmp_path).begin(task_id=1, attempt=1)
     for part in (b"one\n", b"tw", b"o"):
         output.write("stdout", part)
     output.end()
 
-    reader = open_store(tmp_path).open(1, 1)
-    assert reader.read("stdout", 0) == (0, b"one\ntwo")
-    assert reader.read("stdout", 4, 2) == (4, b"tw")
-    assert reader.read("stdout", 7) == (7, b"")
-    assert reader.read("stderr", 0) == (0, b"")
+    reader = open_store(tmp_path).open(task_id=1, attempt=1)
+    assert reader.read("stdout", offset=0) == (0, b"one\ntwo")
+    assert reader.read("stdout", offset=4, limit_bytes=2) == (4, b"tw")
+    assert reader.read("stdout", offset=7) == (7, b"")
+    assert reader.read("stderr", offset=0) == (0, b"")
     assert file_sizes(tmp_path) == {"t1.1.stdout": 7}
 
 
 def test_long_output_keeps_head_and_tail(tmp_path: Path) -> None:
     store = open_store(tmp_path)
-    output = store.begin(1, 1)
+    output = store.begin(task_id=1, attempt=1)
     text = b"".join(b"line %d\n" % number for number in range(5000)) + b"FATAL: no column price\n"
     for start in range(0, len(text), 777):
         output.write("stderr", text[start : start + 777])
     output.end()
 
     after_restart = open_store(tmp_path)
-    for reader in (store.open(1, 1), after_restart.open(1, 1)):
+    for reader in (store.open(task_id=1, attempt=1), after_restart.open(task_id=1, attempt=1)):
         (head_offset, head), (tail_offset, tail) = read_chunks(reader, "stderr").items()
         assert head_offset == 0
         assert head == text[: len(head)]
@@ -86,8 +86,8 @@ def test_long_output_keeps_head_and_tail(tmp_path: Path) -> None:
 )
 def test_reads_match_written_data_at_every_offset(parts: list[bytes], data: st.DataObject) -> None:
     with tempfile.TemporaryDirectory() as directory:
-        output = open_store(Path(directory)).begin(1, 1)
-        reader = output._store.open(1, 1)
+        output = open_store(Path(directory)).begin(task_id=1, attempt=1)
+        reader = output._store.open(task_id=1, attempt=1)
         text = b""
         offset = 0
         for part in parts:
@@ -114,14 +114,14 @@ def test_reads_match_written_data_at_every_offset(parts: list[bytes], data: st.D
 async def test_read_without_follow_terminates_while_task_writes(tmp_path: Path) -> None:
     async def read() -> bytes:
         received = b""
-        async for response in read_local(store.open, logs_request("t1", 1)):
+        async for response in read_local(store.open, logs_request("t1", attempt=1)):
             received += b"".join(chunk.data for update in response.updates for chunk in update.chunks)
             output.write("stdout", b"more\n")
             output.write("stderr", b"more\n")
         return received
 
     store = open_store(tmp_path)
-    output = store.begin(1, 1)
+    output = store.begin(task_id=1, attempt=1)
     output.write("stdout", b"one\n")
     assert await read() == b"one\n"
     output.end()
@@ -129,32 +129,33 @@ async def test_read_without_follow_terminates_while_task_writes(tmp_path: Path) 
 
 def test_eviction_removes_oldest_finished_output(tmp_path: Path) -> None:
     store = open_store(tmp_path, max_attempts=2)
-    running = store.begin(9, 1)
+    running = store.begin(task_id=9, attempt=1)
     running.write("stdout", b"still")
     for task_id in (1, 2, 3):
-        output = store.begin(task_id, 1)
+        output = store.begin(task_id, attempt=1)
         output.write("stdout", b"x" * 5000)
         output.end()
-    reader = store.open(2, 1)
+    reader = store.open(task_id=2, attempt=1)
     with pytest.raises(OutputLost):
-        store.open(1, 1)
+        store.open(task_id=1, attempt=1)
     assert {name.split(".")[0] for name in file_sizes(tmp_path)} == {"t9", "t2", "t3"}
 
     for task_id in (4, 5, 6):  # attempts without output need no space, so no older output is removed
-        store.begin(task_id, 1).end()
-    assert reader.read("stdout", 0, 1) == (0, b"x")
+        store.begin(task_id, attempt=1).end()
+    assert reader.read("stdout", offset=0, limit_bytes=1) == (0, b"x")
 
-    output = store.begin(7, 1)
+    # New output evicts t2, even though it has a reader.
+    output = store.begin(task_id=7, attempt=1)
     output.write("stdout", b"x")
     output.end()
-    assert reader.read("stdout", 0) == (0, b"")
+    assert reader.read("stdout", offset=0) == (0, b"")
     running.end()
 
 
 def test_total_output_is_limited_in_bytes(tmp_path: Path) -> None:
     store = open_store(tmp_path, max_bytes=25)
     for task_id in (1, 2, 3):
-        output = store.begin(task_id, 1)
+        output = store.begin(task_id, attempt=1)
         output.write("stdout", b"x" * 10)
         output.end()
     assert sorted(file_sizes(tmp_path)) == ["t2.1.stdout", "t3.1.stdout"]
@@ -163,13 +164,13 @@ def test_total_output_is_limited_in_bytes(tmp_path: Path) -> None:
 def test_unrelated_files_are_not_removed(tmp_path: Path) -> None:
     (tmp_path / "foreign").touch()
     with pytest.raises(OutputLost):
-        open_store(tmp_path, max_attempts=0).open(7, 1)
+        open_store(tmp_path, max_attempts=0).open(task_id=7, attempt=1)
     assert file_sizes(tmp_path) == {"foreign": 0}
 
 
 def test_output_is_dropped_when_disk_is_full(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     store = open_store(tmp_path)
-    output = store.begin(1, 1)
+    output = store.begin(task_id=1, attempt=1)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (5, limits[1]))  # simulates a full disk
     try:
@@ -186,9 +187,9 @@ def test_output_is_dropped_when_disk_is_full(tmp_path: Path, caplog: pytest.LogC
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
 
-    for reader in (store.open(1, 1), open_store(tmp_path).open(1, 1)):
+    for reader in (store.open(task_id=1, attempt=1), open_store(tmp_path).open(task_id=1, attempt=1)):
         assert read_chunks(reader) == {0: b"01234", 10: b"abc"}
-    assert output.length("stdout") == 25
+    assert output.length("stdout") == len(b"0123456789" + b"abc" + 3 * b"lost")
     assert len(caplog.records) == 1, "one warning for all dropped output"
 
 
@@ -203,6 +204,7 @@ def test_output_is_dropped_when_disk_is_full(tmp_path: Path, caplog: pytest.LogC
         (b"\x1b]0;title\x07safe\xe2\x80\xae\n", "safe"),
         (b"x" * 4096, "x" * 197 + "..."),
     ],
+    ids=["empty", "blank", "traceback", "progress bar", "colors and invalid bytes", "title and bidi", "long"],
 )
 def test_last_line_of_stderr_is_short_plain_text(stderr: bytes, line: str) -> None:
     assert last_line(stderr) == line

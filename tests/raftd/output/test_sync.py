@@ -26,13 +26,19 @@ def open_store(directory: Path, max_attempts: int = 1000, max_bytes: int = 1 << 
 
 
 def finish(store: OutputStore, task_id: int, stdout: bytes = b"text", *, complete: bool = False) -> None:
-    output = store.begin(task_id, 1, complete=complete)
+    output = store.begin(task_id, attempt=1, complete=complete)
     output.write("stdout", stdout)
     output.end()
 
 
 def read(store: OutputStore, task_id: int) -> bytes:
-    return store.open(task_id, 1).read("stdout", 0)[1]
+    _, data = store.open(task_id, attempt=1).read("stdout", offset=0)
+    return data
+
+
+def batched_task_ids(store: OutputStore) -> list[int]:
+    keys = [output.key for output in store.batches.outputs()]
+    return [task_id for task_id, _ in keys]
 
 
 def simulate_power_failure(syncs: SyncRecorder) -> None:
@@ -49,7 +55,7 @@ async def test_one_sync_makes_many_outputs_durable(tmp_path: Path, syncs: SyncRe
     assert not syncs.calls
 
     await asyncio.gather(store.sync(), store.sync())
-    assert len(syncs.calls) == 2, "the batch and its directory"
+    assert len(syncs.calls) == 2  # the batch and its directory
     assert len(list(tmp_path.iterdir())) == 1
 
     simulate_power_failure(syncs)
@@ -59,17 +65,17 @@ async def test_one_sync_makes_many_outputs_durable(tmp_path: Path, syncs: SyncRe
 
 async def test_attempts_without_output_cause_no_disk_writes(tmp_path: Path, syncs: SyncRecorder) -> None:
     store = open_store(tmp_path)
-    store.begin(1, 1).end()
+    store.begin(task_id=1, attempt=1).end()
     await store.sync(final=True)
     assert not syncs.calls
     assert not list(tmp_path.iterdir())
 
 
 def test_file_emptied_by_power_failure_is_reported_lost(tmp_path: Path, syncs: SyncRecorder) -> None:
-    finish(open_store(tmp_path), 1)
+    finish(open_store(tmp_path), task_id=1)
     simulate_power_failure(syncs)
     with pytest.raises(OutputLost):
-        read(open_store(tmp_path), 1)
+        read(open_store(tmp_path), task_id=1)
 
 
 async def test_reboot_trims_unsynced_files_at_zero_bytes(tmp_path: Path) -> None:
@@ -79,13 +85,16 @@ async def test_reboot_trims_unsynced_files_at_zero_bytes(tmp_path: Path) -> None
 
     data = b"te\0\0xt"
     store = restart("first")
-    finish(store, 1, data)
-    finish(store, 2, data, complete=True)
+    finish(store, task_id=1, stdout=data)
+    finish(store, task_id=2, stdout=data, complete=True)
     await store.sync(final=True)
-    finish(store, 3, data)
-    finish(store, 4, b"text")
-    assert read(restart("first"), 3) == data
+    finish(store, task_id=3, stdout=data)
+    finish(store, task_id=4, stdout=b"text")
 
+    # A restart within the same boot trims nothing.
+    assert read(restart("first"), task_id=3) == data
+
+    # After a reboot, only task 3 is trimmed: it is unsynced and contains zero bytes.
     for _ in range(2):
         store = restart("second")
         assert [read(store, task_id) for task_id in (1, 2, 3, 4)] == [data, data, b"te", b"text"]
@@ -93,7 +102,7 @@ async def test_reboot_trims_unsynced_files_at_zero_bytes(tmp_path: Path) -> None
 
 async def test_crash_between_two_batches_loses_nothing(tmp_path: Path) -> None:
     store = open_store(tmp_path)
-    finish(store, 1, bytes(2 * BATCH_BYTES))
+    finish(store, task_id=1, stdout=bytes(2 * BATCH_BYTES))
     await store.batches.add(next(make_batches(store.unsynced)).read())
     store = open_store(tmp_path)
     await store.sync()
@@ -102,23 +111,29 @@ async def test_crash_between_two_batches_loses_nothing(tmp_path: Path) -> None:
 
 async def test_leftover_segment_does_not_hide_its_batch(tmp_path: Path) -> None:
     store = open_store(tmp_path)
-    finish(store, 1)
+    finish(store, task_id=1)
     await store.sync()
-    store.path((1, 1), "stdout", 0).write_bytes(b"te")  # its deletion was not durable
-    assert read(open_store(tmp_path), 1) == b"text"
+    [output] = store.batches.outputs()
+    store.path(output.key, "stdout", start=0).write_bytes(b"te")  # its deletion was not durable
+
+    assert read(open_store(tmp_path), task_id=1) == b"text"
     assert len(list(tmp_path.iterdir())) == 1
 
 
 async def test_reader_follows_output_into_batches(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     text = bytes(range(251)) * (BATCH_BYTES // 100)
-    output = store.begin(1, 1)
-    reader = store.open(1, 1)
+    output = store.begin(task_id=1, attempt=1)
+    reader = store.open(task_id=1, attempt=1)
     output.write("stdout", text)
     output.end()
-    received = reader.read("stdout", 0, 7)[1]
+    _, received = reader.read("stdout", offset=0, limit_bytes=7)
+
     await store.sync()
-    while data := reader.read("stdout", len(received))[1]:
+    while True:
+        _, data = reader.read("stdout", offset=len(received))
+        if not data:
+            break
         received += data
     assert received == text
 
@@ -127,26 +142,30 @@ async def test_failed_sync_keeps_output_and_is_retried(
     tmp_path: Path, syncs: SyncRecorder, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = open_store(tmp_path)
-    finish(store, 1)
+    finish(store, task_id=1)
     syncs.errno = errno.EIO
     for _ in range(2):
         await store.sync()
-    assert (read(store, 1), len(store.unsynced), store.batches.newest_id) == (b"text", 1, 0)
+
+    assert read(store, task_id=1) == b"text"
+    assert len(store.unsynced) == 1
+    assert store.batches.newest_id == 0
     assert len(caplog.records) == 1
 
     syncs.errno = 0
     await store.sync()
     simulate_power_failure(syncs)
-    assert read(open_store(tmp_path), 1) == b"text"
+    assert read(open_store(tmp_path), task_id=1) == b"text"
 
 
 @pytest.mark.parametrize("is_shutdown", [False, True])
 async def test_unread_output_is_synced_once(tmp_path: Path, syncs: SyncRecorder, is_shutdown: bool) -> None:
     store = open_store(tmp_path)
-    finish(store, 1, complete=True)
+    finish(store, task_id=1, complete=True)
     if not is_shutdown:
         await store.sync()
-        assert not syncs.calls, "the client usually reads it before the next sync"
+        # The client usually reads it before the next sync.
+        assert not syncs.calls
     await store.sync(final=is_shutdown)
     assert not syncs.unsynced()
 
@@ -161,8 +180,10 @@ async def test_retention_evicts_part_of_a_batch(tmp_path: Path) -> None:
         for task_id in task_ids:
             finish(store, task_id)
         await store.sync()
-    for batches in (store.batches, open_store(tmp_path, max_attempts=3).batches):
-        assert [output.key[0] for output in batches.outputs()] == [2, 3, 4]
+
+    reopened = open_store(tmp_path, max_attempts=3)
+    for checked_store in (store, reopened):
+        assert batched_task_ids(checked_store) == [2, 3, 4]
 
 
 async def test_size_limit_evicts_oldest_despite_clock_steps(
@@ -175,4 +196,4 @@ async def test_size_limit_evicts_oldest_despite_clock_steps(
         store = open_store(tmp_path, max_bytes=2500)
         finish(store, task_id, bytes(1000))
         await store.sync()
-    assert [output.key[0] for output in open_store(tmp_path).batches.outputs()] == [2, 3]
+    assert batched_task_ids(open_store(tmp_path)) == [2, 3]

@@ -34,7 +34,7 @@ def make_request(request_id: str) -> pb.SubmitRequest:
 
 
 async def test_request_body_sent_after_revocation_is_rejected(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         async with channel_to(leader.address, await invite(leader, role="operator")) as channel:
             call: Any = channel.stream_unary("/raftd.v2.Admin/TakeSnapshot")()
@@ -46,7 +46,7 @@ async def test_request_body_sent_after_revocation_is_rejected(tmp_path: Path) ->
 
 
 async def test_open_stream_cannot_submit_after_revocation(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, _ = await attach_executor(cluster)
         async with channel_to(leader.address, await invite(leader, role="submitter")) as channel:
             stream = Stream(SchedulerStub(channel).Run())
@@ -61,11 +61,13 @@ async def test_open_stream_cannot_submit_after_revocation(tmp_path: Path) -> Non
 
 
 async def test_follower_unaware_of_revocation_cannot_forward_writes(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader, _ = await attach_executor(cluster)
         follower = await cluster.follower()
         token = await invite(leader, role="submitter")
-        await eventually(lambda: follower.member.state.invitations, 20, "the invitation to replicate")
+        await eventually(
+            lambda: follower.member.state.invitations, timeout_s=20, what="the invitation to replicate"
+        )
         async with channel_to(follower.address, token) as channel:
             stub = SchedulerStub(channel)
             stream = Stream(stub.Run())
@@ -74,15 +76,19 @@ async def test_follower_unaware_of_revocation_cannot_forward_writes(tmp_path: Pa
             await stream.write(pb.RunRequest(correlation_id=1, submit=make_request("a")))
             await stream.read()
 
+            # The follower misses the revocation, but the leader rejects what it forwards.
             cluster.network.isolate(follower.member.store_id)  # only Raft's messages are lost
             await revoke_invitation(leader)
             await stream.write(pb.RunRequest(correlation_id=2, submit=make_request("b")))
-            assert (await stream.read()).responses[0].replies[0].error.code == "unauthenticated"
+            message = await stream.read()
+            reply = message.responses[0].replies[0]
+            assert reply.error.code == "unauthenticated"
             assert await rpc_error_code(stub.Cancel(pb.CancelRequest(ids=["t1"]))) == "unauthenticated"
             assert follower.member.state.invitations
 
+            # Once it learns of the revocation, the follower rejects reads and closes idle streams.
             cluster.network.heal()
             assert await rpc_error_code(stub.GetTask(pb.GetTaskRequest(task_id="t1"))) == "unauthenticated"
-            assert await rpc_error_code(stream.read()) == "unauthenticated", "idle streams are closed too"
+            assert await rpc_error_code(stream.read()) == "unauthenticated"
             assert await rpc_error_code(read_all(watch)) == "unauthenticated"
         assert len(leader.member.state.tasks) == 1

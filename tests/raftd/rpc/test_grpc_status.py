@@ -95,7 +95,9 @@ async def test_every_error_keeps_its_type_over_grpc(tmp_path: Path) -> None:
                 continue  # tests/raftd/services/test_forwarding.py tests these two errors
             rpc_error, _ = await provoke_error(host, error_type("it did not work", hint="try this"))
             error = wrap_rpc_error(rpc_error).error()
-            assert (type(error), error.message, error.hint) == (error_type, "it did not work", "try this")
+            assert type(error) is error_type
+            assert error.message == "it did not work"
+            assert error.hint == "try this"
 
 
 async def test_long_non_ascii_hint_is_sanitized_for_headers(tmp_path: Path) -> None:
@@ -166,7 +168,8 @@ async def test_peer_error_is_relayed_unchanged(tmp_path: Path) -> None:
         rpc_error, trailing = await provoke_error(
             host, RpcFailed(Code.RESOURCE_EXHAUSTED, "full", peer_metadata)
         )
-        assert (rpc_error.code(), rpc_error.details()) == (Code.RESOURCE_EXHAUSTED, "full")
+        assert rpc_error.code() == Code.RESOURCE_EXHAUSTED
+        assert rpc_error.details() == "full"
         assert tuple(trailing.items()) == peer_metadata
 
 
@@ -178,7 +181,8 @@ async def test_stream_error_becomes_final_status(tmp_path: Path) -> None:
         first = await watch.read()
         assert isinstance(first, pb.WatchResponse)
         code, trailing = await rpc_failure(watch.read())
-        assert (code, trailing["raftd-error"]) == (Code.NOT_FOUND, "output_lost")
+        assert code == Code.NOT_FOUND
+        assert trailing["raftd-error"] == "output_lost"
 
 
 async def test_handler_deadline_precedes_client_deadline(tmp_path: Path) -> None:
@@ -188,41 +192,47 @@ async def test_handler_deadline_precedes_client_deadline(tmp_path: Path) -> None
         stub = SchedulerStub(channel)
         await stub.Submit(pb.SubmitRequest(), timeout=40)
         assert 30 < host.scheduler.remaining_s < 40
+
+        # Without a client deadline, the default applies.
         await stub.Submit(pb.SubmitRequest())
         assert host.scheduler.remaining_s == DEFAULT_DEADLINE_S
 
 
 async def test_rpc_to_stopped_node_raises_peer_unreachable(tmp_path: Path) -> None:
     host = make_host(tmp_path)
-    stopped_host = make_host(tmp_path, 2)
+    stopped_host = make_host(tmp_path, number=2)
     async with serving(stopped_host):
         remote = stopped_host.remote
     with pytest.raises(errors.PeerUnreachable, match="n2"):
-        await host.peer_client.unary(remote, "/raftd.v2.Admin/NodeInfo", b"", 10)
+        await host.peer_client.unary(remote, "/raftd.v2.Admin/NodeInfo", request=b"", timeout=10)
     with pytest.raises(errors.PeerUnreachable, match="n2"):
-        async for _ in host.peer_client.stream(remote, "/raftd.v2.Scheduler/Watch", b"", Purpose.LOGS, 10):
+        async for _ in host.peer_client.stream(
+            remote, "/raftd.v2.Scheduler/Watch", request=b"", purpose=Purpose.LOGS, timeout=10
+        ):
             pass
     await host.peer_client.close()
 
 
 async def test_partition_in_either_direction_blocks_rpcs(tmp_path: Path) -> None:
-    host, peer = make_host(tmp_path), make_host(tmp_path, 2)
+    host, peer = make_host(tmp_path), make_host(tmp_path, number=2)
     async with serving(host, peer):
         method = "/raftd.v2.Admin/NodeInfo"
-        await host.peer_client.unary(peer.remote, method, b"", 10)
+        await host.peer_client.unary(peer.remote, method, request=b"", timeout=10)
         for link in (("n1", "n2"), ("n2", "n1")):
             host.faults.set_blocked([link])
             with pytest.raises(errors.PeerUnreachable, match="partitioned"):
-                await host.peer_client.unary(peer.remote, method, b"", 10)
+                await host.peer_client.unary(peer.remote, method, request=b"", timeout=10)
         host.faults.heal()
-        await host.peer_client.unary(peer.remote, method, b"", 10)
+        await host.peer_client.unary(peer.remote, method, request=b"", timeout=10)
 
 
 async def test_partition_aborts_open_peer_stream(tmp_path: Path) -> None:
-    host, peer = make_host(tmp_path), make_host(tmp_path, 2)
+    host, peer = make_host(tmp_path), make_host(tmp_path, number=2)
     async with serving(host, peer):
         peer.scheduler.gate.clear()
-        responses = host.peer_client.stream(peer.remote, "/raftd.v2.Scheduler/Watch", b"", Purpose.LOGS, 10)
+        responses = host.peer_client.stream(
+            peer.remote, "/raftd.v2.Scheduler/Watch", request=b"", purpose=Purpose.LOGS, timeout=10
+        )
         await anext(responses)
         peer.faults.set_blocked([("n2", "n1")])
         peer.scheduler.gate.set()
@@ -235,7 +245,8 @@ def test_not_leader_error_carries_leader_address() -> None:
     rpc_error = RpcFailed(Code.UNAVAILABLE, "no", (("raftd-error", "not_leader"), ("raftd-leader", "n3=h:1")))
     error = rpc_error.error()
     assert isinstance(error, errors.NotLeader)
-    assert (error.leader, error.address) == ("n3", "h:1")
+    assert error.leader == "n3"
+    assert error.address == "h:1"
 
 
 @pytest.mark.parametrize(
@@ -247,12 +258,12 @@ def test_not_leader_error_carries_leader_address() -> None:
     ],
 )
 def test_plain_grpc_status_maps_to_typed_error(code: Code, error_type: type[errors.RaftdError]) -> None:
-    assert type(RpcFailed(code, "").error()) is error_type
+    assert type(RpcFailed(code, details="").error()) is error_type
 
 
 async def test_peer_metadata_identifies_sender_and_receiver(tmp_path: Path) -> None:
     host = make_host(tmp_path)
-    metadata = dict(host.peer_client.metadata(RemoteNode("n2", 2, "h:1"), ("more", "x")))
+    metadata = dict(host.peer_client.metadata(RemoteNode("n2", store_id=2, address="h:1"), ("more", "x")))
     assert metadata == {
         "raftd-cluster": f"{CLUSTER:016x}",
         "raftd-from": "n1",

@@ -64,8 +64,8 @@ async def test_every_rpc_rejects_wrong_identity(tmp_path: Path, caplog: pytest.L
         (peer_metadata(cluster=0xBAD), Code.PERMISSION_DENIED, WrongIdentity.code),
         (peer_metadata(receiver=9), Code.PERMISSION_DENIED, WrongIdentity.code),
         (peer_metadata(store_id=0), Code.PERMISSION_DENIED, WrongIdentity.code),
-        (peer_metadata("n8", 2), Code.PERMISSION_DENIED, WrongIdentity.code),
-        (peer_metadata("n7", 7), Code.FAILED_PRECONDITION, StoreRemoved.code),
+        (peer_metadata("n8", store_id=2), Code.PERMISSION_DENIED, WrongIdentity.code),
+        (peer_metadata("n7", store_id=7), Code.FAILED_PRECONDITION, StoreRemoved.code),
     ]
     host = make_host(tmp_path)
     host.stores.removed.add(7)
@@ -74,10 +74,12 @@ async def test_every_rpc_rejects_wrong_identity(tmp_path: Path, caplog: pytest.L
         for metadata, code, error_code in cases:
             for method in METHODS:
                 actual, trailing = await rpc_failure(invoke(channel, method, metadata))
-                assert (actual, trailing["raftd-error"]) == (code, error_code), method.full_name
+                assert actual == code, method.full_name
+                assert trailing["raftd-error"] == error_code, method.full_name
 
     levels = [record.levelno for record in caplog.records if record.name == "raftd.transport.admission"]
-    assert levels == [logging.ERROR] * len(cases), "each rejection is logged once"
+    # Each rejection is logged once.
+    assert levels == [logging.ERROR] * len(cases)
 
 
 async def test_consensus_rpcs_require_receiver_store_id(tmp_path: Path) -> None:
@@ -95,7 +97,7 @@ async def test_consensus_rpcs_require_receiver_store_id(tmp_path: Path) -> None:
 async def test_removed_node_returns_unavailable_to_clients(
     tmp_path: Path,
 ) -> None:
-    n1, n2 = make_host(tmp_path, 1), make_host(tmp_path, 2)
+    n1, n2 = make_host(tmp_path, number=1), make_host(tmp_path, number=2)
     n1.node.set_leader(1, is_self=True)
     n2.node.set_leader(1)
     n1.stores.removed.add(2)
@@ -107,9 +109,10 @@ async def test_removed_node_returns_unavailable_to_clients(
             stub.Status(scheduler_pb2.StatusRequest(), timeout=20),
         ):
             code, trailing = await rpc_failure(rpc)
-            assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
+            assert code == Code.UNAVAILABLE
+            assert trailing["raftd-error"] == "unavailable"
         assert n1.scheduler.response_count == 0
 
         with pytest.raises(Unavailable, match="n1 rejects RPCs from n2") as exc_info:
-            await GrpcMemberClient(n2.peer_client, n2.peers.get).read_index(1, 20.0)
+            await GrpcMemberClient(n2.peer_client, n2.peers.get).read_index(leader=1, timeout_s=20.0)
         assert type(exc_info.value) is Unavailable

@@ -43,7 +43,7 @@ async def test_cluster_token_holder_chooses_name_but_not_role(tmp_path: Path) ->
 async def test_only_members_can_forward_a_principal(tmp_path: Path) -> None:
     forwarded = Principal(AccessRole.ATTEMPT, "t17", "änna", attempt=ATTEMPT)
     worker_principal = Principal(AccessRole.WORKER, invitation="0" * 32, node="w9", store_id=9)
-    cases = [(N2, forwarded), (worker_node(CLUSTER, 9, "w9"), worker_principal)]
+    cases = [(N2, forwarded), (worker_node(CLUSTER, store_id=9, name="w9"), worker_principal)]
     admin = RecordingAdmin()
     host = make_host(tmp_path, admin=admin)
 

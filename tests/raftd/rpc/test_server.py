@@ -55,7 +55,7 @@ async def test_two_servers_do_not_share_a_port(tmp_path: Path) -> None:
     first = make_host(tmp_path)
     async with serving(first):
         with pytest.raises(ConfigError, match="port in use"):
-            make_host(tmp_path, 2, listen=first.address)
+            make_host(tmp_path, number=2, listen=first.address)
 
 
 async def test_non_local_listen_address_is_rejected(tmp_path: Path) -> None:
@@ -72,14 +72,16 @@ async def test_scheduler_health_requires_known_leader(tmp_path: Path) -> None:
             response = await stub.Check(health_pb2.HealthCheckRequest(service=service))
             return bool(response.status == status)
 
-        for leader in (0, 7, 0, 1):
+        for leader in (0, 7, 0, 1):  # 0 means that no leader is known
             host.node.set_leader(leader)
             expected = SERVING if leader else NOT_SERVING
             for service in ("", "raftd.v2.Scheduler"):
                 await eventually(
-                    partial(has_status, service, expected), 10, f"the health of {service!r} to change"
+                    partial(has_status, service, expected),
+                    timeout_s=10,
+                    what=f"the health of {service!r} to change",
                 )
-            for service in SERVICES[1:]:
+            for service in SERVICES[1:]:  # all but the scheduler
                 assert await has_status(service, SERVING)
 
 
@@ -92,8 +94,10 @@ async def test_reflection_lists_every_service(tmp_path: Path) -> None:
         response = await call.read()
         names = {service.name for service in response.list_services_response.service}
         assert {*SERVICES, "grpc.health.v1.Health"} <= names
+
         await call.write(reflection_pb2.ServerReflectionRequest(file_containing_symbol="raftd.v2.Scheduler"))
-        assert (await call.read()).file_descriptor_response.file_descriptor_proto
+        response = await call.read()
+        assert response.file_descriptor_response.file_descriptor_proto
         await call.done_writing()
 
 
@@ -113,7 +117,7 @@ async def test_unauthenticated_rpc_is_rejected_before_request_body(tmp_path: Pat
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         call: Any = channel.stream_unary("/raftd.v2.Scheduler/Submit")()  # sends only the method
-        assert await rpc_status(asyncio.wait_for(call, 20)) is grpc.StatusCode.UNAUTHENTICATED
+        assert await rpc_status(asyncio.wait_for(call, timeout=20)) is grpc.StatusCode.UNAUTHENTICATED
 
 
 async def test_anonymous_streams_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,7 +132,11 @@ async def test_anonymous_streams_are_limited(tmp_path: Path, monkeypatch: pytest
 
         first, _ = await watch(), await watch()
         assert await rpc_status(watch()) is grpc.StatusCode.RESOURCE_EXHAUSTED
+
+        # Authenticated streams are exempt.
         await watch(("authorization", f"Bearer {TOKEN}"))
+
+        # Closing a stream frees its place.
         first.cancel()
 
         async def can_open_stream() -> bool:
@@ -138,7 +146,7 @@ async def test_anonymous_streams_are_limited(tmp_path: Path, monkeypatch: pytest
                 return False
             return True
 
-        await eventually(can_open_stream, 20, "capacity for another stream")
+        await eventually(can_open_stream, timeout_s=20, what="capacity for another stream")
 
 
 async def test_pending_anonymous_health_checks_are_limited(
@@ -150,7 +158,7 @@ async def test_pending_anonymous_health_checks_are_limited(
     async with serving(host), channel_to(host.address, token="") as channel:
         check: Any = channel.stream_unary("/grpc.health.v1.Health/Check")
         calls = [check() for _ in range(anonymous_limits.MAX_OPEN_RPCS + 1)]  # none of them sends its request
-        await eventually(lambda: any(call.done() for call in calls), 20, "a rejection")
+        await eventually(lambda: any(call.done() for call in calls), timeout_s=20, what="a rejection")
         assert [await call.code() for call in calls if call.done()] == [grpc.StatusCode.RESOURCE_EXHAUSTED]
         for call in calls:
             call.cancel()
@@ -167,7 +175,7 @@ async def test_anonymous_request_has_size_and_time_limits(
 
         monkeypatch.setattr(anonymous_limits, "REQUEST_TIMEOUT_S", 0.05)
         stalled: Any = channel.stream_unary("/grpc.health.v1.Health/Check")()
-        assert await rpc_status(asyncio.wait_for(stalled, 20)) is grpc.StatusCode.DEADLINE_EXCEEDED
+        assert await rpc_status(asyncio.wait_for(stalled, timeout=20)) is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
 async def test_partition_blocks_peer_but_not_clients(tmp_path: Path) -> None:
@@ -184,9 +192,10 @@ async def test_partition_blocks_peer_but_not_clients(tmp_path: Path) -> None:
         for link in (("n2", "n1"), ("n1", "n2")):
             host.faults.set_blocked([link])
             code, trailing = await rpc_failure(admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata()))
-            assert (code, trailing["raftd-error"]) == (grpc.StatusCode.UNAVAILABLE, "peer_unreachable")
+            assert code == grpc.StatusCode.UNAVAILABLE
+            assert trailing["raftd-error"] == "peer_unreachable"
             await AdminStub(client_channel).NodeInfo(NodeInfoRequest())
-            await AdminStub(n3_channel).NodeInfo(NodeInfoRequest(), metadata=peer_metadata("n3", 3))
+            await AdminStub(n3_channel).NodeInfo(NodeInfoRequest(), metadata=peer_metadata("n3", store_id=3))
 
         host.faults.heal()
         await admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata())
@@ -214,7 +223,7 @@ async def test_partition_aborts_upload_and_download_streams(tmp_path: Path) -> N
         assert isinstance(await watch.read(), scheduler_pb2.WatchResponse)
         put = BlobsStub(channel).Put(metadata=peer_metadata())
         await put.write(blobs_pb2.PutRequest())
-        await eventually(lambda: host.blobs.frame_count, 10, "the first frame")
+        await eventually(lambda: host.blobs.frame_count, timeout_s=10, what="the first frame")
 
         host.faults.set_blocked([("n1", "n2"), ("n2", "n1")])
         host.scheduler.gate.set()

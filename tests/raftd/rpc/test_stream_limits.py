@@ -62,7 +62,7 @@ def writes(monkeypatch: pytest.MonkeyPatch) -> WriteObserver:
 @pytest.fixture
 def cluster() -> Iterator[ThreadedCluster]:
     """Return a cluster with many large changes, in which anna's task t1 is running with a lot of output."""
-    with ThreadedCluster(1) as cluster:
+    with ThreadedCluster(size=1) as cluster:
         cluster.submit(owner="anna")
         cluster.write_output("t1", bytes(LARGE_BYTES))
         cluster.submit(5, owner="anna", args=("x" * (LARGE_BYTES // 5),))
@@ -111,15 +111,15 @@ async def test_unread_bytes_are_charged_to_owner_until_released(
     async with stream_opener(cluster, kind) as open_stream:
         # A stalled stream uses up the budget that anna shares with her task.
         stalled = open_stream(anna)
-        await eventually(lambda: writes.pending == 1, 30, "a blocked write")
+        await eventually(lambda: writes.pending == 1, timeout_s=30, what="a blocked write")
         outcomes = [await read_outcome(open_stream(token)) for token in (anna, attempt, olga)]
         assert outcomes == ["unavailable", "unavailable", "read"]
 
         # Reading the stream releases the budget.
         assert await read_outcome(stalled) == "read"
-        await eventually(lambda: not writes.pending, 30, "the write to complete")
+        await eventually(lambda: not writes.pending, timeout_s=30, what="the write to complete")
         dropped = open_stream(attempt)
-        await eventually(lambda: writes.pending == 1, 30, "a blocked write")
+        await eventually(lambda: writes.pending == 1, timeout_s=30, what="a blocked write")
 
         # So does cancelling it.
         dropped.cancel()
@@ -134,7 +134,7 @@ async def test_default_limit_allows_200_slow_output_readers(
     anna = cluster.invite("anna", "submitter").token
     async with stream_opener(cluster, "output") as open_stream:
         calls = [open_stream(anna) for _ in range(200)]
-        await eventually(lambda: writes.pending == 200, 30, "all writes to block")
+        await eventually(lambda: writes.pending == 200, timeout_s=30, what="all writes to block")
         assert {await read_outcome(call) for call in calls} == {"read"}
 
 
@@ -148,8 +148,8 @@ async def test_idle_stream_releases_its_last_message(
         # The two references are the list and the argument.
         await eventually(
             lambda: writes.completed and sys.getrefcount(writes.completed[0]) == 2,
-            30,
-            "the message to be freed",
+            timeout_s=30,
+            what="the message to be freed",
         )
         assert not call.done()
 

@@ -35,7 +35,8 @@ async def expect_version_error(
     """Assert that an RPC is rejected for a version mismatch, and return the error message."""
     call = start_rpc(channel, method, request, metadata)
     code, trailers = await rpc_failure(call)
-    assert (code, trailers["raftd-error"]) == (grpc.StatusCode.UNIMPLEMENTED, "incompatible_version")
+    assert code == grpc.StatusCode.UNIMPLEMENTED
+    assert trailers["raftd-error"] == "incompatible_version"
     assert trailers["raftd-hint"]
     return str(await call.details())
 
@@ -50,8 +51,9 @@ async def test_unknown_rpc_or_field_error_names_both_versions(tmp_path: Path) ->
             assert __version__ in message
             assert "12.3.4" in message
 
-        code, _ = await rpc_failure(start_rpc(channel, "Submit", b"", NEWER_VERSION))
-        assert code is grpc.StatusCode.UNAVAILABLE, "a compatible request fails only for lack of a leader"
+        code, _ = await rpc_failure(start_rpc(channel, "Submit", request=b"", metadata=NEWER_VERSION))
+        # A compatible request fails only for lack of a leader.
+        assert code is grpc.StatusCode.UNAVAILABLE
 
 
 async def test_rpc_from_0_5_0_is_rejected_without_being_decoded(tmp_path: Path) -> None:
@@ -70,7 +72,10 @@ def test_nested_unknown_field_is_rejected_only_from_other_versions() -> None:
     submission = Submission.FromString(Submission(request_id="a").SerializeToString() + UNKNOWN_FIELD)
     request = SubmitRequest(submissions=[submission])
     check_unknown_fields(request, __version__)
-    check_unknown_fields(request, "")
+    check_unknown_fields(request, version="")
     with pytest.raises(IncompatibleVersion):
         check_unknown_fields(request, "12.3.4")
+
+
+def test_known_fields_are_accepted_from_other_versions() -> None:
     check_unknown_fields(SubmitRequest(submissions=[Submission(request_id="a")]), "12.3.4")

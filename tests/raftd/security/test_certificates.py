@@ -30,8 +30,8 @@ from raftd.storage.key_files import CERTIFICATE_FILE, TRUSTED_FILE, write_certif
 
 CLUSTER = 0xC1
 NOW = datetime.now(UTC)
-MEMBER = CertificateSubject(0x1A, CLUSTER)
-WORKER = CertificateSubject(0x2B)
+MEMBER = CertificateSubject(store_id=0x1A, cluster_id=CLUSTER)
+WORKER = CertificateSubject(store_id=0x2B)
 MEMBER_NAME = store_name(MEMBER.store_id)
 WORKER_NAME = store_name(WORKER.store_id)
 
@@ -110,7 +110,9 @@ def test_certificate_not_signed_by_cluster_ca_is_rejected(tmp_path: Path) -> Non
     with pytest.raises(ssl.SSLCertVerificationError, match="certificate verify failed"):
         handshake(member, Node(tmp_path / "foreign", theirs, WORKER), WORKER_NAME)
 
-    # A node's own key cannot act as an intermediate CA.
+
+def test_node_key_cannot_act_as_intermediate_ca(tmp_path: Path) -> None:
+    member = Node(tmp_path / "m", create_signer(CLUSTER), MEMBER)
     forged = Node(tmp_path / "forged", Signer(member.key, member.certificate), WORKER)
     (forged.path / CERTIFICATE_FILE).write_bytes(forged.key + forged.certificate + member.certificate)
     with pytest.raises(ssl.SSLCertVerificationError, match="invalid CA certificate"):
@@ -148,7 +150,12 @@ def test_key_selection_follows_rotation_and_never_regresses() -> None:
         for later in steps[position:]:
             assert select_keys(list(later.keys), current, later) == later
         assert select_keys((), current, steps[-1]) == current
-    assert select_keys(list(steps[1].keys), steps[0]) == steps[0], "the new private key is missing"
+
+
+def test_key_selection_waits_for_new_private_key() -> None:
+    old = create_signer(CLUSTER)
+    new = create_signer(CLUSTER, old.certificate)
+    assert select_keys(list(combine_signers(old, new).keys), old) == old
 
 
 def test_key_selection_ignores_mismatched_private_key() -> None:
@@ -188,7 +195,9 @@ async def test_grpc_exposes_client_certificate_subject(tmp_path: Path) -> None:
     server = grpc.aio.server()
     method: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(handle)
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test", {"Name": method}),))
-    server_credentials = grpc.ssl_server_credentials([(member.key, member.certificate)], member.trusted, True)
+    server_credentials = grpc.ssl_server_credentials(
+        [(member.key, member.certificate)], member.trusted, require_client_auth=True
+    )
     port = server.add_secure_port("127.0.0.1:0", server_credentials)
     await server.start()
 
@@ -197,13 +206,17 @@ async def test_grpc_exposes_client_certificate_subject(tmp_path: Path) -> None:
     async with grpc.aio.secure_channel(f"127.0.0.1:{port}", client_credentials, options) as channel:
         call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/test/Name")
         reply = await call(b"", timeout=20)
-    await server.stop(None)
-    assert reply == b"2b"
+    await server.stop(grace=None)
+    assert reply == f"{WORKER.store_id:x}".encode()
 
 
 @pytest.mark.parametrize(
     ("subject", "lifetime"),
-    [(MEMBER, timedelta(days=365)), (WORKER, timedelta(days=1)), (WORKER, timedelta(seconds=20))],
+    [
+        pytest.param(MEMBER, timedelta(days=365), id="member default"),
+        pytest.param(WORKER, timedelta(days=1), id="worker default"),
+        pytest.param(WORKER, timedelta(seconds=20), id="custom lifetime"),
+    ],
 )
 def test_renewal_and_expiry_thresholds(subject: CertificateSubject, lifetime: timedelta) -> None:
     now = NOW.replace(microsecond=0)
@@ -211,7 +224,8 @@ def test_renewal_and_expiry_thresholds(subject: CertificateSubject, lifetime: ti
     validity = read_validity(
         issue(create_signer(CLUSTER), public_key(create_key()), subject, now, custom_lifetime)
     )
-    assert (validity.issued, validity.expires) == (now, now + lifetime)
+    assert validity.issued == now
+    assert validity.expires == now + lifetime
     epsilon = timedelta(milliseconds=1)
 
     assert not validity.needs_renewal(now + lifetime / 12 - epsilon)
@@ -229,12 +243,12 @@ def test_renewal_and_expiry_thresholds(subject: CertificateSubject, lifetime: ti
 @pytest.mark.parametrize(
     "names",
     [
-        (),
-        (cluster_name(CLUSTER),),
-        (store_name(1), store_name(2)),
-        (store_name(1), "m1.example.org"),
-        (store_name(1), cluster_name(1), cluster_name(2)),
-        ("\xff.raftd",),
+        pytest.param((), id="no names"),
+        pytest.param((cluster_name(CLUSTER),), id="no store"),
+        pytest.param((store_name(1), store_name(2)), id="two stores"),
+        pytest.param((store_name(1), "m1.example.org"), id="foreign host"),
+        pytest.param((store_name(1), cluster_name(1), cluster_name(2)), id="two clusters"),
+        pytest.param(("\xff.raftd",), id="not ASCII"),
     ],
 )
 def test_unexpected_alt_names_are_rejected(names: tuple[str, ...]) -> None:
@@ -252,7 +266,7 @@ def test_malformed_or_unsupported_public_key_is_rejected() -> None:
     malformed = [b"", b"\xff", create_key()]
     unsupported = [
         encode_public_key(ec.generate_private_key(ec.SECP384R1())),
-        encode_public_key(rsa.generate_private_key(65537, 2048)),
+        encode_public_key(rsa.generate_private_key(public_exponent=65537, key_size=2048)),
     ]
     for key in malformed + unsupported:
         with pytest.raises(InvalidRequest):

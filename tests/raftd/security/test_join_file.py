@@ -29,7 +29,13 @@ def file(tmp_path: Path) -> Path:
 
 def load_config(path: Path) -> NodeConfig:
     join_file = read(path)
-    return load({}, {}, None, join_file.node_settings(path), join_file.nodes_dir)
+    return load(
+        flags={},
+        environment={},
+        file=None,
+        join_settings=join_file.node_settings(path),
+        nodes_dir=join_file.nodes_dir,
+    )
 
 
 def read_invalid(path: Path, text: str) -> ConfigError:
@@ -46,9 +52,17 @@ def test_members_share_credentials_but_have_distinct_identities() -> None:
     assert {join_file.token for join_file in join_files} == {first.token}
     assert {join_file.members for join_file in join_files} == {first.members}
     assert len({member.partition("@")[0] for member in first.members}) == 3
-    assert prepare("prod", HOSTS)[0].token != first.token
-    signer = Signer(first.signing_key.encode(), first.signing_certificates.encode())
-    assert issue(signer, public_key(create_key()), CertificateSubject(1, int(first.cluster_id, 16)), NOW)
+
+
+def test_each_cluster_gets_its_own_token() -> None:
+    assert prepare("prod", HOSTS)[0].token != prepare("prod", HOSTS)[0].token
+
+
+def test_signing_key_can_issue_certificates() -> None:
+    join_file = prepare("prod", HOSTS)[0]
+    signer = Signer(join_file.signing_key.encode(), join_file.signing_certificates.encode())
+    subject = CertificateSubject(store_id=1, cluster_id=int(join_file.cluster_id, 16))
+    assert issue(signer, public_key(create_key()), subject, NOW)
 
 
 def test_write_and_read_round_trip(tmp_path: Path) -> None:
@@ -56,7 +70,11 @@ def test_write_and_read_round_trip(tmp_path: Path) -> None:
     write(tmp_path / "m2.join", original)
     assert read(tmp_path / "m2.join") == original
     assert "# Member m2 of cluster prod" in (tmp_path / "m2.join").read_text()
-    assert original.token not in repr(original)
+
+
+def test_repr_hides_token(file: Path) -> None:
+    join_file = read(file)
+    assert join_file.token not in repr(join_file)
 
 
 @pytest.mark.parametrize(
@@ -69,12 +87,12 @@ def test_members_without_distinct_hostnames_are_numbered(addresses: tuple[str, .
 @pytest.mark.parametrize(
     "addresses",
     [
-        (),
-        ("m1",),
-        ("m1:0",),
-        ("0.0.0.0:7411",),
-        ("m1:7411", "m1:7411"),
-        ("m1:7411", "m1:7412"),
+        pytest.param((), id="no members"),
+        pytest.param(("m1",), id="no port"),
+        pytest.param(("m1:0",), id="port zero"),
+        pytest.param(("0.0.0.0:7411",), id="wildcard host"),
+        pytest.param(("m1:7411", "m1:7411"), id="duplicate"),
+        pytest.param(("m1:7411", "m1:7412"), id="adjacent ports"),
     ],
 )
 def test_invalid_addresses_are_rejected(addresses: tuple[str, ...]) -> None:
@@ -88,7 +106,10 @@ def test_join_file_alone_configures_a_node(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     config = load_config(file)
     join_file = read(file)
-    assert (config.name, config.listen, config.address) == ("m1", "0.0.0.0:7411", "m1:7411")
+
+    assert config.name == "m1"
+    assert config.listen == "0.0.0.0:7411"
+    assert config.address == "m1:7411"
     assert f"m1={join_file.store_id:016x}@m1:7411" == join_file.members[0]
     assert config.allow == ("all",)
     assert config.data_dir == tmp_path / "raftd" / f"prod-{join_file.cluster_id}" / "m1"
@@ -100,7 +121,9 @@ def test_other_settings_override_the_join_file(file: Path, tmp_path: Path) -> No
     toml = tmp_path / "raftd.toml"
     toml.write_text('allow = "shell"\nslots = 2')
     flags = {"data_dir": tmp_path, "listen": "127.0.0.1:1", "advertise": "127.0.0.1:1"}
+
     config = load(flags, {"RAFTD_SLOTS": "3"}, toml, join_file.node_settings(file), join_file.nodes_dir)
+
     assert config.data_dir == tmp_path
     assert config.listen == "127.0.0.1:1"
     assert config.allow == ("shell",)
@@ -127,20 +150,31 @@ def test_overwriting_requires_replace(file: Path) -> None:
     with pytest.raises(FileExistsError):
         write(file, other)
     assert file.read_text() == before
+
     write(file, other, replace=True)
     assert read(file) == other
     assert os.listdir(file.parent) == [file.name]
 
 
-def test_corrupt_file_is_rejected(file: Path) -> None:
-    text = file.read_text()
-    lines = text.splitlines(keepends=True)
+def test_truncated_file_is_rejected(file: Path) -> None:
+    lines = file.read_text().splitlines(keepends=True)
     for count in range(3, len(lines)):
         assert "corrupt" in read_invalid(file, "".join(lines[:count])).message
-    for name in ("m9", "../m1"):
-        assert "corrupt" in read_invalid(file, text.replace('name = "m1"', f'name = "{name}"')).message
-    assert "allows" in read_invalid(file, text.replace("allow = ", "allows = ")).message
-    file.write_bytes(b"\xff" + text.encode())
+
+
+@pytest.mark.parametrize("name", ["m9", "../m1"])
+def test_edited_member_name_is_rejected(file: Path, name: str) -> None:
+    text = file.read_text().replace('name = "m1"', f'name = "{name}"')
+    assert "corrupt" in read_invalid(file, text).message
+
+
+def test_unknown_key_is_named_in_error(file: Path) -> None:
+    text = file.read_text().replace("allow = ", "allows = ")
+    assert "allows" in read_invalid(file, text).message
+
+
+def test_invalid_utf8_is_rejected(file: Path) -> None:
+    file.write_bytes(b"\xff" + file.read_bytes())
     with pytest.raises(ConfigError, match="corrupt"):
         read(file)
 

@@ -208,7 +208,9 @@ class GrpcCluster:
         stack.push_async_callback(peer_client.close)
 
         channel = await stack.enter_async_context(channel_to(address))
-        worker_stub = await stack.enter_async_context(node_channel(worker_node(CLUSTER_ID, 9, "w9"), address))
+        worker_stub = await stack.enter_async_context(
+            node_channel(worker_node(CLUSTER_ID, store_id=9, name="w9"), address)
+        )
         self.nodes[member.store_id] = GrpcMember(
             member,
             server,

@@ -48,7 +48,7 @@ def empty_start_history(disk: SimulatedDisk | None = None) -> StartHistory:
     """Return an empty start history on a simulated disk."""
     disk = disk or SimulatedDisk()
     disk.mkdir("/data")
-    return StartHistory(disk, "/data", 0)
+    return StartHistory(disk, "/data", incarnation=0)
 
 
 class FakeStores:
@@ -292,7 +292,7 @@ async def serving(*hosts: Host) -> AsyncIterator[None]:
     finally:
         for host in hosts:
             await host.peer_client.close()
-            await host.server.stop(0)
+            await host.server.stop(grace_s=0)
 
 
 def channel_to(

@@ -157,7 +157,7 @@ def make_blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) ->
             log,
             service.record_locations,
             service.report_replicas,
-            TransferTimeouts(60, 60, 60, 60),
+            TransferTimeouts(hedge_delay_s=60, stall_s=60, timeout_s=60, renew_interval_s=60),
         )
         parts.append((member.blobs, peers))
         return service
@@ -204,9 +204,10 @@ async def put(node: BlobNode, messages: Iterable[pb.PutRequest]) -> pb.PutRespon
 
         writing = asyncio.create_task(write())
         try:
-            while not (response := await call.read()).HasField("blob"):
-                continue
-            return response
+            while True:
+                response = await call.read()
+                if response.HasField("blob"):
+                    return response
         finally:
             await asyncio.gather(writing, return_exceptions=True)
 
@@ -230,7 +231,8 @@ async def stat(node: BlobNode, digest: str = DIGEST) -> pb.StatBlobResponse:
 async def test_put_replicates_to_majority_and_records_locations(tmp_path: Path, node_index: int) -> None:
     async with blob_cluster(tmp_path) as nodes:
         response = await put(nodes[node_index], make_put_requests())
-        assert (response.blob.digest, response.blob.size_bytes) == (DIGEST, len(DATA))
+        assert response.blob.digest == DIGEST
+        assert response.blob.size_bytes == len(DATA)
         assert len(response.locations) == 2
         assert nodes[node_index].host.local.name in response.locations
         for node in nodes:
@@ -245,15 +247,15 @@ async def test_task_file_is_replicated_and_recorded(tmp_path: Path, node_index: 
     file = tmp_path / "output"
     file.write_bytes(data)
     async with blob_cluster(tmp_path) as nodes:
-        ref = await nodes[node_index].cluster.put_file(file, 1)
-        assert (ref.digest, ref.size_bytes) == (digest_of(data), len(data))
+        ref = await nodes[node_index].cluster.put_file(file, task_id=1)
+        assert ref.digest == digest_of(data)
+        assert ref.size_bytes == len(data)
         locations = nodes[0].log.committed[ref.digest].locations
         assert len(locations) == 2
         for node in nodes:
             assert (node.blobs.stat(ref.digest) is not None) == (node.host.local.name in locations)
-        assert await nodes[node_index].cluster.put_file(file, 1) == ref, (
-            "repeating the request changes nothing"
-        )
+        # Repeating the request changes nothing.
+        assert await nodes[node_index].cluster.put_file(file, task_id=1) == ref
 
 
 @pytest.mark.parametrize("node_index", [0, 1], ids=["leader", "follower"])
@@ -261,7 +263,7 @@ async def test_leader_change_during_put_is_retryable(tmp_path: Path, node_index:
     async with blob_cluster(tmp_path) as nodes:
         nodes[0].log.error = errors.OutcomeUnknown("the leadership was lost")
         with pytest.raises(errors.RaftdError) as exc_info:
-            await nodes[node_index].cluster.put(DATA, 1)
+            await nodes[node_index].cluster.put(DATA, task_id=1)
         assert exc_info.value.retryable
 
 
@@ -269,9 +271,9 @@ async def test_put_file_requires_regular_file(tmp_path: Path) -> None:
     async with blob_cluster(tmp_path) as (n1, *_):
         for path in (tmp_path, Path("/dev/zero")):
             with pytest.raises(OSError, match="not a regular file"):
-                await n1.cluster.put_file(path, 1)
+                await n1.cluster.put_file(path, task_id=1)
         with pytest.raises(FileNotFoundError):
-            await n1.cluster.put_file(tmp_path / "nothing", 1)
+            await n1.cluster.put_file(tmp_path / "nothing", task_id=1)
 
 
 async def test_any_node_serves_blob(tmp_path: Path) -> None:
@@ -289,9 +291,11 @@ async def test_round_trip_at_frame_boundaries(tmp_path: Path, size: int) -> None
     async with blob_cluster(tmp_path) as (n1, _, n3):
         data = b"x" * size
         response = await put(n1, make_put_requests(data, digest=digest_of(data)))
-        assert (response.blob.size_bytes, len(response.locations)) == (size, 2)
+        assert response.blob.size_bytes == size
+        assert len(response.locations) == 2
         announced, data = await get(n3, response.blob.digest)
-        assert (announced, len(data)) == (size, size)
+        assert announced == size
+        assert len(data) == size
 
 
 @pytest.mark.parametrize("group", [[DATA], [b"small", bytes(FRAME_BYTES), b""]], ids=["large", "small"])
@@ -301,9 +305,11 @@ async def test_push_and_pull_do_not_change_directory(tmp_path: Path, group: list
         await n1.push("n2", *(ref.digest for ref in refs))
         assert len(n2.files()) == 1
         assert not n1.log.committed
+
         records = [BlobRecord(ref, ("n2",)) for ref in refs]
         streams = await n3.cluster.open_group(records)
-        assert [b"".join([frame async for frame in frames]) for frames in streams] == group
+        for frames, data in zip(streams, group, strict=True):
+            assert b"".join([frame async for frame in frames]) == data
 
 
 async def test_push_overwrites_only_corrupt_replica(tmp_path: Path) -> None:
@@ -311,9 +317,11 @@ async def test_push_overwrites_only_corrupt_replica(tmp_path: Path) -> None:
         await store_replica(n1.blobs, DATA)
         await n1.push("n2", DIGEST)
         path = n2.path / "pinned" / DIGEST
+
         inode = path.stat().st_ino
         await n1.push("n2", DIGEST)
         assert path.stat().st_ino == inode
+
         path.write_bytes(b"rot")
         await n1.push("n2", DIGEST)
         assert path.read_bytes() == DATA
@@ -335,42 +343,31 @@ async def test_rejected_push_reports_receivers_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("messages", "code", "error_code"),
+    ("messages", "error_code"),
     [
-        (make_put_requests(digest="0" * 64), Code.INVALID_ARGUMENT, "invalid_request"),
-        (make_put_requests(digest="not a digest"), Code.INVALID_ARGUMENT, "invalid_arguments"),
-        (make_put_requests(size_bytes=len(DATA) + 1), Code.INVALID_ARGUMENT, "invalid_request"),
-        (make_put_requests(size_bytes=len(DATA) - 1), Code.INVALID_ARGUMENT, "invalid_request"),
-        (make_put_requests(size_bytes=1 << 50), Code.INVALID_ARGUMENT, "payload_too_large"),
-        (
+        pytest.param(make_put_requests(digest="0" * 64), "invalid_request", id="wrong digest"),
+        pytest.param(make_put_requests(digest="not a digest"), "invalid_arguments", id="malformed digest"),
+        pytest.param(make_put_requests(size_bytes=len(DATA) + 1), "invalid_request", id="too short"),
+        pytest.param(make_put_requests(size_bytes=len(DATA) - 1), "invalid_request", id="too long"),
+        pytest.param(make_put_requests(size_bytes=1 << 50), "payload_too_large", id="oversized blob"),
+        pytest.param(
             make_put_requests(DATA * 4, frame_bytes=MAX_FRAME_BYTES + 1),
-            Code.INVALID_ARGUMENT,
             "payload_too_large",
+            id="oversized frame",
         ),
-        (make_put_requests()[1:], Code.INVALID_ARGUMENT, "invalid_request"),
-        (make_put_requests() + make_put_requests(), Code.INVALID_ARGUMENT, "invalid_request"),
-        ([], Code.INVALID_ARGUMENT, "invalid_request"),
-        (make_put_requests(size_bytes=0), Code.INVALID_ARGUMENT, "invalid_request"),
-    ],
-    ids=[
-        "wrong digest",
-        "malformed digest",
-        "too short",
-        "too long",
-        "oversized blob",
-        "oversized frame",
-        "no header",
-        "two headers",
-        "no messages",
-        "no size or digest",
+        pytest.param(make_put_requests()[1:], "invalid_request", id="no header"),
+        pytest.param(make_put_requests() + make_put_requests(), "invalid_request", id="two headers"),
+        pytest.param([], "invalid_request", id="no messages"),
+        pytest.param(make_put_requests(size_bytes=0), "invalid_request", id="no size or digest"),
     ],
 )
 async def test_invalid_put_is_rejected(
-    tmp_path: Path, messages: list[pb.PutRequest], code: grpc.StatusCode, error_code: str
+    tmp_path: Path, messages: list[pb.PutRequest], error_code: str
 ) -> None:
     async with blob_cluster(tmp_path) as nodes:
         actual, trailing = await rpc_failure(put(nodes[0], messages))
-        assert (actual, trailing["raftd-error"]) == (code, error_code)
+        assert actual == Code.INVALID_ARGUMENT
+        assert trailing["raftd-error"] == error_code
         assert not nodes[0].log.committed
         for node in nodes[1:]:
             assert node.files() == []
@@ -391,7 +388,8 @@ async def test_put_fails_without_majority(tmp_path: Path) -> None:
     async with blob_cluster(tmp_path) as (n1, _, _):
         n1.host.faults.set_blocked([("n1", "n2"), ("n3", "n1")])
         code, trailing = await rpc_failure(put(n1, make_put_requests()))
-        assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "unavailable")
+        assert code == Code.UNAVAILABLE
+        assert trailing["raftd-error"] == "unavailable"
         assert not n1.log.committed
 
 
@@ -422,10 +420,12 @@ async def test_unknown_or_malformed_digest_is_rejected(tmp_path: Path, node_inde
     async with blob_cluster(tmp_path) as nodes:
         for call in (get(nodes[node_index]), stat(nodes[node_index])):
             code, trailing = await rpc_failure(call)
-            assert (code, trailing["raftd-error"]) == (Code.NOT_FOUND, "blob_not_found")
+            assert code == Code.NOT_FOUND
+            assert trailing["raftd-error"] == "blob_not_found"
         for call in (get(nodes[node_index], "../../etc"), stat(nodes[node_index], "A" * 64)):
             code, trailing = await rpc_failure(call)
-            assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_arguments")
+            assert code == Code.INVALID_ARGUMENT
+            assert trailing["raftd-error"] == "invalid_arguments"
 
 
 async def test_locations_can_be_recorded_through_follower(tmp_path: Path) -> None:
@@ -491,7 +491,7 @@ async def test_unreachable_peer_fails_push_and_is_skipped_by_store(tmp_path: Pat
             await n1.push("n7", DIGEST)
 
         await store_replica(n1.blobs, DATA)
-        await n2.host.server.stop(0)
+        await n2.host.server.stop(grace_s=0)
         with pytest.raises(errors.PeerUnreachable, match="n2"):
             await n1.push("n2", DIGEST)
         _, locations = await n1.cluster.store([DATA])
@@ -540,7 +540,7 @@ async def test_transfers_free_buffers_without_cyclic_gc(
         gc.disable()
         request.addfinalizer(gc.enable)
         before = live_buffers()
-        await nodes[0].cluster.put(data, 1)
+        await nodes[0].cluster.put(data, task_id=1)
         for node in nodes:  # one of them must fetch it first
             assert await get(node, digest_of(data)) == (len(data), data)
         await eventually(lambda: live_buffers() <= before, 10, "all frames and small blobs to be freed")

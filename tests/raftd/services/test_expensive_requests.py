@@ -21,9 +21,9 @@ from tests.raftd.services.servers import channel_to
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ThreadedCluster]:
-    with ThreadedCluster(1) as cluster:
+    with ThreadedCluster(size=1) as cluster:
         cluster.submit(array=ArrayRange(0, 2))
-        cluster.propose(commands.Cancel(None, 1))
+        cluster.propose(commands.Cancel(job_id=1))
         yield cluster
 
 
@@ -131,7 +131,7 @@ def test_very_long_repeated_field_is_rejected(cluster: ThreadedCluster, method: 
 
 
 def test_commands_on_large_retried_array_span_several_entries() -> None:
-    with ThreadedCluster(1) as cluster:
+    with ThreadedCluster(size=1) as cluster:
         cluster.propose(commands.SetSettings((("array_window", 2),)))
         array = pb.Submission(kind="noop", delay_ms=10**9, array=pb.Array(last_index=5))
         call_rpc(cluster, "Submit", pb.SubmitRequest(submissions=[array]))
@@ -144,9 +144,12 @@ def test_commands_on_large_retried_array_span_several_entries() -> None:
             ("SetPriority", pb.SetPriorityRequest(ids=["j1"], priority=3)),
             ("Cancel", pb.CancelRequest(ids=["j1"])),
         ):
-            assert call_rpc(cluster, method, request).replies[0].count == 6
+            [reply] = call_rpc(cluster, method, request).replies
+            assert reply.count == 6
+
             tasks = call_rpc(cluster, "ListTasks", pb.ListTasksRequest()).tasks
-            assert list(Counter(task.changed_index for task in tasks).values()) == [2, 2, 2]
+            tasks_per_entry = Counter(task.changed_index for task in tasks)
+            assert list(tasks_per_entry.values()) == [2, 2, 2]  # one array window each
 
         tasks = call_rpc(cluster, "ListTasks", pb.ListTasksRequest()).tasks
         assert {(task.priority, task.state) for task in tasks} == {(3, pb.TASK_STATE_CANCELLED)}

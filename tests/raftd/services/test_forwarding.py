@@ -55,7 +55,8 @@ async def test_follower_forwards_rpc_to_leader(tmp_path: Path) -> None:
         call = SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30)
         assert (await call).replies[0].request_id == "n1"
         assert dict(await call.trailing_metadata())["raftd-leader"] == f"n1={n1.address}"
-        assert 20 < n1.scheduler.remaining_s < 30, "the deadline is forwarded with the call"
+        # The deadline is forwarded with the RPC.
+        assert 20 < n1.scheduler.remaining_s < 30
 
 
 async def test_rpc_is_forwarded_at_most_once(tmp_path: Path) -> None:
@@ -67,7 +68,8 @@ async def test_rpc_is_forwarded_at_most_once(tmp_path: Path) -> None:
         code, trailing = await rpc_failure(
             SchedulerStub(channel).Submit(pb.SubmitRequest(), metadata=metadata)
         )
-        assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "not_leader")
+        assert code == Code.UNAVAILABLE
+        assert trailing["raftd-error"] == "not_leader"
         assert trailing["raftd-leader"] == f"n1={n1.address}"
         assert n1.scheduler.response_count == 0
 
@@ -78,7 +80,7 @@ async def test_rpc_waits_for_leader_election(tmp_path: Path) -> None:
         call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
         elect(n1)
         n2.node.set_leader(2)  # n2 is elected, but does not serve yet
-        n2.node.set_leader(0)
+        n2.node.set_leader(0)  # no known leader
         elect(n1, n2)
         assert (await call).replies[0].request_id == "n1"
 
@@ -102,12 +104,14 @@ async def test_new_leader_revalidates_principal_of_waiting_rpc() -> None:
     async def submit() -> pb.SubmitResponse:
         return pb.SubmitResponse()
 
-    client = PeerClient(member_node(1, 1, "n1"), FaultTable("n1", None))
+    client = PeerClient(member_node(cluster_id=1, store_id=1, name="n1"), FaultTable("n1", file=None))
     forwarder = Forwarder(cast("Any", node), cast("Any", FakeStores()), client)
     set_principal(Principal(AccessRole.SUBMITTER), check)
     asyncio.get_running_loop().call_soon(lambda: node.set_leader(1, is_self=True))
     with pytest.raises(errors.Unauthenticated):
-        await forwarder.leader_or_forward(pb.SubmitRequest(), cast("Context", LocalContext(30)), submit)
+        await forwarder.leader_or_forward(
+            pb.SubmitRequest(), cast("Context", LocalContext(timeout_s=30)), submit
+        )
 
 
 async def test_wait_for_leader_is_bounded_by_deadline(
@@ -119,7 +123,8 @@ async def test_wait_for_leader_is_bounded_by_deadline(
     n1, _, _ = make_hosts(tmp_path)
     async with serving(n1), channel_to(n1.address) as channel:
         code, trailing = await rpc_failure(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
-        assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
+        assert code == Code.UNAVAILABLE
+        assert trailing["raftd-error"] == "no_leader"
 
 
 async def test_removed_node_fails_without_waiting_for_leader() -> None:
@@ -130,9 +135,9 @@ async def test_removed_node_fails_without_waiting_for_leader() -> None:
     async def handler() -> pb.SubmitResponse:
         raise AssertionError("must not be served locally")
 
-    client = PeerClient(member_node(1, 1, "n1"), FaultTable("n1", None))
+    client = PeerClient(member_node(cluster_id=1, store_id=1, name="n1"), FaultTable("n1", file=None))
     forwarder = Forwarder(cast("Any", NonWaitingNode()), cast("Any", FakeStores(removed=[1])), client)
-    context = cast("Context", LocalContext(30))
+    context = cast("Context", LocalContext(timeout_s=30))
     with pytest.raises(errors.NoLeader, match="n1 was removed"):
         await forwarder.leader_or_forward(pb.SubmitRequest(), context, handler)
 
@@ -176,7 +181,8 @@ async def test_other_leader_errors_are_relayed_without_retry(
         elect(n1, n2)
         n1.scheduler.fail = fail_once(error)
         actual, trailing = await rpc_failure(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
-        assert (actual, trailing["raftd-error"]) == (code, error_code)
+        assert actual == code
+        assert trailing["raftd-error"] == error_code
 
 
 async def test_lost_write_response_yields_outcome_unknown(tmp_path: Path) -> None:
@@ -185,7 +191,8 @@ async def test_lost_write_response_yields_outcome_unknown(tmp_path: Path) -> Non
         elect(n1, n2, n3)
         n1.faults.set_blocked([("n1", "n2")])
         code, trailing = await rpc_failure(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
-        assert (code, trailing["raftd-error"]) == (Code.ABORTED, "outcome_unknown")
+        assert code == Code.ABORTED
+        assert trailing["raftd-error"] == "outcome_unknown"
         assert n1.scheduler.response_count == 1
 
 
@@ -199,10 +206,11 @@ async def test_leader_failure_during_write_yields_outcome_unknown(tmp_path: Path
         await eventually(lambda: n1.scheduler.remaining_s, 10, "the RPC to reach the leader")
 
         if not hangs:
-            await n1.server.stop(0)
+            await n1.server.stop(grace_s=0)
         elect(n3, n2)
         code, trailing = await rpc_failure(call)
-        assert (code, trailing["raftd-error"]) == (Code.ABORTED, "outcome_unknown")
+        assert code == Code.ABORTED
+        assert trailing["raftd-error"] == "outcome_unknown"
         assert n3.scheduler.response_count == 0
 
 
@@ -216,7 +224,7 @@ async def test_leader_failure_during_read_is_retried(tmp_path: Path, hangs: bool
         await eventually(lambda: n1.scheduler.remaining_s, 10, "the RPC to reach the leader")
 
         if not hangs:
-            await n1.server.stop(0)
+            await n1.server.stop(grace_s=0)
         elect(n3, n2)
         assert (await call).read.served_by == "n3"
 
@@ -251,7 +259,8 @@ async def test_read_barrier_restarts_on_leader_change(tmp_path: Path) -> None:
         await eventually(lambda: n2.scheduler.remaining_s, 10, "the second read barrier")
         n2.scheduler.gate.set()
         assert (await call).read.served_by == "n2"
-        assert n2.scheduler.response_count == 1, "the first barrier was cancelled"
+        # The first barrier was cancelled, so only the second one responded.
+        assert n2.scheduler.response_count == 1
 
 
 @pytest.mark.parametrize(
@@ -273,4 +282,5 @@ async def test_read_fails_without_leader(tmp_path: Path, monkeypatch: pytest.Mon
     async with serving(n2), channel_to(n2.address) as channel:
         n2.scheduler.fail = lambda: errors.NoLeader("no leader")
         code, trailing = await rpc_failure(SchedulerStub(channel).GetTask(pb.GetTaskRequest(), timeout=30))
-        assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
+        assert code == Code.UNAVAILABLE
+        assert trailing["raftd-error"] == "no_leader"

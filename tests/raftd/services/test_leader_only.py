@@ -33,38 +33,54 @@ HELLO = pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", address="w9:1",
 @pytest.mark.parametrize(
     ("messages", "code", "error_code"),
     [
-        ([pb.AttachUp()], Code.INVALID_ARGUMENT, "invalid_request"),
-        ([pb.AttachUp(heartbeat=pb.Heartbeat(sequence=1))], Code.INVALID_ARGUMENT, "invalid_request"),
-        ([pb.AttachUp(hello=pb.Hello(incarnation=1, role="none"))], Code.INVALID_ARGUMENT, "invalid_request"),
-        (
+        pytest.param([pb.AttachUp()], Code.INVALID_ARGUMENT, "invalid_request", id="empty"),
+        pytest.param(
+            [pb.AttachUp(heartbeat=pb.Heartbeat(sequence=1))],
+            Code.INVALID_ARGUMENT,
+            "invalid_request",
+            id="no-hello",
+        ),
+        pytest.param(
+            [pb.AttachUp(hello=pb.Hello(incarnation=1, role="none"))],
+            Code.INVALID_ARGUMENT,
+            "invalid_request",
+            id="role",
+        ),
+        pytest.param(
             [HELLO, pb.AttachUp(finished=[pb.AttemptFinished(task_id="t1")])],
             Code.UNIMPLEMENTED,
             "incompatible_version",
+            id="unknown-outcome",
         ),
-        (
+        pytest.param(
             [HELLO, pb.AttachUp(finished=[pb.AttemptFinished(task_id="x")])],
             Code.INVALID_ARGUMENT,
             "invalid_request",
+            id="task",
         ),
     ],
-    ids=["empty", "no-hello", "role", "unknown-outcome", "task"],
 )
 async def test_invalid_attach_message_closes_stream(
     tmp_path: Path, messages: list[pb.AttachUp], code: grpc.StatusCode, error_code: str
 ) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         stream = await attach(leader, *messages)
         actual, trailing = await asyncio.wait_for(rpc_failure(read_all(stream)), 30)
-        assert (actual, trailing["raftd-error"]) == (code, error_code)
+        assert actual == code
+        assert trailing["raftd-error"] == error_code
         assert leader.member.sessions.session("w9") is None
 
 
 async def attach(node: GrpcMember, *messages: pb.AttachUp) -> Stream[pb.AttachUp, pb.AttachDown]:
     """Open an Attach stream as the worker w9, and send these messages."""
     node.member.state.invitations = (Invitation("workers", "worker", INVITE_WORKERS.token_digest),)
-    worker = worker_node(CLUSTER_ID, 9, "w9")
-    stream = Stream(node.worker_stub.Attach(metadata=rpc_metadata(worker, RemoteNode("", 0, node.address))))
+    worker = worker_node(CLUSTER_ID, store_id=9, name="w9")
+    stream = Stream(
+        node.worker_stub.Attach(
+            metadata=rpc_metadata(worker, RemoteNode(name="", store_id=0, address=node.address))
+        )
+    )
     for message in messages:
         await stream.write(message)
     return stream
@@ -76,7 +92,7 @@ async def read_all(stream: Stream[pb.AttachUp, pb.AttachDown]) -> None:
 
 
 async def test_close_reason_is_delivered_on_congested_stream(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         stream = await attach(leader, HELLO)
         sessions = leader.member.sessions
@@ -85,7 +101,15 @@ async def test_close_reason_is_delivered_on_congested_stream(tmp_path: Path) -> 
         assert session is not None
 
         # Queue more data than flow control lets the leader write.
-        assignment = Assignment(1, 1, FencingToken(1, 1), 0, "noop", (), b"p" * (900 * 1024))
+        assignment = Assignment(
+            task_id=1,
+            attempt=1,
+            token=FencingToken(epoch=1, counter=1),
+            slot=0,
+            kind="noop",
+            args=(),
+            payload=b"p" * (900 * 1024),
+        )
         for _ in range(40):
             session.push(AttachDown(start=(assignment,)))
         assert (await stream.read()).HasField("welcome")
@@ -93,18 +117,20 @@ async def test_close_reason_is_delivered_on_congested_stream(tmp_path: Path) -> 
         session.close(NoLeader("this node is no longer the leader"))
         await eventually(lambda: sessions.session("w9") is None, 10, "the session to close")
         code, trailing = await asyncio.wait_for(rpc_failure(read_all(stream)), 30)
-        assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
+        assert code == Code.UNAVAILABLE
+        assert trailing["raftd-error"] == "no_leader"
 
 
 async def test_follower_rejects_attach(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         stream = await attach(await cluster.follower(), HELLO)
         code, trailing = await asyncio.wait_for(rpc_failure(read_all(stream)), 30)
-        assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "no_leader")
+        assert code == Code.UNAVAILABLE
+        assert trailing["raftd-error"] == "no_leader"
 
 
 async def test_isolated_leader_fails_requests_and_forwards_after_heal(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         old_leader, executor = await attach_executor(cluster)
         await submit(old_leader, make_task("before"))
 
@@ -120,8 +146,12 @@ async def test_isolated_leader_fails_requests_and_forwards_after_heal(tmp_path: 
         new_leader = cluster.nodes[elected.store_id]
         (reply,) = await submit(new_leader, make_task("after"))
         assert reply.accepted.task_id == "t2"
-        assert (await write)[1]["raftd-error"] == "outcome_unknown"
-        assert (await read)[0] in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
+
+        # The old leader fails the pending requests, but still serves stale reads.
+        _, write_trailing = await write
+        assert write_trailing["raftd-error"] == "outcome_unknown"
+        read_code, _ = await read
+        assert read_code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
         stale = await old_leader.stub.Status(pb.StatusRequest(options=STALE), timeout=20)
         assert stale.read.stale
         assert not stale.quorum.ok
@@ -130,5 +160,6 @@ async def test_isolated_leader_fails_requests_and_forwards_after_heal(tmp_path: 
         cluster.network.heal()
         fresh = await old_leader.stub.Status(pb.StatusRequest(), timeout=30)
         assert fresh.read.served_by == new_leader.member.name
-        assert fresh.pending + fresh.running == 2, "the uncommitted task is discarded"
+        # The uncommitted task was discarded.
+        assert fresh.pending + fresh.running == 2
         await executor.detach()

@@ -85,15 +85,16 @@ async def open_run(stub: Any, **fields: Any) -> Any:
         pb.RunRequest(submit=pb.SubmitRequest(submissions=[pb.Submission(kind="noop", **fields)]))
     )
     [reply] = (await stream.read()).replies
-    assert (reply.request_id, reply.HasField("accepted")) == (fields["request_id"], True)
+    assert reply.request_id == fields["request_id"]
+    assert reply.HasField("accepted")
     return stream
 
 
 async def read_completion(stream: Any) -> pb.TaskFinished:
-    while not (finished := (await stream.read()).finished):
-        pass
-    completion: pb.TaskFinished = finished[0]
-    return completion
+    while True:
+        response: pb.RunResponse = await stream.read()
+        if response.finished:
+            return response.finished[0]
 
 
 async def read_all(stream: AsyncIterator[Any]) -> list[Any]:
@@ -102,22 +103,26 @@ async def read_all(stream: AsyncIterator[Any]) -> list[Any]:
 
 async def test_owner_is_derived_from_token(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
+        # A submitter cannot claim another owner (t1 to t5).
         anna = connect("anna")
         await submit(anna, owner="bob")
         await submit(anna, owner="bob", array=pb.Array(last_index=1))
         await submit_graph(anna, owner="bob")
         await open_run(anna, owner="bob", request_id="run")
 
+        # Nor can her attempt (t6), and an operator's retry keeps the owner.
         attempt = connect(attempt_token(cluster, "t1"))
         await submit(attempt, owner="bob")
         await anna.Cancel(pb.CancelRequest(ids=["t6"]))
         assert (await retry(connect("olga"), task_id="t6")).result.requeued_count == 1
 
+        # Only the cluster token may choose the owner.
         await submit(connect("olga"), owner="bob")
         await submit(connect(cluster.token), owner="bob")
         assert [task.owner for task in cluster.tasks.values()] == ["anna"] * 6 + ["olga", "bob"]
         assert await attempt.WhoAmI(pb.WhoAmIRequest()) == pb.WhoAmIResponse(role="attempt", owner="anna")
 
+        # A graph cannot mix owners.
         tasks = [pb.GraphTask(submission=pb.Submission(kind="noop", owner=name)) for name in ("anna", "bob")]
         mixed = pb.SubmitGraphRequest(graph=pb.Graph(tasks=tasks))
         assert (await connect(cluster.token).SubmitGraph(mixed)).reply.error.code == "invalid_request"
@@ -163,6 +168,7 @@ async def test_access_to_other_owners_tasks_is_denied(cluster: ThreadedCluster) 
         cluster.finish_task("t2", files={"model": b"weights"})
         before = cluster.tasks
 
+        # Other submitters and their attempts are denied.
         bobs_attempt = attempt_token(cluster, "t3")
         await assert_access_denied(connect("bob"))
         await assert_access_denied(connect(bobs_attempt))
@@ -170,8 +176,11 @@ async def test_access_to_other_owners_tasks_is_denied(cluster: ThreadedCluster) 
         await assert_access_denied(connect(attempt_token(cluster, "t4")))  # t4 has no owner
         assert [cluster.tasks[name] for name in ("t1", "t2")] == [before["t1"], before["t2"]]
 
+        # The owner, her attempt, viewers and operators can read the output.
         for user in ("anna", "vera", "olga", attempt_token(cluster, "t1")):
             assert await read_data(connect(user).Logs(logs_request("t1"))) == b"output"
+
+        # Anyone may depend on her task, and she can use and change her own.
         anna = connect("anna")
         assert (await submit(connect("bob"), after=[pb.Dependency(id="t1")])).HasField("accepted")
         assert (await submit(anna, inputs=["j1:model"])).HasField("accepted")
@@ -193,6 +202,7 @@ async def test_ownership_check_cannot_be_bypassed_via_worker_or_purge(
         cluster.write_output("t1", b"output")
         monkeypatch.setattr("raftd.services.scheduler.output_reads.handler.FIRST_RESPONSE_S", 30.0)
 
+        # A worker does not serve these RPCs to bob's attempt.
         worker_stub = connect(attempt_token(cluster, "t2", "w1"), "w1")
         for call in (
             read_all(worker_stub.Logs(logs_request("t1", attempt=1, local_only=True))),
@@ -204,6 +214,7 @@ async def test_ownership_check_cannot_be_bypassed_via_worker_or_purge(
             assert await rpc_error_code(call) == "not_leader"
         assert await read_data(connect("anna").Logs(logs_request("t1"))) == b"output"
 
+        # Purging a task does not expose its output.
         cluster.write_output("t3", b"output")
         cluster.finish_task("t3")
         cluster.propose(commands.Purge((3,)))
@@ -234,17 +245,21 @@ async def test_request_and_client_ids_are_scoped_to_owner(
         renewed: list[str] = []
         monkeypatch.setattr(cluster.nodes["n1"].leadership, "renew_client", renewed.append)
         await connect("bob").KeepAlive(pb.KeepAliveRequest(client="one"))
-        assert renewed == [cluster.spec("t2").client] != [cluster.spec("t1").client]
+        assert renewed == [cluster.spec("t2").client]
+        assert cluster.spec("t2").client != cluster.spec("t1").client
 
         for name, stream in zip(("t1", "t2"), streams, strict=True):
             cluster.finish_task(name, inline=name.encode())
             completion = await read_completion(stream)
-            assert (completion.request_id, completion.inline) == (shared["request_id"], name.encode())
+            assert completion.request_id == shared["request_id"]
+            assert completion.inline == name.encode()
 
         duplicate = await submit(connect("bob"), owner="another login", **shared)
-        assert (duplicate.accepted.task_id, duplicate.accepted.duplicate) == ("t2", True)
+        assert duplicate.accepted.task_id == "t2"
+        assert duplicate.accepted.duplicate
         task = (await connect("bob").GetTask(pb.GetTaskRequest(task_id="t2"))).task
-        assert (task.request_id, task.client) == (shared["request_id"], "one")
+        assert task.request_id == shared["request_id"]
+        assert task.client == "one"
 
         # Embedding the scope separator does not claim another owner's request id.
         assert (await submit(connect("bob"), request_id="anna\x1f" + "y")).accepted.task_id == "t3"
@@ -269,14 +284,16 @@ async def test_other_owners_tasks_are_redacted(cluster: ThreadedCluster) -> None
     async with connections_to(cluster) as connect:
         digest = cluster.put_blob(b"input")
         cluster.submit(
-            array=ArrayRange(0, 3, parameters=(Parameter("", tuple(f"{SECRET}{n}" for n in range(4))),)),
+            array=ArrayRange(
+                0, 3, parameters=(Parameter(name="", values=tuple(f"{SECRET}{n}" for n in range(4))),)
+            ),
             owner="anna",
             args=(SECRET, f"blob:{digest}"),
             env=((SECRET, SECRET),),
             files=((SECRET, digest),),
             outputs=(SECRET,),
             client=SECRET,
-            backoff=Backoff(1, 2),
+            backoff=Backoff(first_ms=1, max_ms=2),
         )
         cluster.finish_task("t1", blob=b"result", files={SECRET: b"file"})
         cluster.finish_task("t2", pb.TASK_STATE_FAILED, inline=SECRET.encode(), reason=SECRET, exit_status=3)
@@ -294,11 +311,16 @@ async def test_other_owners_tasks_are_redacted(cluster: ThreadedCluster) -> None
             assert [secret for secret in secrets if secret[:12] in str(responses)] == []
 
         tasks = (await connect("bob").ListTasks(pb.ListTasksRequest())).tasks
-        assert (tasks[1].owner, tasks[1].title, tasks[1].redacted) == ("anna", "noop [1]", True)
-        assert (tasks[-1].owner, tasks[-1].title, tasks[-1].redacted) == ("bob", "noop", False)
+        assert tasks[1].owner == "anna"
+        assert tasks[1].title == "noop [1]"
+        assert tasks[1].redacted
+        assert tasks[-1].owner == "bob"
+        assert tasks[-1].title == "noop"
+        assert not tasks[-1].redacted
         tasks = (await connect("bob").ListTasks(pb.ListTasksRequest(owner="bob"))).tasks
         assert [task.task_id for task in tasks] == ["t5"]
 
+        # Searching does not match redacted fields.
         search = pb.ListTasksRequest(search=SECRET[:4])
         assert (await connect("vera").ListTasks(search)).tasks
         assert not (await connect("bob").ListTasks(search)).tasks
@@ -320,9 +342,8 @@ def test_new_response_fields_are_reviewed_for_redaction() -> None:
 
     After adding a field, verify that it leaks nothing about other owners' tasks, then update the count.
     """
-    assert {
-        message: len(message.DESCRIPTOR.fields) for message in REVIEWED_FIELD_COUNTS
-    } == REVIEWED_FIELD_COUNTS
+    field_counts = {message: len(message.DESCRIPTOR.fields) for message in REVIEWED_FIELD_COUNTS}
+    assert field_counts == REVIEWED_FIELD_COUNTS
 
 
 async def test_queued_submission_is_rejected_after_revocation(cluster: ThreadedCluster) -> None:

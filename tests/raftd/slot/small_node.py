@@ -33,7 +33,8 @@ class SmallNode(ExecutorHarness):
 
     async def run_task(self, task: Assignment, **overrides: Any) -> Any:
         report = await self.run(self.prepare(task, **overrides))
-        assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.SUCCEEDED, "")
+        assert report.outcome is AttemptOutcome.SUCCEEDED
+        assert describe_reason(report.reason) == ""
         assert isinstance(report.result, bytes)
         return cloudpickle.loads(report.result) if task.kind == "python" else report.result.decode().split()
 

@@ -11,19 +11,30 @@ from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.chunks import run_chunk
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 
+# The inputs are passed to exec(). This one also keeps the chunk from returning early on a slow machine.
+SUCCEEDS = """
+from raftd.tasks import chunks
+
+chunks.SLOW_CALL_S = 100
+chunks.LIMIT_S = 100
+"""
+FAILS = "undefined_name"
+
 
 async def test_chunk_reports_whether_some_or_all_calls_failed(tmp_path: Path) -> None:
+    cases = (
+        ((FAILS, FAILS), ReasonCode.ALL_CALLS_FAILED),
+        ((SUCCEEDS, FAILS), ReasonCode.SOME_CALLS_FAILED),
+        ((SUCCEEDS, SUCCEEDS), ""),
+    )
+    load_function = partial(tuple, [exec])  # a picklable callable that returns (exec,)
+
     async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
-        # Each input is passed to exec(). `ok` also keeps the chunk from returning early on a slow machine.
-        ok = "from raftd.tasks import chunks; chunks.SLOW_CALL_S = chunks.LIMIT_S = 100"
-        bad = "undefined_name"
-        cases = (
-            ((bad, bad), ReasonCode.ALL_CALLS_FAILED),
-            ((ok, bad), ReasonCode.SOME_CALLS_FAILED),
-            ((ok, ok), ""),
-        )
         for task_id, (inputs, reason) in enumerate(cases, 1):
             rows = [pickle.dumps((text,)) for text in inputs]
-            payload = dump_call(run_chunk, (partial(tuple, [exec]), rows), {})
+            payload = dump_call(run_chunk, args=(load_function, rows), kwargs={})
+
             report = await harness.run(make_assignment(task_id, "python", PYTHON_VERSION, payload=payload))
-            assert (report.outcome, code_of(report.reason)) == (AttemptOutcome.SUCCEEDED, reason)
+
+            assert report.outcome is AttemptOutcome.SUCCEEDED
+            assert code_of(report.reason) == reason

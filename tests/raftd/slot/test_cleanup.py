@@ -41,13 +41,26 @@ from tests.support.waiting import eventually, wait_until
 NOBODY = 65_534  # user and group id
 
 # Exits its main thread, so that /proc shows a zombie, while another thread keeps running.
-ZOMBIE_MAIN_THREAD = """import ctypes, os, pathlib, select, sys, threading
+ZOMBIE_MAIN_THREAD = """
+import ctypes, os, pathlib, select, sys, threading
+
 def work():
-    while "State:\\tZ" not in pathlib.Path(f"/proc/{os.getpid()}/status").read_text(): select.select([], [], [], 0.01)
+    status = pathlib.Path(f"/proc/{os.getpid()}/status")
+    while "State:\\tZ" not in status.read_text():
+        select.select([], [], [], 0.01)
     pathlib.Path(sys.argv[1]).write_text(str(os.getpid()))
     select.select([], [], [])
+
 threading.Thread(target=work).start()
-ctypes.CDLL(None).pthread_exit(None)"""
+ctypes.CDLL(None).pthread_exit(None)
+"""
+
+WAIT_FOR_SIGNAL = """
+import signal
+
+print("up", flush=True)
+signal.pause()
+"""
 
 
 async def test_progress_is_sanitized_before_sending(tmp_path: Path) -> None:
@@ -94,16 +107,20 @@ async def test_setup_and_result_errors_do_not_crash_slot(tmp_path: Path) -> None
         tmp_path, kinds=("python", "shell", "test-text"), task_env=plugin_env()
     ) as harness:
         original_pid = slot_pid(harness)
+
+        # The result cannot be written.
         report = await harness.run(python_task(1, exceed_file_limit))
         assert report.outcome is AttemptOutcome.FAILED
         assert describe_reason(report.reason) == "OSError: [Errno 27] File too large"
         assert not list((tmp_path / "work").rglob("*.result"))
 
+        # The work directory cannot be created.
         await harness.run(python_task(2, occupy_next_workdir))
         report = await harness.run(make_assignment(3, "shell", "true"))
         assert report.outcome is AttemptOutcome.FAILED
         assert describe_reason(report.reason).startswith("FileExistsError")
 
+        # The result cannot be encoded.
         report = await harness.run(make_assignment(4, "test-text"))
         assert report.outcome is AttemptOutcome.FAILED
         assert describe_reason(report.reason).startswith("UnicodeEncodeError")
@@ -131,10 +148,13 @@ async def test_closed_streams_and_unprintable_errors_do_not_crash_slot(tmp_path:
 
     async with make_harness(tmp_path) as harness:
         report = await harness.run(python_task(1, close_streams))
-        assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.FAILED, "ValueError: boom")
+        assert report.outcome is AttemptOutcome.FAILED
+        assert describe_reason(report.reason) == "ValueError: boom"
+
         for task_id in (2, 3):
             report = await harness.run(python_task(task_id, replace_stdout))
             assert report.outcome is AttemptOutcome.SUCCEEDED
+
         assert (await harness.run(python_task(4, raise_unprintable))).outcome is AttemptOutcome.FAILED
         assert [harness.output(task_id) for task_id in (1, 2, 3)] == [b"hello\n", b"done\n", b"done\n"]
         assert has_first_interpreter(harness)
@@ -271,24 +291,28 @@ def test_read_only_directory_is_removed(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 async def test_function_inherits_submitter_env_and_cwd(tmp_path: Path) -> None:
-    def inspect_process() -> list[str | None]:
+    def inspect_process() -> tuple[dict[str, str], str]:
         names = ("BOTH", "NODE", "CLIENT", "OPTION", "RAFTD_TASK_ID")
-        return [*(os.environ.get(name) for name in names), str(Path.cwd())]
+        return {name: os.environ[name] for name in names if name in os.environ}, str(Path.cwd())
 
     directory = tmp_path / "program"
     directory.mkdir()
     runtime_env = RuntimeEnv(
-        str(directory), directory.stat().st_ino, env={b"BOTH": b"client", b"CLIENT": b"yes", b"OPTION": b"no"}
+        cwd=str(directory),
+        cwd_inode=directory.stat().st_ino,
+        env={b"BOTH": b"client", b"CLIENT": b"yes", b"OPTION": b"no"},
     )
     env = {**os.environ, "BOTH": "node", "NODE": "yes"}
     async with ExecutorHarness(tmp_path / "node", kinds=("python",), task_env=env) as harness:
         payload = cloudpickle.dumps((inspect_process, (), {}))
         task = make_assignment(1, "python", PYTHON_VERSION, payload=payload, env={"OPTION": "--env"})
-        values = await run_call(harness, with_runtime_env(harness, task, runtime_env))
-        assert values == ["client", None, "yes", "no", "t1", str(directory)]
+        variables, cwd = await run_call(harness, with_runtime_env(harness, task, runtime_env))
+        assert variables == {"BOTH": "client", "CLIENT": "yes", "OPTION": "no", "RAFTD_TASK_ID": "t1"}
+        assert cwd == str(directory)
 
-        values = await run_call(harness, python_task(2, inspect_process))
-        assert values[:5] == ["node", "yes", None, None, "t2"]
+        # Without a runtime environment, the node's variables apply.
+        variables, _ = await run_call(harness, python_task(2, inspect_process))
+        assert variables == {"BOTH": "node", "NODE": "yes", "RAFTD_TASK_ID": "t2"}
 
 
 def leave_unchanged(path: Path) -> None:
@@ -331,9 +355,11 @@ def test_workdir_is_reused_only_if_unchanged(
     task(first)
     workdir.clean()
     assert (first.exists() and not first.is_symlink()) is is_reused
+
     second = workdir.get_or_create("1.2")
     assert (second == first) is is_reused
-    assert (list(second.iterdir()), second.stat().st_mode & 0o777) == ([], 0o700)
+    assert list(second.iterdir()) == []
+    assert second.stat().st_mode & 0o777 == 0o700
 
 
 async def test_env_and_cwd_do_not_leak_to_next_task(tmp_path: Path) -> None:
@@ -343,19 +369,20 @@ async def test_env_and_cwd_do_not_leak_to_next_task(tmp_path: Path) -> None:
         del os.environ["GONE"]
         os.chdir("/")
 
-    def inspect_process() -> tuple[list[str | None], bool, list[str]]:
+    def inspect_process() -> tuple[dict[str, str], bool, list[str]]:
         names = ("LEFT", "KEPT", "GONE", "RAFTD_ARRAY_INDEX")
-        return [os.environ.get(name) for name in names], Path.cwd() == current_context().workdir, os.listdir()
+        variables = {name: os.environ[name] for name in names if name in os.environ}
+        return variables, Path.cwd() == current_context().workdir, os.listdir()
 
     env = {**os.environ, "KEPT": "kept", "GONE": "not gone"}
     async with ExecutorHarness(tmp_path, kinds=("python",), task_env=env) as harness:
         await harness.run(replace(python_task(1, pollute_process), env={"KEPT": "mine"}, array_index=3))
-        task = python_task(2, inspect_process)
-        assert await run_call(harness, task) == (
-            [None, "kept", "not gone", None],
-            True,
-            [],
-        )
+
+        variables, is_in_workdir, files = await run_call(harness, python_task(2, inspect_process))
+
+        assert variables == {"KEPT": "kept", "GONE": "not gone"}
+        assert is_in_workdir
+        assert files == []
         assert has_first_interpreter(harness)
 
 
@@ -365,6 +392,7 @@ async def test_attempt_sent_to_dead_slot_runs_in_replacement(tmp_path: Path) -> 
         os.kill(harness.executor.supervisor.pid, signal.SIGSTOP)  # a suspended supervisor reports nothing
         os.kill(pid, signal.SIGKILL)
         wait_until(lambda: pid not in process_table(), WAIT_S, "the slot to be dead")
+
         harness.executor.slots.assign(make_assignment(1))
         os.kill(harness.executor.supervisor.pid, signal.SIGCONT)
         assert (await harness.leader.wait_for_report(token(1))).outcome is AttemptOutcome.SUCCEEDED
@@ -383,9 +411,7 @@ async def test_isolated_kind_finishes_despite_leaked_threads(tmp_path: Path) -> 
 
 async def test_program_terminated_by_node_shutdown_is_cancelled(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path, slots=2) as harness:
-        for slot, code in enumerate(
-            (EXIT_ON_SIGTERM, "import signal; print('up', flush=True); signal.pause()")
-        ):
+        for slot, code in enumerate((EXIT_ON_SIGTERM, WAIT_FOR_SIGNAL)):
             harness.leader.start(make_assignment(slot + 1, "shell", PYTHON, "-S", "-c", code, slot=slot))
             await wait_until_started(harness, slot + 1)
         await eventually(
@@ -456,7 +482,8 @@ async def test_redirections_and_timers_are_reset_after_attempt(tmp_path: Path) -
         print("hello")
         subprocess.run(["echo", "from a program"], check=True)
         print("also here", file=sys.stderr)
-        return signal.getitimer(signal.ITIMER_REAL)[0]
+        alarm_delay_s, _ = signal.getitimer(signal.ITIMER_REAL)
+        return alarm_delay_s
 
     async with make_harness(tmp_path) as harness:
         await harness.run(python_task(1, print_from_c))

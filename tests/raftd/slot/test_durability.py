@@ -43,7 +43,8 @@ def test_environment_is_synced_once_before_its_marker(tmp_path: Path, syncs: Syn
     use_environment(tmp_path)
     directory = use_environment(tmp_path)
     assert syncs.names == ["syncfs"]
-    assert set(directory.rglob("*")) - set(syncs.calls[0][1]) == {directory / "complete"}
+    _, synced_paths = syncs.calls[0]
+    assert set(directory.rglob("*")) - set(synced_paths) == {directory / "complete"}
 
 
 def test_failed_sync_leaves_no_marker(tmp_path: Path, syncs: SyncRecorder) -> None:
@@ -60,15 +61,24 @@ def test_eviction_durably_removes_the_marker_first(
     monkeypatch.setattr(projects, "MAX_ENVIRONMENTS", 0)
     write_files(tmp_path, {"project/requirements.txt": "other"})
     use_environment(tmp_path)
+
     assert syncs.names == ["syncfs", "syncfs", "fsync"]
-    assert {path.name for path in syncs.calls[-1][1] if path.parent == evicted} == {"lib", "local"}
+    _, paths_at_fsync = syncs.calls[-1]
+    # The marker is gone, while the rest of the environment still exists.
+    assert {path.name for path in paths_at_fsync if path.parent == evicted} == {"lib", "local"}
 
 
 def test_truncated_module_in_uv_cache_is_not_used(tmp_path: Path) -> None:
-    assert (use_environment(tmp_path, "") / PACKAGES / "prices.py").read_text() == SOURCE
+    assert (use_environment(tmp_path, cached_source="") / PACKAGES / "prices.py").read_text() == SOURCE
 
 
-@pytest.mark.parametrize(("metadata", "expected"), [("", SOURCE), ("Wheel-Version: 1.0", "# cached")])
+@pytest.mark.parametrize(
+    ("metadata", "expected"),
+    [
+        pytest.param("", SOURCE, id="empty metadata"),
+        pytest.param("Wheel-Version: 1.0", "# cached", id="intact metadata"),
+    ],
+)
 def test_uv_cache_is_bypassed_only_if_its_metadata_is_empty(
     tmp_path: Path, metadata: str, expected: str
 ) -> None:
@@ -84,7 +94,7 @@ def write_logs(directory: Path, stdout: str, stderr: str = "") -> None:
 
 
 def test_log_files_and_new_directories_are_synced(tmp_path: Path, syncs: SyncRecorder) -> None:
-    write_logs(tmp_path, "logs/1/out", "err")
+    write_logs(tmp_path, stdout="logs/1/out", stderr="err")
     assert syncs.unsynced() == []
 
 
@@ -97,4 +107,4 @@ def test_failed_log_sync_fails_the_attempt(tmp_path: Path, syncs: SyncRecorder) 
 def test_devices_and_pipes_are_not_synced(tmp_path: Path, syncs: SyncRecorder) -> None:
     os.mkfifo(tmp_path / "fifo")
     syncs.errno = errno.EIO
-    write_logs(tmp_path, os.devnull, "fifo")
+    write_logs(tmp_path, stdout=os.devnull, stderr="fifo")  # any sync would raise

@@ -31,7 +31,8 @@ def run_attempts(cache: InputCache, directory: Path, attempts: str) -> str:
         cache.retain(digests)
         for digest in digests:
             with cache.open(digest, fetch) as file:
-                assert (file.read(4), file.read()) == (f"{digest}123".encode(), b"456789")
+                assert file.read(4) == f"{digest}123".encode()
+                assert file.read() == b"456789"
             (directory / digest).write_text("corrupt")
     return " ".join(digests or "-" for digests in fetches)
 
@@ -46,12 +47,12 @@ def run_attempts(cache: InputCache, directory: Path, attempts: str) -> str:
     ],
 )
 def test_caches_inputs_of_consecutive_attempts(tmp_path: Path, attempts: str, fetches: str) -> None:
-    assert run_attempts(InputCache(20, lambda: True), tmp_path, attempts) == fetches
+    assert run_attempts(InputCache(max_bytes=20, is_allowed=lambda: True), tmp_path, attempts) == fetches
 
 
 def test_memory_pressure_empties_the_cache(tmp_path: Path) -> None:
     is_allowed = True
-    cache = InputCache(20, lambda: is_allowed)
+    cache = InputCache(max_bytes=20, is_allowed=lambda: is_allowed)
     assert run_attempts(cache, tmp_path, "a a a") == "a a -"
     is_allowed = False
     assert run_attempts(cache, tmp_path, "a a a") == "a a a"
@@ -76,9 +77,9 @@ async def is_cache_hit(harness: ExecutorHarness, program: str = "program", **opt
 
     pickled = pickle_call(increment, (bytearray(TABLE_BYTES),), {})
     files = {digest: harness.store.add(part.data) for digest, part in pickled.parts.items()}
-    task = replace(
-        python_task(len(harness.leader.finished) + 1, int), payload=pickled.payload(), files=files, **options
-    )
+    task_id = len(harness.leader.finished) + 1
+    task = replace(python_task(task_id, int), payload=pickled.payload(), files=files, **options)
+
     fetches = harness.store.fetches
     assert await run_call(harness, task, program) == 1
     return harness.store.fetches == fetches
@@ -91,7 +92,11 @@ async def test_only_active_interpreter_without_memory_limit_caches(tmp_path: Pat
         while hits < 2 and has_spare_memory():  # on a busy machine, the interpreter may go idle between calls
             if await is_cache_hit(harness):
                 hits += 1
+
+        # Another program's call makes the first interpreter idle, which empties its cache.
         assert not await is_cache_hit(harness, "other")
         assert not await is_cache_hit(harness)
+
+        # A task with a memory limit never uses the cache.
         for _ in range(3):
             assert not await is_cache_hit(harness, memory_bytes=1 << 30)

@@ -13,11 +13,24 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.ci
 
 WRITE_CHILD_PID_AT_EXIT = """
-import atexit, os, subprocess, sys, time
-sys.pid_file = open({path!r}, "w")
-atexit.register(print, subprocess.Popen(["sleep", "600"], start_new_session=True).pid, file=sys.pid_file)
+import atexit, subprocess, sys
+
+child = subprocess.Popen(["sleep", "600"], start_new_session=True)
+sys.pid_file = open({path!r}, "w")  # stays open, so only a clean exit flushes it
+atexit.register(print, child.pid, file=sys.pid_file)
 """
-HANG_AT_EXIT = "import atexit, time; atexit.register(time.sleep, 600)"
+HANG_AT_EXIT = """
+import atexit, time
+
+atexit.register(time.sleep, 600)
+"""
+CREATE_FILE_THEN_HANG_AT_EXIT = """
+import atexit, time
+
+# Exit handlers run in reverse order.
+atexit.register(time.sleep, 600)
+atexit.register(open, {path!r}, "w")
+"""
 
 
 @pytest.mark.parametrize("hangs", [False, True])
@@ -26,11 +39,8 @@ async def test_idle_interpreter_is_terminated(tmp_path: Path, cause: str, hangs:
     path = tmp_path / "written"
     gpus = ("0",) if cause == "gpu" else ()
     async with SmallNode(tmp_path, stop_grace_ms=50 if hangs else 600_000) as node:
-        await node.run_task(
-            as_function(HANG_AT_EXIT if hangs else WRITE_CHILD_PID_AT_EXIT.format(path=str(path))),
-            submitter_id="a",
-            gpus=gpus,
-        )
+        code = HANG_AT_EXIT if hangs else WRITE_CHILD_PID_AT_EXIT.format(path=str(path))
+        await node.run_task(as_function(code), submitter_id="a", gpus=gpus)
         process = process_id(await node.run_task(GETPID_TASK, submitter_id="a", gpus=gpus))
         assert not node.executor.stop_interpreters("other")
 
@@ -53,11 +63,13 @@ async def test_exiting_interpreter_does_not_block_slot(tmp_path: Path) -> None:
     exit_started = tmp_path / "began"
     async with SmallNode(tmp_path, stop_grace_ms=600_000) as node:
         await node.run_task(
-            as_function(f"{HANG_AT_EXIT}; atexit.register(open, {str(exit_started)!r}, 'w')"),
+            as_function(CREATE_FILE_THEN_HANG_AT_EXIT.format(path=str(exit_started))),
             submitter_id="a",
         )
         node.executor.stop_interpreters("a")
         await eventually(exit_started.exists, WAIT_S, "the first exit handler")
+
+        # Another task runs while the first interpreter is still exiting.
         await node.run_task(GETPID_TASK, submitter_id="b")
         assert node.executor.stop_interpreters("a")
 
@@ -66,10 +78,11 @@ async def test_exiting_interpreter_gets_no_new_attempt(tmp_path: Path) -> None:
     exit_started = tmp_path / "began"
     async with SmallNode(tmp_path, stop_grace_ms=1_000) as node:
         await node.run_task(
-            as_function(f"{HANG_AT_EXIT}; atexit.register(open, {str(exit_started)!r}, 'w')"),
+            as_function(CREATE_FILE_THEN_HANG_AT_EXIT.format(path=str(exit_started))),
             submitter_id="a",
         )
         exiting_pid = await node.run_task(GETPID_TASK, submitter_id="a")
         node.executor.stop_interpreters("a")
         await eventually(exit_started.exists, WAIT_S, "the first exit handler")
+
         assert await node.run_task(GETPID_TASK, submitter_id="a") != exiting_pid

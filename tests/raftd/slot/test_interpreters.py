@@ -65,26 +65,31 @@ def inspect_process() -> dict[str, Any]:
 
 async def test_process_state_is_isolated_between_submitters(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as harness:
-        before = await run_call(harness, python_task(1, inspect_process), "first")
-        await run_call(harness, python_task(2, pollute_process), "second")
-        after = await run_call(harness, python_task(3, inspect_process), "third")
+        before = await run_call(harness, python_task(1, inspect_process), submitter_id="first")
+        await run_call(harness, python_task(2, pollute_process), submitter_id="second")
+        after = await run_call(harness, python_task(3, inspect_process), submitter_id="third")
         assert before.pop("random") != after.pop("random")
         assert before == after
-        assert (after["status"], after["interrupt"], after["json"]) == (1, True, "1")
+        assert after["status"] == 1
+        assert after["interrupt"]
+        assert after["json"] == "1"
 
         # Shell tasks are isolated too.
-        await run_call(harness, python_task(4, pollute_process), "second")
+        await run_call(harness, python_task(4, pollute_process), submitter_id="second")
         task = make_assignment(5, "shell", "sh", "-c", "umask; ulimit -n; false; echo $?")
         report = await harness.run(task)
         assert isinstance(report.result, bytes)
         umask, files, status = report.result.split()
-        assert (int(umask, 8), int(files), status) == (before["umask"], before["files"][0], b"1")
+        soft_file_limit, _ = before["files"]
+        assert int(umask, 8) == before["umask"]
+        assert int(files) == soft_file_limit
+        assert status == b"1"
 
 
 async def test_interleaved_submitters_keep_their_interpreters(tmp_path: Path) -> None:
     async with make_harness(tmp_path) as harness:
         pids = [
-            await run_call(harness, python_task(task_id, os.getpid), f"{task_id % 2}")
+            await run_call(harness, python_task(task_id, os.getpid), submitter_id=f"{task_id % 2}")
             for task_id in range(1, 7)
         ]
         assert len(set(pids)) == 2
@@ -101,7 +106,7 @@ async def test_calls_from_same_submitter_share_module_state(tmp_path: Path) -> N
 
     async with make_harness(tmp_path) as harness:
         assert [await run_call(harness, python_task(task_id, count_calls)) for task_id in (1, 2)] == [1, 2]
-        assert await run_call(harness, python_task(3, count_calls), "another") == 1
+        assert await run_call(harness, python_task(3, count_calls), submitter_id="another") == 1
 
 
 async def test_function_imports_submitter_packages(tmp_path: Path) -> None:
@@ -122,14 +127,16 @@ async def test_function_imports_submitter_packages(tmp_path: Path) -> None:
             await run_call(harness, with_runtime_env(harness, python_task(task_id, version), runtime_env))
             for task_id in (1, 2)
         ]
-        assert results == [("from submitter", results[0][1])] * 2
+        (first_version, first_pid), (second_version, second_pid) = results
+        assert first_version == second_version == "from submitter"
+        assert first_pid == second_pid
 
 
 async def test_tasks_without_submitter_do_not_share_interpreter(tmp_path: Path) -> None:
     async with make_harness(tmp_path) as harness:
-        assert await run_call(harness, python_task(1, os.getpid), "") != await run_call(
-            harness, python_task(2, os.getpid), ""
-        )
+        first_pid = await run_call(harness, python_task(1, os.getpid), submitter_id="")
+        second_pid = await run_call(harness, python_task(2, os.getpid), submitter_id="")
+        assert first_pid != second_pid
 
 
 async def test_interpreter_exits_after_its_submitter(
@@ -137,7 +144,7 @@ async def test_interpreter_exits_after_its_submitter(
 ) -> None:
     async with make_harness(tmp_path) as harness:
         task = with_runtime_env(harness, python_task(1, os.getpid), RuntimeEnv(env=dict(os.environb)))
-        pid = await run_call(harness, task, f"name.{program.pid}")
+        pid = await run_call(harness, task, submitter_id=f"name.{program.pid}")
         assert interpreters(harness) == {pid}
         program.kill()
         await eventually(lambda: not interpreters(harness), WAIT_S, "the interpreter to exit")
@@ -147,7 +154,7 @@ async def test_idle_interpreter_count_is_limited(tmp_path: Path) -> None:
     async with make_harness(tmp_path) as harness:
         count = interpreter_pool.MAX_IDLE + 2
         pids = [
-            await run_call(harness, python_task(task_id, os.getpid), f"{task_id}")
+            await run_call(harness, python_task(task_id, os.getpid), submitter_id=f"{task_id}")
             for task_id in range(1, count + 1)
         ]
         await eventually(
@@ -156,12 +163,29 @@ async def test_idle_interpreter_count_is_limited(tmp_path: Path) -> None:
         assert interpreters(harness) <= set(pids[1:])
 
 
+PRINT_FLAGS = """
+import sys
+
+print((hash("ant"), __debug__, tuple(sys.warnoptions)))
+"""
+PRINT_SYS_PATH = """
+import sys
+
+for directory in sys.path:
+    print(directory)
+"""
+MAKE_STDOUT_NONBLOCKING = """
+import os
+
+os.set_blocking(1, False)
+"""
+
+
 def program_flags(seed: str, options: tuple[str, ...]) -> str:
     """Return the leading values of ``interpreter_flags``, as printed by a program with these options."""
-    code = "import sys; print((hash('ant'), __debug__, tuple(sys.warnoptions)))"
     effective_options = [option for option in options if option != "-I"]  # -I ignores the hash seed
     env = {**os.environ, "PYTHONHASHSEED": seed or "0"}
-    command = [sys.executable, *effective_options, "-c", code]
+    command = [sys.executable, *effective_options, "-c", PRINT_FLAGS]
     return subprocess.run(command, env=env, capture_output=True, text=True, check=True).stdout.strip()
 
 
@@ -171,7 +195,14 @@ def interpreter_flags() -> tuple[int, bool, tuple[str, ...], str | None]:
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    ("seed", "options"), [("", ()), ("0", ()), ("7", ()), ("", ("-O", "-Werror")), ("", ("-I",))]
+    ("seed", "options"),
+    [
+        pytest.param("", (), id="defaults"),
+        pytest.param("0", (), id="seed 0"),
+        pytest.param("7", (), id="seed 7"),
+        pytest.param("", ("-O", "-Werror"), id="optimize and warnings"),
+        pytest.param("", ("-I",), id="isolated mode"),
+    ],
 )
 async def test_function_inherits_hash_seed_and_interpreter_options(
     tmp_path: Path, seed: str, options: tuple[str, ...]
@@ -186,9 +217,11 @@ async def test_function_inherits_hash_seed_and_interpreter_options(
         second = await run_call(
             harness, replace(task, task_id=2, token=replace(task.token, counter=2), slot=1)
         )
+
     assert first == second
-    assert str(first[:3]) == program_flags(seed, options)
-    assert first[3] == (seed or None)
+    *flags, seed_variable = first
+    assert str(tuple(flags)) == program_flags(seed, options)
+    assert seed_variable == (seed or None)
 
 
 async def test_function_inherits_sys_executable(tmp_path: Path) -> None:
@@ -208,21 +241,29 @@ async def test_function_inherits_sys_executable(tmp_path: Path) -> None:
 async def test_function_runs_in_submitter_virtualenv(tmp_path: Path) -> None:
     """The virtualenv has a different raftd, a module that shadows the standard library, and no pytest."""
 
-    def inspect_process() -> tuple[str, list[str], bool, bool, str]:
+    def inspect_process() -> dict[str, object]:
         import colorsys
         import importlib.util
 
-        has_pytest = importlib.util.find_spec("pytest") is not None
-        return sys.prefix, sys.path, has_pytest, hasattr(colorsys, "rgb_to_hsv"), vars(sys)["started_with"]
+        return {
+            "prefix": sys.prefix,
+            "path": sys.path,
+            "has_pytest": importlib.util.find_spec("pytest") is not None,
+            "has_stdlib_colorsys": hasattr(colorsys, "rgb_to_hsv"),
+            "started_with": vars(sys)["started_with"],
+        }
 
     prefix = tmp_path / "other env"
     venv.create(prefix, symlinks=True)
     [packages] = prefix.glob("lib/*/site-packages")
     (packages / "raftd.py").write_text("raise ImportError('another version')")
     (packages / "colorsys.py").touch()
+
+    # Code in a .pth file must be on one line.
     (packages / "start.pth").write_text("import os, sys; sys.started_with = os.environ.get('MARKER')")
+
     python = str(prefix / "bin" / "python")
-    command = (python, "-Pc", "import sys; print(*sys.path, sep='\\n')")
+    command = (python, "-Pc", PRINT_SYS_PATH)
     path = await asyncio.to_thread(lambda: subprocess.check_output(command, env={}, text=True))
     runtime_env = RuntimeEnv(
         env={b"MARKER": b"from submitter"},
@@ -233,7 +274,14 @@ async def test_function_runs_in_submitter_virtualenv(tmp_path: Path) -> None:
     async with make_harness(tmp_path) as harness:
         task = with_runtime_env(harness, python_task(1, inspect_process), runtime_env)
         actual = await run_call(harness, task)
-    assert actual == (str(prefix), list(runtime_env.path), False, True, "from submitter")
+
+    assert actual == {
+        "prefix": str(prefix),
+        "path": list(runtime_env.path),
+        "has_pytest": False,
+        "has_stdlib_colorsys": True,
+        "started_with": "from submitter",
+    }
 
 
 @pytest.mark.parametrize("start", ["fork", "spawn", "other environment"])
@@ -261,9 +309,11 @@ async def test_interpreter_loads_raftd_and_raftctl_from_the_node(tmp_path: Path,
 @pytest.mark.parametrize("kind", ["python", "shell"])
 async def test_task_inherits_umask_and_rlimits(tmp_path: Path, kind: str) -> None:
     def inspect_process() -> str:
-        return f"{os.umask(0):04o} {resource.getrlimit(resource.RLIMIT_NOFILE)[0]}"
+        soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return f"{os.umask(0):04o} {soft_limit}"
 
-    limits = {"RLIMIT_NOFILE": (321, resource.getrlimit(resource.RLIMIT_NOFILE)[1]), "RLIMIT_UNKNOWN": (1, 1)}
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limits = {"RLIMIT_NOFILE": (321, hard_limit), "RLIMIT_UNKNOWN": (1, 1)}
     runtime_env = RuntimeEnv(env=dict(os.environb), umask=0o027, limits=limits)
 
     async with ExecutorHarness(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as harness:
@@ -282,7 +332,15 @@ async def test_task_inherits_umask_and_rlimits(tmp_path: Path, kind: str) -> Non
 
 @pytest.mark.parametrize(
     ("cores", "slots_on_machine", "task_slots", "threads"),
-    [(2, 6, 1, 1), (2, 6, 6, 2), (12, 6, 1, 2), (12, 6, 3, 6), (8, 5, 1, 1), (8, 5, 2, 3), (4, 0, 1, 4)],
+    [
+        pytest.param(2, 6, 1, 1, id="at least one thread"),
+        pytest.param(2, 6, 6, 2, id="all slots"),
+        pytest.param(12, 6, 1, 2, id="even share"),
+        pytest.param(12, 6, 3, 6, id="three shares"),
+        pytest.param(8, 5, 1, 1, id="rounded down"),
+        pytest.param(8, 5, 2, 3, id="rounded after multiplying"),
+        pytest.param(4, 0, 1, 4, id="no slots counted"),
+    ],
 )
 def test_thread_budget_divides_cores_among_slots(
     monkeypatch: pytest.MonkeyPatch, cores: int, slots_on_machine: int, task_slots: int, threads: int
@@ -302,8 +360,20 @@ def test_thread_budget_divides_cores_among_slots(
     ],
 )
 def test_thread_variables_default_individually(variables: dict[str, str], implied: dict[str, str]) -> None:
-    request = RunRequest(1, 1, "1.1", "shell", ("true",), b"", variables, None, 0, 0, 0)
-    env = Launch(request, cast("TaskContext", SimpleNamespace(input=None)), {}, threads=2).env
+    request = RunRequest(
+        task_id=1,
+        attempt=1,
+        token="1.1",
+        kind="shell",
+        args=("true",),
+        payload=b"",
+        env=variables,
+        array_index=None,
+        deadline_ms=0,
+        inline_bytes=0,
+        result_limit_bytes=0,
+    )
+    env = Launch(request, cast("TaskContext", SimpleNamespace(input=None)), node_env={}, threads=2).env
     names = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS", "NUMBA_NUM_THREADS", "POLARS_MAX_THREADS")
     actual = {name.decode(): value.decode() for name, value in env.items() if name.endswith(b"_THREADS")}
     assert actual == dict.fromkeys(names, "2") | variables | implied
@@ -377,9 +447,13 @@ async def test_threaded_library_works_for_concurrent_submitters(tmp_path: Path) 
             ]
             calls = [replace(task, slot=slot) for slot, task in enumerate(calls)]
             results += await asyncio.gather(
-                run_call(harness, calls[0], "first"), run_call(harness, calls[1], f"second {start}")
+                run_call(harness, calls[0], submitter_id="first"),
+                run_call(harness, calls[1], submitter_id=f"second {start}"),
             )
-        assert results == [(500_000_000.0, 2)] * 6
+
+        expected_sum = 2.0 * 2.0 * 500**3
+        thread_count = 2
+        assert results == [(expected_sum, thread_count)] * 6
 
 
 async def test_function_inherits_timezone(tmp_path: Path) -> None:
@@ -396,17 +470,17 @@ async def test_function_inherits_timezone(tmp_path: Path) -> None:
 
 
 async def test_nonblocking_stdout_does_not_truncate_next_task_output(tmp_path: Path) -> None:
-    code = "import os; os.set_blocking(1, False)"
     async with ExecutorHarness(tmp_path, output_limit_bytes=4_000_000) as harness:
-        await harness.run(make_assignment(1, "shell", sys.executable, "-S", "-c", code))
+        await harness.run(make_assignment(1, "shell", sys.executable, "-S", "-c", MAKE_STDOUT_NONBLOCKING))
         task = make_assignment(2, "shell", sys.executable, "-S", "-c", "print('x' * 3_000_000)")
         report = await harness.run(task)
-        assert (report.outcome, len(harness.output(2))) == (AttemptOutcome.SUCCEEDED, 3_000_001)
+        assert report.outcome is AttemptOutcome.SUCCEEDED
+        assert len(harness.output(2)) == 3_000_001
 
 
 async def test_low_memory_keeps_only_one_idle_interpreter(tmp_path: Path) -> None:
     env = {**os.environ, "PYTHONPATH": str(Path(__file__).parent / "low_memory")}
     async with ExecutorHarness(tmp_path, kinds=("python",), task_env=env) as harness:
         for task_id in (1, 2, 3):
-            await run_call(harness, python_task(task_id, os.getpid), f"{task_id}")
+            await run_call(harness, python_task(task_id, os.getpid), submitter_id=f"{task_id}")
         await eventually(lambda: len(interpreters(harness)) == 1, WAIT_S, "the other interpreters to exit")

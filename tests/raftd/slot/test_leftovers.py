@@ -45,17 +45,15 @@ async def test_threads_and_children_live_until_submitter_exits(
         # They survive both a failed call and a call from another submitter.
         failed = await harness.run(replace(python_task(2, int, "no number"), submitter_id=submitter_id))
         assert failed.outcome is AttemptOutcome.FAILED
-        await run_call(harness, python_task(3, os.getpid), "another")
+        await run_call(harness, python_task(3, os.getpid), submitter_id="another")
         assert await run_call(harness, python_task(4, threading.active_count), submitter_id) == 2
         assert alive(pids) == pids
 
         if concurrent_task != "nothing":
-            is_function = concurrent_task == "function"
-            harness.leader.start(
-                python_task(5, time.sleep, 1000)
-                if is_function
-                else make_assignment(5, "shell", "sleep", "1000")
-            )
+            if concurrent_task == "function":
+                harness.leader.start(python_task(5, time.sleep, 1000))
+            else:
+                harness.leader.start(make_assignment(5, "shell", "sleep", "1000"))
             await wait_until_started(harness, 5)
 
         program.kill()
@@ -103,14 +101,21 @@ async def test_interpreter_with_too_many_zombies_is_replaced(tmp_path: Path) -> 
         return os.getpid()
 
     async with make_harness(tmp_path) as harness:
-        assert not alive({await run_call(harness, python_task(1, spawn_children))})
+        interpreter_pid = await run_call(harness, python_task(1, spawn_children))
+        assert not alive({interpreter_pid})
 
 
 async def test_leftover_child_output_does_not_affect_other_submitters(tmp_path: Path) -> None:
     done = tmp_path / "done"
 
     def spawn_noisy_child() -> None:
-        script = f"until [ -e {tmp_path}/go ]; do sleep 0.01; done; seq 30000; seq 30000 >&2; touch {done}; exec yes"
+        script = f"""
+            until [ -e {tmp_path}/go ]; do sleep 0.01; done
+            seq 30000
+            seq 30000 >&2
+            touch {done}
+            exec yes
+        """
         os.posix_spawnp("sh", ["sh", "-c", script], os.environ)
 
     def wait_for_child() -> None:
@@ -120,7 +125,7 @@ async def test_leftover_child_output_does_not_affect_other_submitters(tmp_path: 
 
     async with ExecutorHarness(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as harness:
         await run_call(harness, python_task(1, spawn_noisy_child))
-        await run_call(harness, python_task(2, wait_for_child), "another")
+        await run_call(harness, python_task(2, wait_for_child), submitter_id="another")
         await harness.run(make_assignment(3, "shell", "echo", "hello"))
         assert harness.output(2) == harness.output(3) == b"hello\n"
         assert harness.output(2, "stderr") == b""
@@ -154,7 +159,7 @@ async def test_leftover_thread_keeps_cwd_but_cannot_report_progress(
         progress_reports: list[bool] = []
         monkeypatch.setattr(harness.executor.attach, "on_progress", lambda: progress_reports.append(True))
         task = with_runtime_env(
-            harness, python_task(1, start_thread), RuntimeEnv(str(tmp_path), env=dict(os.environb))
+            harness, python_task(1, start_thread), RuntimeEnv(cwd=str(tmp_path), env=dict(os.environb))
         )
         await run_call(harness, task)
 
@@ -184,6 +189,7 @@ async def test_only_orphaned_shared_memory_is_removed(tmp_path: Path, prefix: st
         semaphore = SHM / await run_call(harness, python_task(1, use_shared_memory, prefix))
         assert semaphore.exists()
 
+        # Another process replaces one segment and maps another, so neither is orphaned.
         (SHM / f"{prefix}replaced").unlink()
         (SHM / f"{prefix}replaced").touch()
         with (SHM / f"{prefix}used").open("r+b") as file:

@@ -53,7 +53,10 @@ def test_submitter_reports_imported_packages_except_sdk_dependencies(tmp_path: P
     install(packages, a="single.py", b="space/used/__init__.py", c="space/unused/__init__.py", bad="bad.py")
     (packages / "bad-1.dist-info/RECORD").write_bytes(b"\xff")
     stdout = subprocess.check_output([sys.executable, "-c", PROGRAM, packages], cwd=tmp_path, text=True)
-    assert stdout.splitlines() == ["", "a b msgspec"]
+
+    before_imports, after_imports = stdout.splitlines()
+    assert before_imports == ""
+    assert after_imports == "a b msgspec"
 
 
 async def test_mismatch_warns_once_per_package_and_version(
@@ -75,7 +78,11 @@ async def test_mismatch_warns_once_per_package_and_version(
     async with ExecutorHarness(tmp_path / "node", kinds=("python",), task_env=env) as harness:
         for task_id, (submitter_id, packages, is_sent, expected) in enumerate(steps, 1):
             task = make_assignment(
-                task_id, "python", PYTHON_VERSION, payload=dump_call(int, (), {}), submitter_id=submitter_id
+                task_id,
+                "python",
+                PYTHON_VERSION,
+                payload=dump_call(int, args=(), kwargs={}),
+                submitter_id=submitter_id,
             )
             runtime_env = RuntimeEnv(with_node_env=True, packages=packages)
             report = await harness.run(with_runtime_env(harness, task, runtime_env, {"own.py": b""}))
@@ -95,9 +102,9 @@ async def test_warning_is_repeated_after_requeued_call(tmp_path: Path) -> None:
     install(tmp_path / "site-packages", old="old.py")
     runtime_env = RuntimeEnv(with_node_env=True, packages={"old": ("old", "2")})
     env = {**os.environ, "PYTHONPATH": str(tmp_path / "site-packages")}
-    needs_module = b"cno_such_module\nfunction\n."
+    needs_module = b"cno_such_module\nfunction\n."  # a pickle of no_such_module.function
     async with ExecutorHarness(tmp_path / "node", kinds=("python",), task_env=env) as harness:
-        for task_id, payload in enumerate((needs_module, dump_call(int, (), {})), 1):
+        for task_id, payload in enumerate((needs_module, dump_call(int, args=(), kwargs={})), 1):
             task = make_assignment(task_id, "python", PYTHON_VERSION, payload=payload)
             report = await harness.run(with_runtime_env(harness, replace(task, is_last=True), runtime_env))
             assert isinstance(report.result, bytes)
@@ -108,19 +115,19 @@ async def test_import_inside_call_is_reported_once(tmp_path: Path) -> None:
     install(tmp_path / "site-packages", inner="inner.py")
     runtime = RuntimeEnv(with_node_env=True, main=MAIN_TRACKER.refresh())
     env = {**os.environ, "PYTHONPATH": str(tmp_path / "site-packages")}
-    payload = dump_call(exec, ("import inner", {}), {})
+    payload = dump_call(exec, args=("import inner", {}), kwargs={})
     async with ExecutorHarness(tmp_path / "node", kinds=("python",), task_env=env) as harness:
-        tasks = [
-            make_assignment(task_id, "python", PYTHON_VERSION, payload=payload, submitter_id="a")
-            for task_id in (1, 2)
-        ]
-        first, second = [
-            (await harness.run(with_runtime_env(harness, task, runtime))).result for task in tasks
-        ]
+        results = []
+        for task_id in (1, 2):
+            task = make_assignment(task_id, "python", PYTHON_VERSION, payload=payload, submitter_id="a")
+            finished = await harness.run(with_runtime_env(harness, task, runtime))
+            results.append(finished.result)
+        first, second = results
 
     assert isinstance(first, bytes)
     assert isinstance(second, bytes)
     report = call_warnings.issue(first)
     assert report is not None
-    assert report[0]["inner"] == ("inner", "1")
+    imported_packages = report[0]
+    assert imported_packages["inner"] == ("inner", "1")
     assert call_warnings.issue(second) is None

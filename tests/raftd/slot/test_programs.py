@@ -22,11 +22,24 @@ from tests.support.waiting import eventually
 
 FOREVER_MS = 600_000
 
+PRINT_AND_WAIT = """
+import signal
+
+print("first")
+signal.pause()
+"""
+
 
 def orphaning_program(task_id: int, script: str, status: int = 0) -> Assignment:
     """Return a program that exits immediately, leaving an orphan that then runs the script."""
-    line = f"(while kill -0 $$ 2>/dev/null; do sleep 0.01; done; {script}) & exit {status}"
-    return make_assignment(task_id, "shell", "sh", "-c", line)
+    program = f"""
+        (
+            while kill -0 $$ 2>/dev/null; do sleep 0.01; done
+            {script}
+        ) &
+        exit {status}
+    """
+    return make_assignment(task_id, "shell", "sh", "-c", program)
 
 
 async def test_output_is_collected_after_all_processes_exit(tmp_path: Path) -> None:
@@ -40,7 +53,8 @@ async def test_output_is_collected_after_all_processes_exit(tmp_path: Path) -> N
         assert harness.store.blobs[dict(report.output_files)["file"].digest] == b"late\n"
 
         report = await harness.run(orphaning_program(3, script, status=3))
-        assert (describe_reason(report.reason), harness.output(3)) == ("exit status 3", b"late\n")
+        assert describe_reason(report.reason) == "exit status 3"
+        assert harness.output(3) == b"late\n"
 
 
 async def test_interrupted_wait_for_orphans_does_not_succeed(tmp_path: Path) -> None:
@@ -57,12 +71,14 @@ async def test_interrupted_wait_for_orphans_does_not_succeed(tmp_path: Path) -> 
             assert f"(pid {pid})" in harness.output(task_id, "stderr").decode()
             return report.outcome
 
+        # The wait is interrupted by a cancellation, a timeout and a signal.
         assert await outcome_after(1, lambda: harness.leader.stop(token(1))) is AttemptOutcome.CANCELLED
         outcome = await outcome_after(2, lambda: harness.leader.stop(token(2), StopReason.TIMED_OUT))
         assert outcome is AttemptOutcome.TIMED_OUT
         outcome = await outcome_after(3, lambda: harness.executor.slots.signal(token(3), signal.SIGINT))
         assert outcome is AttemptOutcome.FAILED
 
+        # The orphan exceeds the memory limit, because tail buffers a 100 MB line.
         task = orphaning_program(4, "(head -c 100000000 /dev/zero; sleep 600) | tail -n 1")
         report = await harness.run(task)
         assert report.outcome is AttemptOutcome.FAILED
@@ -118,8 +134,10 @@ async def test_process_specific_variables_are_dropped_unless_explicit(tmp_path: 
         env = dict(line.split("=", 1) for line in harness.output(1).decode().splitlines() if "=" in line)
         assert env.keys().isdisjoint(("NOTIFY_SOCKET", "OLDPWD", "_"))
         assert env["MAKEFLAGS"].split() == ["k", "--", "A=1"]
-        assert (env["RAFTD_NODE"], env["RAFTD_SLOT"]) == ("n1", "1")
+        assert env["RAFTD_NODE"] == "n1"
+        assert env["RAFTD_SLOT"] == "1"
 
+        # Variables that the task names explicitly are kept.
         explicit = {"PWD": "/a", "OLDPWD": "/b", "PYTHONUNBUFFERED": ""}
         task = make_assignment(2, "shell", "printenv", *explicit)
         task = with_runtime_env(
@@ -131,8 +149,7 @@ async def test_process_specific_variables_are_dropped_unless_explicit(tmp_path: 
 
 async def test_python_program_output_is_unbuffered(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
-        code = "import signal; print('first'); signal.pause()"
-        harness.leader.start(make_assignment(1, "shell", sys.executable, "-S", "-c", code))
+        harness.leader.start(make_assignment(1, "shell", sys.executable, "-S", "-c", PRINT_AND_WAIT))
         await eventually(lambda: harness.find_running(token(1)), WAIT_S, "the attempt")
         await eventually(lambda: harness.output(1) == b"first\n", WAIT_S, "the first line")
 
@@ -145,6 +162,7 @@ async def test_command_line_uses_user_shell_if_available(tmp_path: Path) -> None
     (programs / "fish").symlink_to("bash")
     (tmp_path / ".bashrc").write_text("echo from .bashrc")
 
+    # The user's shell, a command prefix, and the shell that must run the command.
     cases = [
         ("/elsewhere/bash", (), "bash"),
         (f"{programs}/bash", ("env", "SSH_CLIENT=far"), "bash"),

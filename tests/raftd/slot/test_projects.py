@@ -46,20 +46,26 @@ async def test_project_packages_are_installed_once(tmp_path: Path) -> None:
 
     variables = install_fake_uv(tmp_path)
     async with ExecutorHarness(tmp_path / "node", kinds=("shell", "python"), task_env=variables) as harness:
+        # The first task builds the environment.
         program = make_assignment(1, "shell", "python", "-c", "import answer; print(answer.VALUE)")
         report = await harness.run(await with_project(harness, project, program))
         assert report.outcome is AttemptOutcome.SUCCEEDED
         assert report.result == b"42\n"
         assert describe_reason(report.reason) == ""
 
-        function_task = make_assignment(2, "python", PYTHON_VERSION, payload=dump_call(import_answer, (), {}))
+        # The second task reuses it.
+        function_task = make_assignment(
+            2, "python", PYTHON_VERSION, payload=dump_call(import_answer, args=(), kwargs={})
+        )
         report = await harness.run(await with_project(harness, project, function_task))
         assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
         assert isinstance(report.result, bytes)
         value, names = pickle.loads(report.result)
-        assert (value, sorted(names)) == (42, ["requirements.txt", "src"])
+        assert value == 42
+        assert sorted(names) == ["requirements.txt", "src"]
         assert [line.split()[0] for line in log.read_text().splitlines()] == ["venv", "pip"]
 
+        # Changed requirements trigger a new installation.
         (project / "requirements.txt").write_text("a bad package")
         report = await harness.run(await with_project(harness, project, make_assignment(3, "shell", "true")))
         assert report.outcome is AttemptOutcome.FAILED
@@ -83,29 +89,37 @@ async def test_calls_in_same_project_share_interpreter(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path / "node", kinds=("noop", "python"), task_env=variables) as harness:
 
         async def run(task_id: int, *outputs: str, thread: bool = False, **env: str) -> Any:
-            payload = dump_call(inspect_process, (thread,), {})
+            payload = dump_call(inspect_process, args=(thread,), kwargs={})
             task = make_assignment(task_id, "python", PYTHON_VERSION, payload=payload, env=env)
             report = await harness.run(replace(await with_project(harness, project, task), outputs=outputs))
             assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
             assert isinstance(report.result, bytes)
             return pickle.loads(report.result)
 
+        # Two calls share the process and its directory, but not their variables.
         first, names, once = await run(1, ONCE="yes")
-        assert (names, once) == (["left by t1", "requirements.txt"], "yes")
+        assert names == ["left by t1", "requirements.txt"]
+        assert once == "yes"
         second, names, once = await run(2)
-        assert (second, names, once) == (first, ["left by t1", "left by t2", "requirements.txt"], None)
+        assert second == first
+        assert names == ["left by t1", "left by t2", "requirements.txt"]
+        assert once is None
 
         third, names, _ = await run(3, "left*")
         assert third != second
-        assert names == ["left by t3", "requirements.txt"], "a task with outputs needs a clean directory"
+        # A task with outputs needs a clean directory.
+        assert names == ["left by t3", "requirements.txt"]
 
         (project / "module.py").write_text("")
         fourth, names, _ = await run(4, thread=True)
-        assert names == ["left by t4", "module.py", "requirements.txt"], "the project has changed"
+        # A changed project gets a clean directory too.
+        assert names == ["left by t4", "module.py", "requirements.txt"]
         fifth, _, _ = await run(5)
         assert fifth == fourth, "the interpreter should survive a leaked thread"
         await harness.run(make_assignment(6, "noop"))
-        assert (await run(7))[0] == fifth, "the interpreter should survive other tasks"
+
+        seventh, _, _ = await run(7)
+        assert seventh == fifth, "the interpreter should survive other tasks"
 
 
 async def test_unchanged_project_files_are_not_collected_as_outputs(tmp_path: Path) -> None:
@@ -116,7 +130,7 @@ async def test_unchanged_project_files_are_not_collected_as_outputs(tmp_path: Pa
 
     variables = install_fake_uv(tmp_path)
     async with ExecutorHarness(tmp_path / "node", kinds=("shell", "python"), task_env=variables) as harness:
-        payload = dump_call(lambda: Path("results/new.csv").touch(), (), {})
+        payload = dump_call(lambda: Path("results/new.csv").touch(), args=(), kwargs={})
         for task in (
             make_assignment(1, "shell", "touch", "results/new.csv"),
             make_assignment(2, "python", PYTHON_VERSION, payload=payload),
@@ -142,7 +156,9 @@ async def test_project_can_override_raftd_dependencies(tmp_path: Path) -> None:
 
         return cloudpickle.VERSION, msgspec.VERSION, Client.__name__  # type: ignore[attr-defined]  # see above
 
-    function_task = make_assignment(1, "python", PYTHON_VERSION, payload=dump_call(versions, (), {}))
+    function_task = make_assignment(
+        1, "python", PYTHON_VERSION, payload=dump_call(versions, args=(), kwargs={})
+    )
     variables = install_fake_uv(tmp_path)
     async with ExecutorHarness(tmp_path / "node", kinds=("python",), task_env=variables) as harness:
         report = await harness.run(await with_project(harness, project, function_task))
@@ -223,16 +239,18 @@ def test_lock_file_pruned_during_acquisition_is_recreated(
 @pytest.mark.parametrize(
     ("line", "changed", "is_new"),
     [
-        ("-r base.txt # a comment", "base.txt", True),
-        ("-cbase.txt", "base.txt", True),
-        ("--requirement=my base.in", "my base.in", True),
-        ("--constraint \\\n 'base.txt'", "base.txt", True),
-        ("\ufeff-r lists/cycle.txt", "lists/inner.txt", True),
-        ("a @ file:vendor/a.tar.gz ; os_name == 'posix'", "vendor/a.tar.gz", True),
-        ("--find-links vendor", "vendor/a.whl", True),
-        ("-e libs/a", "libs/a/pyproject.toml", True),
-        ("-e libs/a", "libs/a/a.py", False),
-        ("# -r base.txt", "base.txt", False),
+        pytest.param("-r base.txt # a comment", "base.txt", True, id="included file"),
+        pytest.param("-cbase.txt", "base.txt", True, id="constraints file"),
+        pytest.param("--requirement=my base.in", "my base.in", True, id="name with space"),
+        pytest.param("--constraint \\\n 'base.txt'", "base.txt", True, id="continued line"),
+        pytest.param("\ufeff-r lists/cycle.txt", "lists/inner.txt", True, id="include cycle"),
+        pytest.param(
+            "a @ file:vendor/a.tar.gz ; os_name == 'posix'", "vendor/a.tar.gz", True, id="local archive"
+        ),
+        pytest.param("--find-links vendor", "vendor/a.whl", True, id="find-links"),
+        pytest.param("-e libs/a", "libs/a/pyproject.toml", True, id="editable metadata"),
+        pytest.param("-e libs/a", "libs/a/a.py", False, id="editable source"),
+        pytest.param("# -r base.txt", "base.txt", False, id="commented out"),
     ],
 )
 def test_environment_is_rebuilt_only_if_its_inputs_change(
@@ -269,7 +287,9 @@ async def test_workspace_packages_and_scripts_are_shipped_with_task(tmp_path: Pa
             report = await harness.run(task)
             assert report.result == b"%d a b\n" % task_id, report.reason
 
-        payload = dump_call(subprocess.check_output, ([sys.executable, "-c", "import common"],), {})
+        payload = dump_call(
+            subprocess.check_output, args=([sys.executable, "-c", "import common"],), kwargs={}
+        )
         task = await with_project(
             harness, project, make_assignment(3, "python", PYTHON_VERSION, payload=payload)
         )
@@ -284,7 +304,7 @@ async def test_project_packages_precede_node_pythonpath(tmp_path: Path) -> None:
     install_fake_uv(tmp_path)
     write_files(tmp_path, {"project/requirements.txt": ""})
     payload = dump_call(
-        lambda: sys.path.index(os.path.dirname(os.__file__)) < sys.path.index("/of/node"), (), {}
+        lambda: sys.path.index(os.path.dirname(os.__file__)) < sys.path.index("/of/node"), args=(), kwargs={}
     )
     variables = {"PATH": f"{tmp_path}/bin:{os.defpath}", "PYTHONPATH": "/of/node"}
     async with ExecutorHarness(tmp_path / "node", kinds=("python",), task_env=variables) as harness:

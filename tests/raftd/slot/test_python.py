@@ -42,8 +42,8 @@ async def test_function_receives_arguments_and_returns_value(tmp_path: Path) -> 
         return {"scaled": value * by * factor}
 
     async with make_harness(tmp_path) as harness:
-        assert await run_call(harness, python_task(1, scale, 5)) == {"scaled": 45}
-        assert await run_call(harness, python_task(2, scale, 5, by=1)) == {"scaled": 15}
+        assert await run_call(harness, python_task(1, scale, 5)) == {"scaled": 5 * factor * factor}
+        assert await run_call(harness, python_task(2, scale, 5, by=1)) == {"scaled": 5 * factor}
 
         # A large result is stored as a blob.
         report = await harness.run(python_task(3, bytes, 100_000))
@@ -63,21 +63,23 @@ async def test_large_call_is_passed_as_a_blob(tmp_path: Path) -> None:
 async def test_input_fetch_errors_are_retried_requeued_or_raised(tmp_path: Path) -> None:
     async with make_harness(tmp_path, fetch_timeout_ms=2_000) as harness:
         ref = await harness.store.put(cloudpickle.dumps((len, ("xyz",), {})))
+
+        # Transient errors are retried.
         harness.store.pending_errors = [PeerUnreachable("n2 is down"), NoLeader("no leader")]
         report = await harness.run(replace(make_assignment(1, "python", VERSION), files={STDIN: ref.digest}))
-        assert report.outcome is AttemptOutcome.SUCCEEDED, "the fetch is retried"
+        assert report.outcome is AttemptOutcome.SUCCEEDED
 
+        # Persistent errors requeue the task without consuming a retry.
         harness.store.pending_errors = [PeerUnreachable("n2 is down")] * 100
         report = await harness.run(replace(make_assignment(2, "python", VERSION), files={STDIN: ref.digest}))
-        assert report.outcome is AttemptOutcome.NOT_STARTED, (
-            "the task should be requeued without using a retry"
-        )
+        assert report.outcome is AttemptOutcome.NOT_STARTED
         assert describe_reason(report.reason) == f"cannot fetch the input: blob {ref.digest}: n2 is down"
 
+        # A retry would not help here, so the caller gets the error.
         harness.store.pending_errors = [BlobNotFound("there is no such blob")]
         task = replace(make_assignment(3, "python", VERSION), files={STDIN: ref.digest})
         error, _ = decode_error(await harness.run(task))
-        assert isinstance(error, OSError), "a retry would not help, so the caller gets the error"
+        assert isinstance(error, OSError)
         assert "there is no such blob" in str(error)
 
 
@@ -109,7 +111,8 @@ async def test_exception_is_returned_with_its_traceback(tmp_path: Path) -> None:
     async with make_harness(tmp_path) as harness:
         report = await harness.run(python_task(1, divide, 0))
         error, text = decode_error(report)
-        assert (type(error), str(error)) == (ZeroDivisionError, "division by zero")
+        assert type(error) is ZeroDivisionError
+        assert str(error) == "division by zero"
         assert describe_reason(report.reason) == "ZeroDivisionError: division by zero"
         assert "return 1 / value" in text or "in divide" in text
         assert "pickled.py" not in text
@@ -145,7 +148,13 @@ async def test_call_that_cannot_be_unpickled_fails(tmp_path: Path) -> None:
         assert report.result is None
 
 
-@pytest.mark.parametrize("payload", [b"craftd.tasks.newer\nfunction\n.", b"craftctl\nNewerClass\n."])
+@pytest.mark.parametrize(
+    "payload",
+    [
+        pytest.param(b"craftd.tasks.newer\nfunction\n.", id="unknown module"),
+        pytest.param(b"craftctl\nNewerClass\n.", id="unknown class"),
+    ],
+)
 async def test_call_that_needs_a_newer_sdk_is_requeued(tmp_path: Path, payload: bytes) -> None:
     async with make_harness(tmp_path) as harness:
         report = await harness.run(make_assignment(1, "python", VERSION, payload=payload))
@@ -178,6 +187,8 @@ async def test_function_can_poll_cancellation_and_report_progress(tmp_path: Path
         assert (await harness.leader.wait_for_report(token(1))).outcome is AttemptOutcome.CANCELLED
         assert harness.output(1, "stderr").startswith(b"up\n")
 
+
+def test_context_is_unavailable_outside_a_task() -> None:
     with pytest.raises(RuntimeError, match="no task is running"):
         current_context()
 

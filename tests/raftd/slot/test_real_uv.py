@@ -21,8 +21,18 @@ ENV = {
     "PATH": f"{Path(UV).parent}:{os.defpath}",
     "UV_PYTHON": sys.executable,
 }
-WORKSPACE = """uv init --package; uv init --lib libs/common; uv add --no-sync common
-uv add --no-sync --package common humanize==4.9.0"""
+WORKSPACE = """
+uv init --package
+uv init --lib libs/common
+uv add --no-sync common
+uv add --no-sync --package common humanize==4.9.0
+"""
+COMMON_MODULE = """
+import humanize
+
+def main():
+    print({task_id}, humanize.__version__)
+"""
 
 
 def run_shell(script: str, directory: Path) -> None:
@@ -40,20 +50,24 @@ async def test_next_task_sees_edit_in_local_package(tmp_path: Path, requirements
 
     async with ExecutorHarness(tmp_path / "a node", task_env=ENV) as harness:
         for task_id in (1, 2):
-            code = f"import humanize\ndef main(): print({task_id}, humanize.__version__)"
+            code = COMMON_MODULE.format(task_id=task_id)
             write_files(project, {"libs/common/src/common/__init__.py": code})
             task = await with_project(harness, project, make_assignment(task_id, "shell", "app"))
             report = await harness.run(task)
             assert report.result == b"%d 4.9.0\n" % task_id, report.reason
+
     [installed] = tmp_path.glob("**/environments/*/lib/*/site-packages/*.dist-info")
     assert installed.name.startswith("humanize")
 
 
 async def test_sdk_requirement_is_satisfied_by_node(tmp_path: Path) -> None:
+    # Project p1 locks an SDK wheel that no longer exists.
     run_shell(f"uv build -q --wheel --out-dir dist '{ROOT}'", tmp_path)
     [wheel] = tmp_path.glob("dist/*.whl")
     run_shell(f"uv init; uv add --no-sync {wheel}", tmp_path / "p1")
     shutil.rmtree(wheel.parent)
+
+    # Projects p2 to p5 each have one line in requirements.txt.
     lines = wheel, f"raft-scheduler @ {wheel.as_uri()}", "raft_scheduler==0.3.0", "/a-1-py3-none-any.whl"
     for task_id, line in enumerate(lines, 2):
         write_files(tmp_path, {f"p{task_id}/requirements.txt": str(line)})
@@ -66,5 +80,6 @@ async def test_sdk_requirement_is_satisfied_by_node(tmp_path: Path) -> None:
             reasons.append(describe_reason(report.reason))
 
     # Only the last project, which requires an unrelated missing wheel, fails.
-    assert "Distribution not found" in reasons.pop()
-    assert not any(reasons), "\n".join(reasons)
+    *sdk_reasons, unrelated_reason = reasons
+    assert "Distribution not found" in unrelated_reason
+    assert not any(sdk_reasons), "\n".join(sdk_reasons)

@@ -16,12 +16,19 @@ from tests.raftd.executor.slot_processes import (
 
 KINDS = ("noop", "shell", "sleep", "python", "test-greedy", "test-greedy-isolated")
 MIB = 1024 * 1024
-LARGE_ALLOCATION = """import signal
+LARGE_ALLOCATION = """
+import signal
+
 data = bytearray(300_000_000)
-for offset in range(0, len(data), 4096): data[offset] = 1
-signal.pause()"""
-RUN_IN_CHILD = """import subprocess, sys
-subprocess.Popen([sys.executable, "-S", "-c", sys.argv[1]], start_new_session=True).wait()"""
+for offset in range(0, len(data), 4096):  # touch every page
+    data[offset] = 1
+signal.pause()
+"""
+RUN_IN_CHILD = """
+import subprocess, sys
+
+subprocess.Popen([sys.executable, "-S", "-c", sys.argv[1]], start_new_session=True).wait()
+"""
 
 
 def make_harness(directory: Path, limit_mib: int) -> ExecutorHarness:
@@ -31,7 +38,7 @@ def make_harness(directory: Path, limit_mib: int) -> ExecutorHarness:
 @pytest.mark.ci
 @pytest.mark.parametrize("kind", ["test-greedy", "test-greedy-isolated"])
 async def test_python_kind_over_the_limit_fails(tmp_path: Path, kind: str) -> None:
-    async with make_harness(tmp_path, 100) as harness:
+    async with make_harness(tmp_path, limit_mib=100) as harness:
         report = await harness.run(make_assignment(1, kind, "held", str(110 * MIB)))
         assert report.outcome is AttemptOutcome.FAILED
         assert "task_memory_bytes" in describe_reason(report.reason)
@@ -39,7 +46,7 @@ async def test_python_kind_over_the_limit_fails(tmp_path: Path, kind: str) -> No
 
 
 async def test_limit_applies_per_attempt(tmp_path: Path) -> None:
-    async with make_harness(tmp_path, 200) as harness:
+    async with make_harness(tmp_path, limit_mib=200) as harness:
         for task_id in range(1, 4):
             report = await harness.run(make_assignment(task_id, "test-greedy", "memory", str(100 * MIB)))
             assert report.outcome is AttemptOutcome.SUCCEEDED
@@ -48,11 +55,13 @@ async def test_limit_applies_per_attempt(tmp_path: Path) -> None:
 
 @pytest.mark.ci
 async def test_limit_applies_to_the_whole_process_tree(tmp_path: Path) -> None:
-    async with make_harness(tmp_path, 100) as harness:
+    async with make_harness(tmp_path, limit_mib=100) as harness:
         pid = slot_pid(harness)
         for attempt in (program_task(1, LARGE_ALLOCATION), program_task(2, RUN_IN_CHILD, LARGE_ALLOCATION)):
             report = await harness.run(attempt)
             assert report.outcome is AttemptOutcome.FAILED
             assert "task_memory_bytes" in describe_reason(report.reason)
+
+        # The slot stays usable and keeps its process.
         assert (await harness.run(make_assignment(3))).outcome is AttemptOutcome.SUCCEEDED
-        assert slot_pid(harness) == pid, "the slot keeps its process"
+        assert slot_pid(harness) == pid

@@ -38,19 +38,31 @@ async def test_task_sees_only_its_gpus(tmp_path: Path) -> None:
             assert {line for line in lines if re.match(r"\w+_DEVICE\w+=", line)} == expected
 
 
+# Prints each process's size, which is 0 once it has exited.
+PRINT_PROCESS_SIZES = """
+from pathlib import Path
+
+for pid in {pids}:
+    try:
+        print(Path(f"/proc/{{pid}}/statm").read_text().split()[0])
+    except OSError:
+        print(0)
+"""
+
+
 async def test_idle_interpreter_exits_before_its_gpu_is_reassigned(tmp_path: Path) -> None:
-    with_child = python_task(0, lambda: (os.getpid(), os.spawnlp(os.P_NOWAIT, "sleep", "sleep", "1000")))
+    def spawn_child() -> tuple[int, int]:
+        child_pid = os.spawnlp(os.P_NOWAIT, "sleep", "sleep", "1000")
+        return os.getpid(), child_pid
+
+    with_child = python_task(0, spawn_child)
     async with SmallNode(tmp_path) as node:
         pids = await node.run_task(with_child, gpus=("0",))
         other = await node.run_task(GETPID_TASK, gpus=("1",), slot=1)
         assert await node.run_task(GETPID_TASK, gpus=("0",)) == pids[0]
 
         node.leader.start(node.prepare(make_assignment(0, "shell", "sleep", "1000")))  # keeps slot 0 busy
-        # Prints each process's size, which is 0 once it has exited.
-        code = f"""from pathlib import Path
-for pid in {pids}:
-    try: print(Path(f"/proc/{{pid}}/statm").read_text().split()[0])
-    except OSError: print(0)"""
+        code = PRINT_PROCESS_SIZES.format(pids=pids)
         assert await node.run_task(as_program(code), gpus=("0",), slot=1) == ["0", "0"]
         assert await node.run_task(GETPID_TASK, gpus=("1",), slot=1) == other
 
@@ -60,35 +72,71 @@ async def test_interpreters_share_gpu_until_exclusive_request(tmp_path: Path) ->
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
     async with SmallNode(tmp_path) as node:
+        # The reader and the writer can only finish if they run concurrently.
         node.leader.start(node.prepare(python_task(0, fifo.read_text), **shared_gpu))
         await node.run_task(python_task(0, fifo.write_text, ""), **shared_gpu, slot=1)
         assert (await node.leader.wait_for_report(token(1))).outcome is AttemptOutcome.SUCCEEDED
 
+        # Both slots keep their interpreters.
         pids = [await node.run_task(GETPID_TASK, **shared_gpu, slot=slot) for slot in (0, 1, 0, 1)]
         assert pids[:2] == pids[2:]
 
+        # An exclusive request terminates the other slot's interpreter.
         assert await node.run_task(GETPID_TASK, gpus=("0",)) == pids[0]
         assert not is_running(process_id(pids[1]))
 
 
 async def test_idle_interpreters_are_evicted_to_free_memory(tmp_path: Path) -> None:
     async with SmallNode(tmp_path) as node:
-        older, newer = await node.run_task(GETPID_TASK, mib=200), await node.run_task(GETPID_TASK, mib=100)
+        older = await node.run_task(GETPID_TASK, mib=200)
+        newer = await node.run_task(GETPID_TASK, mib=100)
+
+        # The node has 500 MiB in total.
         for mib, survivors in ((200, {older, newer}), (400, {newer}), (500, set())):
             await node.run_task(make_assignment(0, "shell", "true"), mib=mib, slot=1)
             assert {older, newer} & process_table().keys() == survivors
         assert await node.run_task(GETPID_TASK, mib=200) != older
 
 
-SHARE_MEMORY = """import mmap, os, threading
+SHARE_MEMORY = """
+import mmap, os, threading
+
 data = b"x" * (150 << 20)
-mapped = mmap.mmap(-1, 1 << 30)
-children = [os.fork() or os._exit(threading.Event().wait(0.7)) for _ in range(4)]  # for several checks
+untouched = mmap.mmap(-1, 1 << 30)
+
+children = []
+for _ in range(4):
+    pid = os.fork()
+    if pid == 0:
+        threading.Event().wait(0.7)  # long enough for several memory checks
+        os._exit(0)
+    children.append(pid)
+
 threads = [threading.Thread(target=threading.Event().wait, args=(0.1,)) for _ in range(32)]
-for thread in threads: thread.start()
-for thread in threads: thread.join()
-for child in children: os.waitpid(child, 0)
-del data"""
+for thread in threads:
+    thread.start()
+for thread in threads:
+    thread.join()
+for child in children:
+    os.waitpid(child, 0)
+del data
+"""
+
+RETAIN_60_MIB = """
+import os
+
+os.data = b"x" * (60 << 20)
+"""
+
+ALLOCATE_60_MIB_AND_FAIL = """
+b"x" * (60 << 20)
+raise SystemExit(3)
+"""
+
+CREATE_CYCLIC_GARBAGE = """
+cycle = [b"x" * ({mib} << 20)]
+cycle.append(cycle)
+"""
 
 ALLOCATE_IN_TWO_PROCESSES = """import os, signal
 os.fork()
@@ -101,15 +149,18 @@ signal.pause()"""
 async def test_shared_and_untouched_memory_is_not_overcounted(tmp_path: Path, make_task: Any) -> None:
     async with SmallNode(tmp_path) as node:
         report = await node.run(node.prepare(make_task(SHARE_MEMORY), mib=400))
-        assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.SUCCEEDED, "")
+        assert report.outcome is AttemptOutcome.SUCCEEDED
+        assert describe_reason(report.reason) == ""
         assert report.stats.usage is not None
         assert 150 * MIB < report.stats.usage.peak_memory_bytes < 250 * MIB
         assert report.stats.usage.cpu_ms > 0
 
+        # Each attempt has its own peak.
         report = await node.run(node.prepare(make_task("pass"), mib=400))
         assert report.stats.usage is not None
-        assert report.stats.usage.peak_memory_bytes < 100 * MIB, "each attempt has its own peak"
+        assert report.stats.usage.peak_memory_bytes < 100 * MIB
 
+        # Private memory adds up across processes.
         report = await node.run(node.prepare(make_task(ALLOCATE_IN_TWO_PROCESSES), mib=56))
         assert report.outcome is AttemptOutcome.FAILED
         assert re.fullmatch(
@@ -123,28 +174,35 @@ async def test_shared_and_untouched_memory_is_not_overcounted(tmp_path: Path, ma
 
 async def test_function_that_retains_too_much_memory_fails(tmp_path: Path) -> None:
     async with SmallNode(tmp_path) as node:
-        report = await node.run(node.prepare(as_function("import os; os.data = b'x' * (60 << 20)"), mib=56))
-        assert (report.outcome, report.result) == (AttemptOutcome.FAILED, None)
+        report = await node.run(node.prepare(as_function(RETAIN_60_MIB), mib=56))
+        assert report.outcome is AttemptOutcome.FAILED
+        assert report.result is None
         await node.run_task(GETPID_TASK, mib=56)
 
 
 async def test_program_usage_is_measured_without_limit(tmp_path: Path) -> None:
     async with SmallNode(tmp_path) as node:
-        failed = await node.run(node.prepare(as_program("b'x' * (60 << 20); raise SystemExit(3)")))
+        failed = await node.run(node.prepare(as_program(ALLOCATE_60_MIB_AND_FAIL)))
         small = await node.run(node.prepare(make_assignment(0, "shell", "true")))
         assert failed.stats.usage is not None
         assert 60 * MIB < failed.stats.usage.peak_memory_bytes < 100 * MIB
         assert small.stats.usage is not None
-        assert small.stats.usage.peak_memory_bytes == 0, "a peak below the slot's own size cannot be measured"
+        # A peak below the slot's own size cannot be measured.
+        assert small.stats.usage.peak_memory_bytes == 0
         assert (await node.run(node.prepare(GETPID_TASK))).stats.usage is None
 
 
 async def test_grace_period_applies_to_shell_children(tmp_path: Path) -> None:
-    child = "trap 'sleep 0.9; echo saved; exit' TERM; echo up; while :; do sleep 0.1; done"
+    child = """
+        trap 'sleep 0.9; echo saved; exit' TERM
+        echo up
+        while :; do sleep 0.1; done
+    """
     async with SmallNode(tmp_path, stop_grace_ms=0) as node:
         task = make_assignment(0, "shell", "sh", "-c", 'sh -c "$1"; echo never', "sh", child)
         node.leader.start(node.prepare(task, grace_ms=60_000))
         await eventually(lambda: node.find_running(token(1)) and node.output(1), WAIT_S, "the child to start")
+
         node.leader.stop(token(1))
         assert (await node.leader.wait_for_report(token(1))).outcome is AttemptOutcome.CANCELLED
         assert node.output(1) == b"up\nsaved\n"
@@ -170,7 +228,7 @@ async def test_task_env_includes_memory_request_and_gpu_order(
 @pytest.mark.ci
 @pytest.mark.parametrize("garbage_mib", [10, 60])
 async def test_call_is_not_charged_for_earlier_garbage(tmp_path: Path, garbage_mib: int) -> None:
-    create_garbage = as_function(f"cycle = [b'x' * ({garbage_mib} << 20)]; cycle.append(cycle)")
+    create_garbage = as_function(CREATE_CYCLIC_GARBAGE.format(mib=garbage_mib))
     async with SmallNode(tmp_path) as node:
         for _ in range(240 // garbage_mib):
             await node.run_task(create_garbage, mib=garbage_mib + 50)

@@ -54,6 +54,7 @@ async def test_program_gets_merged_env_and_submitter_cwd(tmp_path: Path) -> None
             assert isinstance(report.result, bytes)
             assert (report.result.decode() == f"{shared}\n") is is_used
 
+        # A required directory that is missing fails the task.
         for task_id, inode, reason in (
             (5, 0, "this node cannot use the working directory /nowhere"),
             (7, 1, "the directory /nowhere was deleted or replaced before the task started"),
@@ -61,12 +62,13 @@ async def test_program_gets_merged_env_and_submitter_cwd(tmp_path: Path) -> None
             runtime_env = RuntimeEnv(cwd="/nowhere", cwd_inode=inode, cwd_required=True, with_node_env=True)
             task = with_runtime_env(harness, make_assignment(task_id, "shell", "pwd"), runtime_env)
             report = await harness.run(task)
-            assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.FAILED, reason)
+            assert report.outcome is AttemptOutcome.FAILED
+            assert describe_reason(report.reason) == reason
+
+            # A task with outputs runs in a private directory, so it is not affected.
             task = with_runtime_env(harness, make_assignment(task_id + 1, "shell", "touch", "a"), runtime_env)
             report = await harness.run(replace(task, outputs=("a",)))
-            assert report.outcome is AttemptOutcome.SUCCEEDED, (
-                f"a task with outputs should not need that directory: {report.reason}"
-            )
+            assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
 
 
 async def test_function_imports_shipped_modules(tmp_path: Path) -> None:
@@ -95,6 +97,7 @@ async def test_function_imports_shipped_modules(tmp_path: Path) -> None:
             assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
             assert cloudpickle.loads(report.result) == (value, "data", "client")
 
+        # Another submitter does not see the modules.
         task = make_assignment(4, "python", PYTHON_VERSION, payload=payload, submitter_id="another one")
         report = await harness.run(with_runtime_env(harness, task, RuntimeEnv(with_node_env=True)))
         assert describe_reason(report.reason) == "ModuleNotFoundError: No module named 'late'"
@@ -129,6 +132,7 @@ async def test_undecodable_task_is_requeued(tmp_path: Path) -> None:
     """A task from a newer client may still be able to run on another node."""
     newer_env = msgpack.encode({"env": 5, "version": "12.3.4"})
     async with ExecutorHarness(tmp_path / "node", kinds=("shell", "python")) as harness:
+        # The runtime environment has a newer schema.
         key, blob = cipher.encrypt(newer_env)
         task = make_assignment(1, "shell", "true", env={RUNTIME_ENV_VARIABLE: key})
         report = await harness.run(replace(task, files={RUNTIME_ENV: harness.store.add(blob)}))
@@ -136,11 +140,13 @@ async def test_undecodable_task_is_requeued(tmp_path: Path) -> None:
         assert __version__ in describe_reason(report.reason)
         assert "12.3.4" in describe_reason(report.reason)
 
+        # The key has a newer format.
         task = with_runtime_env(harness, make_assignment(2, "shell", "true"), RuntimeEnv())
         report = await harness.run(replace(task, env={RUNTIME_ENV_VARIABLE: "a key in a later format"}))
         assert report.outcome is AttemptOutcome.NOT_STARTED
         assert "cannot decrypt" in describe_reason(report.reason)
 
+        # The pickle refers to a function that this version lacks.
         payload = b"craftd.tasks.pickles\nadded_later\n."
         report = await harness.run(make_assignment(3, "python", PYTHON_VERSION, payload=payload))
         assert report.outcome is AttemptOutcome.NOT_STARTED
@@ -179,9 +185,19 @@ async def test_runtime_env_key_is_required_and_hidden_from_program(tmp_path: Pat
 def test_submitter_credentials_override_attempt_credentials() -> None:
     """This lets a task connect to a different cluster."""
     request = RunRequest(
-        1, 1, "1.1", "shell", (), b"", {"SECRET": ""}, None, 0, 0, 0,
+        task_id=1,
+        attempt=1,
+        token="1.1",
+        kind="shell",
+        args=(),
+        payload=b"",
+        env={"SECRET": ""},
+        array_index=None,
+        deadline_ms=0,
+        inline_bytes=0,
+        result_limit_bytes=0,
         credentials={"RAFTCTL_ADDRESS": "own", "RAFTCTL_TOKEN": "own"},
-    )  # fmt: skip
+    )
     env = request.environment({b"SECRET": b"tiger", b"RAFTCTL_ADDRESS": b"other"})
     assert env.keys() == {"RAFTCTL_TOKEN", "RAFTD_TASK_ID", "RAFTD_ATTEMPT", "RAFTD_FENCING_TOKEN"}
 
@@ -208,7 +224,8 @@ async def test_restricted_node_runs_no_user_code_from_runtime_env(tmp_path: Path
             task = with_runtime_env(harness, make_assignment(task_id, kind, *args), runtime_env)
             report = await harness.run(task)
             assert not marker.exists()
-            assert (report.outcome, harness.output(task_id, "stderr")) == (AttemptOutcome.SUCCEEDED, b"")
+            assert report.outcome is AttemptOutcome.SUCCEEDED
+            assert harness.output(task_id, "stderr") == b""
 
         task = replace(make_assignment(3, "noop"), files={PROJECT: harness.store.add(b"")})
         report = await harness.run(task)

@@ -35,10 +35,14 @@ async def test_suggested_command_fixes_script(tmp_path: Path, name: str) -> None
         assert report.outcome is AttemptOutcome.FAILED
         assert f"'{script}' {problem}; to " in describe_reason(report.reason)
 
-        command = describe_reason(report.reason).partition("; to ")[2].partition(": ")[2]
-        for task_id, argv in ((2, ("sh", "-c", command)), (3, (str(script),))):
-            report = await harness.run(make_assignment(task_id, "shell", *argv))
-            assert report.outcome is AttemptOutcome.SUCCEEDED
+        # The reason ends with "; to <goal>: <command>".
+        _, _, hint = describe_reason(report.reason).partition("; to ")
+        _, _, command = hint.partition(": ")
+        fix = await harness.run(make_assignment(2, "shell", "sh", "-c", command))
+        assert fix.outcome is AttemptOutcome.SUCCEEDED
+
+        rerun = await harness.run(make_assignment(3, "shell", str(script)))
+        assert rerun.outcome is AttemptOutcome.SUCCEEDED
 
 
 @pytest.mark.ci

@@ -97,7 +97,8 @@ async def test_descriptor_changes_do_not_affect_next_task(
 
     async with make_harness(tmp_path, output_limit_bytes=4_000_000) as harness:
         report = await harness.run(python_task(1, task))
-        assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.SUCCEEDED, "")
+        assert report.outcome is AttemptOutcome.SUCCEEDED
+        assert describe_reason(report.reason) == ""
         assert isinstance(report.result, bytes)
         assert cloudpickle.loads(report.result) == "done"
         assert bool(interpreters(harness)) is keeps_interpreter
@@ -110,7 +111,8 @@ async def test_isolated_task_can_close_all_descriptors(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path, kinds=("test-isolated",), task_env=plugin_env()) as harness:
         for task_id in (1, 2):
             report = await harness.run(make_assignment(task_id, "test-isolated", "close"))
-            assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.SUCCEEDED, "")
+            assert report.outcome is AttemptOutcome.SUCCEEDED
+            assert describe_reason(report.reason) == ""
 
 
 async def test_task_that_closed_its_socket_fails_cleanly_and_can_be_stopped(tmp_path: Path) -> None:
@@ -182,7 +184,12 @@ def test_decoder_skips_bytes_between_frames() -> None:
     decoder = Decoder()
     frames = StopRequest("1.1"), FetchBlob("1.1/1", "f00")
     first, second = map(encode, frames)
+
+    # The frames are preceded by text, zeros and a truncated frame.
     stream = b"garbage" + first + b"\x00" * 40 + second[:3] + second
-    chunks = [stream[start : start + 5] for start in range(0, len(stream), 5)]
-    decoded = [frame for chunk in chunks for frame in decoder.feed(chunk)]
+
+    decoded: list[object] = []
+    for start in range(0, len(stream), 5):
+        decoded.extend(decoder.feed(stream[start : start + 5]))
+
     assert decoded == list(frames)

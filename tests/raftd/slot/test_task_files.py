@@ -1,5 +1,6 @@
 """Input and output files of tasks, on real slot processes with a fake leader and a fake blob store."""
 
+import stat
 from pathlib import Path
 
 import cloudpickle
@@ -30,18 +31,28 @@ async def test_program_reads_inputs_and_returns_outputs(tmp_path: Path) -> None:
         digests = {name: (await harness.store.put(name.encode())).digest for name in ("input", "stdin")}
         files = {"a dir/data.csv": digests["input"], "-": digests["stdin"], f"blob:{'0' * 64}": "0" * 64}
 
-        script = "cat 'a dir/data.csv' - > all.txt; mkdir plots; echo 1 > plots/1; ls; touch private"
+        script = """
+            cat 'a dir/data.csv' - > all.txt
+            mkdir plots
+            echo 1 > plots/1
+            ls
+            touch private
+        """
         report = await harness.run(script_task(1, script, files, "all.txt", "plot*"))
-        assert (report.outcome, describe_reason(report.reason)) == (AttemptOutcome.SUCCEEDED, "")
+        assert report.outcome is AttemptOutcome.SUCCEEDED
+        assert describe_reason(report.reason) == ""
         assert report.result == b"a dir\nall.txt\nplots\n"
         (name, ref), (directory, archive) = report.output_files
-        assert (name, harness.store.blobs[ref.digest], ref.size_bytes) == ("all.txt", b"inputstdin", 10)
+        assert name == "all.txt"
+        assert harness.store.blobs[ref.digest] == b"inputstdin"
+        assert ref.size_bytes == len(b"inputstdin")
         assert directory == "plots/"
         assert isinstance(archive, BlobRef)
 
         # An output pattern without a match fails the task.
         report = await harness.run(script_task(2, "ls; touch b", {}, "*.png"))
-        assert (report.outcome, report.output_files) == (AttemptOutcome.FAILED, ())
+        assert report.outcome is AttemptOutcome.FAILED
+        assert report.output_files == ()
         assert "'*.png'" in describe_reason(report.reason)
 
         # A failed task returns no files.
@@ -51,11 +62,16 @@ async def test_program_reads_inputs_and_returns_outputs(tmp_path: Path) -> None:
         assert report.output_files == ()
 
         # Only files that the task made executable are returned as executable.
-        script = (
-            "cp in copy; touch plain tool; chmod 755 tool; umask 077; echo '#!' > private; chmod +x private"
-        )
+        script = """
+            cp in copy
+            touch plain tool
+            chmod 755 tool
+            umask 077
+            echo '#!' > private
+            chmod +x private
+        """
         report = await harness.run(script_task(4, script, {"in": digests["input"]}, "*"))
-        assert [name for name, ref in report.output_files if ref.mode & 0o100] == ["private", "tool"]
+        assert [name for name, ref in report.output_files if ref.mode & stat.S_IXUSR] == ["private", "tool"]
 
         # A missing input blob fails the task.
         report = await harness.run(script_task(5, "cat x", {"x": "1" * 64}))
@@ -68,7 +84,10 @@ async def test_task_with_files_runs_in_private_directory(tmp_path: Path) -> None
     submitter_dir.mkdir()
     (submitter_dir / "data").write_text("unchanged")
     runtime_env = RuntimeEnv(
-        str(submitter_dir), submitter_dir.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"}
+        cwd=str(submitter_dir),
+        cwd_inode=submitter_dir.stat().st_ino,
+        cwd_required=True,
+        env={b"PATH": b"/usr/bin:/bin"},
     )
     async with ExecutorHarness(tmp_path, kinds=("shell", "python")) as harness:
         digest = (await harness.store.put(b"input")).digest
@@ -76,7 +95,10 @@ async def test_task_with_files_runs_in_private_directory(tmp_path: Path) -> None
             harness, script_task(1, "cat data; echo changed > data", {"data": digest}), runtime_env
         )
         report = await harness.run(task)
-        assert (report.result, report.output_files) == (b"input", ())
+        assert report.result == b"input"
+        assert report.output_files == ()
+
+        # A task without files runs in the submitter's directory.
         report = await harness.run(with_runtime_env(harness, script_task(2, "cat data", {}), runtime_env))
         assert report.result == b"unchanged"
 
@@ -92,7 +114,8 @@ async def test_task_with_files_runs_in_private_directory(tmp_path: Path) -> None
         report = await harness.run(
             with_runtime_env(harness, replace(task, files={"input": digest}, outputs=("da*",)), runtime_env)
         )
-        assert (report.outcome, cloudpickle.loads(report.result)) == (AttemptOutcome.SUCCEEDED, "input")
+        assert report.outcome is AttemptOutcome.SUCCEEDED
+        assert cloudpickle.loads(report.result) == "input"
         assert [(name, harness.store.blobs[ref.digest]) for name, ref in report.output_files] == [
             ("added", b"written"),
             ("data", b"written"),
@@ -104,9 +127,14 @@ async def test_redirected_output_goes_to_files_and_logs(tmp_path: Path) -> None:
     submitter_dir = tmp_path / "submitter"
     submitter_dir.mkdir()
     runtime_env = RuntimeEnv(
-        str(submitter_dir), submitter_dir.stat().st_ino, True, {b"PATH": b"/usr/bin:/bin"}, umask=0o077
+        cwd=str(submitter_dir),
+        cwd_inode=submitter_dir.stat().st_ino,
+        cwd_required=True,
+        env={b"PATH": b"/usr/bin:/bin"},
+        umask=0o077,
     )
     async with ExecutorHarness(tmp_path) as harness:
+        # Each stream goes to its own file, created with the submitter's umask.
         task = replace(script_task(1, "seq 300000; echo err >&2", {}), stdout="new dir/out", stderr="err")
         report = await harness.run(with_runtime_env(harness, task, runtime_env))
         assert isinstance(report.result, bytes)
@@ -115,17 +143,20 @@ async def test_redirected_output_goes_to_files_and_logs(tmp_path: Path) -> None:
         assert (submitter_dir / "err").read_text() == "err\n"
         assert (submitter_dir / "err").stat().st_mode & 0o777 == 0o600
 
+        # Two spellings of one path share a file.
         task = replace(
             script_task(2, "echo 1; echo 2 >&2; echo 3", {}), stdout="new dir/out", stderr="./new dir/out"
         )
         report = await harness.run(with_runtime_env(harness, task, runtime_env))
         assert report.result == (submitter_dir / "new dir/out").read_bytes() == b"1\n2\n3\n"
 
+        # A path that cannot be created fails the task.
         task = with_runtime_env(harness, replace(script_task(3, "true", {}), stdout="err/below"), runtime_env)
         report = await harness.run(task)
         assert report.outcome is AttemptOutcome.FAILED
         assert "err/below" in describe_reason(report.reason)
 
+        # A relative path needs the submitter's directory.
         report = await harness.run(replace(script_task(4, "true", {}), stderr="lost"))
         assert report.outcome is AttemptOutcome.FAILED
         assert "--cwd" in describe_reason(report.reason)

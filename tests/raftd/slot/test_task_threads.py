@@ -17,8 +17,12 @@ from tests.support.threads import races
 
 def test_two_threads_get_the_same_working_directory(tmp_path: Path) -> None:
     for number, race in enumerate(races(WorkDir.get_or_create)):
-        use = partial(WorkDir(tmp_path).get_or_create, f"1.{number}")
-        assert race.run(use, use) == (tmp_path / f"1.{number}",) * 2
+        token = f"1.{number}"
+        get_workdir = partial(WorkDir(tmp_path).get_or_create, token)
+
+        first, second = race.run(get_workdir, get_workdir)
+
+        assert first == second == tmp_path / token
 
 
 def test_rejected_put_from_other_thread_keeps_main_blob_intact(tmp_path: Path) -> None:
@@ -26,6 +30,7 @@ def test_rejected_put_from_other_thread_keeps_main_blob_intact(tmp_path: Path) -
     link = AttemptLink(slot, tmp_path)
 
     def put_then_serve() -> bytes:
+        """While the main thread's put is pending, try another. Return the bytes that the node would store."""
         node.receive()
         request = node.pop(StoreBlob)
         assert request is not None

@@ -44,7 +44,7 @@ def reactions() -> dict[str, Callable[[], object]]:
         # A service manager's SIGTERM arrives twice, because the slot also forwards it. A second SystemExit, raised
         # while the first is being reported, would crash the interpreter.
         signal.signal(signal.SIGTERM, lambda *_: None)
-        sys.exit(143)
+        sys.exit(128 + signal.SIGTERM)
 
     def return_early() -> str:
         received: list[int] = []
@@ -139,9 +139,10 @@ async def test_stop_reason_determines_outcome(
 async def test_node_shutdown_discards_partial_work(tmp_path: Path) -> None:
     async with make_harness(tmp_path) as harness:
         await start_task(harness, make_task(1, "return"))
-    assert [(report.outcome, report.result) for report in harness.leader.finished] == [
-        (AttemptOutcome.CANCELLED, None)
-    ]
+
+    [report] = harness.leader.finished
+    assert report.outcome is AttemptOutcome.CANCELLED
+    assert report.result is None
 
 
 @pytest.mark.parametrize("reaction", ["return", "exit 143"])
@@ -155,15 +156,17 @@ async def test_sigterm_from_a_service_manager_just_before_shutdown(
         for pid in (slot, *descendants((slot,), process_table())):
             os.kill(pid, signal.SIGTERM)
         await eventually(lambda: not harness.executor.slots.current(0), WAIT_S, "the report")
-    assert [(report.outcome, report.result) for report in harness.leader.finished] == [
-        (AttemptOutcome.CANCELLED, None)
-    ]
+
+    [report] = harness.leader.finished
+    assert report.outcome is AttemptOutcome.CANCELLED
+    assert report.result is None
 
 
 async def test_next_attempt_waits_for_a_delayed_stop_signal(tmp_path: Path) -> None:
     async with make_harness(tmp_path) as harness:
         await start_task(harness, make_assignment(1, "shell", "sh", "-c", "echo up; exec sleep 600"))
         harness.leader.start(make_task(2, "return"))
+
         supervisor = harness.executor.supervisor.pid
         os.kill(supervisor, signal.SIGSTOP)  # it relays the signal, whereas the stop request goes directly
         try:
@@ -178,11 +181,15 @@ async def test_next_attempt_waits_for_a_delayed_stop_signal(tmp_path: Path) -> N
 @pytest.mark.ci
 async def test_late_stop_retires_only_the_signalled_interpreter(tmp_path: Path) -> None:
     async with make_harness(tmp_path) as harness:
-        bystander = await run_call(harness, python_task(1, os.getpid), "other")
+        bystander = await run_call(harness, python_task(1, os.getpid), submitter_id="other")
         signalled = await run_call(harness, python_task(2, os.getpid))
+
         harness.executor.slots.assign(replace(python_task(3, int), submitter_id="program"))
         # Block the event loop, so that the stop is issued while the report is in flight.
-        assert select.select([harness.executor._pool._links[0]._sock], [], [], WAIT_S)[0]
+        slot_socket = harness.executor._pool._links[0]._sock
+        readable, _, _ = select.select([slot_socket], [], [], WAIT_S)
+        assert readable
         harness.executor.slots.stop(token(3), StopReason.TIMED_OUT)
+
         assert await run_call(harness, python_task(4, os.getpid)) != signalled
-        assert await run_call(harness, python_task(5, os.getpid), "other") == bystander
+        assert await run_call(harness, python_task(5, os.getpid), submitter_id="other") == bystander

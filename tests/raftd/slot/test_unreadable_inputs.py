@@ -52,8 +52,11 @@ def context() -> Iterator[TaskContext]:
 
 @pytest.mark.parametrize(
     "read",
-    [lambda context: context.payload, lambda _: call_in_parts([DIGEST]), lambda _: run_row({0: DIGEST}, 0)],
-    ids=["payload", "large call", "named map"],
+    [
+        pytest.param(lambda context: context.payload, id="payload"),
+        pytest.param(lambda _: call_in_parts([DIGEST]), id="large call"),
+        pytest.param(lambda _: run_row({0: DIGEST}, table=0), id="named map"),
+    ],
 )
 def test_read_error_after_verification_requeues(
     context: TaskContext, read: Callable[[TaskContext], object]
@@ -66,9 +69,10 @@ def test_chunk_keeps_the_calls_that_finished_before_a_read_error(context: TaskCo
     def function(reads_input: bool) -> bytes:
         return context.payload if reads_input else b""
 
-    outcomes, _ = run_chunk(
-        lambda: (function, (), {}), [pickle.dumps((reads_input,)) for reads_input in (False, True)]
-    )
+    rows = [pickle.dumps((reads_input,)) for reads_input in (False, True)]
+
+    outcomes, _ = run_chunk(lambda: (function, (), {}), rows)
+
     assert [succeeded for succeeded, _ in outcomes] == [True]
 
 
@@ -82,6 +86,7 @@ async def test_unreadable_input_does_not_consume_free_attempts(tmp_path: Path) -
             assert report.outcome is AttemptOutcome.NOT_STARTED
             assert code_of(report.reason) == ReasonCode.INPUT_UNREADABLE
 
+        # All earlier attempts waited for input, so a disk error still gets a free attempt.
         harness.store.pending_errors = [StorageError("no space")]
         task = replace(
             make_assignment(4, "shell", "true"),

@@ -47,16 +47,18 @@ def test_usage_includes_children_and_counts_shared_pages_once(slot: subprocess.P
         return meter.measure(read_trees([SlotProcesses(slot.pid)])[slot.pid], now_ms)
 
     slot.stdout.readline()
-    assert measure(0) is None
+    assert measure(now_ms=0) is None  # a rate needs two samples
 
     slot.stdin.write(b"\n")
     slot.stdout.readline()
-    busy, idle = measure(100), measure(1_100)
+    busy = measure(now_ms=100)
+    idle = measure(now_ms=1_100)
+
     assert busy is not None
     assert idle is not None
     busy_millicores, memory_bytes = busy
     idle_millicores, _ = idle
-    assert busy_millicores >= 700
+    assert busy_millicores >= 700  # nominally 1,000: 0.1 s of CPU time in 100 ms
     assert idle_millicores < 70
     assert 50 * MIB < memory_bytes < 100 * MIB
 

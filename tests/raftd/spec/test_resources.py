@@ -23,9 +23,8 @@ def test_parse_memory_size(text: str, mib: int) -> None:
 def test_rounding_adds_at_most_one_eighth_and_is_idempotent(mib: int) -> None:
     rounded = rounded_up(mib)
     assert mib <= rounded <= mib * 9 / 8
-    assert rounded_up(parse_memory_mib(format_memory(rounded))) == rounded, (
-        "the displayed size must round-trip"
-    )
+    # The displayed size parses back to the same rounded size.
+    assert rounded_up(parse_memory_mib(format_memory(rounded))) == rounded
 
 
 def test_rounding_yields_few_distinct_sizes() -> None:
@@ -35,11 +34,17 @@ def test_rounding_yields_few_distinct_sizes() -> None:
 @pytest.mark.parametrize(
     "resources",
     [
-        Resources(-1), Resources(1 << 40), Resources(0, 1500), Resources(0, -1000), Resources(0, -1),
-        Resources(limits=(("db", 0),)), Resources(limits=(("", 1),)), Resources(limits=(("\x1b", 1),)),
-        Resources(limits=(("db", 1), ("db", 2))),
+        pytest.param(Resources(memory_mib=-1), id="negative memory"),
+        pytest.param(Resources(memory_mib=1 << 40), id="too much memory"),
+        pytest.param(Resources(milli_gpus=1500), id="fraction above one GPU"),
+        pytest.param(Resources(milli_gpus=-1000), id="negative GPUs"),
+        pytest.param(Resources(milli_gpus=-1), id="negative GPU fraction"),
+        pytest.param(Resources(limits=(("db", 0),)), id="zero limit"),
+        pytest.param(Resources(limits=(("", 1),)), id="unnamed limit"),
+        pytest.param(Resources(limits=(("\x1b", 1),)), id="control character"),
+        pytest.param(Resources(limits=(("db", 1), ("db", 2))), id="duplicate limit"),
     ],
-)  # fmt: skip
+)
 def test_invalid_resource_request_is_rejected(resources: Resources) -> None:
     world = SchedulerWorld(["n1"])
     assert isinstance(world.propose(submission("r", TaskSpec("noop", resources=resources))), Rejection)

@@ -13,8 +13,8 @@ from tests.verification.sim.disk import SimulatedDisk
 CLUSTER_ID = 0xC1
 STORE_ID = 0x51
 SEGMENT_BYTES = 4096
-BOOTSTRAP = Entry(1, 1, EntryType.CONFIGURATION, b"bootstrap")
-BOOTSTRAP_HARD_STATE = HardState(1, 0, 1)
+BOOTSTRAP = Entry(term=1, index=1, type=EntryType.CONFIGURATION, data=b"bootstrap")
+BOOTSTRAP_HARD_STATE = HardState(term=1, vote=0, commit=1)
 
 
 def entry(index: int, term: int = 1, data: bytes | None = None) -> Entry:
@@ -74,17 +74,20 @@ def reopen(
 Step = tuple[HardState | None, tuple[Entry, ...]]
 
 WORKLOAD: tuple[Step, ...] = (
-    (HardState(2, 7, 1), ()),
-    (None, (entry(2, 2), entry(3, 2), entry(4, 2))),
+    (HardState(term=2, vote=7, commit=1), ()),
+    (None, (entry(2, term=2), entry(3, term=2), entry(4, term=2))),
     # Overwrites entry 4 with whole sectors of zeros, which look like unused space.
-    (HardState(3, 0, 2), (entry(4, 3, bytes(1200)), entry(5, 3, b"x" * 700))),
-    (HardState(3, 9, 3), (entry(6, 3),)),
-    (None, (entry(7, 3, b"y" * 2000),)),  # does not fit, so the log rolls over to a new segment
-    (HardState(4, 0, 5), (entry(6, 4), entry(7, 4))),
-    (None, (entry(8, 4, b"z" * 6000),)),  # larger than a segment
-    (HardState(5, 3, 8), ()),
-    (None, (entry(9, 5, bytes(1500)),)),
-    (None, (entry(10, 5), entry(11, 5))),
+    (
+        HardState(term=3, vote=0, commit=2),
+        (entry(4, term=3, data=bytes(1200)), entry(5, term=3, data=b"x" * 700)),
+    ),
+    (HardState(term=3, vote=9, commit=3), (entry(6, term=3),)),
+    (None, (entry(7, term=3, data=b"y" * 2000),)),  # does not fit, so the log rolls over to a new segment
+    (HardState(term=4, vote=0, commit=5), (entry(6, term=4), entry(7, term=4))),
+    (None, (entry(8, term=4, data=b"z" * 6000),)),  # larger than a segment
+    (HardState(term=5, vote=3, commit=8), ()),
+    (None, (entry(9, term=5, data=bytes(1500)),)),
+    (None, (entry(10, term=5), entry(11, term=5))),
 )
 """Writes for crash tests: votes, replaced entries, new segments, a very large entry, and sectors of zeros."""
 

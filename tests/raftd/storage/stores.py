@@ -14,7 +14,7 @@ from tests.raftd.storage.logs import BOOTSTRAP, BOOTSTRAP_HARD_STATE, CLUSTER_ID
 from tests.verification.sim.disk import SimulatedDisk
 
 SEGMENT_BYTES = 4096
-VOTERS = Configuration((1, 2, 3), (4,), (1, 2))
+VOTERS = Configuration(voters=(1, 2, 3), learners=(4,), outgoing=(1, 2))
 BODY = bytes(range(256)) * 40
 
 

@@ -23,33 +23,44 @@ from tests.verification.sim.disk import Choose, SimulatedCrash, SimulatedDisk
 
 def compaction_workload(store: Store) -> None:
     """Vote, append, truncate, change segments, compact, install a snapshot, and compact again."""
-    store.append(HardState(2, 7, 1))
-    store.append(None, *(entry(index, 2, b"a" * 900) for index in range(2, 6)))
-    store.append(HardState(2, 7, 3), entry(6, 2, b"b" * 900), entry(7, 2, b"c" * 1500))
-    store.append(HardState(3, 0, 3), entry(5, 3, b"d" * 900), entry(6, 3), entry(7, 3, b"e" * 1800))
-    store.append(HardState(3, 0, 7), entry(8, 3, b"f" * 1500))
-    store.take_snapshot(7, 3)
-    store.append(None, entry(9, 3, b"g" * 3000))
-    store.take_snapshot(8, 3)
-    store.append(None, *(entry(index, 3, b"h" * 1200) for index in range(10, 14)))
-    store.receive_snapshot(20, 4, HardState(4, 9, 20), entry(21, 4, b"i" * 600))
-    store.append(HardState(4, 9, 21), entry(22, 4, b"j" * 2500))
-    store.append(None, entry(23, 4, b"k" * 2500))
-    store.take_snapshot(21, 4)
-    store.append(HardState(5, 0, 23))
+    store.append(HardState(term=2, vote=7, commit=1))
+    store.append(None, *(entry(index, term=2, data=b"a" * 900) for index in range(2, 6)))
+    store.append(
+        HardState(term=2, vote=7, commit=3),
+        entry(6, term=2, data=b"b" * 900),
+        entry(7, term=2, data=b"c" * 1500),
+    )
+    store.append(
+        HardState(term=3, vote=0, commit=3),
+        entry(5, term=3, data=b"d" * 900),
+        entry(6, term=3),
+        entry(7, term=3, data=b"e" * 1800),
+    )
+    store.append(HardState(term=3, vote=0, commit=7), entry(8, term=3, data=b"f" * 1500))
+    store.take_snapshot(index=7, term=3)
+    store.append(None, entry(9, term=3, data=b"g" * 3000))
+    store.take_snapshot(index=8, term=3)
+    store.append(None, *(entry(index, term=3, data=b"h" * 1200) for index in range(10, 14)))
+    store.receive_snapshot(20, 4, HardState(term=4, vote=9, commit=20), entry(21, term=4, data=b"i" * 600))
+    store.append(HardState(term=4, vote=9, commit=21), entry(22, term=4, data=b"j" * 2500))
+    store.append(None, entry(23, term=4, data=b"k" * 2500))
+    store.take_snapshot(index=21, term=4)
+    store.append(HardState(term=5, vote=0, commit=23))
 
 
 def full_disk_workload(store: Store) -> None:
     """Fill several segments with uncommitted entries, replace them by a shorter tail, and install a snapshot."""
-    store.append(HardState(2, 7, 1), entry(2, 2), entry(3, 2))
-    store.append(None, *(entry(index, 2, b"a" * 900) for index in range(4, 7)))
-    store.append(None, *(entry(index, 2, b"b" * 900) for index in range(7, 10)))
-    store.append(None, *(entry(index, 2, b"c" * 900) for index in range(10, 13)))
-    store.append(HardState(3, 0, 3), entry(8, 3, b"d" * 3000))
-    store.append(None, entry(9, 3, b"e" * 3000))
+    store.append(HardState(term=2, vote=7, commit=1), entry(2, term=2), entry(3, term=2))
+    store.append(None, *(entry(index, term=2, data=b"a" * 900) for index in range(4, 7)))
+    store.append(None, *(entry(index, term=2, data=b"b" * 900) for index in range(7, 10)))
+    store.append(None, *(entry(index, term=2, data=b"c" * 900) for index in range(10, 13)))
+    store.append(HardState(term=3, vote=0, commit=3), entry(8, term=3, data=b"d" * 3000))
+    store.append(None, entry(9, term=3, data=b"e" * 3000))
     # The entry after this snapshot is larger than the preallocated segment.
-    store.receive_snapshot(20, 4, HardState(4, 9, 20), entry(21, 4, b"f" * 5000), full=True)
-    store.append(HardState(5, 0, 21))
+    store.receive_snapshot(
+        20, 4, HardState(term=4, vote=9, commit=20), entry(21, term=4, data=b"f" * 5000), full=True
+    )
+    store.append(HardState(term=5, vote=0, commit=21))
 
 
 Workload = Callable[[Store], None]
@@ -75,7 +86,9 @@ def test_crash_at_any_step_preserves_acknowledged_data(workload: Workload) -> No
     final_disk, _, first_step = run_until_crash(None, workload)
     compacted_count = 0
     for step in range(first_step, final_disk.step_count + 1):
-        pending = run_until_crash(step, workload)[0].pending_sectors()
+        crashed_disk, _, _ = run_until_crash(step, workload)
+        pending = crashed_disk.pending_sectors()
+        # Combine the surviving sectors with none, half or all of the unsynced directory changes.
         outcomes: list[tuple[Choose, Callable[[int], int]]] = [
             (keep_sector, keep_names)
             for keep_sector in list(surviving_sectors(pending, step))[: 4 * EFFORT]
@@ -111,25 +124,26 @@ def open_despite_full_disk(disk: SimulatedDisk) -> DataDirectory:
 def assert_usable(disk: SimulatedDisk, directory: DataDirectory) -> None:
     """Assert that the store can be appended to and reopened."""
     recovered = directory.recovered
-    new_entry = entry(recovered.last_index + 1, 9, b"more")
-    hard_state = HardState(9, 1, recovered.hard_state.commit)
+    new_entry = entry(recovered.last_index + 1, term=9, data=b"more")
+    hard_state = HardState(term=9, vote=1, commit=recovered.hard_state.commit)
     directory.log.append(hard_state, (new_entry,), sync=True)
     disk.power_off()
     reopened = open_store(disk).recovered
     assert reopened.hard_state == hard_state
     assert reopened.entries == [*recovered.entries, new_entry]
-    assert (reopened.base_index, reopened.base_term) == (recovered.base_index, recovered.base_term)
+    assert reopened.base_index == recovered.base_index
+    assert reopened.base_term == recovered.base_term
 
 
 def test_snapshot_round_trips_content_and_configuration() -> None:
     disk = new_disk()
     store = Store(disk)
-    store.append(HardState(2, 0, 1), entry(2, 2), entry(3, 2))
-    store.take_snapshot(3, 2)
+    store.append(HardState(term=2, vote=0, commit=1), entry(2, term=2), entry(3, term=2))
+    store.take_snapshot(index=3, term=2)
     disk.power_off()
 
     snapshots = open_store(disk).snapshots
-    assert snapshots.newest == Snapshot(3, 2, VOTERS, len(BODY))
+    assert snapshots.newest == Snapshot(index=3, term=2, configuration=VOTERS, size_bytes=len(BODY))
     reader = snapshots.open(snapshots.newest)
     assert b"".join(iter(lambda: reader.read(700), b"")) == BODY
     assert reader.snapshot.configuration == VOTERS
@@ -138,13 +152,13 @@ def test_snapshot_round_trips_content_and_configuration() -> None:
 
 def test_open_snapshot_stays_readable_after_removal() -> None:
     store = Store(new_disk())
-    store.append(HardState(2, 0, 1), entry(2, 2), entry(3, 2))
-    store.take_snapshot(2, 2)
+    store.append(HardState(term=2, vote=0, commit=1), entry(2, term=2), entry(3, term=2))
+    store.take_snapshot(index=2, term=2)
     old = store.directory.snapshots.newest
     assert old is not None
     reader = store.directory.snapshots.open(old)
 
-    store.take_snapshot(3, 2)
+    store.take_snapshot(index=3, term=2)
     assert b"".join(iter(lambda: reader.read(4000), b"")) == BODY
     with pytest.raises(SnapshotGone):
         store.directory.snapshots.open(old)
@@ -152,11 +166,13 @@ def test_open_snapshot_stays_readable_after_removal() -> None:
 
 def test_older_snapshot_cannot_replace_newer() -> None:
     store = Store(new_disk())
-    store.append(HardState(2, 0, 1), entry(2, 2), entry(3, 2))
-    stale_writer = write_snapshot(store.directory, 2, 2)
-    store.take_snapshot(3, 2)
+    store.append(HardState(term=2, vote=0, commit=1), entry(2, term=2), entry(3, term=2))
+    stale_writer = write_snapshot(store.directory, index=2, term=2)
+    store.take_snapshot(index=3, term=2)
+
     with pytest.raises(ValueError, match="older than snapshot 3"):
         store.directory.snapshots.publish(stale_writer)
+
     stale_writer.abort()
     stale_writer.abort()  # idempotent
     assert not [name for name in store.disk.listdir("/data/snapshots") if name.endswith(".tmp")]
@@ -165,7 +181,7 @@ def test_older_snapshot_cannot_replace_newer() -> None:
 def test_startup_removes_unfinished_snapshot() -> None:
     disk = new_disk()
     store = Store(disk)
-    store.directory.snapshots.begin(1, 1, VOTERS, received=True).write(b"half")
+    store.directory.snapshots.begin(index=1, term=1, configuration=VOTERS, received=True).write(b"half")
     disk.kill_process()
     assert open_store(disk).snapshots.newest is None
     assert disk.listdir("/data/snapshots") == []
@@ -187,14 +203,14 @@ def snapshot_path(disk: SimulatedDisk) -> str:
 def test_bit_flip_in_snapshot_is_detected() -> None:
     disk = make_compacted_disk()
     path = snapshot_path(disk)
-    for bit in range(0, len(disk.read(path)) * 8, 101):
+    for bit in range(0, len(disk.read(path)) * 8, 101):  # an odd step reaches every bit position
         disk.flip_bit(path, bit)
         with pytest.raises(CorruptStore) as exc_info:
             open_store(disk)
         assert exc_info.value.file == path
         disk.kill_process()
         disk.flip_bit(path, bit)
-    assert open_store(disk).recovered.last_index == 23
+    assert open_store(disk).recovered.last_index == 23  # the workload's last entry
 
 
 def truncated_lengths(length: int) -> Iterator[int]:
@@ -224,8 +240,8 @@ def test_compacted_log_without_snapshot_is_corrupt() -> None:
 def test_log_ending_before_local_snapshot_is_corrupt() -> None:
     disk = new_disk()
     store = Store(disk)
-    store.append(HardState(2, 0, 1), entry(2, 2))
-    writer = write_snapshot(store.directory, 9, 2)
+    store.append(HardState(term=2, vote=0, commit=1), entry(2, term=2))
+    writer = write_snapshot(store.directory, index=9, term=2)
     store.directory.snapshots.publish(writer)
     disk.power_off()
     with pytest.raises(CorruptStore, match="which ends at 2"):
@@ -235,43 +251,46 @@ def test_log_ending_before_local_snapshot_is_corrupt() -> None:
 def test_received_snapshot_replaces_conflicting_log() -> None:
     disk = new_disk()
     store = Store(disk)
-    store.append(HardState(3, 5, 1), entry(2, 2), entry(3, 2), entry(4, 2))
-    store.directory.snapshots.publish(write_snapshot(store.directory, 3, 3, received=True))
+    store.append(HardState(term=3, vote=5, commit=1), entry(2, term=2), entry(3, term=2), entry(4, term=2))
+    store.directory.snapshots.publish(write_snapshot(store.directory, index=3, term=3, received=True))
     disk.power_off()
 
     directory = open_store(disk)
-    assert (directory.recovered.base_index, directory.recovered.base_term) == (3, 3)
+    assert directory.recovered.base_index == 3
+    assert directory.recovered.base_term == 3
     assert directory.recovered.entries == []
-    assert directory.recovered.hard_state == HardState(3, 5, 3)
+    assert directory.recovered.hard_state == HardState(term=3, vote=5, commit=3)
     assert reopen_store(disk).recovered == replace(directory.recovered, torn_tail=None)
 
 
 def test_joining_store_starts_with_empty_log() -> None:
     disk = SimulatedDisk()
-    init_directory("/data", Identity(CLUSTER_ID, 6, "n6"), HardState(0, 0, 0), (), fs=disk)
+    init_directory(
+        "/data", Identity(CLUSTER_ID, store_id=6, name="n6"), HardState(term=0, vote=0, commit=0), (), fs=disk
+    )
     directory = open_store(disk)
     assert directory.recovered.entries == []
     assert directory.recovered.last_index == 0
-    directory.log.append(HardState(2, 0, 0), (BOOTSTRAP, entry(2, 2)), sync=True)
+    directory.log.append(HardState(term=2, vote=0, commit=0), (BOOTSTRAP, entry(2, term=2)), sync=True)
     assert reopen_store(disk).recovered.last_index == 2
 
 
 def test_current_segment_is_never_removed() -> None:
     store = Store(new_disk())
-    store.append(HardState(2, 0, 1), *(entry(index, 2) for index in range(2, 9)))
-    store.take_snapshot(8, 2)
+    store.append(HardState(term=2, vote=0, commit=1), *(entry(index, term=2) for index in range(2, 9)))
+    store.take_snapshot(index=8, term=2)
     assert len([name for name in store.disk.listdir("/data/log") if name.endswith(".wal")]) == 1
     assert reopen_store(store.disk).recovered.base_index == 0
 
 
 def test_append_can_be_retried_after_full_disk() -> None:
     store = Store(new_disk())
-    store.append(HardState(2, 0, 1), entry(2, 2, b"x" * 1200))
+    store.append(HardState(term=2, vote=0, commit=1), entry(2, term=2, data=b"x" * 1200))
 
     # A freshly opened log has no preallocated segment, so the next large entry needs free space.
     store.directory = reopen_store(store.disk)
     store.disk.free_bytes = 100
-    large = entry(3, 2, b"y" * 3000)
+    large = entry(3, term=2, data=b"y" * 3000)
     for _ in range(2):
         with pytest.raises(StorageFull):
             store.directory.log.append(None, (large,), sync=True)
@@ -280,8 +299,8 @@ def test_append_can_be_retried_after_full_disk() -> None:
         assert "next.tmp" not in store.disk.listdir("/data/log")
 
     # A small record still fits into the current segment.
-    store.next = store.acknowledged.after(HardState(3, 0, 1), ())
-    store.directory.log.append(HardState(3, 0, 1), (), sync=True)
+    store.next = store.acknowledged.after(HardState(term=3, vote=0, commit=1), ())
+    store.directory.log.append(HardState(term=3, vote=0, commit=1), (), sync=True)
     store._acknowledge()
 
     store.disk.free_bytes = None
@@ -293,28 +312,39 @@ def test_append_can_be_retried_after_full_disk() -> None:
 def test_failed_snapshot_write_does_not_affect_log() -> None:
     store = Store(new_disk())
     store.disk.free_bytes = 500
-    writer = store.directory.snapshots.begin(1, 1, VOTERS, received=False)
+    writer = store.directory.snapshots.begin(index=1, term=1, configuration=VOTERS, received=False)
     with pytest.raises(StorageFull, match="no space for the snapshot of entry 1 in /data/snapshots"):
         writer.write(BODY)
     writer.abort()
 
     store.disk.fail_on = lambda operation, _: errno.EIO if operation == "write" else 0
     with pytest.raises(StorageFailed, match="Input/output"):
-        store.directory.snapshots.begin(1, 1, VOTERS, received=False)
+        store.directory.snapshots.begin(index=1, term=1, configuration=VOTERS, received=False)
 
     store.disk.fail_on = None
     assert store.disk.listdir("/data/snapshots") == []
-    store.directory.log.append(HardState(2, 0, 1), (), sync=True)
+    store.directory.log.append(HardState(term=2, vote=0, commit=1), (), sync=True)
 
 
-def test_log_store_compact_and_restore() -> None:
-    log = LogStore([entry(index, index) for index in range(1, 8)])
+def test_log_store_compaction_keeps_term_of_last_removed_entry() -> None:
+    log = LogStore([entry(index, term=index) for index in range(1, 8)])
     log.compact(5)
-    assert (log.first_index, log.last_index, log.term(5), log.term(6)) == (6, 7, 5, 6)
+    assert log.first_index == 6
+    assert log.last_index == 7
+    assert log.term(5) == 5
+    assert log.term(6) == 6
     with pytest.raises(IndexError):
         log.compact(5)
 
-    log.restore(20, 9)
-    assert (log.first_index, log.last_index, log.term(20)) == (21, 20, 9)
-    log.append([entry(21, 9)])
-    assert log.entry(21) == entry(21, 9)
+
+def test_log_store_continues_after_restored_snapshot() -> None:
+    log = LogStore([entry(index, term=index) for index in range(1, 8)])
+    log.compact(5)
+
+    log.restore(index=20, term=9)
+    assert log.first_index == 21
+    assert log.last_index == 20
+    assert log.term(20) == 9
+
+    log.append([entry(21, term=9)])
+    assert log.entry(21) == entry(21, term=9)

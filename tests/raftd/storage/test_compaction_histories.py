@@ -27,8 +27,11 @@ class Step:
 
     action: str
     depth: int
+    """The distance, in entries, from the end of the log or from the commit index."""
     sizes: tuple[int, ...]
+    """The payload size of each new entry."""
     keep: int
+    """How many entries to retain before a snapshot, or to commit after a received one."""
     crash: int | None
     """The disk operation to crash before, or None."""
     crash_seed: int
@@ -107,13 +110,15 @@ class History:
 
     def power_off(self, rng: random.Random) -> None:
         survival_rate = rng.random()
-        self.disk.power_off(lambda _: rng.random() < survival_rate, lambda count: rng.randint(0, count))
+        self.disk.power_off(
+            choose=lambda _: rng.random() < survival_rate, names=lambda count: rng.randint(0, count)
+        )
 
     # One method per `Step.action`.
 
     def append(self, step: Step) -> None:
         """Append a leader's entries, and commit some of the earlier ones."""
-        last = self.model.last[0]
+        last, _ = self.model.last
         current = self.model.hard_state
         entries = self.entries(last + 1, current.term, step)
         end = last + len(entries)
@@ -123,13 +128,16 @@ class History:
     def replace(self, step: Step) -> None:
         """Replace an uncommitted tail by the entries of a new leader."""
         current = self.model.hard_state
-        first = max(current.commit, self.model.last[0] - step.depth) + 1
+        last, _ = self.model.last
+        first = max(current.commit, last - step.depth) + 1
         term = current.term + 1
-        self.store.append(HardState(term, 0, current.commit), *self.entries(first, term, step))
+        self.store.append(
+            HardState(term=term, vote=0, commit=current.commit), *self.entries(first, term, step)
+        )
 
     def vote(self, step: Step) -> None:
         current = self.model.hard_state
-        self.store.append(HardState(current.term + 1, step.depth + 1, current.commit))
+        self.store.append(HardState(term=current.term + 1, vote=step.depth + 1, commit=current.commit))
 
     def take_snapshot(self, step: Step) -> None:
         """Take a snapshot of committed entries, and compact the log up to it or to an earlier entry."""
@@ -149,10 +157,12 @@ class History:
         index = current.commit + 1 + step.depth
         term = current.term + 1
         entries = self.entries(index + 1, term, step)
-        hard_state = HardState(term, 0, index + step.keep % (len(entries) + 1))
+        committed_count = step.keep % (len(entries) + 1)
+        hard_state = HardState(term=term, vote=0, commit=index + committed_count)
         self.store.receive_snapshot(index, term, hard_state, *entries, full=step.crash_seed % 2 == 0)
 
     def restart(self, step: Step) -> None:
+        """Restart after a clean shutdown or, for half of the steps, after a power failure."""
         if step.depth % 2:
             self.store.directory.log.close()
             self.disk.kill_process()
@@ -165,7 +175,7 @@ class History:
 
     @staticmethod
     def entries(first: int, term: int, step: Step) -> list[Entry]:
-        return [entry(first + number, term, b"d" * size) for number, size in enumerate(step.sizes)]
+        return [entry(first + number, term=term, data=b"d" * size) for number, size in enumerate(step.sizes)]
 
 
 @pytest.mark.ci

@@ -58,15 +58,22 @@ def open_directory(path: Path | str, fs: SimulatedDisk | None = None) -> DataDir
     return DataDirectory.open(str(path), fs=fs, segment_bytes=SEGMENT_BYTES)
 
 
+def even_sectors(sector: int) -> bool:
+    return sector % 2 == 0
+
+
 def test_store_content_survives_reopen(tmp_path: Path) -> None:
     path = tmp_path / "a" / "n1"
     init(path)
     first = DataDirectory.open(str(path), name="n1", cluster_id=CLUSTER_ID, segment_bytes=SEGMENT_BYTES)
-    assert (first.identity, first.incarnation) == (IDENTITY, 1)
+    assert first.identity == IDENTITY
+    assert first.incarnation == 1
     assert content(first.recovered) == BOOTSTRAP_CONTENT
 
     for index in range(2, 40):
-        first.log.append(HardState(1, 0, index), [entry(index, 1, b"d" * 300)], sync=True)
+        first.log.append(
+            HardState(term=1, vote=0, commit=index), [entry(index, term=1, data=b"d" * 300)], sync=True
+        )
         first.log.preallocate_step()
     assert first.next_incarnation() == 2
     first.log.close()
@@ -93,11 +100,14 @@ def test_segments_are_private_and_not_sparse(tmp_path: Path) -> None:
 def test_lock_error_reports_holder_pid(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     init(path)
-    program = (
-        "import sys; from raftd.storage.directory import DataDirectory\n"
-        f"d = DataDirectory.open({str(path)!r}, segment_bytes={SEGMENT_BYTES})\n"
-        "print('open', flush=True); sys.stdin.read()"
-    )
+    program = f"""
+import sys
+from raftd.storage.directory import DataDirectory
+
+directory = DataDirectory.open({str(path)!r}, segment_bytes={SEGMENT_BYTES})
+print("open", flush=True)
+sys.stdin.read()
+"""
     holder = subprocess.Popen(
         [sys.executable, "-c", program],
         stdin=subprocess.PIPE,
@@ -161,11 +171,18 @@ def test_init_never_overwrites_files(tmp_path: Path) -> None:
     (tmp_path / "n1" / "thesis.tex").write_text("x")
     with pytest.raises(AlreadyInitialised, match=r"thesis\.tex"):
         init(tmp_path / "n1")
+
+
+def test_init_rejects_existing_store(tmp_path: Path) -> None:
     init(tmp_path / "n2")
     with pytest.raises(AlreadyInitialised, match="node n1, store"):
         init(tmp_path / "n2")
+
+
+def test_init_fails_if_path_is_a_file(tmp_path: Path) -> None:
+    (tmp_path / "thesis.tex").write_text("x")
     with pytest.raises(StorageFailed):
-        init(tmp_path / "n1" / "thesis.tex")
+        init(tmp_path / "thesis.tex")
 
 
 def test_store_without_identity_is_not_opened_or_overwritten(tmp_path: Path) -> None:
@@ -177,7 +194,14 @@ def test_store_without_identity_is_not_opened_or_overwritten(tmp_path: Path) -> 
         init(tmp_path / "n1")
 
 
-@pytest.mark.parametrize(("name", "cluster_id"), [("n2", None), (None, 0xBAD), ("n2", CLUSTER_ID)])
+@pytest.mark.parametrize(
+    ("name", "cluster_id"),
+    [
+        pytest.param("n2", None, id="other node"),
+        pytest.param(None, 0xBAD, id="other cluster"),
+        pytest.param("n2", CLUSTER_ID, id="other node of same cluster"),
+    ],
+)
 def test_directory_of_other_node_or_cluster_is_rejected(
     tmp_path: Path, name: str | None, cluster_id: int | None
 ) -> None:
@@ -250,7 +274,7 @@ def test_copy_restored_in_place_is_detected(tmp_path: Path, stopped: bool) -> No
 def test_path_derived_inodes_are_not_mistaken_for_copy() -> None:
     class PathInodeDisk(SimulatedDisk):
         def inode(self, path: str) -> Inode:
-            return Inode(crc32(path.encode()), 0)
+            return Inode(number=crc32(path.encode()), version=0)
 
     disk = PathInodeDisk()
     init("/n1", disk)
@@ -268,7 +292,8 @@ def test_renamed_directory_is_accepted(tmp_path: Path) -> None:
 def test_bit_flip_in_metadata_file_is_detected(file: str) -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    open_directory("/n1", disk).starts.record(2, Start(5, 77))
+    open_directory("/n1", disk).starts.record(store_id=2, start=Start(incarnation=5, start_id=77))
+
     for bit in range(len(disk.read(f"/n1/{file}")) * 8):
         if disk.read(f"/n1/{file}")[bit // 8] == ord("\n"):
             continue
@@ -279,14 +304,18 @@ def test_bit_flip_in_metadata_file_is_detected(file: str) -> None:
         disk.flip_bit(f"/n1/{file}", bit)
 
 
-def test_missing_or_foreign_incarnation_file_is_corrupt(tmp_path: Path) -> None:
+def test_foreign_incarnation_file_is_corrupt(tmp_path: Path) -> None:
     init(tmp_path / "n1")
-    init(tmp_path / "n2", identity=Identity(CLUSTER_ID, 0x99, "n2"))
+    init(tmp_path / "n2", identity=Identity(CLUSTER_ID, store_id=0x99, name="n2"))
     counter = tmp_path / "n1" / "incarnation.json"
     counter.write_bytes((tmp_path / "n2" / "incarnation.json").read_bytes())
     with pytest.raises(CorruptStore, match="belongs to another store"):
         open_directory(tmp_path / "n1")
-    counter.unlink()
+
+
+def test_missing_incarnation_file_is_corrupt(tmp_path: Path) -> None:
+    init(tmp_path / "n1")
+    (tmp_path / "n1" / "incarnation.json").unlink()
     with pytest.raises(CorruptStore, match="missing"):
         open_directory(tmp_path / "n1")
 
@@ -299,12 +328,17 @@ def test_unknown_format_is_rejected(tmp_path: Path) -> None:
     fields.update(format=99, version="12.3.4")
     fields["checksum"] = f"{crc32(json.dumps(fields, sort_keys=True).encode()):08x}"
     path.write_text(json.dumps(fields))
+
     with pytest.raises(IncompatibleVersion, match=r"identity.json has format 99 of raftd 12\.3\.4; raftd \d"):
         open_directory(tmp_path / "n1")
 
 
-@pytest.mark.parametrize("survivors", ["none", "half", "all"])
-def test_init_is_atomic_across_crashes(survivors: str) -> None:
+@pytest.mark.parametrize(
+    "surviving_names",
+    [lambda _: 0, lambda count: count // 2, lambda count: count],
+    ids=["none", "half", "all"],
+)
+def test_init_is_atomic_across_crashes(surviving_names: Callable[[int], int]) -> None:
     outcomes = set()
     finished = False
     step = 0
@@ -316,8 +350,7 @@ def test_init_is_atomic_across_crashes(survivors: str) -> None:
             finished = True
         except SimulatedCrash:
             pass
-        names = {"none": lambda n: 0, "half": lambda n: n // 2, "all": lambda n: n}[survivors]
-        disk.power_off(lambda n: n % 2 == 0, names)
+        disk.power_off(even_sectors, surviving_names)
 
         try:
             directory = open_directory("/data/n1", disk)
@@ -329,14 +362,15 @@ def test_init_is_atomic_across_crashes(survivors: str) -> None:
             assert open_directory("/data/n1", disk).identity.store_id == STORE_ID + 1
         else:
             outcomes.add("complete")
-            assert (directory.identity, content(directory.recovered)) == (IDENTITY, BOOTSTRAP_CONTENT)
+            assert directory.identity == IDENTITY
+            assert content(directory.recovered) == BOOTSTRAP_CONTENT
             directory.close()
             with pytest.raises(AlreadyInitialised):
                 init("/data/n1", disk)
         step += 1
 
     assert outcomes == {"none", "complete"}
-    assert step > 15
+    assert step > 15, "too few crash points were tested"
 
 
 def test_incarnation_never_repeats_after_crash() -> None:
@@ -351,12 +385,17 @@ def test_incarnation_never_repeats_after_crash() -> None:
             incarnations.append(directory.next_incarnation())
         except SimulatedCrash:
             pass
-        disk.power_off(lambda n: n % 2 == 0, (lambda count: count) if steps % 2 else (lambda _: 0))
+        # Unsynced directory operations survive every second crash.
+        if steps % 2:
+            disk.power_off(choose=even_sectors, names=lambda count: count)
+        else:
+            disk.power_off(choose=even_sectors, names=lambda _: 0)
+
     assert len(incarnations) > 20
     assert incarnations == sorted(set(incarnations))
 
 
-@pytest.mark.parametrize("surviving_names", [0, 1, 99])
+@pytest.mark.parametrize("surviving_names", [0, 1, 99], ids=["none", "one", "all"])
 def test_announced_start_ids_survive_crash_during_startup(surviving_names: int) -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
@@ -368,13 +407,13 @@ def test_announced_start_ids_survive_crash_during_startup(surviving_names: int) 
             sent.append(Start(directory.incarnation, directory.start_id))
             directory.mark_stopped()
             break
-        disk.power_off(lambda n: n % 2 == 0, lambda count: min(count, surviving_names))
+        disk.power_off(choose=even_sectors, names=lambda count: min(count, surviving_names))
 
         reopened = open_directory("/n1", disk)
         assert all(start.start_id in reopened.starts.own_start_ids for start in sent)
         sent.append(Start(reopened.incarnation, reopened.start_id))
         disk.power_off()
-    assert steps > 15
+    assert steps > 15, "too few crash points were tested"
 
 
 def test_start_history_newer_than_incarnation_is_ignored() -> None:
@@ -382,8 +421,10 @@ def test_start_history_newer_than_incarnation_is_ignored() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
     later = open_directory("/n1", disk)
-    assert not StartHistory(disk, "/n1", 1).predates(Start(0, later.start_id))
-    assert StartHistory(disk, "/n1", 0).predates(Start(0, later.start_id))
+    assert not StartHistory(disk, "/n1", incarnation=1).predates(
+        Start(incarnation=0, start_id=later.start_id)
+    )
+    assert StartHistory(disk, "/n1", incarnation=0).predates(Start(incarnation=0, start_id=later.start_id))
 
 
 def test_tombstone_persists_on_full_disk() -> None:
@@ -416,9 +457,8 @@ def test_incarnation_write_does_not_undo_concurrent_tombstone() -> None:
     def on_disk_operation(operation: str, path: str) -> int:
         if (operation, path) == ("rename", "/n1/incarnation.json"):
             tombstone_thread.start()
-            tombstone_thread.join(
-                0.2
-            )  # times out, because `tombstone` waits for the lock of `next_incarnation`
+            # This times out, because `tombstone` waits for the lock that `next_incarnation` holds.
+            tombstone_thread.join(timeout=0.2)
         return errno.ENOSPC if "tombstone" in path else 0
 
     disk.fail_on = on_disk_operation
@@ -457,15 +497,14 @@ def test_next_incarnation_fails_after_close() -> None:
 
 def test_memory_directory_matches_real_interface() -> None:
     directory = MemoryDirectory(IDENTITY, BOOTSTRAP_HARD_STATE, [BOOTSTRAP])
-    assert (directory.identity, directory.incarnation, content(directory.recovered)) == (
-        IDENTITY,
-        1,
-        BOOTSTRAP_CONTENT,
-    )
-    directory.log.append(HardState(2, 0, 1), [entry(2, 2)], sync=True)
-    directory.log.append(None, [entry(2, 3), entry(3, 3)], sync=True)
+    assert directory.identity == IDENTITY
+    assert directory.incarnation == 1
+    assert content(directory.recovered) == BOOTSTRAP_CONTENT
+
+    directory.log.append(HardState(term=2, vote=0, commit=1), [entry(2, term=2)], sync=True)
+    directory.log.append(None, [entry(2, term=3), entry(3, term=3)], sync=True)
     assert content(directory.log.recovered()) == BOOTSTRAP_CONTENT.after(
-        HardState(2, 0, 1), [entry(2, 3), entry(3, 3)]
+        HardState(term=2, vote=0, commit=1), [entry(2, term=3), entry(3, term=3)]
     )
     assert directory.next_incarnation() == 2
     directory.log.close()
@@ -475,18 +514,20 @@ def test_memory_directory_matches_real_interface() -> None:
 def test_latest_start_of_each_peer_is_durable() -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
-    starts = StartHistory(disk, "/n1", 0)
-    starts.record(2, Start(5, 77))
+    starts = StartHistory(disk, "/n1", incarnation=0)
+    starts.record(store_id=2, start=Start(incarnation=5, start_id=77))
 
     disk.free_bytes = 0
     with pytest.raises(StorageFailed):
-        starts.record(3, Start(1, 88))
+        starts.record(store_id=3, start=Start(incarnation=1, start_id=88))
     disk.free_bytes = None
-    starts.record(3, Start(1, 88))
+    starts.record(store_id=3, start=Start(incarnation=1, start_id=88))
 
     disk.power_off()
-    reopened = StartHistory(disk, "/n1", 0)
-    assert [reopened.latest(store) for store in (2, 3, 4)] == [Start(5, 77), Start(1, 88), Start()]
+    reopened = StartHistory(disk, "/n1", incarnation=0)
+    assert reopened.latest(store_id=2) == Start(incarnation=5, start_id=77)
+    assert reopened.latest(store_id=3) == Start(incarnation=1, start_id=88)
+    assert reopened.latest(store_id=4) == Start()
 
 
 def test_root_of_a_fresh_volume_counts_as_empty(tmp_path: Path) -> None:

@@ -52,6 +52,7 @@ def test_lost_acknowledged_records_fail_every_startup(count: int) -> None:
     wal.acknowledge()
     disk.kill_process()
     lose_sectors(disk, count)
+
     for _ in range(2):
         with pytest.raises(LostEntries) as exc_info:
             reopen(disk)
@@ -61,23 +62,23 @@ def test_lost_acknowledged_records_fail_every_startup(count: int) -> None:
 
 def test_lost_vote_is_detected() -> None:
     disk, wal = make_log_with(2)
-    wal.append(HardState(7, 3, 0), (), sync=True)
+    wal.append(HardState(term=7, vote=3, commit=0), (), sync=True)
     wal.acknowledge()
     disk.kill_process()
-    lose_sectors(disk, 1)
+    lose_sectors(disk, count=1)
     with pytest.raises(LostEntries):
         reopen(disk)
 
 
 def test_commit_advances_mark() -> None:
     disk, wal = make_log_with(2, 3, 4, 5)
-    wal.append(HardState(1, 0, 4), (), sync=False)
+    wal.append(HardState(term=1, vote=0, commit=4), (), sync=False)
     disk.kill_process()
-    lose_sectors(disk, 1)
+    lose_sectors(disk, count=1)
     _, recovered = reopen(disk)
     assert recovered.last_index == 4, "entry 5 was neither committed nor acknowledged"
 
-    lose_sectors(disk, 1)
+    lose_sectors(disk, count=1)
     with pytest.raises(LostEntries):
         reopen(disk)
 
@@ -85,9 +86,10 @@ def test_commit_advances_mark() -> None:
 def test_log_shortened_by_overwrite_is_accepted() -> None:
     disk, wal = make_log_with(2, 3, 4, 5)
     wal.acknowledge()
-    wal.append(HardState(3, 0, 1), [entry(2, 3)], sync=True)
+    wal.append(HardState(term=3, vote=0, commit=1), [entry(2, term=3)], sync=True)
     disk.kill_process()  # the new entry 2 is not acknowledged yet
-    assert reopen(disk)[1].last_index == 2
+    _, recovered = reopen(disk)
+    assert recovered.last_index == 2
 
 
 @pytest.mark.parametrize("defect", ["missing", "torn", "empty"])
@@ -97,16 +99,21 @@ def test_invalid_mark_is_ignored_and_rewritten(defect: str) -> None:
     disk.kill_process()
     if defect == "missing":
         disk.remove(MARK_PATH)
+    elif defect == "empty":
+        disk.put(MARK_PATH, b"")
     else:
-        disk.put(MARK_PATH, b"" if defect == "empty" else disk.read(MARK_PATH)[:20] + bytes(16))
-    lose_sectors(disk, 1)
+        disk.put(MARK_PATH, disk.read(MARK_PATH)[:20] + bytes(16))
+
+    # Without a valid mark, the loss of entry 3 goes unnoticed.
+    lose_sectors(disk, count=1)
     wal, recovered = reopen(disk)
     assert recovered.last_index == 2
 
+    # The next acknowledgement rewrites the mark, so the same loss is detected.
     wal.append(None, [entry(3)], sync=True)
     wal.acknowledge()
     disk.kill_process()
-    lose_sectors(disk, 1)
+    lose_sectors(disk, count=1)
     with pytest.raises(LostEntries):
         reopen(disk)
 
@@ -131,15 +138,18 @@ def test_crash_between_log_and_mark_writes_is_safe() -> None:
     disk.crash_at = disk.step_count
     with pytest.raises(SimulatedCrash):
         wal.acknowledge()
-    disk.power_off(lambda _: True, lambda count: count)
-    assert [item.index for item in content(reopen(disk)[1]).entries] == [1, 2, 3]
+    disk.power_off(choose=lambda _: True, names=lambda count: count)
+    _, recovered = reopen(disk)
+    assert [item.index for item in content(recovered).entries] == [1, 2, 3]
 
 
 def test_preallocated_mark_is_writable_on_full_disk() -> None:
     disk, _ = make_log_with(2)
-    disk.power_off(lambda _: False, lambda count: count)  # the mark's file survives without its contents
+    # The mark's file survives without its contents.
+    disk.power_off(choose=lambda _: False, names=lambda count: count)
     wal, _ = reopen(disk)
     wal.allocate_mark()
+
     disk.free_bytes = 0
     wal.append(None, [entry(3)], sync=True)
     wal.acknowledge()

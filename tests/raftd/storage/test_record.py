@@ -35,9 +35,10 @@ OFFSET = 1024
 
 
 def make_record(*entries: Entry) -> bytes:
-    return encode_record(
+    record, _ = encode_record(
         RecordKind.ITEMS, *encode_items(None, entries), number=1, offset=OFFSET, chain=CHAIN
-    )[0]
+    )
+    return record
 
 
 def scan(record: bytes, after: bytes = bytes(2048)) -> WalRecord | EndOfLog | TornWrite | Corruption:
@@ -63,7 +64,8 @@ def test_invalid_items_raise_value_error(body: bytes, count: int) -> None:
         hard_state, entries, base = decode_items(body, count)
     except ValueError:
         return
-    assert len(encode_items(hard_state, entries, base)[0]) <= len(body)
+    encoded, _ = encode_items(hard_state, entries, base)
+    assert len(encoded) <= len(body)
 
 
 @given(entry_lists.filter(bool))
@@ -74,7 +76,7 @@ def test_record_has_no_all_zero_sector(entries: list[Entry]) -> None:
 
 
 def test_zero_filled_entry_is_torn_only_if_sector_is_missing() -> None:
-    record = make_record(entry(2, 1, bytes(2000)))
+    record = make_record(entry(2, term=1, data=bytes(2000)))
     sectors = [record[start : start + SECTOR_BYTES] for start in range(0, len(record), SECTOR_BYTES)]
     assert len(sectors) == 5
 
@@ -94,14 +96,14 @@ def test_zero_filled_entry_is_torn_only_if_sector_is_missing() -> None:
 
 
 def test_missing_sector_before_later_data_is_corrupt() -> None:
-    record = bytearray(make_record(entry(2, 1, b"d" * 2000)))
+    record = bytearray(make_record(entry(2, term=1, data=b"d" * 2000)))
     record[SECTOR_BYTES : 2 * SECTOR_BYTES] = bytes(SECTOR_BYTES)
     assert isinstance(scan(bytes(record)), TornWrite)
-    assert isinstance(scan(bytes(record), bytes(1024) + b"\1" + bytes(1023)), Corruption)
+    assert isinstance(scan(bytes(record), after=bytes(1024) + b"\1" + bytes(1023)), Corruption)
 
 
 def test_missing_first_sector_before_later_record_is_corrupt() -> None:
-    record = make_record(entry(2, 1, b"d" * 600))
+    record = make_record(entry(2, term=1, data=b"d" * 600))
     later, _ = encode_record(
         RecordKind.ITEMS,
         *encode_items(None, [entry(3)]),
@@ -109,25 +111,25 @@ def test_missing_first_sector_before_later_record_is_corrupt() -> None:
         offset=OFFSET + len(record),
         chain=CHAIN + 1,
     )
-    assert isinstance(scan(bytes(SECTOR_BYTES) + record[SECTOR_BYTES:]), TornWrite)
-    assert isinstance(
-        scan(bytes(SECTOR_BYTES) + record[SECTOR_BYTES:], later + bytes(SECTOR_BYTES)), Corruption
-    )
-    assert isinstance(scan(bytes(len(record)), later + bytes(SECTOR_BYTES)), Corruption)
+    without_first_sector = bytes(SECTOR_BYTES) + record[SECTOR_BYTES:]
+
+    assert isinstance(scan(without_first_sector), TornWrite)
+    assert isinstance(scan(without_first_sector, after=later + bytes(SECTOR_BYTES)), Corruption)
+    assert isinstance(scan(bytes(len(record)), after=later + bytes(SECTOR_BYTES)), Corruption)
 
 
 def test_bit_flip_is_never_mistaken_for_torn_write() -> None:
     """A flip in the length could extend the record into trailing zeros, which resemble unwritten sectors."""
-    record = make_record(entry(2, 1, bytes(600)))
+    record = make_record(entry(2, term=1, data=bytes(600)))
     for bit in range(len(record) * 8):
         flipped = bytearray(record)
         flipped[bit // 8] ^= 1 << (bit % 8)
         assert isinstance(scan(bytes(flipped)), Corruption), bit
 
 
-@pytest.mark.parametrize("shift", [-512, 512, 1024])
+@pytest.mark.parametrize("shift", [-SECTOR_BYTES, SECTOR_BYTES, 2 * SECTOR_BYTES])
 def test_record_at_wrong_offset_is_corrupt(shift: int) -> None:
-    record = make_record(entry(2, 1, b"d" * 600))
+    record = make_record(entry(2, term=1, data=b"d" * 600))
     raw = bytes(OFFSET + shift) + record + bytes(2048)
     assert isinstance(scan_record(raw, OFFSET + min(shift, 0), number=1, chain=CHAIN), Corruption)
 
@@ -139,7 +141,7 @@ def test_record_with_wrong_chain_or_number_is_corrupt() -> None:
 
 
 def test_record_exceeding_segment_is_corrupt() -> None:
-    record = make_record(entry(2, 1, b"d" * 600))
+    record = make_record(entry(2, term=1, data=b"d" * 600))
     assert isinstance(
         scan_record(bytes(OFFSET) + record[:SECTOR_BYTES], OFFSET, number=1, chain=CHAIN), Corruption
     )

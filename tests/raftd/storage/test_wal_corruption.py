@@ -9,6 +9,7 @@ import pytest
 
 from raftd.raft.types import Entry, HardState
 from raftd.storage.errors import CorruptStore, StorageFailed, StorageFull
+from raftd.storage.replay import RecoveredLog
 from raftd.storage.segment import SECTOR_BYTES
 from tests.raftd.storage.logs import (
     BOOTSTRAP_CONTENT,
@@ -40,6 +41,11 @@ def make_finished_log(store_id: int = STORE_ID) -> tuple[SimulatedDisk, LogConte
     return disk, acknowledged[-1]
 
 
+def recover(disk: SimulatedDisk) -> RecoveredLog:
+    _, recovered = reopen(disk)
+    return recovered
+
+
 def segments(disk: SimulatedDisk) -> list[str]:
     return [f"/log/{name}" for name in disk.listdir("/log") if name.endswith(".wal")]
 
@@ -53,7 +59,7 @@ def assert_corrupt(disk: SimulatedDisk) -> CorruptStore:
 def test_workload_spans_several_segments() -> None:
     disk, expected = make_finished_log()
     assert len(segments(disk)) >= 4
-    assert content(reopen(disk)[1]) == expected
+    assert content(recover(disk)) == expected
 
 
 @pytest.mark.ci
@@ -65,7 +71,7 @@ def test_bit_flip_anywhere_is_detected() -> None:
             disk.flip_bit(path, bit)
             flip_count += 1
             try:
-                actual = content(reopen(disk)[1])
+                actual = content(recover(disk))
             except CorruptStore:
                 detected_count += 1
             else:
@@ -88,7 +94,7 @@ def test_zeroed_sector_is_corrupt_unless_in_last_record() -> None:
                 continue
             disk.overwrite(path, bytes(SECTOR_BYTES), start)
             if path == last and start >= last_record_at:
-                recovered = reopen(disk)[1]
+                recovered = recover(disk)
                 assert recovered.torn_tail is not None or start == last_record_at
                 assert content(recovered) == content_before_last_step()
                 torn_count += 1
@@ -98,7 +104,7 @@ def test_zeroed_sector_is_corrupt_unless_in_last_record() -> None:
                 disk.overwrite(path, sector, start)
 
     assert torn_count >= 1
-    assert content(reopen(disk)[1]) == expected
+    assert content(recover(disk)) == expected
 
 
 def content_before_last_step() -> LogContent:
@@ -119,12 +125,14 @@ def test_torn_record_in_earlier_segment_is_corrupt() -> None:
     length = len(disk.read(second))
     disk.overwrite(second, bytes(length - 2 * SECTOR_BYTES), 2 * SECTOR_BYTES)
     error = assert_corrupt(disk)
-    assert (error.file, error.offset) == (second, SECTOR_BYTES)
+    assert error.file == second
+    assert error.offset == SECTOR_BYTES
     assert "incomplete record" in error.detail
 
 
 def test_missing_segment_is_detected() -> None:
-    for number in range(1, len(segments(make_finished_log()[0]))):
+    intact, _ = make_finished_log()
+    for number in range(1, len(segments(intact))):
         disk, _ = make_finished_log()
         disk.remove(segments(disk)[number])
         assert_corrupt(disk)
@@ -160,6 +168,7 @@ def test_swapped_segments_are_detected() -> None:
 def test_duplicate_segment_is_detected() -> None:
     disk, _ = make_finished_log()
     path = segments(disk)[1]
+    # Segments are named SEQUENCE-FIRST_INDEX.wal. The copy has the same sequence number.
     disk.put(path.replace("-0", "-1", 1), disk.read(path))
     assert "duplicate" in assert_corrupt(disk).detail
 
@@ -167,7 +176,8 @@ def test_duplicate_segment_is_detected() -> None:
 def test_appended_segment_copy_is_detected() -> None:
     disk, _ = make_finished_log()
     paths = segments(disk)
-    disk.put(f"/log/{len(paths) + 1:016x}-{12:016x}.wal", disk.read(paths[-1]))
+    next_index = 12  # the workload ends at entry 11
+    disk.put(f"/log/{len(paths) + 1:016x}-{next_index:016x}.wal", disk.read(paths[-1]))
     assert "wrong file name" in assert_corrupt(disk).detail
 
 
@@ -190,7 +200,7 @@ def test_segment_from_divergent_history_is_detected() -> None:
     other = SimulatedDisk()
     make_log(other)
     wal, _ = reopen(other)
-    changed = ((HardState(2, 8, 1), ()), *WORKLOAD[1:])
+    changed = ((HardState(term=2, vote=8, commit=1), ()), *WORKLOAD[1:])
     run_workload(wal, [BOOTSTRAP_CONTENT], changed)
     assert segments(other) == segments(disk)
 
@@ -215,6 +225,8 @@ def test_misdirected_write_is_detected(target: str) -> None:
     raw = disk.read(last)
     end = last_record_offset(disk, last) + SECTOR_BYTES
     record = raw[end - SECTOR_BYTES : end]
+
+    # Move the last record to the wrong sector.
     disk.overwrite(last, bytes(SECTOR_BYTES), end - SECTOR_BYTES)
     disk.overwrite(last, record, SECTOR_BYTES if target == "elsewhere in the log" else end + SECTOR_BYTES)
     assert assert_corrupt(disk).file == last
@@ -223,16 +235,17 @@ def test_misdirected_write_is_detected(target: str) -> None:
 def test_other_files_are_ignored() -> None:
     disk, expected = make_finished_log()
     disk.put("/log/notes.txt", b"hello")
-    assert content(reopen(disk)[1]) == expected
+    assert content(recover(disk)) == expected
     assert disk.read("/log/notes.txt") == b"hello"
 
 
 def test_error_reports_file_offset_and_hint() -> None:
     disk, _ = make_finished_log()
     path = segments(disk)[0]
-    disk.flip_bit(path, SECTOR_BYTES * 8 + 100)
+    disk.flip_bit(path, SECTOR_BYTES * 8 + 100)  # in the first record, which follows the header sector
     error = assert_corrupt(disk)
-    assert (error.file, error.offset) == (path, SECTOR_BYTES)
+    assert error.file == path
+    assert error.offset == SECTOR_BYTES
     assert path in error.message
     assert str(SECTOR_BYTES) in error.message
     assert "do not reuse this directory" in error.hint
@@ -251,11 +264,23 @@ def forge_log(*steps: tuple[HardState | None, tuple[Entry, ...]]) -> SimulatedDi
 @pytest.mark.parametrize(
     ("steps", "detail"),
     [
-        ([(HardState(2, 7, 1), ()), (HardState(2, 8, 1), ())], "second vote"),
-        ([(HardState(3, 7, 1), ()), (HardState(2, 7, 1), ())], "term or commit decreased"),
-        ([(HardState(2, 7, 5), ())], "commit is 5"),
-        ([(None, (entry(2, 4),))], "term exceeds"),
-        ([(HardState(2, 0, 2), (entry(2, 1),)), (None, (entry(2, 2),))], "replaces a committed one"),
+        pytest.param(
+            [(HardState(term=2, vote=7, commit=1), ()), (HardState(term=2, vote=8, commit=1), ())],
+            "second vote",
+            id="two votes in one term",
+        ),
+        pytest.param(
+            [(HardState(term=3, vote=7, commit=1), ()), (HardState(term=2, vote=7, commit=1), ())],
+            "term or commit decreased",
+            id="term decreases",
+        ),
+        pytest.param([(HardState(term=2, vote=7, commit=5), ())], "commit is 5", id="commit beyond log"),
+        pytest.param([(None, (entry(2, term=4),))], "term exceeds", id="entry from future term"),
+        pytest.param(
+            [(HardState(term=2, vote=0, commit=2), (entry(2, term=1),)), (None, (entry(2, term=2),))],
+            "replaces a committed one",
+            id="committed entry replaced",
+        ),
     ],
 )
 def test_raft_invariant_violation_is_corrupt(
@@ -266,8 +291,11 @@ def test_raft_invariant_violation_is_corrupt(
 
 def test_lower_term_entry_may_overwrite_uncommitted_entry() -> None:
     """Figure 7 of the paper: a new leader's entries can replace a follower's entries of a later term."""
-    disk = forge_log((HardState(3, 0, 1), (entry(2, 3),)), (HardState(4, 0, 1), (entry(2, 2), entry(3, 4))))
-    assert [item.term for item in reopen(disk)[1].entries] == [1, 2, 4]
+    disk = forge_log(
+        (HardState(term=3, vote=0, commit=1), (entry(2, term=3),)),
+        (HardState(term=4, vote=0, commit=1), (entry(2, term=2), entry(3, term=4))),
+    )
+    assert [item.term for item in recover(disk).entries] == [1, 2, 4]
 
 
 DISK_ERRORS: list[tuple[str, int]] = [("write", errno.EIO), ("sync", errno.EIO), ("write", errno.ENOSPC)]
@@ -284,9 +312,10 @@ def test_disk_error_stops_all_further_writes(operation: str, code: int) -> None:
     assert exc_info.value.errno == code
 
     steps = disk.step_count
-    for retry in (lambda: wal.append(None, [entry(3)], sync=True), wal.preallocate_step):
-        with pytest.raises(StorageFailed):
-            retry()
+    with pytest.raises(StorageFailed):
+        wal.append(None, [entry(3)], sync=True)
+    with pytest.raises(StorageFailed):
+        wal.preallocate_step()
     wal.close()
     assert disk.step_count == steps
 
@@ -304,7 +333,7 @@ def test_record_is_rewritten_on_startup_after_failed_fsync() -> None:
     _, recovered = reopen(disk)
     assert recovered.entries[-1] == entry(2)
     disk.power_off()
-    assert reopen(disk)[1].entries[-1] == entry(2)
+    assert recover(disk).entries[-1] == entry(2)
 
 
 def test_full_disk_during_preallocation_is_reported() -> None:
@@ -316,7 +345,7 @@ def test_full_disk_during_preallocation_is_reported() -> None:
     with pytest.raises(StorageFull) as exc_info:
         run_workload(wal, acknowledged)
     assert "space" in exc_info.value.hint
-    assert content(reopen(disk)[1]) == acknowledged[-1], "the log must not have changed"
+    assert content(recover(disk)) == acknowledged[-1], "the log must not have changed"
 
 
 def test_rollover_needs_no_new_file_descriptor() -> None:
@@ -328,7 +357,7 @@ def test_rollover_needs_no_new_file_descriptor() -> None:
     for index in (2, 3):
         wal.append(None, [entry(index, data=bytes(1500))], sync=True)
     assert wal.segment_sequence == 2
-    assert len(reopen(disk)[1].entries) == 3
+    assert len(recover(disk).entries) == 3
 
 
 def fail_operation(operation: str) -> Callable[[str, str], int]:

@@ -7,6 +7,8 @@ from contextlib import suppress
 import pytest
 
 from raftd.raft.types import HardState
+from raftd.storage.replay import RecoveredLog
+from raftd.storage.segment import SECTOR_BYTES
 from tests.raftd.storage.crashes import surviving_sectors
 from tests.raftd.storage.logs import (
     BOOTSTRAP_CONTENT,
@@ -48,6 +50,11 @@ def allowed_contents(acknowledged: list[LogContent]) -> list[LogContent]:
     return allowed
 
 
+def recover(disk: SimulatedDisk) -> RecoveredLog:
+    _, recovered = reopen(disk)
+    return recovered
+
+
 def all_steps() -> range:
     disk, _, first_step = run_until_crash(None)
     return range(first_step, disk.step_count + 1)
@@ -57,10 +64,11 @@ def all_steps() -> range:
 def test_crash_at_any_step_preserves_acknowledged_records(surviving_names: str) -> None:
     torn_count = 0
     for step in all_steps():
-        pending = run_until_crash(step)[0].pending_sectors()
+        crashed_disk, _, _ = run_until_crash(step)
+        pending = crashed_disk.pending_sectors()
         for keep_sector in surviving_sectors(pending, step):
             disk, acknowledged, _ = run_until_crash(step)
-            disk.power_off(keep_sector, lambda count: count if surviving_names == "all" else 0)
+            disk.power_off(choose=keep_sector, names=lambda count: count if surviving_names == "all" else 0)
             _, recovered = reopen(disk)
             assert content(recovered) in allowed_contents(acknowledged), disk.trace[-3:]
             if recovered.torn_tail is not None:
@@ -70,19 +78,20 @@ def test_crash_at_any_step_preserves_acknowledged_records(surviving_names: str) 
 
 def test_recovered_log_accepts_durable_appends() -> None:
     for step in all_steps():
-        pending = run_until_crash(step)[0].pending_sectors()
+        crashed_disk, _, _ = run_until_crash(step)
+        pending = crashed_disk.pending_sectors()
         for keep_sector in list(surviving_sectors(pending, step))[:12]:
             disk, _, _ = run_until_crash(step)
-            disk.power_off(keep_sector, lambda count: count)
+            disk.power_off(choose=keep_sector, names=lambda count: count)
             wal, recovered = reopen(disk)
             before = content(recovered)
 
             index = len(before.entries) + 1
-            new_entries = (entry(index, 9, b"m" * 900), entry(index + 1, 9))
-            hard_state = HardState(9, 1, before.hard_state.commit)
+            new_entries = (entry(index, term=9, data=b"m" * 900), entry(index + 1, term=9))
+            hard_state = HardState(term=9, vote=1, commit=before.hard_state.commit)
             wal.append(hard_state, new_entries, sync=True)
             disk.power_off()
-            assert content(reopen(disk)[1]) == before.after(hard_state, new_entries)
+            assert content(recover(disk)) == before.after(hard_state, new_entries)
 
 
 def test_recovered_records_survive_second_crash() -> None:
@@ -94,13 +103,13 @@ def test_recovered_records_survive_second_crash() -> None:
         after_restart = content(recovered)
         assert after_restart in allowed_contents(acknowledged)
         disk.power_off()
-        assert content(reopen(disk)[1]) == after_restart, disk.trace[-3:]
+        assert content(recover(disk)) == after_restart, disk.trace[-3:]
 
 
 def test_crash_during_recovery_loses_nothing() -> None:
     for step in all_steps():
         disk, acknowledged, _ = run_until_crash(step)
-        disk.power_off(lambda n: n % 2 == 0, lambda count: count)
+        disk.power_off(choose=lambda sector: sector % 2 == 0, names=lambda count: count)
 
         recovered = None
         for steps in range(20):
@@ -109,7 +118,7 @@ def test_crash_during_recovery_loses_nothing() -> None:
                 _, recovered = reopen(disk)
                 break
             except SimulatedCrash:
-                disk.power_off(lambda n: n % 2 == 1, lambda count: count)
+                disk.power_off(choose=lambda sector: sector % 2 == 1, names=lambda count: count)
         assert recovered is not None
         assert content(recovered) in allowed_contents(acknowledged)
 
@@ -118,18 +127,21 @@ def test_torn_tail_is_truncated_and_reported() -> None:
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
-    disk.crash_at = disk.step_count + 1
+    disk.crash_at = disk.step_count + 1  # between the write and its sync
     with pytest.raises(SimulatedCrash):
-        wal.append(None, [entry(2, 1, b"d" * 1200)], sync=True)
-    disk.power_off(lambda n: n == 1)
+        wal.append(None, [entry(2, term=1, data=b"d" * 1200)], sync=True)
+    disk.power_off(choose=lambda sector: sector == 1)
 
     _, recovered = reopen(disk)
     assert content(recovered) == BOOTSTRAP_CONTENT
     assert recovered.torn_tail is not None
-    assert (recovered.torn_tail.offset, recovered.torn_tail.end) == (1024, 2048)
+
+    # The header and the bootstrap entry take two sectors. Only the torn record's second sector survived.
+    assert recovered.torn_tail.offset == 2 * SECTOR_BYTES
+    assert recovered.torn_tail.end == 4 * SECTOR_BYTES
 
     disk.power_off()
-    assert reopen(disk)[1].torn_tail is None, "the removal of the torn tail must be durable"
+    assert recover(disk).torn_tail is None, "the removal of the torn tail must be durable"
 
 
 def test_log_creation_is_atomic() -> None:
@@ -140,11 +152,11 @@ def test_log_creation_is_atomic() -> None:
         with suppress(SimulatedCrash):
             make_log(disk)
             is_created = True
-        disk.power_off(lambda n: n % 2 == 0, lambda count: count)
+        disk.power_off(choose=lambda sector: sector % 2 == 0, names=lambda count: count)
 
         names = disk.listdir("/log") if disk.exists("/log") else []
         if any(name.endswith(".wal") for name in names):
-            assert content(reopen(disk)[1]) == BOOTSTRAP_CONTENT
+            assert content(recover(disk)) == BOOTSTRAP_CONTENT
         else:
             assert not is_created
     assert is_created
@@ -160,12 +172,12 @@ def test_commit_index_write_is_deferred_to_next_record() -> None:
         return sum(path.startswith("/log/") for _, path in disk.trace)
 
     before = count_log_operations()
-    wal.append(HardState(1, 0, 2), (), sync=False)
+    wal.append(HardState(term=1, vote=0, commit=2), (), sync=False)
     assert count_log_operations() == before
     wal.append(None, [entry(3)], sync=True)
     assert count_log_operations() == before + 2  # one write and one sync
     disk.power_off()
-    assert reopen(disk)[1].hard_state == HardState(1, 0, 2)
+    assert recover(disk).hard_state == HardState(term=1, vote=0, commit=2)
 
 
 def test_close_writes_deferred_commit_index() -> None:
@@ -173,10 +185,10 @@ def test_close_writes_deferred_commit_index() -> None:
     make_log(disk)
     wal, _ = reopen(disk)
     wal.append(None, [entry(2)], sync=True)
-    wal.append(HardState(1, 0, 2), (), sync=False)
+    wal.append(HardState(term=1, vote=0, commit=2), (), sync=False)
     wal.close()
     disk.power_off()
-    assert reopen(disk)[1].hard_state == HardState(1, 0, 2)
+    assert recover(disk).hard_state == HardState(term=1, vote=0, commit=2)
 
 
 def test_rollover_uses_preallocated_segment() -> None:
@@ -184,17 +196,18 @@ def test_rollover_uses_preallocated_segment() -> None:
     make_log(disk)
     wal, _ = reopen(disk)
 
+    def count_creates() -> int:
+        return sum(operation == "create" for operation, _ in disk.trace)
+
     index = 2
     creates = 0
     while wal.segment_sequence == 1:
         while wal.preallocate_step():
             pass
-        creates = sum(operation == "create" for operation, _ in disk.trace)
+        creates = count_creates()
         wal.append(None, [entry(index)], sync=True)
         index += 1
-    assert sum(operation == "create" for operation, _ in disk.trace) == creates, (
-        "the next segment must be prepared before it is needed"
-    )
+    assert count_creates() == creates, "the next segment must be prepared before it is needed"
 
 
 def test_append_after_gap_is_rejected() -> None:

@@ -30,8 +30,11 @@ from raftd.storage.identity import TOMBSTONE_FILE, Identity, replace_file
 from tests.support.read_errors import fail_stat
 from tests.support.threads import races
 
-IDENTITY = Identity(0xC1, 0xAB, "w1", worker=True)
-MEMBERS = (Member("n1", 1, "127.0.0.1:1"), Member("n2", 2**64 - 1, "[::1]:2", voter=False))
+IDENTITY = Identity(cluster_id=0xC1, store_id=0xAB, name="w1", worker=True)
+MEMBERS = (
+    Member("n1", store_id=1, address="127.0.0.1:1"),
+    Member("n2", store_id=2**64 - 1, address="[::1]:2", voter=False),
+)
 
 
 def test_reopen_increments_incarnation_and_keeps_members(tmp_path: Path) -> None:
@@ -40,19 +43,36 @@ def test_reopen_increments_incarnation_and_keeps_members(tmp_path: Path) -> None
     init_worker(path, IDENTITY, b"key")
     assert has_store(path)
 
-    first = WorkerDirectory.open(path, name="w1", cluster_id=0xC1)
-    assert (first.identity, first.incarnation, first.nodes()) == (IDENTITY, 1, ())
+    first = WorkerDirectory.open(path, name="w1", cluster_id=IDENTITY.cluster_id)
+    assert first.identity == IDENTITY
+    assert first.incarnation == 1
+    assert first.nodes() == ()
+
     first.save_nodes(MEMBERS)
     assert first.next_incarnation() == 2
-    with pytest.raises(DataDirectoryLocked):
-        WorkerDirectory.open(path)
     first.close()
 
     second = WorkerDirectory.open(path)
-    assert (second.incarnation, second.nodes()) == (3, MEMBERS)
-
-    second.tombstone("it was copied")
+    assert second.incarnation == 3
+    assert second.nodes() == MEMBERS
     second.close()
+
+
+def test_open_directory_is_locked(tmp_path: Path) -> None:
+    path = str(tmp_path / "w1")
+    init_worker(path, IDENTITY, b"key")
+    with closing(WorkerDirectory.open(path)) as directory:
+        directory.save_nodes(MEMBERS)
+        directory.next_incarnation()
+        with pytest.raises(DataDirectoryLocked):
+            WorkerDirectory.open(path)
+
+
+def test_tombstoned_directory_is_rejected(tmp_path: Path) -> None:
+    path = str(tmp_path / "w1")
+    init_worker(path, IDENTITY, b"key")
+    with closing(WorkerDirectory.open(path)) as directory:
+        directory.tombstone("it was copied")
     with pytest.raises(StoreTombstoned):
         WorkerDirectory.open(path)
 
@@ -67,29 +87,44 @@ def test_tombstone_holds_even_if_reason_cannot_be_written(tmp_path: Path) -> Non
         WorkerDirectory.open(str(tmp_path / "w1"))
 
 
-def test_init_requires_empty_directory(tmp_path: Path) -> None:
+def test_missing_directory_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(NotInitialised):
         WorkerDirectory.open(str(tmp_path / "none"))
 
+
+def test_init_requires_empty_directory(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "file").touch()
     with pytest.raises(AlreadyInitialised):
         init_worker(str(tmp_path / "other"), IDENTITY, b"key")
 
+
+def test_init_rejects_existing_store(tmp_path: Path) -> None:
     init_worker(str(tmp_path / "w1"), IDENTITY, b"key")
     with pytest.raises(AlreadyInitialised):
         init_worker(str(tmp_path / "w1"), IDENTITY, b"key")
 
 
-def test_wrong_role_name_or_cluster_is_rejected(tmp_path: Path) -> None:
+def test_member_rejects_worker_directory(tmp_path: Path) -> None:
     init_worker(str(tmp_path / "w1"), IDENTITY, b"key")
     with pytest.raises(WrongIdentity, match="which is a worker"):
         DataDirectory.open(str(tmp_path / "w1"))
 
-    init_directory(str(tmp_path / "n1"), Identity(0xC1, 1, "n1"), HardState(0, 0, 0), (), segment_bytes=65536)
+
+def test_worker_rejects_member_directory(tmp_path: Path) -> None:
+    init_directory(
+        str(tmp_path / "n1"),
+        Identity(cluster_id=0xC1, store_id=1, name="n1"),
+        HardState(term=0, vote=0, commit=0),
+        entries=(),
+        segment_bytes=65536,
+    )
     with pytest.raises(WrongIdentity, match="is not a worker"):
         WorkerDirectory.open(str(tmp_path / "n1"))
 
+
+def test_wrong_name_or_cluster_is_rejected(tmp_path: Path) -> None:
+    init_worker(str(tmp_path / "w1"), IDENTITY, b"key")
     with pytest.raises(WrongIdentity, match="not to node w2"):
         WorkerDirectory.open(str(tmp_path / "w1"), name="w2")
     with pytest.raises(WrongIdentity, match="not to cluster"):

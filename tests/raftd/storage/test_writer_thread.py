@@ -6,7 +6,7 @@ import errno
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import cast
+from typing import NamedTuple, cast
 
 import pytest
 
@@ -32,6 +32,12 @@ SNAPSHOT_MARKER = -1
 """Stands for a published snapshot among the entry indexes in `GatedLog.writes`."""
 
 
+class Write(NamedTuple):
+    hard_state: HardState | None
+    indexes: list[int]
+    sync: bool
+
+
 class GatedLog(MemoryLog):
     """A log whose writes block until the test releases them."""
 
@@ -39,13 +45,17 @@ class GatedLog(MemoryLog):
         super().__init__(BOOTSTRAP_HARD_STATE, [BOOTSTRAP])
         self.writing = threading.Semaphore(0)
         self.permits = threading.Semaphore(0)
-        self.writes: list[tuple[HardState | None, list[int], bool]] = []
+        self.writes: list[Write] = []
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], *, sync: bool) -> None:
         self.writing.release()
         assert self.permits.acquire(timeout=TIMEOUT_S)
-        self.writes.append((hard_state, [item.index for item in entries], sync))
+        self.writes.append(Write(hard_state, [item.index for item in entries], sync))
         super().append(hard_state, entries, sync=sync)
+
+    def unblock(self) -> None:
+        """Let all remaining writes proceed."""
+        self.permits.release(1000)
 
 
 class Callbacks:
@@ -72,26 +82,36 @@ def start_thread(log: DurableLog) -> Iterator[tuple[StorageThread, Callbacks]]:
         yield thread, callbacks
     finally:
         if isinstance(log, GatedLog):
-            log.permits.release(1000)
+            log.unblock()
         thread.close()
 
 
 def test_queued_submissions_are_group_committed() -> None:
     log = GatedLog()
     with start_thread(log) as (thread, callbacks):
-        thread.submit(1, None, [entry(2)], must_sync=True)
+        thread.submit(1, hard_state=None, entries=[entry(2)], must_sync=True)
         assert log.writing.acquire(timeout=TIMEOUT_S)
 
-        thread.submit(2, HardState(2, 0, 1), [entry(3)], must_sync=True)
-        thread.submit(3, None, (), must_sync=False)
-        thread.submit(4, HardState(2, 0, 2), [entry(3, 2), entry(4, 2)], must_sync=True)
+        # These queue up while the first write is blocked.
+        thread.submit(2, hard_state=HardState(term=2, vote=0, commit=1), entries=[entry(3)], must_sync=True)
+        thread.submit(3, hard_state=None, entries=(), must_sync=False)
+        thread.submit(
+            4,
+            hard_state=HardState(term=2, vote=0, commit=2),
+            entries=[entry(3, term=2), entry(4, term=2)],
+            must_sync=True,
+        )
         assert thread.queue_depth == 4
 
         log.permits.release(2)
         wait_until(lambda: len(callbacks.done) == 2, TIMEOUT_S, "two groups")
         assert callbacks.done == [1, 4]
-        assert log.writes == [(None, [2], True), (HardState(2, 0, 2), [3, 3, 4], True)]
-        assert (thread.queue_depth, sum(thread.fsyncs_s.counts)) == (0, 2)
+        assert log.writes == [
+            Write(hard_state=None, indexes=[2], sync=True),
+            Write(hard_state=HardState(term=2, vote=0, commit=2), indexes=[3, 3, 4], sync=True),
+        ]
+        assert thread.queue_depth == 0
+        assert sum(thread.fsyncs_s.counts) == 2
         assert thread.fsync_max_s >= thread.fsync_last_s > 0
 
 
@@ -99,11 +119,11 @@ def test_group_is_synced_only_when_required() -> None:
     log = GatedLog()
     with start_thread(log) as (thread, callbacks):
         log.permits.release(2)
-        thread.submit(1, HardState(1, 0, 1), (), must_sync=False)
+        thread.submit(1, hard_state=HardState(term=1, vote=0, commit=1), entries=(), must_sync=False)
         wait_until(lambda: callbacks.done == [1], TIMEOUT_S, "the first write")
-        thread.submit(2, None, [entry(2)], must_sync=False)
+        thread.submit(2, hard_state=None, entries=[entry(2)], must_sync=False)
         wait_until(lambda: callbacks.done == [1, 2], TIMEOUT_S, "the second write")
-        assert [sync for _, _, sync in log.writes] == [False, True], "entries must always be synced"
+        assert [write.sync for write in log.writes] == [False, True], "entries must always be synced"
 
 
 def test_close_drains_queue() -> None:
@@ -112,17 +132,17 @@ def test_close_drains_queue() -> None:
     wal, _ = reopen(disk)
     with start_thread(wal) as (thread, callbacks):
         for number in range(1, 101):
-            thread.submit(number, None, [entry(number + 1)], must_sync=True)
-        thread.submit(101, HardState(1, 0, 50), (), must_sync=False)
+            thread.submit(number, hard_state=None, entries=[entry(number + 1)], must_sync=True)
+        thread.submit(101, hard_state=HardState(term=1, vote=0, commit=50), entries=(), must_sync=False)
     assert callbacks.done[-1] == 101
     assert callbacks.done == sorted(set(callbacks.done))
 
     disk.power_off()
-    recovered = content(reopen(disk)[1])
+    _, recovered = reopen(disk)
     assert len(recovered.entries) == 101
     assert recovered.hard_state.commit == 50
     with pytest.raises(RuntimeError):
-        thread.submit(102, None, (), must_sync=False)
+        thread.submit(102, hard_state=None, entries=(), must_sync=False)
 
 
 @pytest.mark.parametrize("operation", ["write", "sync"])
@@ -131,14 +151,14 @@ def test_failed_write_is_never_reported_as_done(operation: str) -> None:
     make_log(disk)
     wal, _ = reopen(disk)
     with start_thread(wal) as (thread, callbacks):
-        thread.submit(1, None, [entry(2)], must_sync=True)
+        thread.submit(1, hard_state=None, entries=[entry(2)], must_sync=True)
         wait_until(lambda: callbacks.done == [1], TIMEOUT_S, "the first write")
 
         disk.fail_on = lambda step, _: errno.EIO if step == operation else 0
-        thread.submit(2, None, [entry(3)], must_sync=True)
+        thread.submit(2, hard_state=None, entries=[entry(3)], must_sync=True)
         wait_until(lambda: callbacks.failures, TIMEOUT_S, "the failure")
         disk.fail_on = None
-        thread.submit(3, None, [entry(4)], must_sync=True)
+        thread.submit(3, hard_state=None, entries=[entry(4)], must_sync=True)
 
     assert callbacks.done == [1]
     assert [type(failure) for failure in callbacks.failures] == [StorageFailed]
@@ -149,17 +169,18 @@ def test_deferred_commit_index_is_flushed_when_idle() -> None:
     make_log(disk)
     wal, _ = reopen(disk)
     with start_thread(wal) as (thread, callbacks):
-        thread.submit(1, None, [entry(2)], must_sync=True)
-        thread.submit(2, HardState(1, 0, 2), (), must_sync=False)
+        thread.submit(1, hard_state=None, entries=[entry(2)], must_sync=True)
+        thread.submit(2, hard_state=HardState(term=1, vote=0, commit=2), entries=(), must_sync=False)
         wait_until(lambda: callbacks.done[-1:] == [2], TIMEOUT_S, "both submissions")
         wait_until(lambda: not wal.needs_flush, TIMEOUT_S, "the flush")
         disk.power_off()
-        assert reopen(disk)[1].hard_state.commit == 2
+        _, recovered = reopen(disk)
+        assert recovered.hard_state.commit == 2
 
 
 def test_invariant_violation_is_reported_as_failure() -> None:
     with start_thread(MemoryLog(BOOTSTRAP_HARD_STATE, [BOOTSTRAP])) as (thread, callbacks):
-        thread.submit(1, None, [entry(5)], must_sync=True)
+        thread.submit(1, hard_state=None, entries=[entry(5)], must_sync=True)
         wait_until(lambda: callbacks.failures, TIMEOUT_S, "the failure")
     assert callbacks.done == []
     assert isinstance(callbacks.failures[0], ValueError)
@@ -190,10 +211,12 @@ class FullLog(MemoryLog):
 def test_submissions_wait_in_order_while_disk_is_full() -> None:
     log = FullLog()
     with start_thread(log) as (thread, callbacks):
-        thread.submit(1, None, [entry(2)], must_sync=True)
-        thread.submit(2, None, [entry(3)], must_sync=True)
+        thread.submit(1, hard_state=None, entries=[entry(2)], must_sync=True)
+        thread.submit(2, hard_state=None, entries=[entry(3)], must_sync=True)
         wait_until(lambda: log.attempts > 3, TIMEOUT_S, "several retries")
-        assert (callbacks.done, callbacks.full, callbacks.failures) == ([], [True], [])
+        assert callbacks.done == []
+        assert callbacks.full == [True]
+        assert callbacks.failures == []
 
         log.full = False
         wait_until(lambda: callbacks.done and callbacks.done[-1] == 2, TIMEOUT_S, "both are written")
@@ -205,10 +228,11 @@ def test_submissions_wait_in_order_while_disk_is_full() -> None:
 def test_close_succeeds_while_disk_is_full() -> None:
     log = FullLog()
     with start_thread(log) as (thread, callbacks):
-        thread.submit(1, None, [entry(2)], must_sync=True)
+        thread.submit(1, hard_state=None, entries=[entry(2)], must_sync=True)
         wait_until(lambda: callbacks.full == [True], TIMEOUT_S, "the disk is full")
         assert thread.close(timeout_s=TIMEOUT_S)
-    assert (callbacks.done, callbacks.failures) == ([], [])
+    assert callbacks.done == []
+    assert callbacks.failures == []
     assert log.closed
 
 
@@ -240,15 +264,22 @@ def test_full_disk_writes_prefix_that_fits() -> None:
     thread = StorageThread(
         wal, callbacks.done.append, callbacks.failures.append, on_full=callbacks.full.append
     )
-    for number, size in enumerate((900, 900, 2000, 10), 1):
-        thread.submit(number, None, [entry(number + 1, 1, bytes(size))], must_sync=True)
+
+    # The third entry needs a new segment. The fourth would fit, but must not overtake it.
+    for number, size in enumerate((900, 900, 2000, 10), start=1):
+        thread.submit(
+            number, hard_state=None, entries=[entry(number + 1, term=1, data=bytes(size))], must_sync=True
+        )
 
     thread.start()
     wait_until(lambda: callbacks.done == [1, 2], TIMEOUT_S, "the first two, which fit")
     assert thread.close(timeout_s=TIMEOUT_S)
-    assert (callbacks.done, callbacks.full, callbacks.failures) == ([1, 2], [True], [])
+    assert callbacks.done == [1, 2]
+    assert callbacks.full == [True]
+    assert callbacks.failures == []
     disk.power_off()
-    assert reopen(disk)[1].last_index == 3
+    _, recovered = reopen(disk)
+    assert recovered.last_index == 3
 
 
 def test_compaction_overtakes_write_blocked_on_full_disk() -> None:
@@ -257,14 +288,17 @@ def test_compaction_overtakes_write_blocked_on_full_disk() -> None:
     disk.free_bytes = 5 * SEGMENT_BYTES
     wal, _ = reopen(disk)
     with start_thread(wal) as (thread, callbacks):
+        # Submit more than the disk can hold.
         for number in range(1, 17):
-            thread.submit(number, None, [entry(number + 1, 1, bytes(1400))], must_sync=True)
+            thread.submit(
+                number, hard_state=None, entries=[entry(number + 1, term=1, data=bytes(1400))], must_sync=True
+            )
         wait_until(
             lambda: callbacks.full == [True] and callbacks.done,
             TIMEOUT_S,
             "the disk is full, and what fits is written",
         )
-        thread.submit(17, None, [entry(18)], must_sync=True)
+        thread.submit(17, hard_state=None, entries=[entry(18)], must_sync=True)
 
         def all_written() -> bool:
             thread.compact(callbacks.done[-1])
@@ -274,7 +308,7 @@ def test_compaction_overtakes_write_blocked_on_full_disk() -> None:
 
     assert not callbacks.failures
     disk.power_off()
-    recovered = reopen(disk)[1]
+    _, recovered = reopen(disk)
     assert recovered.base_index > 0
     assert recovered.last_index == 18
 
@@ -286,40 +320,41 @@ class FakeSnapshotWriter:
         self._log = log
 
     def publish(self) -> Snapshot:
-        self._log.writes.append((None, [SNAPSHOT_MARKER], True))
-        return Snapshot(9, 2, Configuration((1,)))
+        self._log.writes.append(Write(hard_state=None, indexes=[SNAPSHOT_MARKER], sync=True))
+        return Snapshot(index=9, term=2, configuration=Configuration(voters=(1,)))
 
 
 def test_snapshot_is_installed_in_order_in_separate_group() -> None:
     log = GatedLog()
     with start_thread(log) as (thread, callbacks):
-        thread.submit(1, None, [entry(2)], must_sync=True)
+        thread.submit(1, hard_state=None, entries=[entry(2)], must_sync=True)
         assert log.writing.acquire(timeout=TIMEOUT_S)
-        thread.submit(2, None, [entry(3)], must_sync=True)
+        thread.submit(2, hard_state=None, entries=[entry(3)], must_sync=True)
         thread.submit(
             3,
-            HardState(2, 0, 9),
-            [entry(10, 2)],
-            True,
+            hard_state=HardState(term=2, vote=0, commit=9),
+            entries=[entry(10, term=2)],
+            must_sync=True,
             install=cast("SnapshotWriter", FakeSnapshotWriter(log)),
         )
-        thread.submit(4, None, [entry(11, 2)], must_sync=True)
-        thread.submit(5, None, [entry(12, 2)], must_sync=True)
+        thread.submit(4, hard_state=None, entries=[entry(11, term=2)], must_sync=True)
+        thread.submit(5, hard_state=None, entries=[entry(12, term=2)], must_sync=True)
         thread.compact(10)
 
-        log.permits.release(1000)
+        log.unblock()
         wait_until(lambda: callbacks.done and callbacks.done[-1] == 5, TIMEOUT_S, "the last write")
-    assert [indices for _, indices, _ in log.writes] == [[2], [3], [SNAPSHOT_MARKER], [10], [11, 12]]
+
+    assert [write.indexes for write in log.writes] == [[2], [3], [SNAPSHOT_MARKER], [10], [11, 12]]
     recovered = log.recovered()
     assert (recovered.base_index, recovered.base_term) == (10, 2)
-    assert recovered.entries == [entry(11, 2), entry(12, 2)]
+    assert recovered.entries == [entry(11, term=2), entry(12, term=2)]
 
 
 def test_close_times_out_on_hung_disk() -> None:
     log = GatedLog()
     with start_thread(log) as (thread, _):
-        thread.submit(1, None, [entry(2)], must_sync=True)
+        thread.submit(1, hard_state=None, entries=[entry(2)], must_sync=True)
         assert log.writing.acquire(timeout=TIMEOUT_S)
         assert not thread.close(timeout_s=0.05)
-        log.permits.release(1000)
+        log.unblock()
         assert thread.close(timeout_s=TIMEOUT_S)

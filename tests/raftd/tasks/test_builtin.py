@@ -73,7 +73,7 @@ def test_invalid_arguments_are_rejected(kind: str, args: tuple[str, ...], messag
     with pytest.raises(InvalidArguments) as exc_info:
         REGISTRY.check(kind, args)
     assert message in exc_info.value.message
-    assert len(exc_info.value.message) < 300
+    assert len(exc_info.value.message) < 300, "long values must be truncated"
 
 
 def test_unknown_kind_error_lists_known_kinds() -> None:
@@ -103,9 +103,8 @@ def test_render_install_hint_refers_to_existing_extra() -> None:
     kind = REGISTRY.find("render-tile")
     assert not any(requirement.startswith(kind.package) for requirement in project["dependencies"])
     (extra,) = re.findall(r"pip install '\.\[([a-z]+)\]'", kind.install)
-    assert [
-        requirement.startswith(kind.package) for requirement in project["optional-dependencies"][extra]
-    ] == [True]
+    (extra_requirement,) = project["optional-dependencies"][extra]
+    assert extra_requirement.startswith(kind.package)
 
 
 def test_opt_in_kinds_are_offered_only_if_allowed() -> None:
@@ -138,26 +137,35 @@ def test_workdir_is_created_lazily_and_once(tmp_path: Path) -> None:
 
 def test_argument_checks_avoid_heavy_imports() -> None:
     """Nodes validate arguments at submission, which must not load the renderer or other large packages."""
-    code = (
-        "import sys; from raftd.tasks import registry;"
-        "registry.find('render-tile').check(('1',)); registry.find('noop').check(());"
-        f"registry.find('python').check(({VERSION!r},));"
-        "print([name for name in ('cloudpickle', 'mitsuba', 'drjit', 'numpy', 'asyncio', 'importlib.metadata', 'grpc')"
-        " if name in sys.modules])"
-    )
+    code = f"""
+import sys
+from raftd.tasks import registry
+
+registry.find("render-tile").check(("1",))
+registry.find("noop").check(())
+registry.find("python").check(({VERSION!r},))
+heavy = ("cloudpickle", "mitsuba", "drjit", "numpy", "asyncio", "importlib.metadata", "grpc")
+print([name for name in heavy if name in sys.modules])
+"""
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert result.stdout.strip() == "[]"
 
 
 def test_plugin_kinds_are_discovered_and_broken_ones_reported() -> None:
     plugin = str(Path(__file__).parent.parent / "executor" / "plugin")
-    code = (
-        "from raftd.tasks import registry; r = registry.load();"
-        "print(' '.join(r.offered())); print(sorted(r.broken));"
-        "print(r.kinds['noop'].run.__module__); print(r.broken['test-misnamed']); print(r.broken['noop']);"
-        "print(r.broken['test-exits']); print(registry.find('test-bytes').name)"
-    )
-    env = {**os.environ, "PYTHONPATH": os.pathsep.join((plugin, str(Path(__file__).parents[3])))}
+    code = """
+from raftd.tasks import registry
+
+loaded = registry.load()
+print(" ".join(loaded.offered()))
+print(sorted(loaded.broken))
+print(loaded.kinds["noop"].run.__module__)
+print(loaded.broken["test-misnamed"])
+print(loaded.broken["noop"])
+print(loaded.broken["test-exits"])
+print(registry.find("test-bytes").name)
+"""
+    env = {**os.environ, "PYTHONPATH": os.pathsep.join((plugin, str(ROOT)))}
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, env=env)
 
     offered, broken, noop_module, misnamed_error, conflict_error, exit_error, kind_name = (
@@ -216,4 +224,7 @@ def test_command_line_as_arguments_suggests_raftctl_run(kind: str, args: tuple[s
     with pytest.raises(InvalidArguments) as exc_info:
         registry.load().check(kind, args)
     assert exc_info.value.hint == hint
+
+
+def test_program_path_may_contain_spaces() -> None:
     registry.load().check("shell", ("/opt/my programs/run", "a b"))

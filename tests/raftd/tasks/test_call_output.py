@@ -13,6 +13,7 @@ from raftd.tasks.call_logging import decode_record, encode_record
 from raftd.tasks.call_output import MARK, Decoder, Diagnostic, Message, Record, encode, plain_text
 
 LONG = Diagnostic("é\n" * 1_500)
+# Ordinary output that resembles the framing of a message.
 LOOKALIKES = [b"\x1e", MARK + b"x", MARK + b"1 1/1 [oops\x1f\n", b'\x1e{"a": 1}\n', b"\x1f\n", b"\xff", b"\n"]
 
 
@@ -36,23 +37,38 @@ def test_decoding_is_independent_of_chunk_boundaries(items: list[bytes | Message
 def test_concurrent_writers_can_interleave_lines() -> None:
     other = Diagnostic(LONG.text.upper())
     with ThreadPoolExecutor() as pool:
-        pairs = zip(encode(LONG), pool.submit(encode, other).result(), strict=True)
+        other_lines = pool.submit(encode, other).result()
+    pairs = zip(encode(LONG), other_lines, strict=True)
     lines = [line for pair in pairs for line in pair]
+
     assert max(map(len, lines)) <= select.PIPE_BUF
     assert decode(b"".join(lines)) == [LONG, other]
 
 
-@pytest.mark.parametrize(("start", "end"), [(0, 3), (100, 200), (5_000, 6_000), (50, -10)])
+@pytest.mark.parametrize(
+    ("start", "end"),
+    [
+        pytest.param(0, 3, id="start is lost"),
+        pytest.param(100, 200, id="early gap"),
+        pytest.param(5_000, 6_000, id="late gap"),
+        pytest.param(50, -10, id="only both ends remain"),
+    ],
+)
 def test_message_torn_by_a_gap_is_dropped(start: int, end: int) -> None:
     data = b"".join(encode(LONG))
     decoder = Decoder()
-    items = decoder.feed(b"before\n" + data[:start]) + decoder.flush() + decoder.feed(data[end:] + data)
+
+    items = decoder.feed(b"before\n" + data[:start])
+    items += decoder.flush()  # the reader has noticed the gap
+    items += decoder.feed(data[end:] + data)
+
     assert items == [b"before\n", LONG]
 
 
 def test_oversized_message_is_replaced_by_a_notice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(call_output, "MAX_BUFFERED_BYTES", 20_000)
-    notice, *rest = decode(b"".join(encode(Diagnostic("x" * 50_000)) + encode(LONG) * 3))
+    oversized = Diagnostic("x" * 50_000)
+    notice, *rest = decode(b"".join(encode(oversized) + encode(LONG) * 3))
     assert isinstance(notice, bytes)
     assert rest == [LONG] * 3
 
@@ -60,7 +76,15 @@ def test_oversized_message_is_replaced_by_a_notice(monkeypatch: pytest.MonkeyPat
 def test_log_record_keeps_its_attributes() -> None:
     error = KeyError, KeyError(1), None
     record = logging.LogRecord(
-        "app", logging.INFO, "/src/job.py", 7, "%s%%", ("\udcff",), error, "work", "stack"
+        name="app",
+        level=logging.INFO,
+        pathname="/src/job.py",
+        lineno=7,
+        msg="%s%%",
+        args=("\udcff",),
+        exc_info=error,
+        func="work",
+        sinfo="stack",
     )
     vars(record).update(loss=float("inf"), kind=int)
     text = logging.Formatter(logging.BASIC_FORMAT).format(record)

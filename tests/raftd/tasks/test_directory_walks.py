@@ -28,7 +28,7 @@ def test_symlink_cycle_is_followed_once(tmp_path: Path) -> None:
     link_mutually(tmp_path, "abc")
     (tmp_path / "a/up").symlink_to("../..")
     expected = {"file", "b/file", "c/file", "b/c/file", "c/b/file"}
-    assert walk(tmp_path / "a", 10) == expected
+    assert walk(tmp_path / "a", limit=10) == expected
     assert files.find_outputs(["**/file"], tmp_path / "a").keys() == expected
     assert files.list_special_files(tmp_path / "a").keys() >= {"up", "b/a", "b/c/b"}
 
@@ -52,7 +52,7 @@ def test_many_links_to_one_directory_are_all_followed(tmp_path: Path) -> None:
     link_mutually(tmp_path, "a")
     for number in range(200):
         (tmp_path / str(number)).symlink_to("a")
-    assert len(walk(tmp_path)) == 201
+    assert len(walk(tmp_path)) == 200 + 1  # once through each link, and once directly
 
 
 def test_unreadable_directory_raises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -33,17 +33,26 @@ def test_example_test_suite_passes(tmp_path: Path) -> None:
 
 
 def test_example_kinds_are_discovered_after_installation(tmp_path: Path) -> None:
-    code = "from raftd.tasks import registry; r = registry.load(); print(*r.offered()); print(dict(r.broken))"
+    code = """
+from raftd.tasks import registry
+
+loaded = registry.load()
+print(*loaded.offered())
+print(dict(loaded.broken))
+"""
     offered, broken = run_python(install(tmp_path / "site"), "-c", code).stdout.splitlines()
     assert offered.split() == ["count-primes", "list-primes", "noop", "publish", "render-tile", "sleep"]
     assert broken == "{}"
 
 
 def test_loading_example_avoids_heavy_imports(tmp_path: Path) -> None:
-    code = (
-        "import sys; from raftd.tasks import registry; registry.load();"
-        "print([name for name in ('mitsuba', 'numpy', 'cloudpickle', 'grpc') if name in sys.modules])"
-    )
+    code = """
+import sys
+from raftd.tasks import registry
+
+registry.load()
+print([name for name in ("mitsuba", "numpy", "cloudpickle", "grpc") if name in sys.modules])
+"""
     assert run_python(install(tmp_path / "site"), "-c", code).stdout == "[]\n"
 
 

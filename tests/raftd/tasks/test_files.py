@@ -23,6 +23,8 @@ from raftd.tasks.files import (
 from raftd.tasks.registry import Args, task
 from raftd.tasks.testing import LocalSlot
 
+OLD_MTIME = 1_000_000
+
 
 def create_files(directory: Path, *names: str) -> Path:
     """Create files that contain their own names."""
@@ -76,7 +78,7 @@ def test_directory_round_trip(tmp_path: Path) -> None:
     (source / "lost").symlink_to("nothing")
     os.mkfifo(source / "pipe")
     for path in list_files(source).values():
-        os.utime(path, (1_000_000, 1_000_000))  # an old mtime reveals whether it is preserved
+        os.utime(path, (OLD_MTIME, OLD_MTIME))  # an old mtime reveals whether it is preserved
 
     pack(list_files(source), tmp_path / "archive")
     target = tmp_path / "target"
@@ -98,9 +100,9 @@ def test_unpack_preserves_mtime_of_existing_directory(tmp_path: Path) -> None:
     (tmp_path / "source/empty").mkdir(parents=True)
     pack(list_files(tmp_path / "source"), tmp_path / "archive")
     existing = create_files(tmp_path / "target/empty", "mine")
-    os.utime(existing, (1_000_000, 1_000_000))
+    os.utime(existing, (OLD_MTIME, OLD_MTIME))
     unpack(tmp_path / "archive", tmp_path / "target")
-    assert existing.stat().st_mtime == 1_000_000
+    assert existing.stat().st_mtime == OLD_MTIME
 
 
 def test_unpacking_replaces_files_and_does_not_follow_links(tmp_path: Path) -> None:
@@ -110,16 +112,21 @@ def test_unpacking_replaces_files_and_does_not_follow_links(tmp_path: Path) -> N
     outside.write_text("unchanged")
     (tmp_path / "target").mkdir()
     (tmp_path / "target/a").symlink_to(outside)
+
     unpack(tmp_path / "archive", tmp_path / "target")
+
     assert (tmp_path / "target/a").read_text() == "a"
     assert outside.read_text() == "unchanged"
 
 
-def test_unpack_rejects_path_traversal_and_garbage(tmp_path: Path) -> None:
+def test_unpack_rejects_path_traversal(tmp_path: Path) -> None:
     source = create_files(tmp_path / "source", "a")
     pack({"../a": source / "a"}, tmp_path / "archive")
     with pytest.raises(OSError, match="forbidden entry"):
         unpack(tmp_path / "archive", tmp_path / "target")
+
+
+def test_unpack_rejects_garbage(tmp_path: Path) -> None:
     (tmp_path / "text").write_text("x" * 2_000)
     with pytest.raises(OSError, match="not a valid archive"):
         unpack(tmp_path / "text", tmp_path / "target")
@@ -128,14 +135,14 @@ def test_unpack_rejects_path_traversal_and_garbage(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "links",
     [
-        {"l": "/f"},
-        {"d/l": "../f"},
-        {"l": "d/../f"},
-        {"l": "d"},
-        {"l": "mine"},
-        {"l": ""},
-        {"f": "f"},
-        {"a": "f", "l": "a"},
+        pytest.param({"l": "/f"}, id="absolute"),
+        pytest.param({"d/l": "../f"}, id="parent directory"),
+        pytest.param({"l": "d/../f"}, id="through parent directory"),
+        pytest.param({"l": "d"}, id="to directory"),
+        pytest.param({"l": "mine"}, id="to file outside archive"),
+        pytest.param({"l": ""}, id="empty target"),
+        pytest.param({"f": "f"}, id="to itself"),
+        pytest.param({"a": "f", "l": "a"}, id="to another link"),
     ],
 )
 def test_unpack_rejects_unsafe_symlinks(tmp_path: Path, links: dict[str, str]) -> None:
@@ -154,7 +161,8 @@ def test_unpack_rejects_unsafe_symlinks(tmp_path: Path, links: dict[str, str]) -
 
 
 def test_symlink_is_skipped_if_its_target_is_skipped(tmp_path: Path) -> None:
-    (create_files(tmp_path / "source", "secret") / "link").symlink_to("secret")
+    source = create_files(tmp_path / "source", "secret")
+    (source / "link").symlink_to("secret")
     pack(list_files(tmp_path / "source"), tmp_path / "archive")
     with (tmp_path / "archive").open("rb") as file:
         unpack_to(file, {"link": tmp_path / "link"}.get, "archive")
@@ -208,7 +216,8 @@ def test_python_tasks_read_inputs_and_return_outputs(tmp_path: Path) -> None:
         """Count the lines of all input files."""
         Path("counts").mkdir()
         for name, path in ctx.files.items():
-            lines = sum(len(file.read_text().splitlines()) for file in list_files(path).values() or [path])
+            inputs = list_files(path).values() or [path]
+            lines = sum(len(file.read_text().splitlines()) for file in inputs)
             Path("counts", name).write_text(str(lines))
         ctx.files.add("counts")
         ctx.files.add(Path("counts", "a.csv").absolute(), "sums/a.txt")
@@ -224,7 +233,7 @@ def test_python_tasks_read_inputs_and_return_outputs(tmp_path: Path) -> None:
     assert sorted(slot.output_files) == ["counts/", "sums/a.txt"]
     assert slot.blob(slot.output_files["sums/a.txt"]) == b"2"
     unpack(slot._link.fetch_blob(slot.output_files["counts/"]), tmp_path / "counts")
-    assert (tmp_path / "counts/data").read_text() == "4"
+    assert (tmp_path / "counts/data").read_text() == "4"  # the three files have 1, 1 and 2 lines
 
 
 def test_named_pipe_is_rejected_as_output(tmp_path: Path) -> None:
@@ -241,8 +250,9 @@ def test_many_outputs_are_packed_into_one_archive(tmp_path: Path) -> None:
     (task_dir / "empty").mkdir()
     files._add_matching(["frame_*", "parts", "empty"], task_dir)
 
-    [(name, (digest, size_bytes, *_))] = files._outputs.items()
-    assert (name, size_bytes) == ("./", slot._link.fetch_blob(digest).stat().st_size)
+    assert list(files._outputs) == ["./"]
+    digest, size_bytes, *_ = files._outputs["./"]
+    assert size_bytes == slot._link.fetch_blob(digest).stat().st_size
     unpack(slot._link.fetch_blob(digest), tmp_path / "copy")
     assert sorted(list_files(tmp_path / "copy")) == ["empty", *names, "parts/a"]
 
@@ -252,7 +262,7 @@ def test_only_created_or_modified_files_are_returned(tmp_path: Path) -> None:
     source = create_files(tmp_path / "source", *names)
     (source / "empty").mkdir()
     for name in names:
-        os.utime(source / name, (1_000_000, 1_000_000))  # the whole test can run within one clock tick
+        os.utime(source / name, (OLD_MTIME, OLD_MTIME))  # the whole test can run within one clock tick
     pack(list_files(source), tmp_path / "archive")
     task_dir = tmp_path / "task"
 
@@ -272,6 +282,8 @@ def test_only_created_or_modified_files_are_returned(tmp_path: Path) -> None:
     written = ["results/changed.csv", "results/new.csv", "results/same.csv"]
     assert outputs("results/*.csv") == outputs("results") == outputs("results/**") == written
     assert outputs("*") == ["model", "new/", *written]
+
+    # A pattern that matches only unmodified inputs fails the attempt.
     for unchanged in ("old", "old/*", "unchanged", "empty"):
         with pytest.raises(AttemptFailed, match="did not create or modify") as exc_info:
             outputs(unchanged)
@@ -292,9 +304,12 @@ def test_outputs_are_found_by_name_and_pattern(tmp_path: Path) -> None:
     assert names(".") == ["./"]
 
 
-def test_unmatched_pattern_error_lists_directory_contents(tmp_path: Path) -> None:
+def test_unmatched_pattern_error_reports_empty_directory(tmp_path: Path) -> None:
     with pytest.raises(AttemptFailed, match=r"no output file matches '\*.png'; the task directory is empty"):
         find_outputs(["*.png"], tmp_path)
+
+
+def test_unmatched_pattern_error_lists_directory_contents(tmp_path: Path) -> None:
     create_files(tmp_path, *"abcdefg")
     with pytest.raises(AttemptFailed, match="contains a, b, c, d, e and 2 more"):
         find_outputs(["*.png"], tmp_path)

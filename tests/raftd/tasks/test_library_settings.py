@@ -17,7 +17,9 @@ FAKE_TORCH = """
 float16, float32, float64 = "torch.float16", "torch.float32", "torch.float64"
 history = [float32]
 set_default_dtype = history.append
-def get_default_dtype(): return history[-1]
+
+def get_default_dtype():
+    return history[-1]
 """
 DOUBLE = {"torch_default_dtype": "float64"}
 
@@ -38,6 +40,7 @@ def test_client_follows_changes_without_importing_the_library(monkeypatch: pytes
     tracker = MainTracker()
     assert tracker.refresh().library_settings == {}
     assert "torch" not in sys.modules
+
     torch = import_module("torch")
     for dtype, expected in [(torch.float64, DOUBLE), (torch.float32, {})]:
         torch.set_default_dtype(dtype)
@@ -48,7 +51,8 @@ def test_setting_is_deferred_until_import() -> None:
     library_settings.apply(DOUBLE, previous={})
     assert find_spec("torch") is not None
     assert "torch" not in sys.modules
-    assert library_settings.read() == DOUBLE, "nested calls inherit it"
+    assert library_settings.read() == DOUBLE  # so that nested calls inherit the setting
+
     torch = import_module("torch")
     assert torch.get_default_dtype() == torch.float64
     assert isinstance(torch.__loader__, SourceFileLoader)
@@ -57,7 +61,7 @@ def test_setting_is_deferred_until_import() -> None:
 def test_override_persists_until_the_client_changes_the_setting() -> None:
     torch = import_module("torch")
     library_settings.apply(DOUBLE, previous={})
-    torch.set_default_dtype(torch.float16)
-    library_settings.apply(DOUBLE, previous=DOUBLE)
-    library_settings.apply({}, previous=DOUBLE)
+    torch.set_default_dtype(torch.float16)  # a call overrides the setting
+    library_settings.apply(DOUBLE, previous=DOUBLE)  # unchanged on the client
+    library_settings.apply({}, previous=DOUBLE)  # reset on the client
     assert torch.history == [torch.float32, torch.float64, torch.float16, torch.float32]

@@ -67,7 +67,11 @@ def function():
     return sys.argv[1:], __file__, __main__.__file__, __name__
 """
     file = str(tmp_path / "program.py")
-    assert run_function(tmp_path, program, "--rate", "a b") == (["--rate", "a b"], file, file, "__main__")
+    argv, global_file, main_file, name = run_function(tmp_path, program, "--rate", "a b")
+    assert argv == ["--rate", "a b"]
+    assert global_file == file
+    assert main_file == file
+    assert name == "__main__"
 
 
 DEFINITIONS_PROGRAM = """
@@ -109,7 +113,9 @@ def function():
 
 
 def test_definitions_are_attributes_of_main(tmp_path: Path) -> None:
-    assert run_function(tmp_path, DEFINITIONS_PROGRAM) == (7, ["Point", "helper"])
+    x, global_names = run_function(tmp_path, DEFINITIONS_PROGRAM)
+    assert x == 2 * 3 + 1  # 2 * RATE + other()
+    assert global_names == ["Point", "helper"]
 
 
 def test_definitions_are_loaded_lazily(tmp_path: Path) -> None:
@@ -124,7 +130,9 @@ def function():
     before = "slow" in sys.modules
     return before, __main__.unused() is sys.modules["slow"]
 """
-    assert run_function(tmp_path, program) == (False, True)
+    imported_before_use, imported_after_use = run_function(tmp_path, program)
+    assert imported_before_use is False
+    assert imported_after_use is True
 
 
 def test_functions_can_look_up_global_variables_by_name(tmp_path: Path) -> None:
@@ -162,7 +170,10 @@ def function():
 
 
 def test_function_inherits_type_hints_locks_and_settings(tmp_path: Path) -> None:
-    assert run_function(tmp_path, SETTINGS_PROGRAM) == (["Path"], 3000, "0.3333")
+    type_hints, recursion_depth, one_third = run_function(tmp_path, SETTINGS_PROGRAM)
+    assert type_hints == ["Path"]
+    assert recursion_depth == 3000
+    assert one_third == "0.3333"
 
 
 @pytest.mark.ci
@@ -188,5 +199,5 @@ def test_sys_exit_during_import_raises_import_error(tmp_path: Path, monkeypatch:
     monkeypatch.syspath_prepend(tmp_path)
     expected = r"licensed called sys.exit\('no licence'\) on import"
     with pytest.raises(ImportError, match=expected) as exc_info:
-        load(b"couter\nfunction\n.")
+        load(b"couter\nfunction\n.")  # a pickled reference to outer.function
     assert isinstance(exc_info.value.__cause__, SystemExit)

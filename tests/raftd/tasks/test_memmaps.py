@@ -20,7 +20,13 @@ from raftd.tasks.pickles import dump_definition, dump_result
 
 def serialize(array: Any) -> bytes:
     with memmaps.in_calls(is_local=True):
-        return dump_call(id, (array,), {})
+        return dump_call(id, args=(array,), kwargs={})
+
+
+def round_trip(array: Any) -> Any:
+    """Return the array as a called function receives it."""
+    _function, [received], *_ = pickle.loads(serialize(array))
+    return received
 
 
 def test_views_share_memory_after_round_trip(tmp_path: Path) -> None:
@@ -33,9 +39,10 @@ def test_views_share_memory_after_round_trip(tmp_path: Path) -> None:
         np.asarray(array)[1:],
     ):
         array.flat = range(24)
-        [first_hop] = pickle.loads(serialize(view))[1]
-        [second_hop] = pickle.loads(serialize(first_hop))[1]
-        assert (type(second_hop), second_hop.tolist()) == (type(view), view.tolist())
+        first_hop = round_trip(view)
+        second_hop = round_trip(first_hop)
+        assert type(second_hop) is type(view)
+        assert second_hop.tolist() == view.tolist()
         second_hop.fill(99)
         assert (view == 99).all()
 
@@ -43,11 +50,21 @@ def test_views_share_memory_after_round_trip(tmp_path: Path) -> None:
 def test_deleted_file_is_rejected_in_calls_but_copied_in_results(tmp_path: Path) -> None:
     file = tmp_path / "file"
     array = np.memmap(file, mode="w+", shape=2)
-    call = serialize(array)
+    serialize(array)  # accepted while the file exists
     file.unlink()
     with pytest.raises(InvalidArguments, match="its file was deleted"):
         serialize(array)
-    assert pickle.loads(dump_result(memmaps.joblib_batch(lambda: array, True))).tolist() == [0, 0]
+
+    result = dump_result(memmaps.joblib_batch(lambda: array, is_local=True))
+    assert pickle.loads(result).tolist() == [0, 0]
+
+
+def test_replaced_file_is_rejected_on_load(tmp_path: Path) -> None:
+    file = tmp_path / "file"
+    array = np.memmap(file, mode="w+", shape=2)
+    call = serialize(array)
+
+    file.unlink()
     file.write_bytes(b"ab")
     with pytest.raises(InvalidArguments, match="was replaced"):
         pickle.loads(call)
@@ -56,10 +73,10 @@ def test_deleted_file_is_rejected_in_calls_but_copied_in_results(tmp_path: Path)
 def test_copying_writable_memmap_warns(tmp_path: Path) -> None:
     array = np.memmap(tmp_path / "file", mode="w+", shape=2)
     # These must not warn; the test suite turns warnings into errors.
-    dump_call(id, (array.copy(), np.memmap(tmp_path / "file", mode="r")), {})
+    dump_call(id, args=(array.copy(), np.memmap(tmp_path / "file", mode="r")), kwargs={})
     assert dump_definition(array)  # a global that calls might never use
     with pytest.warns(RuntimeWarning, match="mode='r'"):
-        dump_call(lambda: array.fill(1), (), {})
+        dump_call(lambda: array.fill(1), args=(), kwargs={})
 
 
 def test_writable_shared_memory_view_warns(tmp_path: Path) -> None:
@@ -70,10 +87,17 @@ def test_writable_shared_memory_view_warns(tmp_path: Path) -> None:
     ]
     for view in views:
         with pytest.warns(RuntimeWarning, match="a copy"):
-            dump_call(id, ({"nested": [view]},), {})
+            dump_call(id, args=({"nested": [view]},), kwargs={})
+
+        # Read-only views and copies do not warn.
         view.flags.writeable = False
-        dump_call(id, (view, view.copy()[:1]), {})
-    dump_call(id, (np.asarray(np.memmap(tmp_path / "file", mode="c")), np.frombuffer(bytearray(8))), {})
+        dump_call(id, args=(view, view.copy()[:1]), kwargs={})
+
+
+def test_private_memory_view_does_not_warn(tmp_path: Path) -> None:
+    (tmp_path / "file").write_bytes(bytes(8))
+    copy_on_write = np.asarray(np.memmap(tmp_path / "file", mode="c"))
+    dump_call(id, args=(copy_on_write, np.frombuffer(bytearray(8))), kwargs={})
 
 
 @dataclass
@@ -90,6 +114,6 @@ class FakeTensor:
 
 def test_shared_tensor_warns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(Tensor=FakeTensor))
-    dump_call(id, (FakeTensor(shared=False), FakeTensor(shared=True, is_cpu=False)), {})
+    dump_call(id, args=(FakeTensor(shared=False), FakeTensor(shared=True, is_cpu=False)), kwargs={})
     with pytest.warns(RuntimeWarning, match="tensor"):
-        dump_call(id, ([FakeTensor(shared=True)],), {})
+        dump_call(id, args=([FakeTensor(shared=True)],), kwargs={})

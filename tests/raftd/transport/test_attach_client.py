@@ -19,6 +19,8 @@ from tests.raftd.services.servers import FakeScheduler, Host, make_host, serving
 from tests.support.ports import free_port
 from tests.support.waiting import eventually
 
+TIMEOUT_S = 10
+
 Context = grpc.aio.ServicerContext[Any, Any]
 
 
@@ -51,7 +53,7 @@ class FakeLeader(FakeScheduler):
 def make_hosts(path: Path) -> tuple[Host, Host, FakeLeader]:
     """Return an executor's node, the leader's node, and the leader's service."""
     executor = make_host(path)
-    leader = make_host(path, 2, scheduler=FakeLeader)
+    leader = make_host(path, number=2, scheduler=FakeLeader)
     assert isinstance(leader.scheduler, FakeLeader)
     return executor, leader, leader.scheduler
 
@@ -73,20 +75,20 @@ async def test_stream_exchanges_messages_until_closed(tmp_path: Path) -> None:
             await assert_renews(stream, sequence)
         assert not service.leaving
         await stream.send(AttachUp(leaving=True))
-        await eventually(lambda: service.leaving, 10, "the leaving message")
+        await eventually(lambda: service.leaving, TIMEOUT_S, "the leaving message")
 
         await stream.close()
         await stream.close()  # idempotent
         with pytest.raises(PeerUnreachable):
-            await stream.send(make_heartbeat(4))
-        await eventually(lambda: service.finished_count, 10, "the handler to exit")
+            await stream.send(make_heartbeat(sequence=4))
+        await eventually(lambda: service.finished_count, TIMEOUT_S, "the handler to exit")
 
 
 async def test_cancelling_a_reader_raises_cancelled_error(tmp_path: Path) -> None:
     executor, leader, _ = make_hosts(tmp_path)
     async with serving(executor, leader):
         stream = await attach(executor, leader)
-        await assert_renews(stream, 1)
+        await assert_renews(stream, sequence=1)
         receiving = asyncio.create_task(stream.receive())
         await asyncio.sleep(0)
         receiving.cancel()
@@ -100,7 +102,7 @@ async def test_leader_rejection_keeps_its_error_type(tmp_path: Path) -> None:
     service.error = IncarnationLost("incarnation 4 of n1 was declared lost")
     async with serving(executor, leader):
         stream = await attach(executor, leader)
-        await stream.send(make_heartbeat(1))
+        await stream.send(make_heartbeat(sequence=1))
         with pytest.raises(IncarnationLost, match="incarnation 4"):
             await stream.receive()
         await stream.close()
@@ -118,7 +120,7 @@ async def test_failed_write_does_not_mask_rejection(tmp_path: Path) -> None:
 
     async def write_until_rejected(stream: GrpcAttachStream) -> None:
         while True:
-            await stream.send(make_heartbeat(1))
+            await stream.send(make_heartbeat(sequence=1))
 
     executor, leader, service = make_hosts(tmp_path)
     service.error = IncarnationLost("incarnation 4 of n1 was declared lost")

@@ -27,10 +27,13 @@ async def test_blackholed_connection_is_replaced(tmp_path: Path) -> None:
         await receiver.route_through(proxy)
         try:
             await sender.network.set_members([receiver.remote])
-            sender.network.send([vote(1)])
-            await eventually(lambda: receiver.terms == [1], 10, "the first message")
+            sender.network.send([vote(term=1)])
+            await eventually(lambda: receiver.terms == [1], timeout_s=10, what="the first message")
+
             proxy.blackhole()
-            await sender.resend_until(vote(2), lambda: 2 in receiver.terms, "delivery on a new connection")
+            await sender.resend_until(
+                vote(term=2), lambda: 2 in receiver.terms, "delivery on a new connection"
+            )
         finally:
             await proxy.stop()
 
@@ -59,7 +62,7 @@ async def test_slow_connection_is_kept() -> None:
     server = grpc.aio.server(options=server_options())
     server.add_generic_rpc_handlers((EndlessHandler(),))
     proxy = TcpProxy(bytes_per_s=100_000)
-    credentials = member_node(CLUSTER, 1, "n1").tls.server_credentials(for_nodes=False)
+    credentials = member_node(CLUSTER, store_id=1, name="n1").tls.server_credentials(for_nodes=False)
     await proxy.start(server.add_secure_port("127.0.0.1:0", credentials))
     await server.start()
 
@@ -70,5 +73,5 @@ async def test_slow_connection_is_kept() -> None:
         task.cancel()
     await asyncio.gather(*receiving, return_exceptions=True)
     await proxy.stop()
-    await server.stop(0)
+    await server.stop(grace=0)
     assert not disconnected

@@ -16,11 +16,14 @@ from raftd.transport.leader_discovery import LeaderDiscovery
 from raftd.transport.member_client import MemberReport
 from tests.support.waiting import eventually
 
+TIMEOUT_S = 20
+REMOVED_STORE = 9
+
 pytestmark = pytest.mark.steady_time
 
-A = Member("a", 1, "h:1")
-B = Member("b", 2, "h:2")
-C = Member("c", 3, "h:3")
+A = Member("a", store_id=1, address="h:1")
+B = Member("b", store_id=2, address="h:2")
+C = Member("c", store_id=3, address="h:3")
 
 
 class FakeMembers:
@@ -57,7 +60,7 @@ class FakeMembers:
         self, member: Member, leader: Member | None, term: int = 0, members: tuple[Member, ...] = (A, B, C)
     ) -> None:
         leader_info = None if leader is None else (leader.name, leader.address)
-        report = MemberReport(member.name, leader_info, term, members, frozenset({9}))
+        report = MemberReport(member.name, leader_info, term, members, frozenset({REMOVED_STORE}))
         self.latest[member.address] = report
         self.queues[member.address].put_nowait(report)
 
@@ -70,11 +73,16 @@ class FakeMembers:
 class DiscoveryHarness:
     """A worker's leader discovery with fake members."""
 
-    def __init__(self, fake_members: FakeMembers, *seeds: str, stored: Sequence[Member] = ()) -> None:
+    def __init__(
+        self, fake_members: FakeMembers, *, seeds: tuple[str, ...] = (), stored: Sequence[Member] = ()
+    ) -> None:
         self.members = fake_members
         self.persisted: list[tuple[Member, ...]] = []
         self.discovery = LeaderDiscovery(
-            fake_members.reports, lambda: seeds, stored, lambda members: self.persisted.append(tuple(members))
+            fake_members.reports,
+            get_seeds=lambda: seeds,
+            members=stored,
+            persist=lambda members: self.persisted.append(tuple(members)),
         )
 
     async def wait_for_watch(self, *candidates: Member, other_than: str = "") -> Member:
@@ -85,12 +93,14 @@ class DiscoveryHarness:
             watched = self.members.watched
             return len(watched) == 1 and watched[0] in names and watched[0] != other_than
 
-        await eventually(is_watching, 20, f"a watch on one of {names}")
+        await eventually(is_watching, TIMEOUT_S, f"a watch on one of {names}")
         return next(member for member in candidates if member.name == self.members.watched[0])
 
     async def wait_for_leader(self, member: Member) -> None:
         await eventually(
-            lambda: self.discovery.leader() == (member.name, member.address), 20, f"leader {member.name}"
+            lambda: self.discovery.leader() == (member.name, member.address),
+            TIMEOUT_S,
+            f"leader {member.name}",
         )
 
 
@@ -112,16 +122,17 @@ def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_members_discovered_from_seeds_are_persisted() -> None:
-    async with running_discovery(DiscoveryHarness(FakeMembers(B), "h:9", "h:2")) as harness:
+    async with running_discovery(DiscoveryHarness(FakeMembers(B), seeds=("h:9", B.address))) as harness:
         await harness.wait_for_watch(B)
         harness.members.report(B, leader=A, term=3)
         await harness.wait_for_leader(A)
         assert harness.discovery.leader_known
-        assert (harness.discovery.leader_name, harness.discovery.term) == ("a", 3)
+        assert harness.discovery.leader_name == "a"
+        assert harness.discovery.term == 3
         assert list(harness.discovery.voters()) == ["a", "b", "c"]
-        assert harness.discovery.name_of(3) == "c"
-        assert harness.discovery.is_removed(9)
-        assert not harness.discovery.is_removed(1)
+        assert harness.discovery.name_of(C.store_id) == "c"
+        assert harness.discovery.is_removed(REMOVED_STORE)
+        assert not harness.discovery.is_removed(A.store_id)
         assert harness.persisted == [(A, B, C)]
 
         # Members that are already stored are not stored again.
@@ -131,7 +142,9 @@ async def test_members_discovered_from_seeds_are_persisted() -> None:
 
 
 async def test_stored_members_are_used_if_seeds_are_down() -> None:
-    async with running_discovery(DiscoveryHarness(FakeMembers(C), "h:1", stored=(A, C))) as harness:
+    async with running_discovery(
+        DiscoveryHarness(FakeMembers(C), seeds=(A.address,), stored=(A, C))
+    ) as harness:
         await harness.wait_for_watch(C)
         harness.members.report(C, leader=B, term=7)
         await harness.wait_for_leader(B)
@@ -146,11 +159,11 @@ async def test_leader_change_arrives_on_existing_stream() -> None:
         old_leader = harness.discovery.leader()
         waiting = asyncio.create_task(harness.discovery.changed(old_leader))
         harness.members.report(source, leader=None)
-        await eventually(lambda: not harness.discovery.leader_known, 20, "an election")
+        await eventually(lambda: not harness.discovery.leader_known, TIMEOUT_S, "an election")
         assert harness.discovery.leader() == old_leader, "the old leader may be reelected"
 
         harness.members.report(source, leader=B, term=4)
-        assert await asyncio.wait_for(waiting, 20) == ("b", B.address)
+        assert await asyncio.wait_for(waiting, TIMEOUT_S) == ("b", B.address)
         assert len(harness.members.dialed) == 1
 
 
@@ -179,7 +192,7 @@ async def test_switches_member_if_reported_leader_fails(short_timeout: None) -> 
         harness.discovery.report_failure(("c", C.address))
         second = await harness.wait_for_watch(A, B, other_than=first.name)
         harness.members.report(second, leader=C, term=5)
-        await eventually(lambda: harness.discovery.leader_known, 20, "the second report")
+        await eventually(lambda: harness.discovery.leader_known, TIMEOUT_S, "the second report")
 
         # C does not respond, but then it renews the worker's lease, so it still leads. The failure of A does not
         # matter: A is not the leader.
@@ -217,7 +230,7 @@ async def test_persistence_failure_does_not_stop_discovery() -> None:
         def __init__(self) -> None:
             super().__init__(FakeMembers(A))
             self.discovery = LeaderDiscovery(
-                self.members.reports, lambda: [A.address], (), self._fail_to_persist
+                self.members.reports, get_seeds=lambda: [A.address], members=(), persist=self._fail_to_persist
             )
 
         def _fail_to_persist(self, _: Sequence[Member]) -> None:

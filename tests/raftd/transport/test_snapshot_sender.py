@@ -47,10 +47,20 @@ from tests.raftd.transport.streams import (
 )
 from tests.support.waiting import eventually
 
+TIMEOUT_S = 10
+SENDER_STORE = 1
+RECEIVER_STORE = 2
+UNKNOWN_STORE = 3
+
 BLOCKS = [bytes([number]) * 70_000 for number in range(12)]
 DATA = b"".join(BLOCKS)
-SNAPSHOT = Snapshot(9, 3, Configuration((1, 2, 3), (4,), (1, 2)), len(DATA))
-ANNOUNCEMENT = InstallSnapshot(1, 2, 5, SNAPSHOT)
+SNAPSHOT = Snapshot(
+    index=9,
+    term=3,
+    configuration=Configuration(voters=(1, 2, 3), learners=(4,), outgoing=(1, 2)),
+    size_bytes=len(DATA),
+)
+ANNOUNCEMENT = InstallSnapshot(SENDER_STORE, RECEIVER_STORE, term=5, snapshot=SNAPSHOT)
 
 
 async def stream_blocks(
@@ -68,7 +78,12 @@ async def stream_chunks(parts: Sequence[bytes]) -> AsyncIterator[bytes]:
 
 
 def make_announcement(size_bytes: int) -> InstallSnapshot:
-    return InstallSnapshot(1, 2, 5, Snapshot(9, 3, Configuration((1, 2)), size_bytes))
+    return InstallSnapshot(
+        SENDER_STORE,
+        RECEIVER_STORE,
+        term=5,
+        snapshot=Snapshot(index=9, term=3, configuration=Configuration(voters=(1, 2)), size_bytes=size_bytes),
+    )
 
 
 class SnapshotLink:
@@ -80,11 +95,13 @@ class SnapshotLink:
         self.sender = Sender(path, **sender)
         self.receiver = Receiver(path, **receiver)
         self.peer_client = PeerClient(self.sender.local, self.sender.faults)
-        self.snapshots = SnapshotSender(self.peer_client, lambda: 1, self.remote, **timeouts)
+        self.snapshots = SnapshotSender(
+            self.peer_client, incarnation=lambda: 1, resolve_node=self.remote, **timeouts
+        )
         self.member_client = GrpcMemberClient(self.peer_client, self.remote)
 
     def remote(self, store_id: int) -> RemoteNode | None:
-        return self.receiver.remote if store_id == 2 else None
+        return self.receiver.remote if store_id == RECEIVER_STORE else None
 
     async def send_and_fail(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> RaftdError:
         try:
@@ -181,7 +198,7 @@ async def test_transfer_can_be_retried_after_fault_at_any_chunk(
         injector.sending = asyncio.ensure_future(link.snapshots.send(ANNOUNCEMENT, stream_blocks()))
         (failure,) = await asyncio.gather(injector.sending, return_exceptions=True)
         (incoming,) = link.receiver.snapshots
-        await eventually(lambda: incoming.aborted or incoming.finished, 10, "the transfer to stop")
+        await eventually(lambda: incoming.aborted or incoming.finished, TIMEOUT_S, "the transfer to stop")
         link.receiver.on_chunk = lambda _: None
 
         assert isinstance(failure, EXPECTED_ERRORS.get(inject, PeerUnreachable))
@@ -210,7 +227,8 @@ async def test_stalled_transfer_is_retried_on_new_connection(tmp_path: Path, fau
             link.receiver.on_chunk = lambda number: proxy.blackhole() if number == fault_at else None
             blocks = BLOCKS + [bytes(100_000)] * 200  # more than the connection can buffer
             announcement = make_announcement(sum(map(len, blocks)))
-            assert isinstance(await link.send_and_fail(announcement, stream_chunks(blocks)), PeerUnreachable)
+            failure = await link.send_and_fail(announcement, stream_chunks(blocks))
+            assert isinstance(failure, PeerUnreachable)
 
             link.receiver.on_chunk = lambda _: None
             await link.snapshots.send(ANNOUNCEMENT, stream_blocks())
@@ -229,8 +247,9 @@ async def test_sender_times_out_without_final_response(tmp_path: Path) -> None:
                 link.receiver.snapshots[0].gate.clear()
 
         link.receiver.on_chunk = block_at_finish
-        assert isinstance(await link.send_and_fail(ANNOUNCEMENT, stream_blocks()), PeerUnreachable)
-        await eventually(lambda: link.receiver.snapshots[0].aborted, 10, "the transfer to abort")
+        failure = await link.send_and_fail(ANNOUNCEMENT, stream_blocks())
+        assert isinstance(failure, PeerUnreachable)
+        await eventually(lambda: link.receiver.snapshots[0].aborted, TIMEOUT_S, "the transfer to abort")
 
 
 @pytest.mark.steady_time
@@ -242,16 +261,17 @@ async def test_receiver_times_out_idle_sender(tmp_path: Path, monkeypatch: pytes
         remote = link.receiver.remote
 
         async with channel_between(link.sender, link.receiver) as channel:
+            # The sender goes idle before the announcement, after it, or after the first chunk.
             for count in (0, 1, 2):
                 call = ConsensusStub(channel).InstallSnapshot(metadata=link.peer_client.metadata(remote))
-                header = peer_header(link.sender.local, 1)
+                header = peer_header(link.sender.local, incarnation=1)
                 first = pb.SnapshotChunk(
                     header=header, announcement=codec.INSTALL_SNAPSHOT.to_message(ANNOUNCEMENT)
                 )
                 for chunk in [first, ALL_CHUNKS[0]][:count]:
                     await call.write(chunk)
                 assert await rpc_error_code(call) == "deadline_exceeded"
-        assert len(link.receiver.snapshots) == 2
+        assert len(link.receiver.snapshots) == 2  # one per announcement
         assert all(incoming.aborted for incoming in link.receiver.snapshots)
 
 
@@ -291,9 +311,12 @@ async def test_source_error_aborts_transfer(tmp_path: Path) -> None:
         def fail() -> None:
             raise WrongIdentity("corrupt")
 
-        assert isinstance(await link.send_and_fail(ANNOUNCEMENT, stream_blocks(5, fail)), WrongIdentity)
+        failure = await link.send_and_fail(ANNOUNCEMENT, stream_blocks(hook_at=5, hook=fail))
+        assert isinstance(failure, WrongIdentity)
         await eventually(
-            lambda: all(incoming.aborted for incoming in link.receiver.snapshots), 10, "the transfer to abort"
+            lambda: all(incoming.aborted for incoming in link.receiver.snapshots),
+            TIMEOUT_S,
+            "the transfer to abort",
         )
 
 
@@ -311,27 +334,29 @@ async def test_stalled_receiver_bounds_memory_and_does_not_block_raft(
 
     async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as link:
         link.receiver.on_chunk = lambda _: link.receiver.snapshots[0].gate.clear()
-        sending = asyncio.ensure_future(link.send_and_fail(make_announcement(1 << 40), stream_forever()))
+        sending = asyncio.ensure_future(
+            link.send_and_fail(make_announcement(size_bytes=1 << 40), stream_forever())
+        )
         await eventually(
             lambda: link.receiver.snapshots and not link.receiver.snapshots[0].gate.is_set(),
-            10,
+            TIMEOUT_S,
             "the transfer to block",
         )
 
-        link.sender.network.send([vote(1)])
-        await eventually(lambda: link.receiver.terms == [1], 10, "the Raft message")
+        link.sender.network.send([vote(term=1)])
+        await eventually(lambda: link.receiver.terms == [1], TIMEOUT_S, "the Raft message")
         assert isinstance(await sending, PeerUnreachable)
-        assert sent_bytes < 32 * 1024 * 1024, "the amount of data in transit is limited"
-        await eventually(lambda: link.receiver.snapshots[0].aborted, 10, "the transfer to abort")
+        assert sent_bytes < 32 * 1024 * 1024, "the amount of data in transit must be bounded"
+        await eventually(lambda: link.receiver.snapshots[0].aborted, TIMEOUT_S, "the transfer to abort")
 
 
 @pytest.mark.parametrize(
     ("sender", "receiver", "error"),
     [
         ({"cluster": 0xBAD}, {}, WrongIdentity),
-        ({}, {"members": {"n8": 1}}, WrongIdentity),
-        ({"store_id": 2}, {"members": {"n1": 2}}, WrongIdentity),
-        ({}, {"removed": (1,)}, StoreRemoved),
+        ({}, {"members": {"n8": SENDER_STORE}}, WrongIdentity),
+        ({"store_id": RECEIVER_STORE}, {"members": {"n1": RECEIVER_STORE}}, WrongIdentity),
+        ({}, {"removed": (SENDER_STORE,)}, StoreRemoved),
     ],
     ids=["cluster", "name", "same store", "removed"],
 )
@@ -339,7 +364,8 @@ async def test_snapshot_with_wrong_identity_is_rejected(
     tmp_path: Path, sender: dict[str, Any], receiver: dict[str, Any], error: type[RaftdError]
 ) -> None:
     async with snapshot_link(tmp_path, sender=sender, receiver=receiver) as link:
-        assert isinstance(await link.send_and_fail(ANNOUNCEMENT, stream_blocks()), error)
+        failure = await link.send_and_fail(ANNOUNCEMENT, stream_blocks())
+        assert isinstance(failure, error)
         assert not link.receiver.snapshots
 
 
@@ -351,7 +377,8 @@ async def test_failed_write_does_not_mask_rejection(tmp_path: Path, error: Raftd
         link.receiver.begin_error = error
         for _ in range(100):
             failure = await link.send_and_fail(ANNOUNCEMENT, stream_blocks())
-            assert (type(failure), failure.message) == (type(error), error.message)
+            assert type(failure) is type(error)
+            assert failure.message == error.message
 
 
 def make_chunk(offset: int, data: bytes, checksum: int | None = None) -> pb.SnapshotChunk:
@@ -366,14 +393,14 @@ ALL_CHUNKS = [
 @pytest.mark.parametrize(
     ("chunks", "reason"),
     [
-        ([make_chunk(0, DATA[:1000])], "truncated after 1000 of"),
+        ([make_chunk(offset=0, data=DATA[:1000])], "truncated after 1000 of"),
         ([], "truncated after 0 of"),
-        ([make_chunk(1, DATA[:1000])], "has offset 1, expected 0"),
-        ([make_chunk(0, DATA[:1000]), make_chunk(0, DATA[:1000])], "expected 1000"),
-        ([make_chunk(0, DATA[:1000], 1)], "bad checksum"),
-        ([*ALL_CHUNKS, make_chunk(len(DATA), b"x")], "exceeds the announced"),
-        ([make_chunk(0, DATA[: CHUNK_BYTES + 1])], f"has {CHUNK_BYTES + 1} bytes"),
-        ([make_chunk(0, b"")], "has 0 bytes"),
+        ([make_chunk(offset=1, data=DATA[:1000])], "has offset 1, expected 0"),
+        ([make_chunk(offset=0, data=DATA[:1000]), make_chunk(offset=0, data=DATA[:1000])], "expected 1000"),
+        ([make_chunk(offset=0, data=DATA[:1000], checksum=1)], "bad checksum"),
+        ([*ALL_CHUNKS, make_chunk(offset=len(DATA), data=b"x")], "exceeds the announced"),
+        ([make_chunk(offset=0, data=DATA[: CHUNK_BYTES + 1])], f"has {CHUNK_BYTES + 1} bytes"),
+        ([make_chunk(offset=0, data=b"")], "has 0 bytes"),
     ],
 )
 async def test_invalid_chunk_sequence_is_rejected(
@@ -387,11 +414,13 @@ async def test_invalid_chunk_sequence_is_rejected(
 
 async def test_missing_or_invalid_announcement_is_rejected(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path) as link:
-        assert "has no announcement" in await transfer_error(link, None, [])
+        assert "has no announcement" in await transfer_error(link, announcement=None, chunks=[])
+
         invalid = pb.Snapshot(configuration=pb.Configuration(voters=[1, 2], learners=[2]))
         assert "both voter and learner" in await transfer_error(
             link, pb.InstallSnapshot(snapshot=invalid), []
         )
+
         foreign = replace(ANNOUNCEMENT, sender=9)
         assert "as store 0000000000000009" in await transfer_error(
             link, codec.INSTALL_SNAPSHOT.to_message(foreign), []
@@ -406,7 +435,7 @@ async def transfer_error(
     remote = link.receiver.remote
     async with channel_between(link.sender, link.receiver) as channel:
         call = ConsensusStub(channel).InstallSnapshot(metadata=link.peer_client.metadata(remote))
-        header = peer_header(link.sender.local, 1)
+        header = peer_header(link.sender.local, incarnation=1)
         tracker = StatusTracker(call)
         try:
             await call.write(pb.SnapshotChunk(header=header, announcement=announcement))
@@ -421,22 +450,28 @@ async def transfer_error(
 
 async def test_read_index_rpc(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path) as link:
-        assert await link.member_client.read_index(2, 30.0) == READ_INDEX
+        assert await link.member_client.read_index(RECEIVER_STORE, timeout_s=30.0) == READ_INDEX
         with pytest.raises(PeerUnreachable):
-            await link.member_client.read_index(3, 30.0)
+            await link.member_client.read_index(UNKNOWN_STORE, timeout_s=30.0)
+
+        # The fake receiver raises NotLeader if the timeout exceeds 100 s.
         with pytest.raises(NotLeader):
-            await link.member_client.read_index(2, 500.0)  # see ``Receiver.read_index``
+            await link.member_client.read_index(RECEIVER_STORE, timeout_s=500.0)
+
         link.sender.faults.set_blocked([("n1", "n2")])
         with pytest.raises(PeerUnreachable):
-            await link.member_client.read_index(2, 30.0)
+            await link.member_client.read_index(RECEIVER_STORE, timeout_s=30.0)
 
 
 async def test_exchange_digest_rpc(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path) as link:
-        digest = await link.member_client.exchange_digest(2, StateDigest(7, "1", b"of n1"), 30.0)
-        assert digest == StateDigest(8, "1", b"of n2")
+        digest = await link.member_client.exchange_digest(
+            RECEIVER_STORE, StateDigest(index=7, version="1", digest=b"of n1"), timeout_s=30.0
+        )
+        assert digest == StateDigest(index=8, version="1", digest=b"of n2")
         with pytest.raises(PeerUnreachable):
-            await link.member_client.exchange_digest(3, StateDigest(), 30.0)
+            await link.member_client.exchange_digest(UNKNOWN_STORE, StateDigest(), timeout_s=30.0)
+
         link.sender.faults.set_blocked([("n1", "n2")])
         with pytest.raises(PeerUnreachable):
-            await link.member_client.exchange_digest(2, StateDigest(), 30.0)
+            await link.member_client.exchange_digest(RECEIVER_STORE, StateDigest(), timeout_s=30.0)

@@ -26,7 +26,10 @@ def test_backup_is_standard_tar_archive(tmp_path: Path) -> None:
     path.write_bytes(VALID_ARCHIVE)
     summary = check_backup(path)
     assert summary.manifest == MANIFEST
-    assert (summary.size_bytes, summary.blob_count, summary.missing_count) == (len(VALID_ARCHIVE), 1, 2)
+    assert summary.size_bytes == len(VALID_ARCHIVE)
+    assert summary.blob_count == 1
+    assert summary.missing_count == 2  # the lines of the archive's "missing" member
+
     with tarfile.open(path) as archive:
         assert archive.getnames() == [
             "manifest.json", "state/00000000", BLOB, "missing", "sha256"
@@ -49,6 +52,10 @@ def test_corrupt_backup_is_rejected(tmp_path: Path) -> None:
         path.write_bytes(corrupt)
         with pytest.raises((StorageError, IncompatibleVersion)):
             check_backup(path)
+
+
+def test_trailing_data_is_rejected(tmp_path: Path) -> None:
+    path = tmp_path / "a.backup"
     path.write_bytes(VALID_ARCHIVE + b"more")
     with pytest.raises(StorageError, match="checksum mismatch"):
         check_backup(path)
@@ -74,4 +81,4 @@ def test_check_replaceable_propagates_read_error(tmp_path: Path, monkeypatch: py
     (tmp_path / "thesis").write_text("not a backup")
     fail_stat(monkeypatch, "thesis")
     with pytest.raises(OSError, match="Input/output error"):
-        check_replaceable(tmp_path / "thesis", MANIFEST.cluster_id, "")
+        check_replaceable(tmp_path / "thesis", MANIFEST.cluster_id, hint="")

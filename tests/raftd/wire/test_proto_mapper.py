@@ -19,7 +19,8 @@ def test_all_records_and_messages_have_the_same_fields() -> None:
         "raftd.codec.raft_messages",
     ):
         importlib.import_module(name)
-    assert validate_mappers() > 100
+    field_count = validate_mappers()
+    assert field_count > 100
 
 
 def test_field_mismatch_error_includes_field_name() -> None:
@@ -28,9 +29,9 @@ def test_field_mismatch_error_includes_field_name() -> None:
         up: int
 
     with pytest.raises(TypeError, match=r"Quorum lacks \['ok'\] of Quorum"):
-        ProtoMapper(Quorum, pb.Quorum).to_message(Quorum(3, 3))
+        ProtoMapper(Quorum, pb.Quorum).to_message(Quorum(voters=3, up=3))
     with pytest.raises(TypeError, match=r"Quorum\.up has no counterpart in ReadOptions"):
-        ProtoMapper(Quorum, pb.ReadOptions, names={"voters": "stale"}).to_message(Quorum(3, 3))
+        ProtoMapper(Quorum, pb.ReadOptions, names={"voters": "stale"}).to_message(Quorum(voters=3, up=3))
 
 
 def test_nested_record_is_validated_lazily(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -60,4 +61,4 @@ def test_validate_mappers_counts_nested_fields(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr("raftd.wire.proto_mapper._MAPPERS", {})
     ProtoMapper(Status, pb.StatusResponse, only_message=None)
-    assert validate_mappers() == 1 + 3
+    assert validate_mappers() == 1 + 3  # the fields of Status and of Quorum

@@ -53,22 +53,34 @@ from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.node.proposals import make_submit
 from tests.support.waiting import eventually
 
-HELLO = Hello(1, "n1", 1, "voter", 1, {}, ("noop",), "127.0.0.1:1", (), 1)
+WAIT_S = 10
+HELLO = Hello(
+    store_id=1,
+    name="n1",
+    incarnation=1,
+    role="voter",
+    slots=1,
+    labels={},
+    kinds=("noop",),
+    address="127.0.0.1:1",
+    running=(),
+    pid=1,
+)
 
 
 async def try_hello(member: Member, hello: Hello) -> RaftdError | None:
     """Return the error that rejects a Hello, or None if it is accepted."""
-    executor = FakeExecutor("n1", 1)
+    executor = FakeExecutor("n1", store_id=1)
     executor.hello = hello
     executor.attach(member)
-    await eventually(lambda: executor.error or executor.renewals, 10, "a response")
+    await eventually(lambda: executor.error or executor.renewals, WAIT_S, "a response")
     await executor.detach()
     return None if executor.renewals else executor.error
 
 
 async def attach_executor(member: Member, name: str, store_id: int, *, slots: int = 1) -> FakeExecutor:
     executor = FakeExecutor(name, store_id, slots=slots).attach(member)
-    await eventually(lambda: executor.renewals, 10, "a renewal")
+    await eventually(lambda: executor.renewals, WAIT_S, "a renewal")
     return executor
 
 
@@ -78,7 +90,7 @@ async def start_tasks(
     """Submit tasks, wait until the executor has started them, and return their assignments."""
     replies = await member.node.propose([make_submit(f"t{n}", **spec) for n in range(count)], timeout=10)
     assert all(isinstance(reply, Accepted) for reply in replies)
-    await eventually(lambda: len(executor.started) == count, 10, "the assignments")
+    await eventually(lambda: len(executor.started) == count, WAIT_S, "the assignments")
     return list(executor.started.values())
 
 
@@ -136,18 +148,19 @@ async def test_largest_valid_hello_is_accepted() -> None:
 async def test_impostor_does_not_displace_attached_executor() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        member = await attach_executor(leader, "n1", 1)
-        worker = await attach_executor(leader, "w1", 101)
+        member = await attach_executor(leader, "n1", store_id=1)
+        worker = await attach_executor(leader, "w1", store_id=101)
 
         assert isinstance(await try_hello(leader, replace(HELLO, store_id=77)), WrongIdentity)
         assert isinstance(await try_hello(leader, replace(HELLO, name="n9")), WrongIdentity)
         impostor = replace(HELLO, name="w1", store_id=102, role="worker")
         assert isinstance(await try_hello(leader, impostor), NameTaken)
 
-        assert (member.error, worker.error) == (None, None)
-        member.heartbeat(2)
-        worker.heartbeat(2)
-        await eventually(lambda: 2 in member.renewals and 2 in worker.renewals, 10, "both renewals")
+        assert member.error is None
+        assert worker.error is None
+        member.heartbeat(sequence=2)
+        worker.heartbeat(sequence=2)
+        await eventually(lambda: 2 in member.renewals and 2 in worker.renewals, WAIT_S, "both renewals")
         await member.detach()
         await worker.detach()
 
@@ -158,22 +171,22 @@ async def test_impostor_does_not_displace_attached_executor() -> None:
 async def test_executor_gets_no_tasks_before_its_first_heartbeat() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        previous = await attach_executor(leader, "n1", 1)
+        previous = await attach_executor(leader, "n1", store_id=1)
         await previous.detach()
-        executor = FakeExecutor("n1", 1).attach(leader, hello_only=True)
-        await eventually(lambda: executor.welcomed, 10, "the welcome")
-        worker = FakeExecutor("w1", 101, slots=0).attach(leader)
-        await eventually(lambda: worker.renewals, 10, "a renewal")
+        executor = FakeExecutor("n1", store_id=1).attach(leader, hello_only=True)
+        await eventually(lambda: executor.welcomed, WAIT_S, "the welcome")
+        worker = FakeExecutor("w1", store_id=101, slots=0).attach(leader)
+        await eventually(lambda: worker.renewals, WAIT_S, "a renewal")
 
         (reply,) = await leader.node.propose([make_submit("a")], timeout=10)
         assert isinstance(reply, Accepted)
         # If the leader considered n1 attached, it would assign the task before it renews the lease of w1.
-        worker.heartbeat(2)
-        await eventually(lambda: 2 in worker.renewals, 10, "a renewal")
+        worker.heartbeat(sequence=2)
+        await eventually(lambda: 2 in worker.renewals, WAIT_S, "a renewal")
         assert leader.state.tasks[reply.first_task_id].state is TaskState.PENDING
 
-        executor.heartbeat(1)
-        await eventually(lambda: executor.started, 10, "the assignment")
+        executor.heartbeat(sequence=1)
+        await eventually(lambda: executor.started, WAIT_S, "the assignment")
         await executor.detach()
         await worker.detach()
 
@@ -181,27 +194,28 @@ async def test_executor_gets_no_tasks_before_its_first_heartbeat() -> None:
 async def test_leaving_executor_gets_no_tasks_but_can_report_outcomes() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        leaving = await attach_executor(leader, "n1", 1)
+        leaving = await attach_executor(leader, "n1", store_id=1)
         [assignment] = await start_tasks(leader, leaving)
 
         leaving.leave()
         # An attempt that is cancelled by a shutdown requeues its task.
         leaving.finish(assignment, AttemptOutcome.CANCELLED)
-        await eventually(lambda: assignment.token in leaving.recorded, 10, "the outcome to be recorded")
+        await eventually(lambda: assignment.token in leaving.recorded, WAIT_S, "the outcome to be recorded")
 
         # If the leader still gave tasks to this executor, it would assign the task before it renews the lease.
-        leaving.heartbeat(2)
-        await eventually(lambda: 2 in leaving.renewals, 10, "a renewal")
+        leaving.heartbeat(sequence=2)
+        await eventually(lambda: 2 in leaving.renewals, WAIT_S, "a renewal")
         assert leader.state.tasks[assignment.task_id].state is TaskState.PENDING
 
-        staying = FakeExecutor("w1", 101).attach(leader)
-        await eventually(lambda: staying.started, 10, "the assignment to w1")
+        staying = FakeExecutor("w1", store_id=101).attach(leader)
+        await eventually(lambda: staying.started, WAIT_S, "the assignment to w1")
 
+        # After a restart, the node gets tasks again.
         await leaving.detach()
-        restarted = FakeExecutor("n1", 1, incarnation=2).attach(leader)
+        restarted = FakeExecutor("n1", store_id=1, incarnation=2).attach(leader)
         (reply,) = await leader.node.propose([make_submit("b")], timeout=10)
         assert isinstance(reply, Accepted)
-        await eventually(lambda: restarted.started, 10, "the assignment to the restarted node")
+        await eventually(lambda: restarted.started, WAIT_S, "the assignment to the restarted node")
         assert list(leaving.started) == [assignment.token]
         await restarted.detach()
         await staying.detach()
@@ -211,13 +225,13 @@ async def test_last_contact_survives_detach_but_not_leadership_loss() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
         assert leader.sessions.since_contact_ms("n1") is None
-        executor = await attach_executor(leader, "n1", 1)
+        executor = await attach_executor(leader, "n1", store_id=1)
         last_contact_ms = leader.sessions.since_contact_ms("n1")
         assert last_contact_ms is not None
         assert last_contact_ms < 60_000
 
         await executor.detach()
-        await eventually(lambda: leader.sessions.session("n1") is None, 10, "the stream to close")
+        await eventually(lambda: leader.sessions.session("n1") is None, WAIT_S, "the stream to close")
         leader.clock.shift_ms += 3_000
         since_contact_ms = leader.sessions.since_contact_ms("n1")
         assert since_contact_ms is not None
@@ -225,7 +239,7 @@ async def test_last_contact_survives_detach_but_not_leadership_loss() -> None:
 
         cluster.network.isolate(leader.store_id)
         leader.time_out()
-        await eventually(lambda: not leader.node.is_leader, 20, "the leader to step down")
+        await eventually(lambda: not leader.node.is_leader, timeout_s=20, what="the leader to step down")
         assert leader.sessions.since_contact_ms("n1") is None, (
             "other leaders may have received messages since then"
         )
@@ -237,26 +251,27 @@ async def test_last_contact_survives_detach_but_not_leadership_loss() -> None:
 async def test_progress_reports_are_limited_in_number_and_size() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        executor = await attach_executor(leader, "n1", 1, slots=4)
-        tokens = [assignment.token for assignment in await start_tasks(leader, executor, 4)]
-        unknown_tokens = [FencingToken(9, number) for number in range(1000)]
+        executor = await attach_executor(leader, "n1", store_id=1, slots=4)
+        tokens = [assignment.token for assignment in await start_tasks(leader, executor, count=4)]
+        unknown_tokens = [FencingToken(epoch=9, counter=number) for number in range(1000)]
         fractions = [math.nan, math.inf, -math.inf, 0.5]
         progress = [
             AttemptProgress(token, fraction, "m" * 10_000)
             for token, fraction in zip(tokens, fractions, strict=True)
         ]
-        progress += [AttemptProgress(token, 0.5, "") for token in unknown_tokens]
+        progress += [AttemptProgress(token, fraction=0.5, message="") for token in unknown_tokens]
 
-        executor.send(AttachUp(heartbeat=Heartbeat(2, tuple(progress))))
-        await eventually(lambda: 2 in executor.renewals, 10, "a renewal")
+        executor.send(AttachUp(heartbeat=Heartbeat(sequence=2, progress=tuple(progress))))
+        await eventually(lambda: 2 in executor.renewals, WAIT_S, "a renewal")
         session = leader.sessions.session("n1")
         assert session is not None
+        # Fractions are clamped, and -1 means unknown.
         assert [session.progress[token].fraction for token in tokens] == [-1.0, 1.0, -1.0, 0.5]
         assert {len(report.message) for report in session.progress.values()} == {MAX_PROGRESS_CHARS}
         assert len(session.progress) == 4
 
-        executor.send(AttachUp(heartbeat=Heartbeat(3)))
-        await eventually(lambda: 3 in executor.renewals, 10, "a renewal")
+        executor.send(AttachUp(heartbeat=Heartbeat(sequence=3)))
+        await eventually(lambda: 3 in executor.renewals, WAIT_S, "a renewal")
         assert not session.progress, "each heartbeat replaces the previous progress"
         await executor.detach()
 
@@ -264,18 +279,18 @@ async def test_progress_reports_are_limited_in_number_and_size() -> None:
 async def test_oversized_attempt_reports_are_acknowledged() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        executor = await attach_executor(leader, "n1", 1, slots=3)
-        first, second, third = await start_tasks(leader, executor, 3)
+        executor = await attach_executor(leader, "n1", store_id=1, slots=3)
+        first, second, third = await start_tasks(leader, executor, count=3)
         unknown_attempts = tuple(
             make_report(
-                FencingToken(7, number),
+                FencingToken(epoch=7, counter=number),
                 reason=Reason("c" * 20_000, text="r" * 20_000),
                 locations=("h" * 9_000,) * 200,
             )
             for number in range(600)
         )
         oversized_result = make_report(first.token, result=b"x" * (5 << 20), task_id=first.task_id)
-        blob = BlobRef("z" * 100_000, 1 << 63)
+        blob = BlobRef("z" * 100_000, size_bytes=1 << 63)
         invalid_blob = make_report(second.token, result=blob, task_id=second.task_id, locations=("n1",))
         failed = make_report(
             third.token, outcome=AttemptOutcome.FAILED, result=b"x" * 9_000, task_id=third.task_id
@@ -283,7 +298,9 @@ async def test_oversized_attempt_reports_are_acknowledged() -> None:
 
         executor.send(AttachUp(finished=(*unknown_attempts, oversized_result, invalid_blob, failed)))
         await eventually(
-            lambda: len(executor.recorded) == len(unknown_attempts) + 3, 20, "all acknowledgements"
+            lambda: len(executor.recorded) == len(unknown_attempts) + 3,
+            timeout_s=20,
+            what="all acknowledgements",
         )
         tasks = [leader.state.tasks[assignment.task_id] for assignment in (first, second, third)]
         assert [task.state for task in tasks] == [TaskState.FAILED] * 3
@@ -295,8 +312,8 @@ async def test_oversized_attempt_reports_are_acknowledged() -> None:
 async def test_report_for_another_nodes_attempt_is_ignored() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        owner = await attach_executor(leader, "n1", 1)
-        forger = await attach_executor(leader, "w1", 101, slots=0)
+        owner = await attach_executor(leader, "n1", store_id=1)
+        forger = await attach_executor(leader, "w1", store_id=101, slots=0)
         [assignment] = await start_tasks(leader, owner)
         last_index = leader.node.status().last_index
 
@@ -306,11 +323,11 @@ async def test_report_for_another_nodes_attempt_is_ignored() -> None:
         )
         forger.send(AttachUp(finished=(future_report,)))
         forger.finish(assignment, AttemptOutcome.SUCCEEDED, b"forged")
-        await eventually(lambda: len(forger.recorded) == 2, 10, "both acknowledgements")
+        await eventually(lambda: len(forger.recorded) == 2, WAIT_S, "both acknowledgements")
         assert leader.node.status().last_index == last_index
 
         owner.finish(assignment, AttemptOutcome.SUCCEEDED, b"genuine")
-        await eventually(lambda: owner.recorded, 10, "the acknowledgement")
+        await eventually(lambda: owner.recorded, WAIT_S, "the acknowledgement")
         assert leader.state.tasks[assignment.task_id].result == b"genuine"
         await owner.detach()
         await forger.detach()
@@ -327,27 +344,35 @@ def make_report(
 ) -> AttemptFinished:
     max_uint64 = (1 << 64) - 1
     return AttemptFinished(
-        task_id, 1, token, outcome, reason, result, tuple(locations), max_uint64, max_uint64
+        task_id=task_id,
+        attempt=1,
+        token=token,
+        outcome=outcome,
+        reason=reason,
+        result=result,
+        blob_locations=tuple(locations),
+        started_at_ms=max_uint64,
+        finished_at_ms=max_uint64,
     )
 
 
 async def test_in_flight_messages_per_session_are_bounded() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        executor = await attach_executor(leader, "w1", 101)
+        executor = await attach_executor(leader, "w1", store_id=101)
         session = leader.sessions.session("w1")
         assert session is not None
 
         cluster.network.isolate(leader.store_id)
         for sequence in range(1000):
             executor.heartbeat(sequence + 2)
-        await eventually(lambda: len(session.handlers) >= MAX_HANDLERS, 10, "backpressure")
+        await eventually(lambda: len(session.handlers) >= MAX_HANDLERS, WAIT_S, "backpressure")
         for _ in range(1000):
             await asyncio.sleep(0)
         assert len(session.handlers) <= MAX_HANDLERS + 1
 
         leader.time_out()
-        await eventually(lambda: executor.error, 10, "the stream to close")
+        await eventually(lambda: executor.error, WAIT_S, "the stream to close")
         assert isinstance(executor.error, NoLeader)
 
 
@@ -366,7 +391,7 @@ async def test_unexpected_error_is_logged_and_closes_only_its_stream(
             return
 
         with pytest.raises(Unavailable):
-            await asyncio.wait_for(leader.sessions.serve(incoming(), ignore), 10)
+            await asyncio.wait_for(leader.sessions.serve(incoming(), ignore), timeout=10)
         assert leader.sessions.session("n1") is None
         assert not leader.fatal_errors
     assert str(error) in caplog.text
@@ -388,10 +413,10 @@ async def test_stream_closes_while_send_is_blocked() -> None:
             await never.wait()
 
         serving = asyncio.create_task(leader.sessions.serve(incoming(), blocked_send))
-        await eventually(lambda: leader.sessions.session("n1"), 10, "the session")
+        await eventually(lambda: leader.sessions.session("n1"), WAIT_S, "the session")
         leader.sessions.close_all(NoLeader("this node is no longer the leader"))
         with pytest.raises(NoLeader):
-            await asyncio.wait_for(serving, 30)
+            await asyncio.wait_for(serving, timeout=30)
 
 
 async def test_send_queue_overflow_closes_session() -> None:
@@ -399,7 +424,7 @@ async def test_send_queue_overflow_closes_session() -> None:
     for sequence in range(MAX_QUEUED_MESSAGES):
         session.push(AttachDown(renewal=Renewal(sequence)))
     assert session.error is None
-    session.push(AttachDown(renewal=Renewal(0)))
+    session.push(AttachDown(renewal=Renewal(sequence=0)))
     assert isinstance(await session.wait_closed(), Unavailable)
 
 
@@ -410,19 +435,19 @@ async def test_large_assignments_are_split_into_valid_messages(fields: dict[str,
     """40 large tasks are assigned at once. Together, they do not fit into one message."""
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        executor = await attach_executor(leader, "n1", 1, slots=40)
+        executor = await attach_executor(leader, "n1", store_id=1, slots=40)
         sizes: list[int] = []
         for number in range(40):
             await leader.node.propose([make_submit(f"t{number}", **fields)], timeout=10)
-        await eventually(lambda: len(executor.started) == 40, 10, "the assignments")
+        await eventually(lambda: len(executor.started) == 40, WAIT_S, "the assignments")
         await executor.detach()
 
-        reattached = FakeExecutor("n1", 1, slots=40)
+        reattached = FakeExecutor("n1", store_id=1, slots=40)
         tokens = sorted(executor.started)
         reattached.hello = replace(reattached.hello, running=tuple(tokens[:20]))
         reattached.on_message = lambda message: sizes.append(DOWN.to_message(message).ByteSize())
         reattached.attach(leader)
-        await eventually(lambda: len(reattached.started) == 40, 10, "all assignments")
+        await eventually(lambda: len(reattached.started) == 40, WAIT_S, "all assignments")
         assert {assignment.token for assignment in reattached.desired} >= set(tokens[:20]), (
             "the Welcome must list all running attempts"
         )
@@ -433,47 +458,48 @@ async def test_large_assignments_are_split_into_valid_messages(fields: dict[str,
 
 async def test_queued_messages_are_coalesced_in_order() -> None:
     def make_assignment(number: int, size: int = 0) -> Assignment:
-        return Assignment(number, 1, FencingToken(1, number), 0, "noop", (), b"p" * size)
+        return Assignment(
+            task_id=number,
+            attempt=1,
+            token=FencingToken(epoch=1, counter=number),
+            slot=0,
+            kind="noop",
+            args=(),
+            payload=b"p" * size,
+        )
 
     session = Session(HELLO)
-    welcome = AttachDown(welcome=Welcome(6000, 2000, (), "n1"))
-    stop = AttachDown(stop=(Stop(FencingToken(1, 1), StopReason.CANCELLED),))
+    welcome = AttachDown(welcome=Welcome(lease_ms=6000, heartbeat_ms=2000, desired=(), leader="n1"))
+    stop = AttachDown(stop=(Stop(FencingToken(epoch=1, counter=1), StopReason.CANCELLED),))
     for message in (
         welcome,
-        AttachDown(renewal=Renewal(1)),
+        AttachDown(renewal=Renewal(sequence=1)),
         AttachDown(start=(make_assignment(1),)),
         stop,
         stop,
         AttachDown(start=(make_assignment(2),)),
-        AttachDown(renewal=Renewal(2)),
-        AttachDown(renewal=Renewal(3)),
-        AttachDown(start=(make_assignment(3, 600_000),)),
-        AttachDown(start=(make_assignment(4, 600_000),)),
+        AttachDown(renewal=Renewal(sequence=2)),
+        AttachDown(renewal=Renewal(sequence=3)),
+        AttachDown(start=(make_assignment(3, size=600_000),)),
+        AttachDown(start=(make_assignment(4, size=600_000),)),
         AttachDown(start=(make_assignment(5, 2 * MESSAGE_BYTES),)),
-        AttachDown(recorded=(FencingToken(1, 9),)),
+        AttachDown(recorded=(FencingToken(epoch=1, counter=9),)),
     ):
         session.push(message)
 
-    messages = [down for _ in range(6) if (down := await session.next()) is not None]
-    # Columns: has welcome, renewal sequence, started tasks, number of stops.
-    summaries = [
-        (
-            message.welcome is not None,
-            message.renewal and message.renewal.sequence,
-            [assignment.task_id for assignment in message.start],
-            len(message.stop),
-        )
-        for message in messages
-    ]
-    assert summaries == [
-        (True, 1, [1], 2),  # a start that follows a stop must not overtake it
-        (False, 2, [2], 0),
-        (False, 3, [3], 0),
-        (False, None, [4], 0),
-        (False, None, [5], 0),
-        (False, None, [], 0),
-    ]
-    assert messages[-1].recorded == (FencingToken(1, 9),)
+    # A start that follows a stop must not overtake it.
+    assert await session.next() == replace(
+        welcome, renewal=Renewal(sequence=1), start=(make_assignment(1),), stop=stop.stop * 2
+    )
+    # A message has at most one renewal.
+    assert await session.next() == AttachDown(renewal=Renewal(sequence=2), start=(make_assignment(2),))
+    # The size limit separates the rest.
+    assert await session.next() == AttachDown(
+        renewal=Renewal(sequence=3), start=(make_assignment(3, size=600_000),)
+    )
+    assert await session.next() == AttachDown(start=(make_assignment(4, size=600_000),))
+    assert await session.next() == AttachDown(start=(make_assignment(5, 2 * MESSAGE_BYTES),))
+    assert await session.next() == AttachDown(recorded=(FencingToken(epoch=1, counter=9),))
 
 
 async def test_worker_with_duplicate_store_is_rejected() -> None:
@@ -493,12 +519,12 @@ async def test_worker_with_duplicate_store_is_rejected() -> None:
 async def test_out_of_memory_heartbeat_is_recorded_in_state() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        executor = await attach_executor(leader, "n1", 1)
+        executor = await attach_executor(leader, "n1", store_id=1)
         for sequence in (2, 3):
             executor.send(AttachUp(heartbeat=Heartbeat(sequence, out_of_memory=True)))
-        await eventually(lambda: executor.renewals[-1] == 3, 10, "both to be renewed")
+        await eventually(lambda: executor.renewals[-1] == 3, WAIT_S, "both to be renewed")
         await eventually(
-            lambda: leader.state.nodes["n1"].out_of_memory_at_ms, 10, "the node record to change"
+            lambda: leader.state.nodes["n1"].out_of_memory_at_ms, WAIT_S, "the node record to change"
         )
 
 
@@ -524,7 +550,7 @@ async def test_format_is_upgraded_once_all_members_support_it() -> None:
         old = executors[2].attach(leader)
 
         await eventually(
-            lambda: all(executor.renewals for executor in executors), 10, "all executors to attach"
+            lambda: all(executor.renewals for executor in executors), WAIT_S, "all executors to attach"
         )
         assert leader.sessions.newest_format() == FORMAT - 1
         await leader.node.propose([make_submit("a", delay_ms=60_000)], timeout=10)
@@ -532,12 +558,15 @@ async def test_format_is_upgraded_once_all_members_support_it() -> None:
 
         await old.detach()
         assert leader.sessions.newest_format() == 0, "a member that is down may still have the old version"
-        executors[2] = new = FakeExecutor("n3", 3, incarnation=2)
+        executors[2] = new = FakeExecutor("n3", store_id=3, incarnation=2)
         new.attach(leader)
         await eventually(
-            lambda: all(member.state.format == FORMAT for member in cluster.members), 10, "the format upgrade"
+            lambda: all(member.state.format == FORMAT for member in cluster.members),
+            WAIT_S,
+            "the format upgrade",
         )
 
+        # After the upgrade, the old version is rejected.
         await new.detach()
         error = await try_hello(leader, replace(old.hello, incarnation=3))
         assert isinstance(error, VersionTooOld)
@@ -551,20 +580,20 @@ async def test_format_is_upgraded_once_all_members_support_it() -> None:
 async def test_format_upgrade_waits_for_disconnected_worker() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
-        worker = await attach_executor(leader, "w1", 101)
+        worker = await attach_executor(leader, "w1", store_id=101)
         await start_tasks(leader, worker)
         await worker.detach()
         leader.state.format = FORMAT - 1
         worker.hello = replace(worker.hello, role="worker", format=FORMAT - 1)
 
-        member = FakeExecutor("n1", 1)
+        member = FakeExecutor("n1", store_id=1)
         member.attach(leader)
-        await eventually(lambda: member.renewals, 10, "a renewal")
+        await eventually(lambda: member.renewals, WAIT_S, "a renewal")
         assert leader.sessions.newest_format() == 0, "an upgrade would lock out a busy worker"
 
         worker.renewals.clear()
         worker.attach(leader)
-        await eventually(lambda: worker.renewals, 10, "a renewal")
+        await eventually(lambda: worker.renewals, WAIT_S, "a renewal")
         assert leader.sessions.newest_format() == FORMAT - 1
         for executor in (worker, member):
             await executor.detach()

@@ -28,7 +28,7 @@ KEY_CHARS = 32  # a token ends with its secret key in hex
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ThreadedCluster]:
-    with ThreadedCluster(3, slots=8) as cluster:
+    with ThreadedCluster(size=3, slots=8) as cluster:
         cluster.start_worker("w1")
         yield cluster
 
@@ -65,10 +65,13 @@ def test_token_survives_failover_and_expires_with_attempt(cluster: ThreadedClust
 
     cluster.make_leader("n3" if cluster.leader == "n1" else "n1")
     assert accepting_nodes(cluster, token) == {"n1", "n2", "n3", node}
-    task = cluster.nodes[cluster.leader].member.state.tasks[int(task_id[1:])]
-    session = cluster.nodes[cluster.leader].leadership.sessions.session(node)
+
+    # The new leader can send the same token again.
+    leader = cluster.nodes[cluster.leader]
+    task = leader.member.state.tasks[int(task_id.removeprefix("t"))]
+    session = leader.leadership.sessions.session(node)
     assert session is not None
-    assert session.assignment(task).access_token == token, "the new leader can send it again"
+    assert session.assignment(task).access_token == token
 
     cluster.finish_task(task_id)
     assert not accepting_nodes(cluster, token)
@@ -84,11 +87,12 @@ def test_token_cannot_be_forged_from_other_token_or_worker_secret(
     session = leader.leadership.sessions.session("w1")
     assert session is not None
 
+    other_task = leader.member.state.tasks[int(other_id.removeprefix("t"))]
     key = attacker_token[-KEY_CHARS:]
     forgeries = [
         same_node_token[:-KEY_CHARS] + key,
         other_node_token[:-KEY_CHARS] + key,
-        session.assignment(leader.member.state.tasks[int(other_id[1:])]).access_token,  # uses w1's secret
+        session.assignment(other_task).access_token,  # uses w1's secret
     ]
     for token in forgeries:
         assert not accepting_nodes(cluster, token)
@@ -117,7 +121,7 @@ async def test_lagging_node_uses_read_barrier_only_for_local_attempts() -> None:
     async def read_barrier(_: object) -> None:
         nonlocal barrier_count
         barrier_count += 1
-        world.apply(Occupy(task_id, "n1", 1, 0, token_verifier=token_verifier))
+        world.apply(Occupy(task_id, "n1", incarnation=1, slot=0, token_verifier=token_verifier))
 
     member = SimpleNamespace(
         state=world.state,
@@ -129,10 +133,14 @@ async def test_lagging_node_uses_read_barrier_only_for_local_attempts() -> None:
     )
     verifier = MemberVerifier(cast("Any", member))
 
+    forged_token = token[:-KEY_CHARS] + "0" * KEY_CHARS
     with pytest.raises(NoLeader, match="does not know this attempt"):
-        await verifier.authenticate_attempt(attempt, token[:-KEY_CHARS] + "0" * KEY_CHARS)
+        await verifier.authenticate_attempt(attempt, forged_token)
+
+    # Only the first use of the real token needs the barrier.
     principal = await verifier.authenticate_attempt(attempt, token)
     assert await verifier.authenticate_attempt(attempt, token) == principal
+
     world.vacate(task_id)
     with pytest.raises(Unauthenticated, match="has expired"):
         await verifier.authenticate_attempt(attempt, token)

@@ -38,16 +38,16 @@ def make_tls(subject: CertificateSubject, signer: Signer = SIGNER, now: datetime
     return issue_tls_config(subject, signer, now)
 
 
-MEMBER = make_tls(CertificateSubject(2, CLUSTER))
-WORKER = make_tls(CertificateSubject(9))
+MEMBER = make_tls(CertificateSubject(store_id=2, cluster_id=CLUSTER))
+WORKER = make_tls(CertificateSubject(store_id=9))
 
 
 def make_n1(tls: TlsConfig) -> LocalNode:
-    return replace(member_node(CLUSTER, 1, "n1"), tls=tls)
+    return replace(member_node(CLUSTER, store_id=1, name="n1"), tls=tls)
 
 
 def sender_metadata(store_id: int, name: str) -> Metadata:
-    return rpc_metadata(member_node(CLUSTER, store_id, name), RemoteNode("n1", 1, ""))
+    return rpc_metadata(member_node(CLUSTER, store_id, name), RemoteNode("n1", store_id=1, address=""))
 
 
 def all_methods() -> list[tuple[str, str]]:
@@ -63,19 +63,19 @@ def all_methods() -> list[tuple[str, str]]:
 @pytest.mark.parametrize(
     ("tls", "metadata"),
     [
-        pytest.param(CLIENT, sender_metadata(2, "n2"), id="client impersonates member"),
+        pytest.param(CLIENT, sender_metadata(store_id=2, name="n2"), id="client impersonates member"),
         pytest.param(CLIENT, ((FORWARDED_KEY, "n2"),), id="client fakes forwarding"),
-        pytest.param(WORKER, sender_metadata(2, "n2"), id="worker impersonates member"),
+        pytest.param(WORKER, sender_metadata(store_id=2, name="n2"), id="worker impersonates member"),
         pytest.param(WORKER, (), id="worker without name"),
-        pytest.param(MEMBER, sender_metadata(2, ""), id="member without name"),
-        pytest.param(MEMBER, sender_metadata(3, "n3"), id="member impersonates member"),
+        pytest.param(MEMBER, sender_metadata(store_id=2, name=""), id="member without name"),
+        pytest.param(MEMBER, sender_metadata(store_id=3, name="n3"), id="member impersonates member"),
     ],
 )
 async def test_sender_metadata_must_match_certificate(
     tmp_path: Path, tls: TlsConfig, metadata: Metadata
 ) -> None:
     host = make_host(tmp_path)
-    async with serving(host), open_channel(host.address, (), tls) as channel:
+    async with serving(host), open_channel(host.address, options=(), tls=tls) as channel:
         for service, method in all_methods():
             assert await rejection_code(channel, service, method, TOKEN, metadata), (service, method)
 
@@ -83,7 +83,10 @@ async def test_sender_metadata_must_match_certificate(
 async def test_node_port_requires_client_certificate(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     address, port = host.address.rsplit(":", 1)
-    async with serving(host), open_channel(f"{address}:{int(port) + 1}", (), CLIENT) as channel:
+    async with (
+        serving(host),
+        open_channel(f"{address}:{node_port(int(port))}", options=(), tls=CLIENT) as channel,
+    ):
         with pytest.raises(grpc.aio.AioRpcError) as exc_info:
             await AdminStub(channel).NodeInfo(NodeInfoRequest(), timeout=10)
     assert exc_info.value.code() is grpc.StatusCode.UNAVAILABLE
@@ -97,24 +100,21 @@ async def test_cached_channel_reconnects_with_renewed_certificate(
     new_signer = create_signer(CLUSTER)
     listen = f"127.0.0.1:{free_port()}"
     tls = TlsConfig(SIGNER.certificate + new_signer.certificate, MEMBER.identity)
-    local = replace(member_node(CLUSTER, 2, "n2"), tls=tls)
-    client = PeerClient(local, FaultTable("n2", None))
-    remote = RemoteNode("n1", 1, listen)
-    async with serving(
-        make_host(tmp_path, local=make_n1(make_tls(CertificateSubject(1, CLUSTER))), listen=listen)
-    ):
-        await client.unary(remote, NODE_INFO, b"", 10)
+    local = replace(member_node(CLUSTER, store_id=2, name="n2"), tls=tls)
+    client = PeerClient(local, FaultTable("n2", file=None))
+    remote = RemoteNode("n1", store_id=1, address=listen)
+
+    old_tls = make_tls(CertificateSubject(store_id=1, cluster_id=CLUSTER))
+    async with serving(make_host(tmp_path, local=make_n1(old_tls), listen=listen)):
+        await client.unary(remote, NODE_INFO, request=b"", timeout=10)
 
     # This node accepts only certificates of the new signing key.
-    async with serving(
-        make_host(
-            tmp_path, local=make_n1(make_tls(CertificateSubject(1, CLUSTER), new_signer)), listen=listen
-        )
-    ):
+    new_tls = make_tls(CertificateSubject(store_id=1, cluster_id=CLUSTER), new_signer)
+    async with serving(make_host(tmp_path, local=make_n1(new_tls), listen=listen)):
         with pytest.raises(PeerUnreachable, match="n1 rejected this node's certificate"):
-            await client.unary(remote, NODE_INFO, b"", 10)
-        tls.renew(make_tls(CertificateSubject(2, CLUSTER), new_signer).identity)
-        await client.unary(remote, NODE_INFO, b"", 10)
+            await client.unary(remote, NODE_INFO, request=b"", timeout=10)
+        tls.renew(make_tls(CertificateSubject(store_id=2, cluster_id=CLUSTER), new_signer).identity)
+        await client.unary(remote, NODE_INFO, request=b"", timeout=10)
     await client.close()
 
 
@@ -123,16 +123,16 @@ async def test_idle_channel_to_stopped_node_is_closed(
 ) -> None:
     monkeypatch.setattr("raftd.transport.peer_client.IDLE_TIMEOUT_S", -1)
     listen = f"127.0.0.1:{free_port()}"
-    client = PeerClient(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None))
-    remote = RemoteNode("n1", 1, listen)
+    client = PeerClient(member_node(CLUSTER, store_id=2, name="n2"), FaultTable("n2", file=None))
+    remote = RemoteNode("n1", store_id=1, address=listen)
     async with serving(make_host(tmp_path, listen=listen)):
-        channel = await client.connect(remote, Purpose.LOGS, 10)
-        await client.connect(remote, Purpose.BLOBS, 10)
+        channel = await client.connect(remote, Purpose.LOGS, timeout=10)
+        await client.connect(remote, Purpose.BLOBS, timeout=10)
         assert channel.get_state() is grpc.ChannelConnectivity.READY
 
     await channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
     with pytest.raises(PeerUnreachable):
-        await client.connect(remote, Purpose.FORWARD, 10)
+        await client.connect(remote, Purpose.FORWARD, timeout=10)
     assert channel.get_state() is grpc.ChannelConnectivity.SHUTDOWN
     await client.close()
 
@@ -143,10 +143,12 @@ async def test_aborted_handshake_is_not_reported_as_certificate_error() -> None:
         writer.close()
 
     port = free_port()
-    client = PeerClient(member_node(CLUSTER, 2, "n2"), FaultTable("n2", None))
+    client = PeerClient(member_node(CLUSTER, store_id=2, name="n2"), FaultTable("n2", file=None))
     async with await asyncio.start_server(hang_up, "127.0.0.1", node_port(port)):
         with pytest.raises(PeerUnreachable, match="cannot reach") as exc_info:
-            await client.unary_on_new_connection(RemoteNode("n1", 1, f"127.0.0.1:{port}"), NODE_INFO, b"", 10)
+            await client.unary_on_new_connection(
+                RemoteNode("n1", store_id=1, address=f"127.0.0.1:{port}"), NODE_INFO, request=b"", timeout=10
+            )
     assert "certificate" not in exc_info.value.message
 
 
@@ -156,9 +158,19 @@ LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
 @pytest.mark.parametrize(
     ("server_tls", "client_tls", "reason"),
     [
-        (make_tls(CertificateSubject(1, CLUSTER), now=LONG_AGO), CLIENT, "has an expired certificate"),
-        (make_tls(CertificateSubject(1, CLUSTER), create_signer(7)), CLIENT, "belongs to another cluster"),
-        (make_tls(CertificateSubject(1)), CLIENT, "is a worker"),
+        pytest.param(
+            make_tls(CertificateSubject(store_id=1, cluster_id=CLUSTER), now=LONG_AGO),
+            CLIENT,
+            "has an expired certificate",
+            id="expired",
+        ),
+        pytest.param(
+            make_tls(CertificateSubject(store_id=1, cluster_id=CLUSTER), create_signer(cluster_id=7)),
+            CLIENT,
+            "belongs to another cluster",
+            id="other cluster",
+        ),
+        pytest.param(make_tls(CertificateSubject(store_id=1)), CLIENT, "is a worker", id="worker"),
     ],
 )
 async def test_handshake_error_explains_certificate_problem(
@@ -166,7 +178,7 @@ async def test_handshake_error_explains_certificate_problem(
 ) -> None:
     host = make_host(tmp_path, local=make_n1(server_tls), listen=f"127.0.0.1:{free_port()}")
     certificates = client_tls.trusted.decode()
-    endpoints = Endpoints((("n1", host.address),), "", certificates)
+    endpoints = Endpoints((("n1", host.address),), token="", certificates=certificates)
     async with serving(host), AsyncClient(endpoints) as client:
         with pytest.raises(NodeUnreachable, match=f"^n1 .*{reason}") as exc_info:
             await diagnostics.cluster_view(client, timeout=30)
@@ -176,6 +188,6 @@ async def test_handshake_error_explains_certificate_problem(
 @pytest.mark.parametrize(("age_days", "is_overdue"), [(170, False), (190, True)])
 def test_certificate_is_overdue_after_half_its_lifetime(age_days: int, is_overdue: bool) -> None:
     issued_at = datetime.now(UTC) - timedelta(days=age_days)
-    local = make_n1(make_tls(CertificateSubject(1, CLUSTER), now=issued_at))
+    local = make_n1(make_tls(CertificateSubject(store_id=1, cluster_id=CLUSTER), now=issued_at))
     expires_at_ms = int((issued_at + timedelta(days=365)).timestamp()) * 1000
     assert overdue_certificate_expires_at_ms(local) == (expires_at_ms if is_overdue else 0)

@@ -30,7 +30,7 @@ async def token_error(node: GrpcMember, token: str) -> str:
 
 
 async def test_token_is_valid_until_revoked(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         token = await invite(leader)
         assert await token_error(leader, token) == ""
@@ -43,28 +43,29 @@ async def test_token_is_valid_until_revoked(tmp_path: Path) -> None:
         assert [(invitation.name, invitation.role) for invitation in response.invitations] == [
             ("anna", "viewer")
         ]
+
+        # Reusing the name of a revoked invitation does not make its token valid again.
         await leader.admin.RevokeInvitation(pb.RevokeInvitationRequest(name="anna"))
         await invite(leader)
-        assert await token_error(leader, token) == "unauthenticated", (
-            "reusing the name must not revive the token"
-        )
+        assert await token_error(leader, token) == "unauthenticated"
 
 
 async def test_lagging_follower_redirects_token_newer_than_its_log(
     tmp_path: Path,
 ) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         follower = await cluster.follower()
         cluster.network.isolate(follower.member.store_id)
         token = await invite(leader)
         assert await token_error(follower, token) == "no_leader"
+
         old_token = InvitationToken.make_secret("viewer", "x") + "@0"  # claims to be from log index 0
         assert await token_error(follower, old_token) == "unauthenticated"
 
 
 async def test_invalid_role_or_name_is_rejected(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         with pytest.raises(grpc.aio.AioRpcError, match="unknown role 'root'"):
             await invite(leader, role="root")
@@ -76,7 +77,7 @@ async def test_worker_certificate_is_issued_unless_store_is_removed(
     tmp_path: Path,
 ) -> None:
     worker_key = public_key(create_key())
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         async with channel_to(leader.address, await invite(leader, "w", "worker")) as channel:
             issue_certificate = AdminStub(channel).IssueCertificate

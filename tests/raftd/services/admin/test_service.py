@@ -30,9 +30,10 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import Eligibility, NodeRole
 from raftd.scheduler.state.replies import NodeChanged
-from raftd.spec.settings import Settings
+from raftd.spec.settings import Placement, Settings
 from raftd.transport.channels import USER_KEY
 from raftd.transport.peer_client import RpcFailed
+from tests.raftd.node.cluster import CLUSTER_ID
 from tests.raftd.scheduler.world import registration
 from tests.raftd.services.members import STARTED_AT_MS, GrpcMember, grpc_cluster
 from tests.raftd.services.scheduler.requests import attach_executor, make_task, submit
@@ -47,7 +48,7 @@ async def add_lost_worker(leader: GrpcMember) -> None:
 
 
 async def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         follower = await cluster.follower()
         await cluster.raft.converge()
@@ -57,26 +58,36 @@ async def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> No
 
         start_ms = time.time_ns() // 1_000_000
         info = await follower.admin.NodeInfo(pb.NodeInfoRequest())
-        assert (info.name, info.cluster_id, info.store_id) == (name, f"{0xC1:016x}", f"{store_id:016x}")
-        assert (info.incarnation, info.started_at_ms, info.slots_ready) == (4, STARTED_AT_MS, True)
-        assert (info.raft_role, info.membership, info.leader) == ("follower", "voter", leader.member.name)
+        assert info.name == name
+        assert info.cluster_id == f"{CLUSTER_ID:016x}"
+        assert info.store_id == f"{store_id:016x}"
+        assert info.incarnation == follower.executor.incarnation
+        assert info.started_at_ms == STARTED_AT_MS
+        assert info.slots_ready
+        assert info.raft_role == "follower"
+        assert info.membership == "voter"
+        assert info.leader == leader.member.name
         assert info.leader_address == f"127.0.0.1:{7000 + leader.member.store_id}"
         assert info.last_index >= info.commit_index >= info.last_applied >= snapshot.index > 0
-        assert (info.snapshot_index, info.snapshot_bytes) == (snapshot.index, snapshot.size_bytes)
+        assert info.snapshot_index == snapshot.index
+        assert info.snapshot_bytes == snapshot.size_bytes
         assert info.fault_injection
         assert list(info.blocked_links) == [pb.BlockedLink(from_node="n9", to_node=name)]
         assert start_ms <= info.clock_ms <= time.time_ns() // 1_000_000
         assert not info.peers
 
+        # Only the leader reports replication progress.
         info = await leader.admin.NodeInfo(pb.NodeInfoRequest())
-        assert (info.raft_role, info.leader, info.voted_for) == ("leader", info.name, info.name)
+        assert info.raft_role == "leader"
+        assert info.leader == info.name
+        assert info.voted_for == info.name
         assert {peer.name for peer in info.peers} == {"n1", "n2", "n3"} - {info.name}
         assert all(peer.next_index > peer.match_index for peer in info.peers)
         assert not info.snapshot_index, "TakeSnapshot must not be forwarded"
 
 
 async def test_watch_members_reports_leader_and_membership_changes(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         follower = await cluster.follower()
         watch = aiter(follower.admin.WatchMembers(pb.WatchMembersRequest()))
@@ -88,7 +99,8 @@ async def test_watch_members_reports_leader_and_membership_changes(tmp_path: Pat
                     return update
 
         first = await wait_for_update(lambda update: update.leader)
-        assert (first.node, first.leader) == (follower.member.name, leader.member.name)
+        assert first.node == follower.member.name
+        assert first.leader == leader.member.name
         assert first.leader_address == f"127.0.0.1:{7000 + leader.member.store_id}"
         assert [member.name for member in first.members.members] == ["n1", "n2", "n3"]
 
@@ -100,84 +112,104 @@ async def test_watch_members_reports_leader_and_membership_changes(tmp_path: Pat
         cluster.network.isolate(follower.member.store_id)
         follower.member.time_out()
         leaderless = await wait_for_update(lambda update: not update.leader)
-        assert leaderless.term == 0, "a term without a leader does not change the last known leader"
+        # A term is only reported together with its leader.
+        assert leaderless.term == 0
 
 
 async def test_watch_raft_sends_history_then_new_events(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         events = leader.serving.raft_events
-        events.on_new_term(7, 21)
+        events.on_new_term(term=7, index=21)
         (history,) = [response async for response in leader.admin.WatchRaft(pb.WatchRaftRequest())]
+
         (term_began,) = history.events
-        assert (history.node, history.started_at_ms, history.since_us) == (
-            "n1",
-            STARTED_AT_MS,
-            term_began.time_us,
-        )
-        assert (term_began.number, term_began.event, term_began.term, term_began.index) == (
-            1,
-            "term_began",
-            7,
-            21,
-        )
+        assert history.node == "n1"
+        assert history.started_at_ms == STARTED_AT_MS
+        assert history.since_us == term_began.time_us
+        assert term_began.number == 1
+        assert term_began.event == "term_began"
+        assert term_began.term == 7
+        assert term_began.index == 21
         assert "entry 21" in term_began.message
         assert term_began.time_us <= history.now_us
 
+        # A following stream starts with the same history.
         watch = aiter(leader.admin.WatchRaft(pb.WatchRaftRequest(follow=True)))
         assert list((await anext(watch)).events) == [term_began]
-        events.on_peer_exited(1)
+        events.on_peer_exited(store_id=1)
         update = await anext(watch)
         assert [(event.event, list(event.peers)) for event in update.events] == [("peer_exited", ["n1"])]
 
 
 async def test_read_raft_log_summarizes_last_entries(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         admin = (await cluster.leader()).admin
         log = await admin.ReadRaftLog(pb.ReadRaftLogRequest(entry_count=10))
         rows = [(entry.index, entry.term, entry.content) for entry in log.entries]
         assert rows[:2] == [(1, 1, "initial members"), (2, 2, "no-op")]
-        assert (log.node, log.last_index) == ("n1", rows[-1][0])
+        assert log.node == "n1"
+        assert log.last_index == log.entries[-1].index
         assert log.commit_index >= 2
+
         terms = await admin.ReadRaftLog(pb.ReadRaftLogRequest(entry_count=1, only_terms=True))
         assert [(entry.term, entry.content) for entry in terms.entries] == [(2, "")]
 
 
 def test_entry_summary_groups_commands() -> None:
-    add_voter = MembershipChange(MembershipChangeKind.ADD_VOTER, 4, "n4", "h:4")
+    add_voter = MembershipChange(MembershipChangeKind.ADD_VOTER, store_id=4, name="n4", address="h:4")
     few: tuple[Command, ...] = (Cancel(task_id=17), Cancel(task_id=18), DeleteNode("w1"))
     many = (*few, *[Cancel(task_id=1)] * 9)
     for kind, data, summary in (
         (EntryType.CONF_CHANGE, encode_conf_change([add_voter]), "add voter n4"),
         (EntryType.CONF_CHANGE, b"", "leave joint configuration"),
-        (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), few)), "cancel t17 t18, delete node w1"),
-        (EntryType.NORMAL, encode_batch(Batch(Header(1, 1), many)), "cancel (11), delete node w1"),
+        (
+            EntryType.NORMAL,
+            encode_batch(Batch(Header(cluster_time_ms=1, random_u64=1), few)),
+            "cancel t17 t18, delete node w1",
+        ),
+        (
+            EntryType.NORMAL,
+            encode_batch(Batch(Header(cluster_time_ms=1, random_u64=1), many)),
+            "cancel (11), delete node w1",
+        ),
     ):
-        assert summarize_entry(Entry(7, 20, kind, data)) == summary
+        assert summarize_entry(Entry(term=7, index=20, type=kind, data=data)) == summary
 
 
 def test_occupy_summary_names_the_node() -> None:
-    data = encode_batch(Batch(Header(1, 1), (Occupy(17, "n1", 1, 0), OccupyNew(0, 0, "n2", 1, 0))))
-    assert summarize_entry(Entry(7, 20, EntryType.NORMAL, data)) == "occupy t17@n1, occupy new task@n2"
+    data = encode_batch(
+        Batch(
+            Header(cluster_time_ms=1, random_u64=1),
+            (
+                Occupy(task_id=17, node="n1", incarnation=1, slot=0),
+                OccupyNew(position=0, offset=0, node="n2", incarnation=1, slot=0),
+            ),
+        )
+    )
+    assert (
+        summarize_entry(Entry(term=7, index=20, type=EntryType.NORMAL, data=data))
+        == "occupy t17@n1, occupy new task@n2"
+    )
 
 
 async def test_membership_changes_are_forwarded_to_leader(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         follower = await cluster.follower()
         await add_lost_worker(leader)
         cluster.raft.join(6)
+
+        # Add a learner, promote it, and remove it.
         stub = follower.admin
         request = pb.AddMemberRequest(name="n6", store_id="6", address="h:6", learner=True)
         added = await stub.AddMember(request, metadata=((USER_KEY, "anna"),))
         record = leader.member.state.members[-1]
-        assert (record.name, record.store_id, record.address, record.voter, record.by) == (
-            "n6",
-            6,
-            "h:6",
-            False,
-            "anna",
-        )
+        assert record.name == "n6"
+        assert record.store_id == 6
+        assert record.address == "h:6"
+        assert not record.voter
+        assert record.by == "anna"
 
         promoted = await stub.PromoteMember(pb.PromoteMemberRequest(name="n6"))
         assert leader.member.state.members[-1].voter
@@ -190,20 +222,24 @@ async def test_membership_changes_are_forwarded_to_leader(tmp_path: Path) -> Non
             ("n2", True),
             ("n3", True),
         ]
-        assert (list(response.removed_stores), response.joint) == (["0000000000000006"], False)
+        assert list(response.removed_stores) == ["0000000000000006"]
+        assert not response.joint
 
+        # Invalid changes are rejected.
         code, trailing = await rpc_failure(stub.RemoveMember(pb.RemoveMemberRequest(name="n9")))
-        assert (code, trailing["raftd-error"]) == (grpc.StatusCode.NOT_FOUND, "node_not_found")
+        assert code == grpc.StatusCode.NOT_FOUND
+        assert trailing["raftd-error"] == "node_not_found"
         for store_id, address in (("xyz", "h:7"), ("0", "h:7"), ("7", "h"), ("7", "h:0")):
             invalid = pb.AddMemberRequest(name="n7", store_id=store_id, address=address)
             assert await rpc_status(stub.AddMember(invalid)) is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_backup_with_missing_blobs_requires_allow_missing(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         stub = (await cluster.leader()).admin
         chunks = [chunk.data async for chunk in stub.Backup(pb.BackupRequest(allow_missing=True))]
         assert chunks == [b"a backup", b" without two blobs"]
+
         call = stub.Backup(pb.BackupRequest())
         assert await call.read() == pb.BackupResponse(data=b"a backup")
         code, _ = await rpc_failure(call.read())
@@ -214,7 +250,7 @@ async def test_backup_sends_keepalives_while_preparing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftd.services.admin.service.HEARTBEAT_S", 0.01)
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         backups = leader.backups
         backups.blobs_fetched.clear()
@@ -223,6 +259,7 @@ async def test_backup_sends_keepalives_while_preparing(
         backups.blobs_fetched.set()
         assert b"".join([chunk.data async for chunk in chunks]) == b"a backup without two blobs"
 
+        # Cancelling the RPC stops the preparation.
         backups.blobs_fetched.clear()
         backups.finished.clear()
         call = leader.admin.Backup(pb.BackupRequest())
@@ -232,7 +269,7 @@ async def test_backup_sends_keepalives_while_preparing(
 
 
 async def test_drain_label_and_delete_node(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         member, stub = leader.member, leader.admin
         await add_lost_worker(leader)
@@ -243,18 +280,21 @@ async def test_drain_label_and_delete_node(tmp_path: Path) -> None:
             lambda _, effects: changes.extend(effect for effect in effects if isinstance(effect, NodeChanged))
         )
 
+        # Drain with a deadline, then without one.
         start_ms = member.cluster_clock.now_ms()
         drained = await stub.SetEligibility(
             pb.SetEligibilityRequest(node="n1", eligibility="draining", deadline_ms=60_000)
         )
-        assert (drained.index, drained.running) == (changes[-1].index, 1)
+        assert drained.index == changes[-1].index
+        assert drained.running == 1
         node = member.state.nodes["n1"]
         assert node.eligibility is Eligibility.DRAINING
         assert start_ms <= node.drain_deadline_ms - 60_000 <= member.cluster_clock.now_ms()
 
         await stub.SetEligibility(pb.SetEligibilityRequest(node="n1", eligibility="draining"))
-        assert member.state.nodes["n1"].drain_deadline_ms == 0, "no deadline"
+        assert member.state.nodes["n1"].drain_deadline_ms == 0
 
+        # Set and remove labels.
         await stub.SetLabels(
             pb.SetLabelsRequest(node="n1", set={"zone": "a", "gpu": ""}), metadata=((USER_KEY, "anna"),)
         )
@@ -262,16 +302,20 @@ async def test_drain_label_and_delete_node(tmp_path: Path) -> None:
         labelled = await stub.SetLabels(pb.SetLabelsRequest(node="n1", remove=["gpu"]))
         assert dict(labelled.labels) == {"zone": "a"}
 
+        # Only a node without a lease can be declared dead.
         code, _ = await rpc_failure(stub.DeclareDead(pb.DeclareDeadRequest(node="n1")))
-        assert code is grpc.StatusCode.FAILED_PRECONDITION, "n1 still has a lease"
+        assert code is grpc.StatusCode.FAILED_PRECONDITION
         await stub.DeclareDead(pb.DeclareDeadRequest(node="w9"))
 
+        # A lost worker can be deleted, but a member cannot.
         code, _ = await rpc_failure(stub.DeleteNode(pb.DeleteNodeRequest(node="n1")))
-        assert code is grpc.StatusCode.FAILED_PRECONDITION, "n1 is a member"
+        assert code is grpc.StatusCode.FAILED_PRECONDITION
         await stub.DeleteNode(pb.DeleteNodeRequest(node="w9"), metadata=((USER_KEY, "ben"),))
         assert "w9" not in member.state.nodes
-        assert (changes[-1].change, changes[-1].by) == ("node_removed", "ben")
+        assert changes[-1].change == "node_removed"
+        assert changes[-1].by == "ben"
 
+        # Invalid requests are rejected.
         for call, expected in (
             (
                 stub.SetEligibility(pb.SetEligibilityRequest(node="n1", eligibility="asleep")),
@@ -288,19 +332,25 @@ async def test_drain_label_and_delete_node(tmp_path: Path) -> None:
 
 
 async def test_settings_are_listed_and_updated_atomically(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         stub = (await cluster.leader()).admin
         initial = {
             setting.name: setting for setting in (await stub.GetSettings(pb.GetSettingsRequest())).settings
         }
         assert list(initial) == [field.name for field in structs.fields(Settings)]
         queue = initial["max_queue"]
-        assert (queue.value, queue.default_value, queue.min_value) == (1_000_000, 1_000_000, 1)
+        assert queue.value == 1_000_000
+        assert queue.default_value == 1_000_000
+        assert queue.min_value == 1
 
-        response = await stub.SetSettings(pb.SetSettingsRequest(changes={"max_queue": 7, "placement": 2}))
+        response = await stub.SetSettings(
+            pb.SetSettingsRequest(changes={"max_queue": 7, "placement": Placement.BINPACK.value})
+        )
         values = {setting.name: setting.value for setting in response.settings}
-        assert (values["max_queue"], values["placement"]) == (7, 2)
+        assert values["max_queue"] == 7
+        assert values["placement"] == Placement.BINPACK.value
 
+        # An invalid request changes nothing.
         for changes in ({}, {"max_queue": 8, "nonsense": 1}, {"max_queue": 0}):
             code, _ = await rpc_failure(stub.SetSettings(pb.SetSettingsRequest(changes=changes)))
             assert code is grpc.StatusCode.INVALID_ARGUMENT
@@ -315,24 +365,26 @@ WRITE_METHODS = (
 
 
 async def test_follower_does_not_forward_writes_from_peers(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         follower = await cluster.follower()
         remote = cluster.network.servers[follower.member.store_id]
         for method in WRITE_METHODS:
             with pytest.raises(RpcFailed) as exc_info:
-                await leader.peer_client.unary(remote, f"/raftd.v2.Admin/{method}", b"", 10)
+                await leader.peer_client.unary(remote, f"/raftd.v2.Admin/{method}", request=b"", timeout=10)
             assert exc_info.value.error().code == "not_leader", method
 
 
 async def test_write_is_not_retried_after_lost_response(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         follower = await cluster.follower()
         leader.faults.set_blocked([(leader.member.name, follower.member.name)])
         call = follower.admin.SetSettings(pb.SetSettingsRequest(changes={"max_queue": 9}), timeout=20)
         code, trailing = await rpc_failure(call)
-        assert (code, trailing["raftd-error"]) == (grpc.StatusCode.ABORTED, "outcome_unknown")
-        assert "request id" not in trailing["raftd-hint"], "a change has no request id"
+        assert code == grpc.StatusCode.ABORTED
+        assert trailing["raftd-error"] == "outcome_unknown"
+        # Admin writes have no request id, so the hint must not mention one.
+        assert "request id" not in trailing["raftd-hint"]
         contents = [summarize_entry(entry) for entry in leader.member.node.last_entries(100)]
         assert contents.count("set settings") == 1

@@ -30,7 +30,7 @@ HELLO = Hello(
 async def attach_worker(leader: GrpcMember) -> AsyncIterator[GrpcAttachStream]:
     """Attach an executor and wait for its Welcome."""
     await leader.member.node.propose((INVITE_WORKERS,), timeout=10)
-    client = PeerClient(worker_node(CLUSTER_ID, 9, "w9"), FaultTable("w9", None))
+    client = PeerClient(worker_node(CLUSTER_ID, store_id=9, name="w9"), FaultTable("w9", file=None))
     stream = await GrpcAttachTransport(client).connect(leader.member.name, leader.address)
     try:
         await stream.send(AttachUp(hello=HELLO))
@@ -43,13 +43,14 @@ async def attach_worker(leader: GrpcMember) -> AsyncIterator[GrpcAttachStream]:
 
 async def receive_renewal(stream: GrpcAttachStream) -> AttachDown:
     """Receive messages until one renews the lease."""
-    while (message := await stream.receive()).renewal is None:
-        pass
-    return message
+    while True:
+        message = await stream.receive()
+        if message.renewal is not None:
+            return message
 
 
 async def test_executor_attaches_and_renews_lease(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         async with attach_worker(leader) as stream:
             for sequence in (1, 2):
@@ -61,24 +62,25 @@ async def test_executor_attaches_and_renews_lease(tmp_path: Path) -> None:
 
 
 async def test_session_close_reason_reaches_executor(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         async with attach_worker(leader) as stream:
             session = leader.member.sessions.session("w9")
             assert session is not None
+
             session.close(NoLeader("this node is no longer the leader"))
             with pytest.raises(NoLeader, match="no longer the leader"):
                 await asyncio.wait_for(receive_renewal(stream), 30)
             with pytest.raises(Unavailable):
-                await stream.send(AttachUp(heartbeat=Heartbeat(1)))
+                await stream.send(AttachUp(heartbeat=Heartbeat(sequence=1)))
 
 
 @pytest.mark.parametrize("link", [("w9", "n1"), ("n1", "w9")])
 async def test_partition_in_either_direction_closes_stream(tmp_path: Path, link: tuple[str, str]) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         async with attach_worker(leader) as stream:
             leader.faults.set_blocked([link])
-            await stream.send(AttachUp(heartbeat=Heartbeat(1)))
+            await stream.send(AttachUp(heartbeat=Heartbeat(sequence=1)))
             with pytest.raises(Unavailable, match="partitioned"):
                 await asyncio.wait_for(receive_renewal(stream), 30)

@@ -20,18 +20,20 @@ async def test_lists_every_started_attempt() -> None:
     world = SchedulerWorld(["n1", "n2"])
     first = world.submit_array(2).first_task_id
     second = first + 1
-    pending = world.submit()
+    world.submit()  # stays pending, so it has no attempt to list
     start_ms = world.now_ms
     world.occupy(first, "n1")
     world.occupy(second, "n2")
+
+    # n2 is lost. The attempt on n1 keeps running, so its finish time and outcome stay 0.
     world.advance(100)
     last_contact_ms = world.now_ms
     world.advance(6_000)
-    world.propose(NodeLost("n2", 1, last_contact_ms=last_contact_ms))
+    world.propose(NodeLost("n2", incarnation=1, last_contact_ms=last_contact_ms))
 
     (message,) = await list_responses(world)
     strings = list(message.new_strings)
-    assert list(message.task_ids) == [first, second], f"t{pending} has no attempt yet"
+    assert list(message.task_ids) == [first, second]
     assert [strings[position] for position in message.nodes] == ["n1", "n2"]
     assert [strings[position] for position in message.names] == [world.task(first).spec.kind] * 2
     assert list(message.started_at_ms) == [world.state.wall_clock.wall_ms(start_ms)] * 2

@@ -23,7 +23,7 @@ from tests.support.waiting import eventually
 
 
 async def test_signals_and_acks_are_proxied_to_executing_node(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         follower = await cluster.follower()
         executor = FakeExecutor(follower.member.name, follower.member.store_id)
@@ -43,9 +43,12 @@ async def test_signals_and_acks_are_proxied_to_executing_node(tmp_path: Path) ->
                 pb.AckOutputRequest(task_id=task_id, attempt=1, release=True), timeout=30
             )
         assert leader.executor.calls == []
-        signal, ack, release = (1, "INT"), (1, 1, 7, 0), (1, 1)
+        signal = (1, "INT")  # task id, signal name
+        ack = (1, 1, 7, 0)  # task id, attempt, stdout bytes, stderr bytes
+        release = (1, 1)  # task id, attempt
         assert follower.executor.calls == [signal, ack, release] * 2
 
+        # Pending and unknown tasks cannot be signalled.
         (reply,) = await submit(leader, make_task("b"))  # the only slot is occupied
         for target, code in ((reply.accepted.task_id, "not_running"), ("t999", "task_not_found")):
             call = leader.stub.Signal(pb.SignalRequest(task_id=target, signal="INT"), timeout=30)
@@ -54,11 +57,14 @@ async def test_signals_and_acks_are_proxied_to_executing_node(tmp_path: Path) ->
 
 
 async def test_only_connected_consumer_counts_as_reader(tmp_path: Path) -> None:
-    store = OutputStore(tmp_path, 2048)
-    output = cast("CompleteOutput", store.begin(1, 1, complete=True))
+    store = OutputStore(tmp_path, limit_bytes=2048)
+    output = cast("CompleteOutput", store.begin(task_id=1, attempt=1, complete=True))
     output.write("stdout", b"hello")
+
     server = grpc.aio.server()
-    worker = SimpleNamespace(local=worker_node(0xC1, 9, "w1"), executor=SimpleNamespace(logs=store))
+    worker = SimpleNamespace(
+        local=worker_node(cluster_id=0xC1, store_id=9, name="w1"), executor=SimpleNamespace(logs=store)
+    )
     add_SchedulerServicer_to_server(
         WorkerService(cast("Any", worker), cast("Any", None), cast("Any", None)), server
     )

@@ -23,7 +23,7 @@ def make_graph_request(request_id: str, age_ms: int) -> pb.SubmitGraphRequest:
 
 @pytest.mark.parametrize("skew_ms", SKEWS_MS.values(), ids=SKEWS_MS)
 async def test_skewed_leader_clock_affects_no_timer_or_timestamp(tmp_path: Path, skew_ms: int) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader, executor = await attach_executor(cluster)
         wall_ms = leader.member.clock.wall_ms()
         await submit(
@@ -51,7 +51,7 @@ async def test_skewed_leader_clock_affects_no_timer_or_timestamp(tmp_path: Path,
 
 
 async def test_old_request_id_is_rejected_unless_known(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader, executor = await attach_executor(cluster)
         await submit(leader, make_task("first", request_age_ms=0))
 
@@ -81,7 +81,7 @@ async def test_node_freeze_counts_towards_request_age(tmp_path: Path) -> None:
     The client has probably retried at another node, and the record of the request id may already be deleted. So the
     node must reject the request.
     """
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         _, executor = await attach_executor(cluster)
         follower = await cluster.follower()
         now_s = asyncio.get_running_loop().time()
@@ -90,6 +90,7 @@ async def test_node_freeze_counts_towards_request_age(tmp_path: Path) -> None:
         (reply,) = await submit(follower, make_task("a", request_age_ms=0))
         assert reply.error.code == "request_expired"
         (reply,) = await submit(follower, make_task("b"))
-        assert reply.accepted.task_id, "an id without an age cannot be too old"
+        # A request id without an age cannot be too old.
+        assert reply.accepted.task_id
         await eventually(lambda: executor.started, 10, "the task to start")
         await executor.detach()

@@ -24,7 +24,7 @@ def generous_barrier_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_follower_serves_linearizable_reads_locally(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader, executor = await attach_executor(cluster)
         await executor.detach()
         follower = await cluster.follower()
@@ -36,12 +36,15 @@ async def test_follower_serves_linearizable_reads_locally(tmp_path: Path) -> Non
             response = await follower.stub.GetTask(
                 pb.GetTaskRequest(task_id=reply.accepted.task_id), timeout=30
             )
-            assert (response.read.served_by, response.read.stale) == (follower_name, False)
+            assert response.read.served_by == follower_name
+            assert not response.read.stale
 
-        (reply,) = await submit(leader, make_array("a", 3))
+        (reply,) = await submit(leader, make_array("a", count=3))
         job = await follower.stub.GetJob(pb.GetJobRequest(job_id=reply.accepted.job_id), timeout=30)
         page = await follower.stub.ListTasks(pb.ListTasksRequest(job_id=reply.accepted.job_id), timeout=30)
-        assert (job.read.served_by, page.read.served_by, len(page.tasks)) == (follower_name, follower_name, 3)
+        assert job.read.served_by == follower_name
+        assert page.read.served_by == follower_name
+        assert len(page.tasks) == 3
         assert job.job.title.split()[0] == page.tasks[0].kind
 
         logs = follower.stub.Logs(logs_request("t999"), timeout=30)
@@ -50,7 +53,7 @@ async def test_follower_serves_linearizable_reads_locally(tmp_path: Path) -> Non
 
 async def test_lagging_follower_blocks_read_until_caught_up(tmp_path: Path) -> None:
     """The follower must never report that an acknowledged task does not exist."""
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader, executor = await attach_executor(cluster)
         await executor.detach()
         follower = await cluster.follower()
@@ -71,16 +74,15 @@ async def test_lagging_follower_blocks_read_until_caught_up(tmp_path: Path) -> N
         network.heal()
         response = await read
         assert response.read.served_by == follower.member.name
-        assert await logs_read in ("output_lost", "no_leader", "not_leader"), (
-            "the task exists but has no attempt yet"
-        )
+        # The task has no attempt yet, so the read fails, but not with task_not_found.
+        assert await logs_read in ("output_lost", "no_leader", "not_leader")
 
 
 @pytest.mark.parametrize("both_ways", [False, True])
 async def test_partitioned_follower_serves_only_stale_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, both_ways: bool
 ) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader, executor = await attach_executor(cluster)
         await executor.detach()
         (reply,) = await submit(leader, make_task("a"))
@@ -90,17 +92,17 @@ async def test_partitioned_follower_serves_only_stale_reads(
 
         follower_name = follower.member.name
         leader_name = leader.member.name
-        blocked_links = (
-            [(follower_name, leader_name), (leader_name, follower_name)]
-            if both_ways
-            else [(leader_name, follower_name)]
-        )
+        blocked_links = [(leader_name, follower_name)]
+        if both_ways:
+            blocked_links.append((follower_name, leader_name))
         monkeypatch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.2)
         follower.faults.set_blocked(blocked_links)
+
         code, trailing = await rpc_failure(
             follower.stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=30)
         )
-        assert (code, trailing["raftd-error"]) == (Code.UNAVAILABLE, "peer_unreachable")
+        assert code == Code.UNAVAILABLE
+        assert trailing["raftd-error"] == "peer_unreachable"
         stale = await follower.stub.GetTask(pb.GetTaskRequest(task_id=task_id, options=STALE), timeout=30)
         assert stale.read.stale
 
@@ -110,7 +112,7 @@ async def test_partitioned_follower_serves_only_stale_reads(
 
 
 async def test_follower_reads_continue_after_failover(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         old_leader, executor = await attach_executor(cluster)
         await executor.detach()
         (reply,) = await submit(old_leader, make_task("a"))

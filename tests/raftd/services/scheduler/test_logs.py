@@ -30,7 +30,7 @@ from raftd.services.scheduler.output_reads import handler
 from raftd.services.scheduler.output_reads.local import CHUNK_BYTES, read_local
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import PeerClient, RpcFailed
-from tests.raftd.scheduler.world import SchedulerWorld
+from tests.raftd.scheduler.world import SchedulerWorld, store_of
 from tests.support.host_faults import exhausted_descriptors
 from tests.support.logs_rpc import logs_request, read_data, read_updates
 from tests.support.waiting import eventually
@@ -71,7 +71,7 @@ class LogCluster:
         """Run a task that fails, and return its id."""
         task_id = self.world.submit()
         self.world.occupy(task_id, node)
-        output = self.nodes[node].outputs.begin(task_id, 1)
+        output = self.nodes[node].outputs.begin(task_id, attempt=1)
         output.write("stderr", stderr)
         output.end()
         self.world.vacate(
@@ -136,7 +136,7 @@ class LogNode:
     """A node with its task output, output replicas and services."""
 
     def __init__(self, cluster: LogCluster, path: Path, name: str) -> None:
-        self.outputs = OutputStore(path / "output", 2048)
+        self.outputs = OutputStore(path / "output", limit_bytes=2048)
         self.outputs.load()
         self.replicas = ReplicaStore(path / "replicas", max_attempts=3)
         self.replicas.load()
@@ -169,7 +169,7 @@ class LogNode:
     def has_replica(self, task_id: int) -> bool:
         """Return whether this node has a replica of a task's output."""
         try:
-            self.replicas.open(task_id, 1)
+            self.replicas.open(task_id, attempt=1)
         except OutputLost:
             return False
         return True
@@ -205,7 +205,8 @@ def test_replica_targets_form_balanced_majorities(size: int) -> None:
     assert all(len({name, *locations}) == size // 2 + 1 for name, locations in targets.items())
     load = Counter(target for locations in targets.values() for target in locations)
     assert len(set(load.values())) <= 1
-    assert len(set(choose_targets("w1", voters))) == size // 2 + 1, "a worker has no vote"
+    # A worker has no vote, so its own copy does not count.
+    assert len(set(choose_targets("w1", voters))) == size // 2 + 1
 
 
 async def test_output_survives_loss_of_origin_and_one_replica(tmp_path: Path) -> None:
@@ -220,11 +221,13 @@ async def test_output_survives_loss_of_origin_and_one_replica(tmp_path: Path) ->
         assert not n3.has_replica(task_id)
         cluster.down.clear()
         await eventually(lambda: n3.has_replica(task_id), 20, "a replica on n3")
-    assert cluster.calls["n1"] == cluster.calls["n5"] == 0, "two other nodes are enough"
+    # Two replicas and the original already form a majority.
+    assert cluster.calls["n1"] == cluster.calls["n5"] == 0
 
     calls = cluster.calls.total()
     assert await n4.read(task_id) == b"first\nsecond\n"
-    assert cluster.calls.total() == calls, "a local replica needs no RPC"
+    # A local replica needs no RPC.
+    assert cluster.calls.total() == calls
 
     cluster.remove("n2")
     cluster.down.add("n3")
@@ -237,7 +240,8 @@ async def test_follow_waits_for_attempt_to_start(tmp_path: Path) -> None:
     cluster.world.occupy(task_id, "n2")
     reading = [asyncio.create_task(cluster.nodes[name].read(task_id, follow=True)) for name in ("n1", "n2")]
     await eventually(lambda: cluster.calls["n2"] > 1, 20, "n1 to poll n2 again")
-    output = cluster.nodes["n2"].outputs.begin(task_id, 1)
+
+    output = cluster.nodes["n2"].outputs.begin(task_id, attempt=1)
     output.write("stdout", b"late\n")
     output.end()
     cluster.world.vacate(task_id)
@@ -250,10 +254,12 @@ async def test_replica_from_wrong_node_is_rejected(tmp_path: Path) -> None:
     store = cluster.nodes["n2"].outputs
     await store.sync()
     request = pb.ReplicateOutputRequest(batch=store.batches.read(store.batches.newest_id))
+
     with pytest.raises(PermissionDenied, match="n2 ran attempt 1"):
-        await cluster.nodes["n1"].handler.store(request, 3)
+        await cluster.nodes["n1"].handler.store(request, store_of("n3"))
     assert not cluster.nodes["n1"].has_replica(task_id)
-    await cluster.nodes["n1"].handler.store(request, 2)
+
+    await cluster.nodes["n1"].handler.store(request, store_of("n2"))
     assert cluster.nodes["n1"].has_replica(task_id)
 
 
@@ -262,7 +268,7 @@ async def test_replica_for_future_attempt_is_dropped(tmp_path: Path) -> None:
     assigned_id = cluster.world.submit()
     pending_id = cluster.world.submit()
     for task_id, text in ((pending_id, b"forged\n"), (assigned_id, b"own\n")):
-        output = cluster.nodes["n3"].outputs.begin(task_id, 1)
+        output = cluster.nodes["n3"].outputs.begin(task_id, attempt=1)
         output.write("stderr", text)
         output.end()
 
@@ -305,7 +311,8 @@ async def test_unresponsive_node_is_skipped(tmp_path: Path, monkeypatch: pytest.
     cluster.world.lose_node("n2")
     calls = cluster.calls["n2"]
     assert await cluster.nodes["n1"].read(task_id) == b"error\n"
-    assert cluster.calls["n2"] == calls, "a node that is known to be down is asked last"
+    # A node that is known to be down is asked last.
+    assert cluster.calls["n2"] == calls
 
 
 async def test_unreachable_output_suggests_starting_its_node(tmp_path: Path) -> None:
@@ -317,8 +324,10 @@ async def test_unreachable_output_suggests_starting_its_node(tmp_path: Path) -> 
     ) as exc_info:
         await cluster.nodes["n1"].read(task_id)
     assert exc_info.value.hint.startswith("raftctl node start n2;")
+
+    # Once the node is removed, its output becomes a gap.
     cluster.remove("n2")
-    assert await cluster.nodes["n1"].read_gaps(task_id) == [(0, 11)]
+    assert await cluster.nodes["n1"].read_gaps(task_id) == [(0, len(b"not copied\n"))]
 
 
 async def test_output_on_removed_node_is_reported_as_lost(tmp_path: Path) -> None:
@@ -327,8 +336,8 @@ async def test_output_on_removed_node_is_reported_as_lost(tmp_path: Path) -> Non
     running = cluster.world.submit()
     cluster.world.occupy(running, "n2")
     cluster.down.add("n2")
-    cluster.world.state.removed_stores |= {2}
-    assert await cluster.nodes["n1"].read_gaps(finished) == [(0, 11)]
+    cluster.world.state.removed_stores |= {store_of("n2")}
+    assert await cluster.nodes["n1"].read_gaps(finished) == [(0, len(b"not copied\n"))]
     with pytest.raises(OutputLost, match="n2 was removed"):
         await cluster.nodes["n1"].read(running)
 
@@ -344,14 +353,15 @@ async def test_handoff_requires_decommissioning_and_is_incremental(tmp_path: Pat
 
     # Both outputs stay under-replicated: first n2 is not decommissioning, then only n5 is up.
     assert await leaving.hand_off(*voters) == 2
-    cluster.catch_up = lambda: cluster.world.propose(SetDecommissioning("n2", True))
+    cluster.catch_up = lambda: cluster.world.propose(SetDecommissioning("n2", decommissioning=True))
     cluster.down |= {"n4", "n3"}
     assert await leaving.hand_off(*voters) == 2
 
     # Once n4 is back, it gets one RPC and n5 gets none.
     cluster.down.remove("n4")
     cluster.calls.clear()
-    assert await leaving.hand_off(*voters) == await leaving.hand_off(*voters) == 0
+    for _ in range(2):
+        assert await leaving.hand_off(*voters) == 0
     assert cluster.calls == {"n4": 1}
 
     cluster.remove("n2")
@@ -364,15 +374,16 @@ async def test_handoff_of_unfinished_attempts_is_dropped(tmp_path: Path) -> None
     running, pending = cluster.world.submit(), cluster.world.submit()
     cluster.world.occupy(running, "n3")
     for task_id in (running, pending):
-        output = cluster.nodes["n2"].outputs.begin(task_id, 1)
+        output = cluster.nodes["n2"].outputs.begin(task_id, attempt=1)
         output.write("stderr", b"forged\n")
         output.end()
-    cluster.world.propose(SetDecommissioning("n2", True))
+    cluster.world.propose(SetDecommissioning("n2", decommissioning=True))
     await cluster.nodes["n2"].hand_off("n1", "n3")
     assert not list(cluster.nodes["n1"].replicas.outputs())
 
 
 def make_stderr_batch(task_id: int, data: bytes) -> bytes:
+    """Encode a batch: a JSON index of [task, attempt, stream, offset, length] rows, then the data."""
     return b'[[%d,1,"stderr",0,%d]]\n%s' % (task_id, len(data), data)
 
 
@@ -380,9 +391,9 @@ async def test_handoff_replaces_truncated_replica(tmp_path: Path) -> None:
     cluster = LogCluster(tmp_path, "n1", "n2", "n3")
     task_id = cluster.run_task("n2", b"complete\n")
     await cluster.nodes["n1"].replicas.store(make_stderr_batch(task_id, b"comp"))
-    cluster.world.propose(SetDecommissioning("n2", True))
+    cluster.world.propose(SetDecommissioning("n2", decommissioning=True))
     assert await cluster.nodes["n2"].hand_off("n1", "n3") == 0
-    assert cluster.nodes["n1"].replicas.open(task_id, 1).read("stderr", 0) == (0, b"complete\n")
+    assert cluster.nodes["n1"].replicas.open(task_id, attempt=1).read("stderr", 0) == (0, b"complete\n")
 
 
 async def test_complete_replica_cannot_be_rewritten(tmp_path: Path) -> None:
@@ -390,19 +401,27 @@ async def test_complete_replica_cannot_be_rewritten(tmp_path: Path) -> None:
     task_id = cluster.world.submit()
     token = cluster.world.occupy(task_id, "n2").token
     cluster.world.propose(
-        Vacate(task_id, 1, token, AttemptOutcome.FAILED, stats=AttemptStats(stdout_bytes=0, stderr_bytes=4))
+        Vacate(
+            task_id,
+            attempt=1,
+            token=token,
+            outcome=AttemptOutcome.FAILED,
+            stats=AttemptStats(stdout_bytes=0, stderr_bytes=4),
+        )
     )
     for data in (b"true", b"forged"):
         await cluster.nodes["n1"].handler.store(
-            pb.ReplicateOutputRequest(batch=make_stderr_batch(task_id, data)), 2
+            pb.ReplicateOutputRequest(batch=make_stderr_batch(task_id, data)), store_of("n2")
         )
-    assert cluster.nodes["n1"].replicas.open(task_id, 1).read("stderr", 0) == (0, b"true")
+    assert cluster.nodes["n1"].replicas.open(task_id, attempt=1).read("stderr", 0) == (0, b"true")
 
 
 async def test_handoff_over_capacity_keeps_newest_output(tmp_path: Path) -> None:
     cluster = LogCluster(tmp_path, "n1", "n2", "n3")
     tasks = [cluster.run_task("n2", b"error\n") for _ in range(4)]
-    cluster.world.propose(SetDecommissioning("n2", True))
+    cluster.world.propose(SetDecommissioning("n2", decommissioning=True))
+
+    # Each replica store holds only three attempts.
     assert await cluster.nodes["n2"].hand_off("n1", "n3") == 1
     assert list(filter(cluster.nodes["n1"].has_replica, tasks)) == tasks[1:]
 
@@ -411,13 +430,25 @@ def test_attempt_finishing_during_handoff_stays_under_replicated() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id, "n1")
-    world.apply(SetDecommissioning("n1", True), CountUnderReplicatedOutput("n1", 5, 0))
+    world.apply(
+        SetDecommissioning("n1", decommissioning=True),
+        CountUnderReplicatedOutput("n1", count=5, count_before=0),
+    )
+
+    # An attempt finishes while the five outputs are handed off.
     world.vacate(task_id, started_at_ms=world.now_ms)
-    world.propose(CountUnderReplicatedOutput("n1", 0, 5))
+    world.propose(CountUnderReplicatedOutput("n1", count=0, count_before=5))
     assert world.state.thaw(world.state.freeze()).under_replicated_output == {"n1": 1}
-    world.propose(CountUnderReplicatedOutput("n1", 0, 1))
+
+    # A second handoff covers it.
+    world.propose(CountUnderReplicatedOutput("n1", count=0, count_before=1))
     assert world.state.under_replicated_output == {"n1": 0}
-    world.apply(SetDecommissioning("n1", False), CountUnderReplicatedOutput("n1", 5, 0))
+
+    # Counts are ignored once decommissioning is cancelled.
+    world.apply(
+        SetDecommissioning("n1", decommissioning=False),
+        CountUnderReplicatedOutput("n1", count=5, count_before=0),
+    )
     assert not world.state.under_replicated_output
 
 
@@ -426,6 +457,7 @@ async def test_reads_are_batched_per_node_and_independent(tmp_path: Path) -> Non
     task_ids = [cluster.run_task(node, b"text") for node in ("n2", "n3", "n2", "n3")]
     cursors = [pb.LogCursor(task_id=f"t{task_id}") for task_id in task_ids]
     cluster.frozen.add("n2")
+
     async with aclosing(cluster.nodes["n1"].handler.read(pb.LogsRequest(cursors=cursors))) as responses:
         response = await anext(responses)
     assert [update.cursor_index for update in response.updates if update.complete] == [1, 3]
@@ -437,11 +469,12 @@ async def test_short_original_does_not_hide_a_replica(tmp_path: Path, replica_no
     cluster = LogCluster(tmp_path, "n1", "n2", "n3")
     task_id = cluster.world.submit()
     cluster.world.occupy(task_id, "n2")
-    output = cluster.nodes["n2"].outputs.begin(task_id, 1)
+    output = cluster.nodes["n2"].outputs.begin(task_id, attempt=1)
     output.write("stderr", b"comp")
     output.end()
-    cluster.world.vacate(task_id, stats=AttemptStats(stdout_bytes=0, stderr_bytes=8))
-    assert await cluster.nodes["n1"].read_gaps(task_id) == [(4, 4)]
+    cluster.world.vacate(task_id, stats=AttemptStats(stdout_bytes=0, stderr_bytes=len(b"complete")))
+    assert await cluster.nodes["n1"].read_gaps(task_id) == [(len(b"comp"), len(b"lete"))]
+
     await cluster.nodes[replica_node].replicas.store(make_stderr_batch(task_id, b"complete"))
     assert [await node.read(task_id) for node in cluster.nodes.values()] == [b"complete"] * 3
 
@@ -450,7 +483,7 @@ async def test_short_original_does_not_hide_a_replica(tmp_path: Path, replica_no
 async def test_corrupt_segment_does_not_hide_later_ones(tmp_path: Path, corruption: str) -> None:
     cluster = LogCluster(tmp_path, "n1", "n2")
     task_id = cluster.run_task("n1", b"line\n" * 300)
-    head = cluster.nodes["n1"].outputs.path((task_id, 1), "stderr", 0)
+    head = cluster.nodes["n1"].outputs.path((task_id, 1), "stderr", start=0)
     head_bytes = head.stat().st_size
     head.unlink()
     if corruption == "emptied":
@@ -469,11 +502,12 @@ async def test_corrupt_segment_does_not_hide_later_ones(tmp_path: Path, corrupti
 async def test_read_error_is_retryable_rather_than_a_gap(tmp_path: Path) -> None:
     cluster = LogCluster(tmp_path, "n1")
     task_id = cluster.run_task("n1", b"text")
-    segment = cluster.nodes["n1"].outputs.path((task_id, 1), "stderr", 0)
+    segment = cluster.nodes["n1"].outputs.path((task_id, 1), "stderr", start=0)
     saved = segment.rename(tmp_path / "saved")
     segment.symlink_to(segment)  # opening it fails, even for root
     with pytest.raises(PeerUnreachable):
         await cluster.nodes["n1"].read(task_id)
+
     saved.replace(segment)
     assert await cluster.nodes["n1"].read(task_id) == b"text"
 
@@ -504,7 +538,7 @@ async def test_member_with_a_full_disk_hands_off_its_output(
     cluster = LogCluster(tmp_path, "n1", "n2", "n3")
     fill_disk(cluster.nodes["n2"], monkeypatch)
     task_id = cluster.run_task("n2", b"error\n")
-    cluster.world.propose(SetDecommissioning("n2", True))
+    cluster.world.propose(SetDecommissioning("n2", decommissioning=True))
     assert await cluster.nodes["n2"].hand_off("n1", "n3") == 0
     cluster.remove("n2")
     assert await cluster.nodes["n1"].read(task_id) == b"error\n"
@@ -513,9 +547,9 @@ async def test_member_with_a_full_disk_hands_off_its_output(
 async def test_first_response_to_peer_is_small(tmp_path: Path) -> None:
     """The first response must arrive within its timeout even on a slow link."""
     store = OutputStore(tmp_path, 4 * CHUNK_BYTES)
-    output = store.begin(1, 1)
+    output = store.begin(task_id=1, attempt=1)
     output.write("stdout", bytes(CHUNK_BYTES))
     output.end()
-    responses = read_local(store.open, logs_request("t1", 1, local_only=True))
+    responses = read_local(store.open, logs_request("t1", attempt=1, local_only=True))
     assert (await anext(responses)).ByteSize() < 1000
     assert await read_data(responses) == bytes(CHUNK_BYTES)

@@ -57,8 +57,15 @@ class RunClient:
     async def submit(self, *submissions: pb.Submission) -> None:
         await self.send(pb.RunRequest(submit=pb.SubmitRequest(submissions=submissions)))
 
+    def completions(self) -> list[pb.TaskFinished]:
+        return [completion for response in self.responses for completion in response.finished]
+
     def finished(self) -> list[str]:
-        return [completion.task_id for response in self.responses for completion in response.finished]
+        return [completion.task_id for completion in self.completions()]
+
+    def running(self) -> list[str]:
+        """Return the request ids of the tasks that were reported as running."""
+        return [request_id for response in self.responses for request_id in response.running]
 
     def replies(self) -> list[pb.SubmitReply]:
         return [reply for response in self.responses for reply in response.replies]
@@ -69,7 +76,8 @@ class RunClient:
 
     async def failure(self) -> dict[str, str]:
         """Wait for the RPC to fail and return its trailing metadata."""
-        return (await asyncio.wait_for(self._reading, 20))[1]
+        _, trailing = await asyncio.wait_for(self._reading, 20)
+        return trailing
 
 
 def make_endpoints(cluster: GrpcCluster) -> Endpoints:
@@ -84,7 +92,7 @@ def finish_all(executor: FakeExecutor) -> None:
 
 
 async def test_results_are_sent_to_submitting_stream(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster, slots=3)
         client, other = RunClient(leader), RunClient(leader)
         await client.submit(make_task("a"), make_task("b"))
@@ -94,14 +102,11 @@ async def test_results_are_sent_to_submitting_stream(tmp_path: Path) -> None:
 
         finish_all(executor)
         await eventually(lambda: len(client.finished()) == 2 and other.finished(), 10, "the results")
-        completions = [completion for response in client.responses for completion in response.finished]
-        assert {
-            (completion.request_id, completion.task_id, completion.state, completion.inline)
-            for completion in completions
-        } == {
-            ("a", "t1", pb.TASK_STATE_SUCCEEDED, b"done"),
-            ("b", "t2", pb.TASK_STATE_SUCCEEDED, b"done"),
-        }
+        task_ids = {completion.request_id: completion.task_id for completion in client.completions()}
+        assert task_ids == {"a": "t1", "b": "t2"}
+        for completion in client.completions():
+            assert completion.state == pb.TASK_STATE_SUCCEEDED
+            assert completion.inline == b"done"
         assert other.finished() == ["t3"]
         client.call.cancel()
         other.call.cancel()
@@ -109,7 +114,7 @@ async def test_results_are_sent_to_submitting_stream(tmp_path: Path) -> None:
 
 
 async def test_small_blob_results_are_inlined(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster, slots=3)
         client = RunClient(leader)
         results = {name: name.encode() * 50_000 for name in "abc"}
@@ -120,17 +125,17 @@ async def test_small_blob_results_are_inlined(tmp_path: Path) -> None:
             assert token == assignment.token
             executor.finish(assignment, AttemptOutcome.SUCCEEDED, result)
         await eventually(lambda: len(client.finished()) == 3, 10, "the results")
-        completions = [completion for response in client.responses for completion in response.finished]
-        assert {completion.request_id: completion.inline for completion in completions} == results
+        assert {completion.request_id: completion.inline for completion in client.completions()} == results
         assert all(isinstance(task.result, BlobRef) for task in leader.member.state.tasks.values())
 
+        # An unreadable blob is sent by reference.
         lost = compute_ref(results["a"])
         del cluster.network.small_blobs.blobs[lost.digest]
         late_client = RunClient(leader)
         await late_client.send(pb.RunRequest(wait_for=["t1"]))
         await eventually(late_client.finished, 10, "the result")
         (completion,) = late_client.responses[-1].finished
-        assert completion.blob.digest == lost.digest, "an unreadable blob is sent by reference"
+        assert completion.blob.digest == lost.digest
         client.call.cancel()
         late_client.call.cancel()
         await executor.detach()
@@ -138,7 +143,7 @@ async def test_small_blob_results_are_inlined(tmp_path: Path) -> None:
 
 async def test_fast_task_produces_single_response(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_stream, "PROGRESS_S", 60)
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.submit(make_task("a"))
@@ -151,19 +156,19 @@ async def test_fast_task_produces_single_response(tmp_path: Path, monkeypatch: p
 
 
 async def test_slow_tasks_are_reported_as_accepted_and_running(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.submit(make_task("a"), make_task("b"))
         await eventually(lambda: len(client.replies()) == 2, 10, "the acceptances")
         assert [reply.accepted.task_id for reply in client.replies()] == ["t1", "t2"]
-        assert [request_id for response in client.responses for request_id in response.running] == ["a"]
+        assert client.running() == ["a"]
         client.call.cancel()
         await executor.detach()
 
 
 async def test_rejected_submission_does_not_affect_others(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.submit(make_task("a"), make_task("b", "bad"), make_task("c"))
@@ -178,16 +183,16 @@ async def test_rejected_submission_does_not_affect_others(tmp_path: Path) -> Non
     "request_",
     [
         pb.RunRequest(submit=pb.SubmitRequest(submissions=[make_task()])),
-        pb.RunRequest(submit=pb.SubmitRequest(submissions=[make_array("a", 3)])),
+        pb.RunRequest(submit=pb.SubmitRequest(submissions=[make_array("a", count=3)])),
         pb.RunRequest(wait_for=["j1"]),
         pb.RunRequest(wait_for=["t1"]),
     ],
     ids=["no request id", "array", "job id", "array task id"],
 )
 async def test_unsupported_request_closes_stream(tmp_path: Path, request_: pb.RunRequest) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
-        await submit(leader, make_array("job", 2))
+        await submit(leader, make_array("job", count=2))
         client = RunClient(leader)
         await client.send(request_)
         assert (await client.failure())["raftd-error"] == "invalid_request"
@@ -196,7 +201,7 @@ async def test_unsupported_request_closes_stream(tmp_path: Path, request_: pb.Ru
 
 async def test_new_stream_resumes_on_any_node(tmp_path: Path) -> None:
     """A client recovers missed results by task id or by resubmitting."""
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader, executor = await attach_executor(cluster, slots=2)
         client = RunClient(leader)
         await client.submit(make_task("a"), make_task("b"), make_task("c"), make_task("d"))
@@ -213,7 +218,7 @@ async def test_new_stream_resumes_on_any_node(tmp_path: Path) -> None:
             lambda: sorted(resumed.finished()) == ["t1", "t2"], 10, "the results that were missed"
         )
         await eventually(
-            lambda: {name for response in resumed.responses for name in response.running} >= {"c", "d"},
+            lambda: set(resumed.running()) >= {"c", "d"},
             10,
             "the starts that were missed",
         )
@@ -226,7 +231,7 @@ async def test_new_stream_resumes_on_any_node(tmp_path: Path) -> None:
 
 
 async def test_all_waiting_streams_receive_result(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         clients = [RunClient(leader) for _ in range(3)]
         first, second, closed = clients
@@ -244,7 +249,7 @@ async def test_all_waiting_streams_receive_result(tmp_path: Path) -> None:
 
 
 async def test_closed_stream_unregisters_its_waiters(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.submit(make_task("a"), make_task("b"))
@@ -263,7 +268,7 @@ async def test_long_reasons_count_towards_response_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_stream, "RESPONSE_BYTES", 1_000)
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.submit(*[pb.Submission(kind="noop", request_id=name, delay_ms=10**8) for name in "abc"])
@@ -279,7 +284,7 @@ async def test_long_reasons_count_towards_response_size(
 
 
 async def test_snapshot_restore_closes_streams(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.submit(make_task("a"))
@@ -293,7 +298,7 @@ async def test_requests_beyond_in_flight_limit_are_queued(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_stream, "MAX_IN_FLIGHT", 8)
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         for number in range(24):
@@ -306,7 +311,7 @@ async def test_requests_beyond_in_flight_limit_are_queued(
 
 
 async def test_client_half_close_finishes_stream(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
         await client.call.done_writing()
@@ -327,7 +332,7 @@ async def hits_backpressure(stream: Stream[pb.RunRequest, pb.RunResponse], reque
 
 
 async def test_unread_responses_cause_backpressure(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         invalid = make_task("x" * 500_000, "bad")  # the reply repeats the long request id
         request = pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[invalid]))
@@ -340,7 +345,7 @@ async def test_pending_requests_cause_backpressure(tmp_path: Path, monkeypatch: 
         await asyncio.Event().wait()
 
     monkeypatch.setattr(submissions.SubmissionHandler, "submit", hang)
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         large = pb.Submission(request_id="a", kind="noop", payload=bytes(1_000_000))
         request = pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[large]))
         leader = await cluster.leader()
@@ -348,10 +353,10 @@ async def test_pending_requests_cause_backpressure(tmp_path: Path, monkeypatch: 
 
 
 async def test_correlated_request_does_not_subscribe_to_results(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         client = RunClient(leader)
-        submissions = [make_task("a"), make_array("b", 3), make_task("c", "bad")]
+        submissions = [make_task("a"), make_array("b", count=3), make_task("c", "bad")]
         await client.send(pb.RunRequest(correlation_id=7, submit=pb.SubmitRequest(submissions=submissions)))
         await eventually(lambda: client.responses, 10, "the response")
         [submit_response] = client.responses[0].responses
@@ -370,14 +375,15 @@ async def test_correlated_request_does_not_subscribe_to_results(tmp_path: Path) 
 
 async def test_overloaded_leader_sheds_requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 0)
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         client = RunClient(await cluster.leader())
         await client.send(
             pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[make_task("a")]))
         )
         await eventually(client.submit_responses, 20, "the response")
         error = client.submit_responses()[0].replies[0].error
-        assert (error.code, error.retryable) == ("overloaded", True)
+        assert error.code == "overloaded"
+        assert error.retryable
         assert "retry" in error.hint
         client.call.cancel()
 
@@ -395,7 +401,7 @@ async def test_concurrent_small_requests_are_batched(tmp_path: Path, monkeypatch
         return await submit_batch(self, request, context, call_count)
 
     monkeypatch.setattr(submissions.SubmissionHandler, "submit", submit_counted)
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         clients = [RunClient(leader) for _ in range(20)]
         faulty = RunClient(leader)
@@ -422,6 +428,7 @@ async def test_concurrent_small_requests_are_batched(tmp_path: Path, monkeypatch
                 codes[submit_response.correlation_id] = submit_response.replies[0].error.code
             return codes
 
+        # Ten requests share fewer than ten batches.
         codes = await send(*(make_task(f"a{number}") for number in range(10)))
         assert set(codes.values()) == {""}
         assert sum(batch_sizes) == 10
@@ -431,9 +438,11 @@ async def test_concurrent_small_requests_are_batched(tmp_path: Path, monkeypatch
         codes = await send(*(make_task(f"b{number}") for number in range(20)))
         assert set(codes.values()) == {""}
 
-        codes = await send(make_task("b"), make_array("c", 11), make_task("d"), make_task("e", "bad"))
+        # Invalid submissions fail individually.
+        codes = await send(make_task("b"), make_array("c", count=11), make_task("d"), make_task("e", "bad"))
         assert codes == {1: "", 2: "invalid_request", 3: "", 4: "invalid_arguments"}
 
+        # A malformed request closes only its own stream.
         without_id = pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[make_task("")]))
         await faulty.send(without_id)
         assert await send(make_task("f")) == {1: ""}
@@ -448,7 +457,7 @@ async def test_sdk_retries_while_leader_is_overloaded(
 ) -> None:
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 0)
     monkeypatch.setattr(call_core, "OVERLOAD_BACKOFF_S", 0.1)
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         _, executor = await attach_executor(cluster)
         async with AsyncClient(make_endpoints(cluster)) as client:
 
@@ -469,7 +478,7 @@ async def test_sdk_retries_while_leader_is_overloaded(
 
 
 async def test_sdk_resubmits_once_after_stream_loss(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         _, executor = await attach_executor(cluster)
         await executor.detach()
         async with AsyncClient(make_endpoints(cluster)) as client:
@@ -498,7 +507,7 @@ async def test_sdk_limits_resubmissions_while_queue_is_full(
         return await submit_all(self, request, *args)
 
     monkeypatch.setattr(submissions.SubmissionHandler, "submit", submit_counted)
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster, slots=2)
         leader.member.state.settings = replace(leader.member.state.settings, max_queue=4)
         async with AsyncClient(make_endpoints(cluster)) as client:

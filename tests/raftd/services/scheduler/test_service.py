@@ -11,17 +11,12 @@ from typing import Any
 import grpc
 import pytest
 
-from raftd.codec.api import encode_event
 from raftd.errors import NotLeader
-from raftd.node.change_feed import Change, Page
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Command, SetSettings
-from raftd.scheduler.state.replies import Reply, TaskChanged
+from raftd.scheduler.state.replies import Reply
 from raftd.scheduler.state.task_text import MAX_TITLE_CHARS
-from raftd.scheduler.state.wall_clock import WallClock
 from raftd.services.scheduler import service, submissions, validation
-from raftd.services.scheduler import watch as watchers
-from raftd.services.scheduler.watch import WATCH_BYTES
 from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.node.proposals import make_submit
 from tests.raftd.services.members import grpc_cluster
@@ -36,7 +31,7 @@ Code = grpc.StatusCode
 
 
 async def test_removed_node_stays_in_status_while_leased(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader, executor = await attach_executor(cluster)
         removed = (await cluster.follower()).member
         removed_executor = FakeExecutor(removed.name, removed.store_id).attach(leader.member)
@@ -57,7 +52,7 @@ async def test_removed_node_stays_in_status_while_leased(tmp_path: Path) -> None
 
 
 async def test_batch_replies_match_submission_order(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         _, executor = await attach_executor(cluster)
         follower = await cluster.follower()
         cases = [
@@ -92,19 +87,20 @@ async def test_batch_replies_match_submission_order(tmp_path: Path) -> None:
         pb.SubmitRequest(),
         pb.SubmitRequest(submissions=[make_task()] * (validation.MAX_SUBMISSIONS + 1)),
         # Duplicates count too, because each reply covers all of its tasks.
-        pb.SubmitRequest(submissions=[make_array("same", 10_000)] * 10),
+        pb.SubmitRequest(submissions=[make_array("same", count=10_000)] * 10),
     ],
     ids=["empty", "too many submissions", "too many tasks"],
 )
 async def test_empty_or_oversized_batch_is_rejected(tmp_path: Path, request_: pb.SubmitRequest) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         code, trailing = await rpc_failure(leader.stub.Submit(request_, timeout=30))
-        assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
+        assert code == Code.INVALID_ARGUMENT
+        assert trailing["raftd-error"] == "invalid_request"
 
 
 async def test_largest_allowed_batch_is_accepted(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         replies = await submit(leader, *(make_array(f"r{n}", 10_000, "{}") for n in range(2)))
         assert [reply.accepted.task_count for reply in replies] == [10_000, 10_000]
@@ -112,14 +108,15 @@ async def test_largest_allowed_batch_is_accepted(tmp_path: Path) -> None:
 
 
 async def test_unmaterialized_task_lookup_points_to_its_job(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
-        [reply] = await submit(leader, make_array("large", 10_005))
+        [reply] = await submit(leader, make_array("large", count=10_005))
         assert reply.accepted.task_count == 10_005
         code, trailing = await rpc_failure(
             leader.stub.GetTask(pb.GetTaskRequest(task_id="t10005"), timeout=30)
         )
-        assert (code, trailing["raftd-hint"]) == (Code.NOT_FOUND, "raftctl job info j1")
+        assert code == Code.NOT_FOUND
+        assert trailing["raftd-hint"] == "raftctl job info j1"
         await executor.detach()
 
 
@@ -127,11 +124,12 @@ async def test_unmaterialized_task_lookup_points_to_its_job(tmp_path: Path) -> N
     "ids", [[], ["x1"], ["t"], ["j"], ["t-1"], ["t1", ""], ["t" + "9" * 30], ["t1"] * 10_001]
 )
 async def test_invalid_ids_cancel_nothing(tmp_path: Path, ids: list[str]) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         await submit(leader, make_task("a"))
         code, trailing = await rpc_failure(leader.stub.Cancel(pb.CancelRequest(ids=ids), timeout=30))
-        assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
+        assert code == Code.INVALID_ARGUMENT
+        assert trailing["raftd-error"] == "invalid_request"
         assert leader.member.state.tasks[1].reason is None
         await executor.detach()
 
@@ -143,7 +141,7 @@ async def test_invalid_ids_cancel_nothing(tmp_path: Path, ids: list[str]) -> Non
         (make_task(name="n" * 70_000), "payload_too_large"),
         (pb.Submission(kind="unheard-of"), "unknown_kind"),
         (make_task(after=[pb.Dependency(id="t9")]), "task_not_found"),
-        (make_array("", 3), "queue_full"),
+        (make_array(request_id="", count=3), "queue_full"),
         (make_task("known", "other arguments"), "request_id_conflict"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -151,7 +149,7 @@ async def test_invalid_ids_cancel_nothing(tmp_path: Path, ids: list[str]) -> Non
 async def test_rejected_submission_is_not_logged(
     tmp_path: Path, submission: pb.Submission, code: str
 ) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         await submit(leader, make_task("known", delay_ms=3_600_000))
         await leader.member.node.propose([SetSettings((("max_queue", 3),))], timeout=10)
@@ -173,11 +171,12 @@ async def test_retry_is_deduplicated_against_unapplied_original(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The queue is full, but the log already contains a higher limit and the original request."""
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         node, storage = leader.member.node, leader.member.storage
         await submit(leader, make_task("first", delay_ms=3_600_000))
         await node.propose([SetSettings((("max_queue", 1),))], timeout=10)
+
         writes: list[partial[None]] = []
         write = storage.submit
         catch_up = node.catch_up
@@ -190,6 +189,7 @@ async def test_retry_is_deduplicated_against_unapplied_original(
             checked.set()
             await catch_up(timeout=timeout)
 
+        # Append the original request, but hold back its disk write.
         monkeypatch.setattr(storage, "submit", delay)
         monkeypatch.setattr(node, "catch_up", observe_catch_up)
         last_index = node.status().last_index
@@ -197,6 +197,7 @@ async def test_retry_is_deduplicated_against_unapplied_original(
         original = asyncio.create_task(node.propose(commands, timeout=30))
         await eventually(lambda: node.status().last_index > last_index, 10, "the append")
 
+        # Release the write once the retry waits for the node to catch up.
         retry = asyncio.create_task(submit(leader, make_task("again")))
         await asyncio.wait_for(checked.wait(), 10)
         monkeypatch.setattr(storage, "submit", write)
@@ -212,7 +213,7 @@ async def test_finished_rpc_releases_its_concurrency_slot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 1)
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         for number in range(1, 4):
             code, _ = await rpc_failure(leader.stub.Submit(pb.SubmitRequest()))
@@ -223,10 +224,10 @@ async def test_finished_rpc_releases_its_concurrency_slot(
 
 
 async def test_cancel_replies_per_id(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader, executor = await attach_executor(cluster)
         await executor.detach()
-        await submit(leader, make_task("a"), make_array("b", 3))
+        await submit(leader, make_task("a"), make_array("b", count=3))
         follower = await cluster.follower()
         response = await follower.stub.Cancel(pb.CancelRequest(ids=["t1", "j1", "t999", "t1"]), timeout=30)
         assert [reply.error.code for reply in response.replies] == ["", "", "task_not_found", ""]
@@ -235,10 +236,12 @@ async def test_cancel_replies_per_id(tmp_path: Path) -> None:
 
 async def test_each_job_is_cancelled_in_its_own_entry(tmp_path: Path) -> None:
     """A node does nothing else while it applies an entry, and a job can have thousands of tasks."""
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         await executor.detach()
-        await submit(leader, make_task("a"), make_task("b"), make_array("c", 2), make_array("d", 2))
+        await submit(
+            leader, make_task("a"), make_task("b"), make_array("c", count=2), make_array("d", count=2)
+        )
 
         ids = ["j1", "t1", "j2", "t2"]
         response = await leader.stub.Cancel(pb.CancelRequest(ids=ids), timeout=30)
@@ -248,14 +251,16 @@ async def test_each_job_is_cancelled_in_its_own_entry(tmp_path: Path) -> None:
             ("j2", 2),
             ("t2", 1),
         ]
-        indexes = [leader.member.state.tasks[task_id].changed_index for task_id in range(1, 7)]
-        assert indexes[0] == indexes[1] < indexes[2] == indexes[3] < indexes[4] == indexes[5]
+
+        # The single tasks share one entry, followed by j1 (t3, t4) and j2 (t5, t6).
+        t1, t2, t3, t4, t5, t6 = (task.changed_index for task in leader.member.state.tasks.values())
+        assert t1 == t2 < t3 == t4 < t5 == t6
 
 
 async def test_no_task_starts_during_multi_entry_cancel(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         dependent = make_task(
             "b", array=pb.Array(), after=[pb.Dependency(id="t1", condition=pb.DEPENDENCY_CONDITION_ANY)]
@@ -283,9 +288,9 @@ async def test_partially_applied_request_is_not_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader loses its leadership after the first of two entries."""
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
-        await submit(leader, make_task(delay_ms=3_600_000), make_array("", 2))
+        await submit(leader, make_task(delay_ms=3_600_000), make_array(request_id="", count=2))
         propose = leader.member.node.propose
         proposed: list[Sequence[Command]] = []
 
@@ -304,10 +309,10 @@ async def test_partially_applied_request_is_not_retried(
 
 
 async def test_set_priority_via_follower_replies_per_id(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader, executor = await attach_executor(cluster)
         await executor.detach()
-        await submit(leader, make_task("a"), make_task("b"), make_array("c", 3))
+        await submit(leader, make_task("a"), make_task("b"), make_array("c", count=3))
         await leader.stub.Cancel(pb.CancelRequest(ids=["t2"]), timeout=30)
 
         request = pb.SetPriorityRequest(ids=["j1", "t2", "t1", "t99"], priority=-3)
@@ -324,10 +329,10 @@ async def test_set_priority_via_follower_replies_per_id(tmp_path: Path) -> None:
 
 
 async def test_pagination_is_stable_under_concurrent_writes(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader, executor = await attach_executor(cluster)
         await executor.detach()
-        await submit(leader, make_array("a", 10))
+        await submit(leader, make_array("a", count=10))
         follower = await cluster.follower()
 
         task_ids: list[str] = []
@@ -341,9 +346,9 @@ async def test_pagination_is_stable_under_concurrent_writes(tmp_path: Path) -> N
             if not token:
                 break
             if len(task_ids) == 3:
-                await submit(leader, make_array("b", 5))
+                await submit(leader, make_array("b", count=5))
                 await leader.stub.Cancel(pb.CancelRequest(ids=["t2", "t5"]), timeout=30)
-        assert task_ids == [f"t{number}" for number in range(1, 16)], "each task occurs once"
+        assert task_ids == [f"t{number}" for number in range(1, 16)]
 
 
 @pytest.mark.parametrize(
@@ -359,31 +364,35 @@ async def test_pagination_is_stable_under_concurrent_writes(tmp_path: Path) -> N
     ids=["token", "huge token", "job", "long pattern", "newer state", "no state"],
 )
 async def test_invalid_list_request_is_rejected(tmp_path: Path, request_: pb.ListTasksRequest) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         code, trailing = await rpc_failure(leader.stub.ListTasks(request_, timeout=30))
-        assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
+        assert code == Code.INVALID_ARGUMENT
+        assert trailing["raftd-error"] == "invalid_request"
 
 
 async def test_page_size_is_capped(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         await executor.detach()
         await submit(leader, make_array("a", service.MAX_PAGE + 5))
         page = await leader.stub.ListTasks(pb.ListTasksRequest(page_size=(1 << 32) - 1), timeout=30)
         assert len(page.tasks) == service.MAX_PAGE
         assert page.next_page_token == f"t{service.MAX_PAGE}"
+
         page = await leader.stub.ListTasks(pb.ListTasksRequest(page_token="t" + "9" * 18), timeout=30)
-        assert (list(page.tasks), page.next_page_token) == ([], "")
+        assert list(page.tasks) == []
+        assert page.next_page_token == ""
 
 
 async def test_status_fits_into_a_message_with_large_tasks(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster, slots=2)
         large = "x" * 60_000
         for number in range(102):
             await submit(leader, make_task(f"r{number}", large))
         await eventually(lambda: len(executor.started) == 2, 10, "the assignments")
+
         response = await leader.stub.Status(pb.StatusRequest(recent_count=(1 << 32) - 1), timeout=30)
         assert response.pending == 100
         assert 1 < len(response.next_pending) < 100
@@ -392,7 +401,7 @@ async def test_status_fits_into_a_message_with_large_tasks(tmp_path: Path) -> No
 
 
 async def test_status_omits_last_contact_when_unknown(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader, executor = await attach_executor(cluster)
         leader_name = leader.member.name
         follower = await cluster.follower()
@@ -413,13 +422,12 @@ async def test_status_omits_last_contact_when_unknown(tmp_path: Path) -> None:
         await eventually(lambda: follower.member.state.nodes, 10, "the registration to replicate")
         stale = await follower.stub.Status(pb.StatusRequest(options=STALE), timeout=30)
         assert stale.read.stale
-        assert not stale.free_nodes[0].HasField("since_contact_ms"), (
-            "only a leader has connections to executors"
-        )
+        # Only the leader has connections to executors.
+        assert not stale.free_nodes[0].HasField("since_contact_ms")
 
 
 async def test_dead_voter_is_unreachable_before_lease_expiry(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
+    async with grpc_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         dead = (await cluster.follower()).member
 
@@ -448,199 +456,3 @@ async def test_dead_voter_is_unreachable_before_lease_expiry(tmp_path: Path) -> 
             return not reachable[dead.name] and sum(reachable.values()) == 2
 
         await eventually(is_failure_detected, 10, "the stopped member to be unreachable")
-
-
-# --- watch --------------------------------------------------------------------------------------------------------
-
-
-def changed_task_ids(responses: Sequence[pb.WatchResponse]) -> list[str]:
-    return [
-        event.task.task_id for response in responses for event in response.events if event.HasField("task")
-    ]
-
-
-async def read_changes(
-    call: grpc.aio.UnaryStreamCall[pb.WatchRequest, pb.WatchResponse], count: int
-) -> list[pb.WatchResponse]:
-    """Read responses until they contain this many task changes."""
-    responses: list[pb.WatchResponse] = []
-    while len(changed_task_ids(responses)) < count:
-        response = await asyncio.wait_for(call.read(), 30)
-        assert isinstance(response, pb.WatchResponse)
-        responses.append(response)
-    return responses
-
-
-async def test_watch_resumes_on_any_node(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 3) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
-        call = leader.stub.Watch(pb.WatchRequest())
-        await call.read()
-        await submit(leader, make_task("a"))
-        last = (await read_changes(call, 1))[-1]
-        call.cancel()
-
-        await submit(leader, make_task("b"), make_task("c"))
-        follower = await cluster.follower()
-        resumed = follower.stub.Watch(pb.WatchRequest(from_index=last.next_index))
-        responses = await read_changes(resumed, 2)
-        assert changed_task_ids(responses) == ["t2", "t3"]
-        assert not any(response.gap for response in responses)
-        resumed.cancel()
-
-
-async def test_change_wakes_only_matching_watchers(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
-        await submit(leader, *(make_task(f"awaited-{number}") for number in range(30)), make_array("j", 2))
-        watches = [leader.stub.Watch(pb.WatchRequest(task_ids=[f"t{task_id}"])) for task_id in range(1, 31)]
-        watches.append(leader.stub.Watch(pb.WatchRequest(job_id="j1")))
-        for watch in watches:
-            await watch.read()
-        feed = leader.member.change_feed
-        wakeups = 0
-        await eventually(lambda: len(feed._subscribers) >= 32, 10, "all streams to subscribe")
-        read_page = feed.page
-
-        def page(from_index: int, limit: int) -> Page:
-            nonlocal wakeups
-            wakeups += 1
-            return read_page(from_index, limit)
-
-        feed.page = page  # type: ignore[method-assign]  # to count the calls
-        for number in range(20):
-            await submit(leader, make_task(f"other-{number}"))
-
-        await leader.stub.Cancel(pb.CancelRequest(ids=["t7"]), timeout=30)
-        (response,) = await read_changes(watches[6], 1)
-        assert response.events[0].task.task_id == "t7"
-        assert 1 <= wakeups <= 2, "the stream polls once more after it has sent the change"
-        for watch in watches:
-            watch.cancel()
-
-
-async def test_watch_throttles_only_after_sending(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise unrelated changes would delay the watched ones, and could evict them from the feed."""
-    monkeypatch.setattr(watchers, "PAUSE_S", 3600)
-    monkeypatch.setattr(watchers, "MAX_PAUSE_S", 3600)
-    async with grpc_cluster(tmp_path, 1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
-        await submit(leader, make_task("other"))
-        request = pb.WatchRequest(task_ids=["t2"], from_index=1)
-        watch = leader.stub.Watch(request, timeout=10)
-        await watch.read()
-        await submit(leader, make_task("awaited"))
-        (response,) = await read_changes(watch, 1)
-        assert response.events[0].task.task_id == "t2"
-        watch.cancel()
-
-
-async def test_change_is_encoded_once_for_all_watchers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    encoded: list[Change] = []
-
-    def encode_and_record(change: Change, wall_clock: WallClock) -> pb.Event:
-        encoded.append(change)
-        return encode_event(change, wall_clock)
-
-    monkeypatch.setattr(watchers, "encode_event", encode_and_record)
-    async with grpc_cluster(tmp_path, 1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
-
-        for number in range(5):
-            await submit(leader, make_task(f"r{number}"))
-        request = pb.WatchRequest(from_index=1, to_index=leader.member.state.applied_index)
-        watches = [leader.stub.Watch(request) for _ in range(10)]
-        for watch in watches:
-            assert changed_task_ids(await read_changes(watch, 5)) == ["t1", "t2", "t3", "t4", "t5"]
-            watch.cancel()
-        assert sum(isinstance(change, TaskChanged) for change in encoded) == 5
-
-
-async def test_large_entry_is_split_across_watch_responses(tmp_path: Path) -> None:
-    """An array of 400 tasks with 60 KB of arguments makes 24 MB of changes in one entry."""
-    async with grpc_cluster(tmp_path, 1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
-        call = leader.stub.Watch(pb.WatchRequest())
-        await call.read()
-        await submit(leader, make_array("a", 400, "x" * 60_000))
-        responses = await read_changes(call, 400)
-
-        index = responses[0].events[0].index
-        assert [response.next_index for response in responses[:-1]] == [index] * (len(responses) - 1)
-        assert max(response.ByteSize() for response in responses) < 2 * WATCH_BYTES
-
-        last = responses[-1]
-        while last.next_index == index:
-            message = await asyncio.wait_for(call.read(), 30)
-            assert isinstance(message, pb.WatchResponse)
-            last = message
-        assert last.next_index == index + 1
-        call.cancel()
-
-
-async def test_watch_from_evicted_index_reports_gap(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
-        leader.member.change_feed._max_changes = 3
-        for number in range(6):
-            await submit(leader, make_task(f"r{number}"))
-
-        call = leader.stub.Watch(pb.WatchRequest(from_index=1))
-        responses = await read_changes(call, 3)
-        gaps = [
-            response.gap
-            for response in responses
-            if not response.events or response.events[0].type != "leader"
-        ]
-        assert gaps[0]
-        assert not any(gaps[1:])
-        call.cancel()
-
-
-async def test_job_watch_can_omit_task_events(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
-        await submit(leader, make_array("a", 3))
-        await leader.stub.Cancel(pb.CancelRequest(ids=["t1"]), timeout=30)
-        await leader.stub.Cancel(pb.CancelRequest(ids=["t2", "t3"]), timeout=30)
-        last = leader.member.state.applied_index
-
-        async def read_events(*, without_tasks: bool) -> list[str]:
-            request = pb.WatchRequest(from_index=1, to_index=last, job_id="j1", without_tasks=without_tasks)
-            changes = [change async for response in leader.stub.Watch(request) for change in response.events]
-            return [f"{event.type} {event.task.task_id or event.message}" for event in changes[1:]]
-
-        assert await read_events(without_tasks=True) == ["job_submitted j1", "job_finished j1"]
-        assert "cancelled t1" in await read_events(without_tasks=False)
-
-
-@pytest.mark.parametrize("request_", [pb.WatchRequest(task_ids=["?"]), pb.WatchRequest(job_id="t1")])
-async def test_watch_with_invalid_ids_is_rejected(tmp_path: Path, request_: pb.WatchRequest) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
-        leader = await cluster.leader()
-        code, trailing = await rpc_failure(leader.stub.Watch(request_).read())
-        assert (code, trailing["raftd-error"]) == (Code.INVALID_ARGUMENT, "invalid_request")
-
-
-@pytest.mark.ci
-async def test_stalled_watchers_do_not_block_others(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
-        stalled = [leader.stub.Watch(pb.WatchRequest(from_index=1)) for _ in range(20)]
-        active = leader.stub.Watch(pb.WatchRequest())
-        await active.read()
-        for number in range(40):
-            await submit(leader, make_array(f"r{number}", 5, "x" * 50_000))
-        await read_changes(active, 200)
-        for call in (*stalled, active):
-            call.cancel()

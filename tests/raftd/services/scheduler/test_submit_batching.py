@@ -53,13 +53,14 @@ def outcomes(replies: list[pb.SubmitReply]) -> list[str]:
 
 async def test_merged_submissions_get_individual_replies(tmp_path: Path) -> None:
     large = bytes(INLINE_PAYLOAD_BYTES + 1)
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         a = make_delayed_task("a", "1")
         b = make_delayed_task("b", "2")
         c = make_delayed_task("c", "3", payload=large)
         assert outcomes(await submit(leader, a)) == ["t1"]
 
+        # One batch mixes new, invalid, duplicate and conflicting submissions.
         huge = make_delayed_task("huge", "1", payload=bytes(300_000))
         replies = await submit(
             leader, b, make_delayed_task("bad", "bad"), a, huge, make_delayed_task("a", "9"), c, b
@@ -75,13 +76,11 @@ async def test_merged_submissions_get_individual_replies(tmp_path: Path) -> None
         ]
         assert outcomes(await submit(leader, c)) == ["t3 duplicate"]
 
-        assert logged_request_ids(leader) == [["a"], ["b", "a", "c", "b"], ["c"]], (
-            "rejected submissions must not be logged"
-        )
+        # Rejected submissions are not logged.
+        assert logged_request_ids(leader) == [["a"], ["b", "a", "c", "b"], ["c"]]
         specs = [task.spec for task in leader.member.state.tasks.values()]
-        assert [(spec.args, bool(spec.payload_ref)) for spec in specs] == [
-            (("1",), False), (("2",), False), (("3",), True),
-        ]  # fmt: skip
+        assert [spec.args for spec in specs] == [("1",), ("2",), ("3",)]
+        assert [spec.args for spec in specs if spec.payload_ref] == [("3",)]
 
         # The queue fills up in the middle of a batch.
         await leader.member.node.propose((SetSettings((("max_queue", 4),)),), timeout=30)
@@ -89,6 +88,7 @@ async def test_merged_submissions_get_individual_replies(tmp_path: Path) -> None
         e = make_delayed_task("e", "5")
         f = make_delayed_task("f", "6")
         assert outcomes(await submit(leader, d, e, f)) == ["t4", "queue_full", "queue_full"]
+
         before = logged_request_ids(leader)
         assert outcomes(await submit(leader, e, f)) == ["queue_full", "queue_full"]
         assert logged_request_ids(leader) == before
@@ -96,7 +96,7 @@ async def test_merged_submissions_get_individual_replies(tmp_path: Path) -> None
 
 
 async def test_small_request_does_not_overtake_large_one(tmp_path: Path) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         tasks = [make_delayed_task(f"r{number}", str(number)) for number in range(502)]
         stream = leader.stub.Run()
@@ -127,13 +127,15 @@ def test_request_digest_is_independent_of_previous_submission() -> None:
     }
     for args, payload in [(("1",), b"x"), ((), b""), (("1", "2"), b"")]:
         message = pb.Submission(kind="shell", args=args, payload=payload, **common)  # type: ignore[arg-type]  # mixed field types
-        decoded = decode_submission(message, 0)
-        assert (decoded.spec.args, decoded.spec.payload, decoded.spec.submitter_id) == (args, payload, "p")
+        decoded = decode_submission(message, created_ms=0)
+        assert decoded.spec.args == args
+        assert decoded.spec.payload == payload
+        assert decoded.spec.submitter_id == "p"
         assert decoded.digest == request_digest(TaskSpec("shell", args, payload, env=(("A", ""),)))
 
 
 def test_request_digest_is_stable() -> None:
-    spec = TaskSpec("shell", ("1", "2"), env=(("A", ""),))
+    spec = TaskSpec("shell", args=("1", "2"), env=(("A", ""),))
     assert request_digest(spec).hex() == "61d2675025f706a4d5e5fd38bd60c110"
 
 
@@ -145,7 +147,7 @@ async def test_validation_bug_is_not_logged_while_same_id_is_in_flight(
             raise ZeroDivisionError
 
     monkeypatch.setattr("raftd.scheduler.rules.submission.validate_kind", validate_kind)
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         handler = SubmissionHandler(leader.serving)
         proposed = asyncio.Event()
@@ -173,7 +175,7 @@ async def test_validation_bug_is_not_logged_while_same_id_is_in_flight(
 async def test_invalid_request_racing_under_same_id_is_not_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         handler = SubmissionHandler(leader.serving)
         propose = leader.serving.node.propose
@@ -199,7 +201,7 @@ async def test_invalid_request_racing_under_same_id_is_not_logged(
 
 @pytest.mark.parametrize("position", range(3))
 async def test_invalid_submission_does_not_fail_its_batch(tmp_path: Path, position: int) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         tasks = [make_delayed_task("a"), make_delayed_task("b")]
         expected = ["t1", "t2"]
@@ -213,7 +215,7 @@ async def test_invalid_submission_does_not_fail_its_batch(tmp_path: Path, positi
 async def test_payload_of_an_invalid_submission_is_not_stored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with grpc_cluster(tmp_path, 1) as cluster:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         store = leader.serving.blobs.store
         stored: list[bytes] = []

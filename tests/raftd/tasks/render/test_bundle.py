@@ -39,7 +39,7 @@ def unpack_bundle(tmp_path: Path, archive: bytes) -> Path:
 
 def prepare_scene(tmp_path: Path, xml: str, files: Mapping[str, bytes] | None = None) -> Path:
     directory = unpack_bundle(tmp_path, make_zip({"scene.xml": xml.encode(), **(files or {})}))
-    return bundle.prepare(directory, 64, 36, 16)
+    return bundle.prepare(directory, width=64, height=36, block_size=16)
 
 
 def test_bundle_contains_only_referenced_files(tmp_path: Path) -> None:
@@ -48,6 +48,8 @@ def test_bundle_contains_only_referenced_files(tmp_path: Path) -> None:
     with zipfile.ZipFile(io.BytesIO(make_bundle(scene))) as archive:
         names = archive.namelist()
         text = archive.read("scene.xml").decode()
+
+    # Referenced files are stored as PREFIX-NAME. The empty name comes from scene.xml, which has no prefix.
     base_names = sorted(name.partition("-")[2] for name in names)
     assert base_names == ["", "camera.xml", "checks.png", "floor.obj", "triangle.ply"]
     assert "meshes/triangle.ply" not in text
@@ -59,9 +61,12 @@ def test_bundle_is_independent_of_location_and_mtime(tmp_path: Path) -> None:
     scene.touch()
     assert make_bundle(scene) == first
 
-    (scene.parent / "parts/camera.xml").write_text(
-        (scene.parent / "parts/camera.xml").read_text().replace('"45"', '"46"')
-    )
+
+def test_bundle_changes_with_included_file(tmp_path: Path) -> None:
+    scene = write_scene(tmp_path / "scene")
+    first = make_bundle(scene)
+    camera = scene.parent / "parts/camera.xml"
+    camera.write_text(camera.read_text().replace('"45"', '"46"'))
     assert make_bundle(scene) != first
 
 
@@ -73,7 +78,7 @@ def test_bundle_includes_files_outside_scene_directory(tmp_path: Path) -> None:
     scene.write_text(text.replace("./meshes/../meshes/floor.obj", str(tmp_path / "floor.obj")))
 
     directory = unpack_bundle(tmp_path, make_bundle(scene))
-    xml = bundle.prepare(directory, 64, 36, 16)
+    xml = bundle.prepare(directory, width=64, height=36, block_size=16)
     assert str(tmp_path / "floor.obj") not in xml.read_text()
     assert {path.suffix for path in (directory / "files").iterdir()} == {".ply", ".obj", ".png", ".xml"}
 
@@ -161,30 +166,49 @@ def test_invalid_layout_is_rejected(tmp_path: Path, files: dict[str, bytes], mes
     assert message in str(exc_info.value)
 
 
-def test_corrupt_zip_file_is_rejected(tmp_path: Path) -> None:
+def make_corrupt_zips() -> dict[str, bytes | bytearray]:
+    """Return invalid archives, keyed by their defect."""
     valid = make_zip({"scene.xml": MINIMAL_SCENE * 100})
-    flipped = bytearray(valid)
-    flipped[45] ^= 0xFF
-
-    # The flags and the compression method appear in both the local header and the central directory.
-    encrypted = bytearray(valid)
+    local_header_bytes = 30
     central = valid.index(b"PK\x01\x02")
-    for offset in (6, central + 8):
-        encrypted[offset] |= 1
-    unknown_compression = bytearray(valid)
-    for offset in (8, central + 10):
-        struct.pack_into("<H", unknown_compression, offset, 77)
-    invalid_name = bytearray(valid)
-    invalid_name[central + 9] |= 8  # the name is in UTF-8
-    invalid_name[central + 46] = 0xFF
+    # The flags and the compression method appear in both the local header and the central directory.
+    flags_offsets = (6, central + 8)
+    method_offsets = (8, central + 10)
 
-    corrupt = (flipped, encrypted, unknown_compression, invalid_name)
-    cases = (b"", b"not a zip", valid[:-5], valid[30:], *map(bytes, corrupt))
-    for number, data in enumerate(cases):
-        directory = tmp_path / str(number)
-        directory.mkdir()
-        with pytest.raises(InvalidRequest, match="cannot be unpacked"):
-            unpack_bundle(directory, data)
+    flipped = bytearray(valid)
+    flipped[45] ^= 0xFF  # in the compressed data
+
+    encrypted = bytearray(valid)
+    for offset in flags_offsets:
+        encrypted[offset] |= 1
+
+    unknown_compression = bytearray(valid)
+    for offset in method_offsets:
+        struct.pack_into("<H", unknown_compression, offset, 77)
+
+    invalid_name = bytearray(valid)
+    invalid_name[central + 9] |= 8  # the flag for UTF-8 names
+    invalid_name[central + 46] = 0xFF  # the first byte of the name
+
+    return {
+        "empty": b"",
+        "not a zip": b"not a zip",
+        "truncated": valid[:-5],
+        "no local header": valid[local_header_bytes:],
+        "flipped byte": flipped,
+        "encrypted": encrypted,
+        "unknown compression": unknown_compression,
+        "invalid name": invalid_name,
+    }
+
+
+CORRUPT_ZIPS = make_corrupt_zips()
+
+
+@pytest.mark.parametrize("defect", CORRUPT_ZIPS)
+def test_corrupt_zip_file_is_rejected(tmp_path: Path, defect: str) -> None:
+    with pytest.raises(InvalidRequest, match="cannot be unpacked"):
+        unpack_bundle(tmp_path, bytes(CORRUPT_ZIPS[defect]))
 
 
 @given(st.data())
@@ -195,7 +219,7 @@ def test_random_corruption_raises_only_invalid_request(data: st.DataObject) -> N
     with tempfile.TemporaryDirectory() as temp_dir:
         try:
             directory = unpack_bundle(Path(temp_dir), bytes(archive))
-            xml = bundle.prepare(directory, 64, 36, 16)
+            xml = bundle.prepare(directory, width=64, height=36, block_size=16)
         except InvalidRequest:
             return
         assert xml.is_file()
@@ -207,7 +231,8 @@ def test_overlong_file_name_is_rejected(tmp_path: Path) -> None:
 
 
 def test_prepare_overrides_film_sampler_and_block_size(tmp_path: Path) -> None:
-    xml = bundle.prepare(unpack_bundle(tmp_path, make_bundle(write_scene(tmp_path / "scene"))), 64, 36, 16)
+    directory = unpack_bundle(tmp_path, make_bundle(write_scene(tmp_path / "scene")))
+    xml = bundle.prepare(directory, width=64, height=36, block_size=16)
     (camera,) = xml.parent.glob("files/*camera.xml")
     sensor = ET.parse(camera).find("sensor")
     assert sensor is not None
@@ -281,7 +306,12 @@ def test_unsafe_or_untileable_scene_is_rejected(tmp_path: Path, body: str, messa
 def test_doctype_is_rejected_in_utf16(tmp_path: Path) -> None:
     text = '<?xml version="1.0" encoding="utf-16"?><!DOCTYPE scene [<!ENTITY a "b">]><scene>&a;</scene>'
     with pytest.raises(InvalidRequest, match="declares a document type"):
-        bundle.prepare(unpack_bundle(tmp_path, make_zip({"scene.xml": text.encode("utf-16")})), 64, 36, 16)
+        bundle.prepare(
+            unpack_bundle(tmp_path, make_zip({"scene.xml": text.encode("utf-16")})),
+            width=64,
+            height=36,
+            block_size=16,
+        )
 
 
 @pytest.mark.parametrize(
@@ -347,16 +377,21 @@ def test_parameter_defaults_apply_in_document_order(tmp_path: Path) -> None:
     body = """<default name="spp" value="4"/><default name="sppm" value="2"/><default name="file" value="part"/>
         <sensor type="perspective"/><include filename="$file.xml"/>"""
     xml = prepare_scene(tmp_path, f'<scene version="3.0.0">{body}</scene>', {"part.xml": part})
+
     integrator = ET.parse(xml.with_name("part.xml")).find("integrator")
     assert integrator is not None
     assert integrator.get("type") == "path"
-    assert [child.get("value") for child in integrator] == ["42", "16"]
+    max_depth, block_size = integrator
+    assert max_depth.get("value") == "42"  # $spp is 4 and $sppm is 2
+    assert block_size.get("value") == "16"
 
 
 def test_parameter_expansion_is_limited(tmp_path: Path) -> None:
-    body = '<default name="a0" value="0123456789"/>' + "".join(
-        f'<default name="a{n}" value="{f"$a{n - 1}" * 10}"/>' for n in range(1, 10)
-    )
+    """Each parameter is ten times as long as the previous one, as in a "billion laughs" attack."""
+    body = '<default name="a0" value="0123456789"/>'
+    for level in range(1, 10):
+        value = f"$a{level - 1}" * 10
+        body += f'<default name="a{level}" value="{value}"/>'
     with pytest.raises(InvalidRequest, match=r"parameters of scene\.xml are longer than"):
         prepare_scene(tmp_path, f'<scene version="3.0.0">{body}</scene>')
 
@@ -373,6 +408,10 @@ def test_frame_settings_are_read_from_scene(tmp_path: Path) -> None:
         <film type="hdrfilm"><integer name="width" value="640"/></film>
         <sampler type="independent"><integer name="sample_count" value="$spp"/></sampler></sensor></scene>""")
     assert read_frame_settings(read_bundle(make_bundle(scene))) == {"width": 640, "samples": 16}
+
+
+def test_frame_settings_are_read_from_included_file(tmp_path: Path) -> None:
+    """The expected values are those in the sample scene's parts/camera.xml."""
     included = read_bundle(make_bundle(write_scene(tmp_path / "scene")))
     assert read_frame_settings(included) == {"width": 777, "height": 333, "samples": 1000}
 
@@ -382,8 +421,10 @@ def test_parameters_override_scene_defaults(tmp_path: Path) -> None:
     scene.write_text("""<scene version="3.0.0"><default name="spp" value="16"/><sensor type="perspective">
         <sampler type="independent"><integer name="sample_count" value="$spp"/></sampler></sensor></scene>""")
     assert read_frame_settings(read_bundle(make_bundle(scene, {"spp": "4"}))) == {"samples": 4}
+
     packed = ET.parse(unpack_bundle(tmp_path, make_bundle(scene, {"spp": "4"})) / "scene.xml")
     assert next(packed.iter("default")).get("value") == "4"
+
     with pytest.raises(BundleError, match="has no parameter sp"):
         make_bundle(scene, {"sp": "4"})
 

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -52,12 +53,17 @@ def test_tiles_are_evenly_sized_and_in_row_major_order(frame: FrameSpec) -> None
 
 def test_default_frame_is_400x225_in_8x8_tiles() -> None:
     request = parse_args(["42"])
-    assert request == TileRequest(FrameSpec(400, 225, 8, 8), 42)
-    assert (request.rect.x, request.rect.y, request.rect.width, request.rect.height) == (100, 140, 50, 28)
+    assert request == TileRequest(FrameSpec(width=400, height=225, tiles_x=8, tiles_y=8), tile=42)
+    # Tile 42 is in column 2 of row 5, counting from zero.
+    assert (request.rect.width, request.rect.height) == (50, 28)
+    assert (request.rect.x, request.rect.y) == (2 * 50, 5 * 28)
 
 
 def test_options_are_accepted_in_any_position_and_form() -> None:
-    expected = TileRequest(FrameSpec(64, 36, 4, 2, 9, 7, f"blob:{DIGEST}"), 5)
+    expected = TileRequest(
+        FrameSpec(width=64, height=36, tiles_x=4, tiles_y=2, samples=9, seed=7, scene=f"blob:{DIGEST}"),
+        tile=5,
+    )
     argv = ["--width", "64", "--height=36", "--samples", "9", "--tiles=4x2", "--seed", "7"]
     assert parse_args(["5", *argv, "--scene", f"blob:{DIGEST}"]) == expected
     assert parse_args([f"--scene=blob:{DIGEST}", *argv, "5"]) == expected
@@ -113,7 +119,7 @@ def test_invalid_argument_error_includes_value(args: list[str], message: str) ->
     with pytest.raises(InvalidArguments) as exc_info:
         check(args)
     assert message in str(exc_info.value)
-    assert len(str(exc_info.value)) < 400
+    assert len(str(exc_info.value)) < 400, "long values must be truncated"
 
 
 def test_limits_are_inclusive() -> None:
@@ -137,19 +143,23 @@ def test_frame_args_reject_tile_number() -> None:
 
 
 def test_every_field_changes_the_digest_and_the_seed() -> None:
-    base = FrameSpec(64, 36, 4, 4, 8, 1)
+    base = FrameSpec(width=64, height=36, tiles_x=4, tiles_y=4, samples=8, seed=1)
     others = [
-        FrameSpec(65, 36, 4, 4, 8, 1),
-        FrameSpec(64, 37, 4, 4, 8, 1),
-        FrameSpec(64, 36, 5, 4, 8, 1),
-        FrameSpec(64, 36, 4, 5, 8, 1),
-        FrameSpec(64, 36, 4, 4, 9, 1),
-        FrameSpec(64, 36, 4, 4, 8, 2),
-        FrameSpec(64, 36, 4, 4, 8, 1, f"blob:{DIGEST}"),
+        replace(base, width=65),
+        replace(base, height=37),
+        replace(base, tiles_x=5),
+        replace(base, tiles_y=5),
+        replace(base, samples=9),
+        replace(base, seed=2),
+        replace(base, scene=f"blob:{DIGEST}"),
     ]
     assert len({frame.digest() for frame in [base, *others]}) == len(others) + 1
     assert base.tile_seed(0) not in {frame.tile_seed(0) for frame in others}
-    assert len({base.tile_seed(tile) for tile in range(16)}) == 16
+
+
+def test_every_tile_has_its_own_seed() -> None:
+    frame = FrameSpec(width=64, height=36, tiles_x=4, tiles_y=4, samples=8, seed=1)
+    assert len({frame.tile_seed(tile) for tile in range(frame.tile_count)}) == frame.tile_count
 
 
 def test_seeds_never_change() -> None:
@@ -159,9 +169,12 @@ def test_seeds_never_change() -> None:
 
 
 def test_argument_check_does_not_import_renderer() -> None:
-    program = (
-        "import sys, raftd.tasks.render.frame as f, raftd.tasks.render.tile; f.check(['3'])\n"
-        "print(sorted({'mitsuba', 'drjit', 'numpy', 'asyncio', 'grpc'} & set(sys.modules)))"
-    )
+    program = """
+import sys
+from raftd.tasks.render import frame, tile
+
+frame.check(["3"])
+print(sorted({"mitsuba", "drjit", "numpy", "asyncio", "grpc"} & set(sys.modules)))
+"""
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert result.stdout.strip() == "[]"

@@ -46,25 +46,28 @@ def test_tile_bytes_are_independent_of_render_order(reference: list[bytes]) -> N
 def test_tile_bytes_are_independent_of_earlier_frames(reference: list[bytes]) -> None:
     renderer = TileRenderer()
     others = [
-        FrameSpec(60, 33, 2, 2, samples=3, seed=5),
-        FrameSpec(83, 47, 4, 3, samples=1, seed=6),
-        FrameSpec(83, 47, 1, 1, samples=1, seed=5),
+        FrameSpec(width=60, height=33, tiles_x=2, tiles_y=2, samples=3, seed=5),
+        FrameSpec(width=83, height=47, tiles_x=4, tiles_y=3, samples=1, seed=6),
+        FrameSpec(width=83, height=47, tiles_x=1, tiles_y=1, samples=1, seed=5),
     ]
     for number in (5, 6):
         for other in others:
-            renderer.render(TileRequest(other, 0), no_bundle)
+            renderer.render(TileRequest(other, tile=0), no_bundle)
         assert renderer.render(TileRequest(FRAME, number), no_bundle) == reference[number]
 
 
 def test_tile_bytes_are_identical_across_processes(reference: list[bytes], tmp_path: Path) -> None:
-    program = (
-        "import sys, pathlib\n"
-        "from raftd.tasks.render.tile import run\n"
-        "class Context:\n"
-        "    input = None\n"
-        "    workdir = pathlib.Path(sys.argv[1])\n"
-        "sys.stdout.buffer.write(run(Context(), sys.argv[2:]))\n"
-    )
+    program = """
+import pathlib
+import sys
+from raftd.tasks.render.tile import run
+
+class Context:
+    input = None
+    workdir = pathlib.Path(sys.argv[1])
+
+sys.stdout.buffer.write(run(Context(), sys.argv[2:]))
+"""
     for number in (7, 0):
         command = [sys.executable, "-c", program, str(tmp_path), str(number), *OPTIONS]
         # Use another hash seed, because nothing may depend on the order of a set.
@@ -77,8 +80,11 @@ def test_shuffled_tiles_assemble_to_reference_image(reference: list[bytes], tmp_
     out = tmp_path / "reference.tiles"
     assert reference_main(["--out", str(out), *OPTIONS]) == 0
     renderer = TileRenderer()
+
+    # Sorting by hash is a reproducible shuffle.
     numbers = sorted(range(FRAME.tile_count), key=lambda number: hashlib.sha256(bytes([number])).digest())
     tiles = [read_tile(renderer.render(TileRequest(FRAME, number), no_bundle)) for number in numbers]
+
     assert out.read_bytes() == b"".join(reference)
     assert assemble(tiles) == assemble(read_tiles(out.read_bytes()))
 
@@ -86,9 +92,12 @@ def test_shuffled_tiles_assemble_to_reference_image(reference: list[bytes], tmp_
 def test_read_tile_parses_task_result(reference: list[bytes]) -> None:
     for number, data in enumerate(reference):
         parsed = read_tile(data)
-        assert (parsed.frame.width, parsed.frame.height, parsed.frame.tile_count) == (83, 47, 12)
+        assert parsed.frame.width == FRAME.width
+        assert parsed.frame.height == FRAME.height
+        assert parsed.frame.tile_count == FRAME.tile_count
         rect = FRAME.tile_rect(number)
-        assert (parsed.number, parsed.rect) == (number, rect)
+        assert parsed.number == number
+        assert parsed.rect == rect
         assert parsed.frame.digest == FRAME.digest()
         assert len(data) == tile.HEADER.size + 12 * rect.width * rect.height  # RGB, float32
 
@@ -112,18 +121,19 @@ def test_noise_differs_between_tiles_and_seeds() -> None:
         return read_tile(renderer.render(TileRequest(frame(seed), number), no_bundle)).pixels
 
     def frame(seed: int) -> FrameSpec:
-        return FrameSpec(64, 36, 8, 8, samples=1, seed=seed)
+        return FrameSpec(width=64, height=36, tiles_x=8, tiles_y=8, samples=1, seed=seed)
 
-    assert pixels(1, 0) != pixels(2, 0)
-    assert pixels(1, 0) != pixels(1, 1)
+    assert pixels(seed=1, number=0) != pixels(seed=2, number=0)
+    assert pixels(seed=1, number=0) != pixels(seed=1, number=1)
 
 
 def test_rendering_is_single_threaded() -> None:
     renderer = TileRenderer()
-    renderer.render(TileRequest(FRAME, 0), no_bundle)
-    frame = FrameSpec(160, 90, 1, 1, samples=4)
+    renderer.render(TileRequest(FRAME, tile=0), no_bundle)
+    frame = FrameSpec(width=160, height=90, tiles_x=1, tiles_y=1, samples=4)
+
     thread_start_s, process_start_s = time.thread_time(), time.process_time()
-    renderer.render(TileRequest(frame, 0), no_bundle)
+    renderer.render(TileRequest(frame, tile=0), no_bundle)
     thread_s, process_s = time.thread_time() - thread_start_s, time.process_time() - process_start_s
     # The difference is the CPU time that other threads of this process used while the caller waited.
     assert process_s - thread_s < 0.1 * process_s
@@ -189,6 +199,7 @@ def test_custom_scene_tiles_match_reference(
     digest = first.blobs.put(bundle)
     frame_options = ["--width", "40", "--height", "22", "--tiles", "2x2", "--samples", "3"]
     options = [*frame_options, "--scene", f"blob:{digest}"]
+
     tiles = {
         number: tile.run(make_context(f"attempt-{number}"), [str(number), *options]) for number in (3, 1, 2)
     }
@@ -205,8 +216,9 @@ def test_custom_scene_tiles_match_reference(
 
     floats = memoryview(assemble(read_tiles(out.read_bytes())).pixels).cast("f")
     # The red and cream texture is visible in the middle of the image.
-    middle = floats[(11 * 40 + 20) * 3 :][:3].tolist()
-    assert middle[0] > 1.2 * middle[2]
+    middle = (11 * 40 + 20) * 3  # row 11, column 20 of the 40x22 RGB image
+    red, _, blue = floats[middle : middle + 3].tolist()
+    assert red > 1.2 * blue
 
 
 @pytest.mark.ci
@@ -241,16 +253,29 @@ def test_invalid_scene_error_includes_mitsuba_message(
         tile.run(context, ["0", "--samples", "1", "--scene", f"blob:{digest}"])
 
 
-def test_reference_renderer_reports_errors(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    assert reference_main(["--out", str(tmp_path / "x"), "--samples", "none"]) == 2
-    assert "invalid samples 'none': expected an integer" in capfd.readouterr().err
-    assert reference_main(["--samples", "1"]) == 2
-    assert "--out FILE is required" in capfd.readouterr().err
-    assert reference_main(["--out"]) == 2
-    assert "--out requires a file" in capfd.readouterr().err
+@pytest.mark.parametrize(
+    ("argv", "message"),
+    [
+        (["--out", "x", "--samples", "none"], "invalid samples 'none': expected an integer"),
+        (["--samples", "1"], "--out FILE is required"),
+        (["--out"], "--out requires a file"),
+        (["--out", "x", "--scene", "blob:" + "0" * 64], "requires its bundle"),
+    ],
+)
+def test_reference_renderer_reports_usage_errors(
+    capfd: pytest.CaptureFixture[str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    argv: list[str],
+    message: str,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert reference_main(argv) == 2
+    assert message in capfd.readouterr().err
+
+
+def test_reference_renderer_fails_if_output_directory_is_missing(tmp_path: Path) -> None:
     assert reference_main(["--out", str(tmp_path / "no" / "x"), "--samples", "1"]) == 1
-    assert reference_main(["--out", str(tmp_path / "x"), "--scene", "blob:" + "0" * 64]) == 2
-    assert "requires its bundle" in capfd.readouterr().err
 
 
 def test_task_revalidates_its_arguments(make_context: Callable[[str], FakeContext]) -> None:
