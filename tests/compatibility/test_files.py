@@ -44,7 +44,9 @@ def cluster(release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 def test_cluster_record_and_join_files_are_readable(cluster: ClusterDirectory) -> None:
     record = cluster.require()
-    assert [(node.name, node.worker) for node in record.nodes] == [("n1", False), ("n2", False), ("w1", True)]
+    assert [node.name for node in record.nodes] == ["n1", "n2", "w1"]
+    assert [node.name for node in record.nodes if node.worker] == ["w1"]
+
     for node in record.nodes:
         content = join_file.read(cluster.join_file(node), verify=True)
         assert content.cluster_id == record.cluster_id
@@ -61,11 +63,14 @@ def test_member_recovers_snapshot_and_log(cluster: ClusterDirectory) -> None:
     ):
         assert directory.starts.own_start_ids
         assert directory.starts.latest(peer).start_id
+
         snapshot = load_initial_state(directory)
         log = directory.recovered
         assert len(snapshot.state.tasks) == 1
         tasks = replay_committed(snapshot, log.entries, log.hard_state.commit).state.tasks
-    assert (tasks[1].state, tasks[2].state) == (TaskState.SUCCEEDED, TaskState.PENDING)
+
+    assert tasks[1].state == TaskState.SUCCEEDED
+    assert tasks[2].state == TaskState.PENDING
 
 
 def test_worker_loads_stored_member_list(cluster: ClusterDirectory) -> None:
@@ -102,11 +107,16 @@ async def test_task_output_and_replica_are_readable(cluster: ClusterDirectory) -
     original = OutputStore(cluster.data("w1") / "attempts", limit_bytes=1 << 20)
     for store in (original, ReplicaStore(cluster.data("n1") / "replicas")):
         store.load()
-        assert store.open(1, 1).read("stdout", 0) == (0, b"hello\n")
+        offset, data = store.open(task_id=1, attempt=1).read("stdout", offset=0)
+        assert offset == 0
+        assert data == b"hello\n"
 
 
 @pytest.mark.usefixtures("cluster")
 def test_backup_is_restorable(tmp_path: Path) -> None:
     backup = check_restorable(tmp_path / "cluster.backup")
-    assert (backup.manifest.succeeded, backup.manifest.pending) == (1, 1)
-    assert (backup.blob_count, backup.missing_count, backup.single_host) == (3, 0, True)
+    assert backup.manifest.succeeded == 1
+    assert backup.manifest.pending == 1
+    assert backup.blob_count == 3
+    assert backup.missing_count == 0
+    assert backup.single_host is True

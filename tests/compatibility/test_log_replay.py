@@ -43,7 +43,8 @@ def load_histories(release: Release, *groups: str) -> Iterator[History]:
 @cache
 def newest_format(release: Release) -> int:
     """Return a release's newest format, in which all of its histories end."""
-    return decode_snapshot([next(load_histories(release, "directed")).entries[-1].snapshot]).format
+    history = next(load_histories(release, "directed"))
+    return decode_snapshot([history.entries[-1].snapshot]).format
 
 
 def load_commands(release: Release, *groups: str) -> Iterator[Command]:
@@ -88,7 +89,8 @@ def find_divergence(release: Release, history: History, restart_from: str) -> st
 
         if entry.digests:
             actual = hasher.digests(state_tables(machine.state))
-            if tables := [name for name, digest in entry.digests.items() if actual[name] != digest]:
+            tables = [name for name, digest in entry.digests.items() if actual[name] != digest]
+            if tables:
                 return (
                     f"history {history.name}, entries {verified_index + 1}-{entry.index}: {', '.join(tables)}"
                 )
@@ -138,7 +140,7 @@ def last_command_has_effect(release: Release, state: State, batch: Batch) -> boo
 
 def test_corpus_covers_every_command(release: Release) -> None:
     """Every command type must change the state at some checkpoint, or the replay would not verify it."""
-    # These need only occur. An empty entry continues retries too, and there may be no newer format.
+    # These only have to occur: an empty entry also continues retries, and there may be no newer format to use.
     stateless = {"CheckConsistency", "ContinueRetries", "RecordBackup", "UseFormat"}
     schema = schema_of(newest_format(release))
     missing = {name.removeprefix("tag of ") for name in schema if name.startswith("tag of ")}
@@ -167,14 +169,14 @@ def test_corpus_covers_every_membership_change_kind(release: Release) -> None:
     ]
     kinds = {change.kind for data in payloads if data for change in decode_conf_change(data)}
     schema = schema_of(newest_format(release))
+
     assert {f"{kind.name} {kind.value}" for kind in kinds} == set(schema["MembershipChangeKind"])
     assert b"" in payloads, "no history leaves a joint configuration"
 
 
 def test_corpus_covers_every_reason_code(release: Release) -> None:
-    released_enum_source = inspect.getsource(ReasonCode).partition(
-        f"# Since format {newest_format(release) + 1}"
-    )[0]
+    unreleased_marker = f"# Since format {newest_format(release) + 1}"
+    released_enum_source, _, _ = inspect.getsource(ReasonCode).partition(unreleased_marker)
     rules_source = "".join(path.read_text() for path in Path(rules.__file__).parent.glob("*.py"))
     expected_codes = {
         ReasonCode[name].value

@@ -1,4 +1,7 @@
-"""The pickles and messages that clients and nodes of different versions exchange."""
+"""The pickles and messages that clients and nodes of different versions exchange.
+
+The expected values are those that ``generate/samples.py`` recorded for each release.
+"""
 
 import pickle
 import re
@@ -35,7 +38,7 @@ def test_released_failure_decodes_with_exception_and_warnings(
     failure = bytes.fromhex(release.load("pickles")["failure"])
     with pytest.warns(UserWarning, match="a warning from the task"):
         packages = call_warnings.issue(failure)
-    assert packages == ({"late": ("late", "1.0")}, "n1", False)
+    assert packages == ({"late": ("late", "1.0")}, "n1", False)  # (versions by module, node, in_project)
 
     error = pickling.load_error("t1", failure)
     assert isinstance(error, errors.TaskFailed)
@@ -62,12 +65,12 @@ def test_exported_classes_pickle_by_public_name() -> None:
 @pytest.mark.parametrize(
     "options",
     [
-        {"array": "0-99999999"},
-        {"array": "1-3,8%2"},
-        {"each": ["a,b", "1..3", "*", "\udcff"]},
-        {"each": {"lr": [0.1, 0.2], "seed": "1..3"}, "max_running": 2},
-        {"each": [{"lr": 0.1, "seed": 1}, {"lr": 0.2, "seed": 2}]},
-        {"after": "t1:any", "backoff": "1s..2s", "grace": 0},
+        pytest.param({"array": "0-99999999"}, id="huge array"),
+        pytest.param({"array": "1-3,8%2"}, id="array with a concurrency limit"),
+        pytest.param({"each": ["a,b", "1..3", "*", "\udcff"]}, id="literal values"),
+        pytest.param({"each": {"lr": [0.1, 0.2], "seed": "1..3"}, "max_running": 2}, id="grid"),
+        pytest.param({"each": [{"lr": 0.1, "seed": 1}, {"lr": 0.2, "seed": 2}]}, id="rows"),
+        pytest.param({"after": "t1:any", "backoff": "1s..2s", "grace": 0}, id="dependency and durations"),
     ],
 )
 def test_submission_pickles_without_private_names(options: dict[str, Any]) -> None:
@@ -87,7 +90,8 @@ def test_released_runtime_env_is_decrypted(release: Release, tmp_path: Path) -> 
     (tmp_path / "digest").write_text(blob)
     environment = runtime_env.read(variables, "digest", tmp_path.joinpath)
     assert environment is not None
-    assert (environment.cwd, environment.env) == ("/project", {b"A": b"1"})
+    assert environment.cwd == "/project"
+    assert environment.env == {b"A": b"1"}
 
 
 def test_released_call_output_is_decoded(release: Release) -> None:
@@ -96,6 +100,7 @@ def test_released_call_output_is_decoded(release: Release) -> None:
 
 
 def test_released_attempt_token_is_verified(release: Release) -> None:
-    token_verifier, token = release.load("messages")["token"]
-    assert attempt_tokens.derive_token(b"secret", bytes.fromhex(token_verifier), 7, "1.2") == token
-    assert attempt_tokens.verify(token, bytes.fromhex(token_verifier))
+    verifier_hex, token = release.load("messages")["token"]
+    verifier = bytes.fromhex(verifier_hex)
+    assert attempt_tokens.derive_token(b"secret", verifier, task_id=7, fencing_token="1.2") == token
+    assert attempt_tokens.verify(token, verifier)

@@ -71,6 +71,7 @@ def find_private_names(text: str) -> set[str]:
         exporter = "raftctl" if module == "raftd.errors" else module
         names.update(f"{exporter}:{name}" for name in re.findall(r"(\w+)(?: as \w+)?", imported))
     names -= {*PUBLIC, *surface.MODULES}
+
     for receiver, cls in RECEIVERS.items():
         used = set(re.findall(rf"(?<!raftctl\.)\b_?{re.escape(receiver)}\.(\w+)", text))
         names.update(f"{receiver}.{name}" for name in used.difference(inventory.attributes(cls)))
@@ -117,6 +118,7 @@ def test_guides_examples_and_plugins_use_only_public_names() -> None:
 def test_python_reference_mentions_only_exported_classes() -> None:
     pages = repository_files("docs/reference/api.md", "docs/guide/python.md", "docs/reference/python.md")
     code = " ".join(span for page in pages for span in re.findall(r"`[^`\n]+`", page.read_text()))
+
     sources = repository_files("raftctl/client/**/*.py", "raftctl/errors.py", "raftd/spec/*.py")
     class_names = {name for path in sources for name in re.findall(r"(?m)^class (\w+)", path.read_text())}
     assert class_names.intersection(re.findall(r"\w+", code)) <= set(raftctl.__all__)

@@ -38,11 +38,11 @@ def scale_figures(figures: dict[str, Any], factor: float) -> dict[str, Any]:
 @pytest.fixture
 def comparison() -> report.Comparison:
     """Sample benchmark results: three rounds on two systems."""
-    rounds = {
+    results = {
         "ray": [scale_figures(CALLS, factor) for factor in (1, 0.5, 2)],
         "etcd": [scale_figures(COMMITS, factor) for factor in (1, 0.5, 2)],
     }
-    return report.Comparison({"Memory": "24 GiB"}, 3, rounds)
+    return report.Comparison(machine={"Memory": "24 GiB"}, rounds=3, results=results)
 
 
 def test_tables_show_medians_ranges_and_cpu_time(comparison: report.Comparison) -> None:
@@ -71,9 +71,12 @@ def test_ratios_use_baseline_from_same_round() -> None:
         "cp": [{"version": "3", "in_ms": 100.0}] * 2,
     }
 
-    text = report.render_tables(report.Comparison({}, 2, figures))
-    for cells in ("process pool | 3.00 |", "`sync` | 8.00 |", "SDK | 0.90 |", "ideal speed | 0.80 |"):
-        assert cells in text
+    text = report.render_tables(report.Comparison(machine={}, rounds=2, results=figures))
+
+    assert "process pool | 3.00 |" in text  # 900 ms / 300 ms, both from the second round
+    assert "`sync` | 8.00 |" in text  # 800 ms / 100 ms
+    assert "SDK | 0.90 |" in text  # array / array_sdk
+    assert "ideal speed | 0.80 |" in text
 
 
 @pytest.mark.parametrize("cost_ms", [0.2, 4.0, 11.0])
@@ -98,7 +101,7 @@ def test_write_replaces_only_marked_section(comparison: report.Comparison, tmp_p
         assert "old" not in text
 
     image = ElementTree.parse(tmp_path / "images" / "performance.svg").getroot()
-    assert len(image.findall("{*}rect")) == 1 + 3 + 3
+    assert len(image.findall("{*}rect")) == 1 + 3 + 3  # the background, and three bars per system
 
 
 def test_every_system_has_benchmark_and_title() -> None:
@@ -109,10 +112,10 @@ def test_every_system_has_benchmark_and_title() -> None:
 @pytest.mark.parametrize(
     ("key", "values", "is_too_slow"),
     [
-        ("map", (50, 50, 50, 50, 200), True),
-        ("map", (50, 50, 50, 90, 90), False),
-        ("commit_ms", (20, 20, 20, 20, 20), False),
-        ("commit_ms", (900, 900, 900, 900, 900), True),
+        pytest.param("map", (50, 50, 50, 50, 200), True, id="half the throughput in four rounds"),
+        pytest.param("map", (50, 50, 50, 90, 90), False, id="half the throughput in three rounds"),
+        pytest.param("commit_ms", (20, 20, 20, 20, 20), False, id="lower latency"),
+        pytest.param("commit_ms", (900, 900, 900, 900, 900), True, id="higher latency"),
     ],
 )
 def test_regression_requires_all_but_one_slow_round(
@@ -121,14 +124,18 @@ def test_regression_requires_all_but_one_slow_round(
     before = dict.fromkeys(report.METRICS, 100)
     figures = {report.BEFORE: [before] * 5, report.OURS: [before | {key: value} for value in values]}
     expected = [key] if is_too_slow else []
-    assert release.find_regressions(report.Comparison({}, 5, figures)) == expected
+    assert release.find_regressions(report.Comparison(machine={}, rounds=5, results=figures)) == expected
 
 
 def test_benchmark_process_imports_no_internals() -> None:
     """The benchmark also runs against the last release, whose internal modules have other names."""
-    program = "import sys; sys.modules.update(raftd=None, raftctl=None)\n"
-    program += "from scripts.lib.bench import rounds, workloads"
+    program = """
+import sys
+sys.modules.update(raftd=None, raftctl=None)
+from scripts.lib.bench import rounds, workloads
+"""
     subprocess.run([sys.executable, "-c", program], cwd=peers.ROOT, check=True)
+
     imports = re.findall(r"(?:from|import) (raft[\w.]+)", inspect.getsource(systems.RaftScheduler))
     assert set(imports) == {"raftctl"}
 

@@ -26,9 +26,11 @@ async def test_measurements_delete_their_tasks(
     monkeypatch.setattr(running_cluster, "ROUND_S", 0.0)
     monkeypatch.setattr(running_cluster, "BURST_SIZE", 5)
     monkeypatch.setattr(running_cluster, "CONCURRENCY", 3)
+
     async with make_client(cluster) as client:
-        await running_cluster.measure(client, list(MEASUREMENTS), 0)
+        await running_cluster.measure(client, list(MEASUREMENTS), duration_s=0)
         assert [job async for job in client.jobs()] == []
+
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == list(MEASUREMENTS)
     assert cluster.tasks == {}
 
@@ -44,10 +46,12 @@ async def test_interrupted_benchmark_deletes_in_flight_submissions(cluster: Thre
             interrupted.set()
             await submissions
 
-        measurement = asyncio.create_task(Measurement("", interrupted_round).run(BenchClient(client), 0))
+        workload = Measurement(description="", run_round=interrupted_round)
+        measurement = asyncio.create_task(workload.run(BenchClient(client), duration_s=0))
         await interrupted.wait()
         with pytest.raises(asyncio.CancelledError):
             await measurement
+
     assert cluster.rpc_count("Submit")
     assert cluster.tasks == {}
 

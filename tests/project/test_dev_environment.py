@@ -23,6 +23,7 @@ def venv(tmp_path: Path) -> Path:
 
 
 def ensure_venv(venv: Path, installer: str = "true", python: str = sys.executable) -> bool:
+    """Run the shell function with `installer` as its installation command. Return whether it succeeded."""
     script = f'base_python=$0; . scripts/lib/venv.sh; ensure_venv "$1" {installer}'
     argv = ["bash", "-euc", script, python, str(venv)]
     return subprocess.run(argv, cwd=venv.parent, check=False).returncode == 0
@@ -39,6 +40,7 @@ def test_symlinked_environment_is_foreign_despite_stamp(venv: Path, tmp_path: Pa
     target = tmp_path / "shared"
     venv.symlink_to(target)
     assert not ensure_venv(venv)
+
     target.mkdir()
     (target / "stamp").write_text("another checkout")
     assert not ensure_venv(venv)
@@ -57,6 +59,7 @@ def test_environment_is_rebuilt_only_when_inputs_change(venv: Path, name: str) -
     assert ensure_venv(venv, "touch .venv/package")
     assert ensure_venv(venv)
     assert (venv / "package").exists()
+
     (venv.parent / name).write_text("changed")
     assert ensure_venv(venv)
     assert not (venv / "package").exists()
@@ -68,9 +71,13 @@ def test_stale_environment_is_rebuilt_while_activated(venv: Path) -> None:
     assert ensure_venv(venv, python=str(venv / "bin" / "python"))
 
 
-def test_constraints_pin_every_dependency_without_urls() -> None:
+def test_constraints_are_exact_versions_without_urls() -> None:
     pins = (ROOT / "scripts" / "constraints.txt").read_text().splitlines()
     assert [pin for pin in pins if not re.fullmatch(r"[\w-]+==[\w.]+( ; [^/]+)?", pin)] == []
+
+
+def test_constraints_pin_every_dependency() -> None:
+    pins = (ROOT / "scripts" / "constraints.txt").read_text().splitlines()
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     requirements = chain(project["dependencies"], *project["optional-dependencies"].values())
     names = {re.split(r"[^\w-]", requirement)[0] for requirement in requirements}

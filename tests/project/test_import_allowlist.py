@@ -11,9 +11,9 @@ from scripts.lib.import_allowlist import AllowlistContract
 @pytest.mark.parametrize(
     ("chain", "is_allowed"),
     [
-        (("raftctl.cli", "raftd.spec.arrays"), True),
-        (("raftctl.cli", "raftd.new.module"), False),
-        (("raftctl.cli", "raftd.spec.arrays", "raftd.new"), False),
+        pytest.param(("raftctl.cli", "raftd.spec.arrays"), True, id="listed package"),
+        pytest.param(("raftctl.cli", "raftd.new.module"), False, id="unlisted package"),
+        pytest.param(("raftctl.cli", "raftd.spec.arrays", "raftd.new"), False, id="indirect import"),
     ],
 )
 def test_unlisted_packages_are_forbidden(chain: tuple[str, ...], is_allowed: bool) -> None:
@@ -22,5 +22,7 @@ def test_unlisted_packages_are_forbidden(chain: tuple[str, ...], is_allowed: boo
         graph.add_module(package)
     for importer, imported in pairwise(chain):
         graph.add_import(importer=importer, imported=imported)
-    contract = AllowlistContract("test", {}, {"source": "raftctl", "target": "raftd", "allowed": ["spec"]})
+
+    options = {"source": "raftctl", "target": "raftd", "allowed": ["spec"]}
+    contract = AllowlistContract(name="test", session_options={}, contract_options=options)
     assert contract.check(graph, verbose=False).kept == is_allowed

@@ -122,21 +122,23 @@ def inspected_operands(node: ast.AST) -> list[ast.expr]:
 
 
 def test_no_code_matches_message_text() -> None:
-    violations = [
-        f"{name}: {ast.unparse(node)}"
-        for name, nodes in modules("raftd/**/*.py", "raftctl/**/*.py", "contrib/**/*.py")
-        for node in nodes
-        for operand in map(ast.unparse, inspected_operands(node))
-        if MESSAGE.fullmatch(operand) and not (operand == "str(error)" and name in FOREIGN_MESSAGES)
-    ]
+    violations = []
+    for name, nodes in modules("raftd/**/*.py", "raftctl/**/*.py", "contrib/**/*.py"):
+        for node in nodes:
+            for operand in map(ast.unparse, inspected_operands(node)):
+                is_foreign = operand == "str(error)" and name in FOREIGN_MESSAGES
+                if MESSAGE.fullmatch(operand) and not is_foreign:
+                    violations.append(f"{name}: {ast.unparse(node)}")
     assert not violations, "\n".join(("use a code or a field:", *violations))
 
 
 def test_shared_errors_spell_options_only_in_complete_commands() -> None:
+    complete_command = re.compile(r"(raftctl|raftd|PROG) .*?([,;] |$)")
+    option = re.compile(r"--[a-z]{2}")
     violations = [
         f"{name}: {text}"
         for name, text in strings(*SHARED_CODE)
-        if " " in text and re.search(r"--[a-z]{2}", re.sub(r"(raftctl|raftd|PROG) .*?([,;] |$)", "", text))
+        if " " in text and option.search(complete_command.sub("", text))
     ]
     assert not violations, "\n".join(("set the error's parameter instead:", *violations))
 
@@ -151,15 +153,16 @@ def test_shared_errors_contain_no_python_syntax() -> None:
     assert not violations, "\n".join(("set the error's parameter instead:", *violations))
 
 
+def error_parameters() -> Iterator[str]:
+    """Yield every constant that the code passes as ``parameter=``."""
+    for _, nodes in modules("raftd/**/*.py", "raftctl/**/*.py"):
+        for node in nodes:
+            if isinstance(node, ast.keyword) and node.arg == "parameter":
+                yield from (str(child.value) for child in ast.walk(node) if isinstance(child, ast.Constant))
+
+
 def test_error_parameters_exist_in_sdk_and_cli() -> None:
-    parameters = {
-        str(value.value)
-        for _, nodes in modules("raftd/**/*.py", "raftctl/**/*.py")
-        for node in nodes
-        if isinstance(node, ast.keyword) and node.arg == "parameter"
-        for value in ast.walk(node)
-        if isinstance(value, ast.Constant)
-    }
+    parameters = set(error_parameters())
 
     sdk = (
         "raftctl/client/**/*.py",

@@ -11,33 +11,55 @@ import pytest
 from tests.support import ROOT, repository_files
 
 LEVELS = """
-def test_short(): pass
+def test_short():
+    pass
+
 @mark.ci
-def test_ci(): pass
+def test_ci():
+    pass
+
 @mark.nightly
-def test_nightly(): pass
+def test_nightly():
+    pass
+
 @mark.ci
 @mark.nightly
 @mark.check("lab")
-def test_check(): pass
+def test_check():
+    pass
+
 @mark.check("ssh")
-def test_unleveled_check(): pass
+def test_unleveled_check():
+    pass
 """
 REQUIREMENTS = """
 @mark.requires("sh", modules=["os.path"], files=["pyproject.toml"])
-def test_available(): pass
+def test_available():
+    pass
+
 @mark.hosts
-def test_namespaces(): pass
+def test_namespaces():
+    pass
+
 @mark.requires("no-such-program")
-def test_program(): pass
+def test_program():
+    pass
+
 @mark.requires(modules=["no_such.module"])
-def test_module(): pass
+def test_module():
+    pass
+
 @mark.requires(files=["no-such-file"])
-def test_file(): pass
+def test_file():
+    pass
+
 @mark.browser
-def test_browser(): pass
+def test_browser():
+    pass
+
 @mark.skip
-def test_plain_skip(): pass
+def test_plain_skip():
+    pass
 """
 
 
@@ -58,30 +80,39 @@ def run_pytest(directory: Path, source: str, *args: str, **variables: str) -> tu
 @pytest.mark.parametrize(
     ("args", "expected"),
     [
-        ([], "short"),
-        (["."], "short"),
-        (["-m", "ci"], "ci"),
-        (["-m", "nightly"], "nightly"),
-        ([".", "-m", "not nightly"], "short ci"),
-        (["test_sample.py"], "short ci nightly check unleveled_check"),
-        (["test_sample.py::test_check"], "check"),
+        pytest.param([], "short", id="no arguments"),
+        pytest.param(["."], "short", id="directory"),
+        pytest.param(["-m", "ci"], "ci", id="ci marker"),
+        pytest.param(["-m", "nightly"], "nightly", id="nightly marker"),
+        pytest.param([".", "-m", "not nightly"], "short ci", id="negated marker"),
+        pytest.param(["test_sample.py"], "short ci nightly check unleveled_check", id="file"),
+        pytest.param(["test_sample.py::test_check"], "check", id="single test"),
     ],
 )
 def test_arguments_select_levels(tmp_path: Path, args: list[str], expected: str) -> None:
-    assert run_pytest(tmp_path, LEVELS, *args) == (0, dict.fromkeys(expected.split(), "PASSED"))
+    status, outcomes = run_pytest(tmp_path, LEVELS, *args)
+    assert status == pytest.ExitCode.OK
+    assert outcomes == dict.fromkeys(expected.split(), "PASSED")
 
 
-@pytest.mark.parametrize(("strict", "status", "outcome"), [("", 0, "SKIPPED"), ("1", 1, "ERROR")])
+@pytest.mark.parametrize(
+    ("strict", "expected_status", "outcome"),
+    [
+        pytest.param("", pytest.ExitCode.OK, "SKIPPED", id="default"),
+        pytest.param("1", pytest.ExitCode.TESTS_FAILED, "ERROR", id="strict"),
+    ],
+)
 def test_strict_mode_allows_only_namespace_skips(
-    tmp_path: Path, strict: str, status: int, outcome: str
+    tmp_path: Path, strict: str, expected_status: int, outcome: str
 ) -> None:
     (tmp_path / "sh").symlink_to("/bin/sh")
     expected = dict.fromkeys(("program", "module", "file", "browser", "plain_skip"), outcome)
     expected |= {"available": "PASSED", "namespaces": "SKIPPED"}
-    assert run_pytest(tmp_path, REQUIREMENTS, PATH=str(tmp_path), TEST_STRICT_SKIPS=strict) == (
-        status,
-        expected,
-    )
+
+    status, outcomes = run_pytest(tmp_path, REQUIREMENTS, PATH=str(tmp_path), TEST_STRICT_SKIPS=strict)
+
+    assert status == expected_status
+    assert outcomes == expected
 
 
 def test_check_markers_match_the_nightly_checks_that_run_tests() -> None:

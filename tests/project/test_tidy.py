@@ -365,7 +365,8 @@ def test_versions_are_consistent() -> None:
 
 def test_changelog_entries_start_with_summary() -> None:
     for entry in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8").split("\n## ")[1:]:
-        version, _, summary = entry.partition("\n### ")[0].partition("\n")
+        introduction, _, _ = entry.partition("\n### ")
+        version, _, summary = introduction.partition("\n")
         assert 1 <= len(summary.strip().splitlines()) <= 10, f"{version}: move the details below a heading"
 
 
@@ -412,9 +413,8 @@ def link_exists(directory: Path, link: str) -> bool:
         return path.exists()
     text = path.read_text(encoding="utf-8")
     headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
-    anchors = [
-        re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings
-    ]  # as on GitHub
+    # Derive anchors as GitHub does.
+    anchors = [re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings]
     return anchor in anchors or f'<a id="{anchor}">' in text
 
 
@@ -431,7 +431,7 @@ def test_documentation_links_resolve() -> None:
 
 
 def test_security_table_cites_existing_tests() -> None:
-    rows = [line for line in read_lines(ROOT / "docs" / "SECURITY.md") if line.startswith("| ")][1:]
+    _header, *rows = [line for line in read_lines(ROOT / "docs" / "SECURITY.md") if line.startswith("| ")]
     cited_tests = [re.findall(r"`(\S+\.py)`", row.split(" | ")[-1]) for row in rows]
     assert all(cited_tests)
     assert_none(
@@ -509,4 +509,5 @@ def test_rule_checker_requires_justification_for_id_calls(tmp_path: Path) -> Non
 def test_lenient_file_tests_are_banned(tmp_path: Path, source: str, is_accepted: bool) -> None:
     (tmp_path / "module.py").write_text(source)
     check = [sys.executable, str(ROOT / "scripts/lib/check_file_tests.py"), str(tmp_path)]
-    assert (subprocess.run(check, capture_output=True, check=False).returncode == 0) == is_accepted
+    result = subprocess.run(check, capture_output=True, check=False)
+    assert (result.returncode == 0) == is_accepted

@@ -12,12 +12,12 @@ from tests.support.waiting import eventually, wait_until
 
 def test_wait_until_returns_first_truthy_value() -> None:
     values = iter(["", "", "leader"])
-    assert wait_until(lambda: next(values), 5, "a leader") == "leader"
+    assert wait_until(lambda: next(values), timeout_s=5, what="a leader") == "leader"
 
 
 def test_wait_until_timeout_names_condition() -> None:
     with pytest.raises(AssertionError, match="a leader"):
-        wait_until(lambda: False, 0, "a leader")
+        wait_until(lambda: False, timeout_s=0, what="a leader")
 
 
 async def test_eventually_accepts_functions_and_coroutine_functions() -> None:
@@ -26,14 +26,14 @@ async def test_eventually_accepts_functions_and_coroutine_functions() -> None:
     async def next_value() -> int:
         return next(values)
 
-    assert await eventually(lambda: next(values), 5, "seven") == 7
-    value: int = await eventually(next_value, 5, "eight")
+    assert await eventually(lambda: next(values), timeout_s=5, what="seven") == 7
+    value: int = await eventually(next_value, timeout_s=5, what="eight")
     assert value == 8
 
 
 async def test_eventually_timeout_names_condition() -> None:
     with pytest.raises(AssertionError, match="a leader"):
-        await eventually(lambda: None, 0, "a leader")
+        await eventually(lambda: None, timeout_s=0, what="a leader")
 
 
 def test_free_ports_are_distinct_and_can_be_bound() -> None:
@@ -48,8 +48,11 @@ async def test_steady_clock_advances_only_while_idle() -> None:
     def block() -> None:
         threading.Event().wait(0.05)
 
+    # Blocking work takes longer than the timeout, but does not advance the clock.
     async with asyncio.timeout(0.02):
         block()
         await asyncio.to_thread(block)
+
+    # Idle waiting does.
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(asyncio.Event().wait(), 0.02)

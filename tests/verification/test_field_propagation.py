@@ -13,7 +13,7 @@ import typing
 from collections.abc import Callable, Iterator
 from enum import Enum
 from importlib import import_module
-from itertools import chain
+from itertools import chain, product
 from pkgutil import iter_modules
 from typing import Any, get_args, get_origin
 
@@ -175,7 +175,8 @@ def field_names(record: type[Struct]) -> list[str]:
 def propagation_cases() -> Iterator[tuple[type[Struct], str, str]]:
     for record, groups in FIELD_STEPS.items():
         for names, steps in groups.items():
-            yield from ((record, name, step) for name in names.split() for step in steps.split())
+            for name, step in product(names.split(), steps.split()):
+                yield record, name, step
 
 
 def record_types(module: types.ModuleType) -> list[type[Struct]]:
@@ -290,7 +291,7 @@ def test_every_command_round_trips() -> None:
         for name in field_names(command):
             hint = typing.get_type_hints(command)[name]
             changed = replace(value, **{name: different_value(hint, getattr(value, name))})
-            batch = commands.Batch(commands.Header(5, 6, wall_ms=7), (changed,))
+            batch = commands.Batch(commands.Header(cluster_time_ms=5, random_u64=6, wall_ms=7), (changed,))
             assert decode_batch(encode_batch(batch)) == batch, f"{command.__name__}.{name}"
 
 
@@ -369,8 +370,8 @@ def through_log(record: Any) -> object:
     if isinstance(record, members.Bootstrap):
         assert decode_bootstrap(encode_bootstrap(record)) == record
         return encode_bootstrap(record)
-    submit = commands.Submit("r", b"", 0, record.spec, None, record.after)
-    batch = commands.Batch(commands.Header(1, 1), (submit,))
+    submit = commands.Submit("r", digest=b"", created_ms=0, spec=record.spec, array=None, after=record.after)
+    batch = commands.Batch(commands.Header(cluster_time_ms=1, random_u64=1), (submit,))
     assert decode_batch(encode_batch(batch)) == batch
     return encode_batch(batch)
 
@@ -410,7 +411,7 @@ def through_json(record: Any) -> str:
 
 STEPS: dict[str, Callable[[Any], object]] = {
     "log": through_log,
-    "digest": lambda task: request_digest(task.spec, None, task.after),
+    "digest": lambda task: request_digest(task.spec, array=None, after=task.after),
     "snapshot": through_snapshot,
     "hash": lambda record: state_hash(make_state_with(record)),
     "packed": through_packing,
@@ -471,11 +472,45 @@ def populate(record: type[Struct], *, only_required: bool = False) -> Any:
     return record(**values)
 
 
-ATTEMPT = Attempt(1, "n1", 0, 1, FencingToken(1, 1), 1)
-JOB = Job(1, "", "noop", 0, 1, 2, 2, 0, 0, 0, 0, 0, False, 5, 0, 1)
-TASK = Task(1, TaskSpec("noop"), TaskState.PENDING, None, None, "r", 5, 0, (), 0, 0, 0, None, None, 0, 1)
-MEMBER = members.Member("n1", 1, "a:1")
-BOOTSTRAP = members.Bootstrap(1, 1, (MEMBER,))
+ATTEMPT = Attempt(number=1, node="n1", slot=0, incarnation=1, token=FencingToken(1, 1), occupied_at_ms=1)
+JOB = Job(
+    id=1,
+    name="",
+    kind="noop",
+    max_failures=0,
+    first_task_id=1,
+    total=2,
+    pending=2,
+    running=0,
+    succeeded=0,
+    failed=0,
+    cancelled=0,
+    evicted_count=0,
+    stopping=False,
+    submitted_at_ms=5,
+    finished_at_ms=0,
+    changed_index=1,
+)
+TASK = Task(
+    id=1,
+    spec=TaskSpec("noop"),
+    state=TaskState.PENDING,
+    job_id=None,
+    array_index=None,
+    request_id="r",
+    submitted_at_ms=5,
+    not_before_ms=0,
+    attempts=(),
+    failures=0,
+    crashes=0,
+    uncharged_attempts=0,
+    result=None,
+    reason=None,
+    finished_at_ms=0,
+    changed_index=1,
+)
+MEMBER = members.Member("n1", store_id=1, address="a:1")
+BOOTSTRAP = members.Bootstrap(cluster_id=1, epoch=1, members=(MEMBER,))
 
 BASE_RECORDS: dict[type, Any] = {
     TaskSpec: TASK.spec,
@@ -486,14 +521,20 @@ BASE_RECORDS: dict[type, Any] = {
     Job: JOB,
     model.Node: replace(populate(model.Node), executing=(None, None), prefetched=()),
     Settings: Settings(),
-    model.RequestRecord: model.RequestRecord("r", b"digest", 1, 1, None, 5, has_age=False),
-    model.BlobRecord: model.BlobRecord(BlobRef("ab" * 32, 1), ("n1",)),
+    model.RequestRecord: model.RequestRecord(
+        "r", b"digest", first_task_id=1, count=1, job_id=None, expires_at_ms=5, has_age=False
+    ),
+    model.BlobRecord: model.BlobRecord(BlobRef("ab" * 32, size_bytes=1), ("n1",)),
     model.BlobName: model.BlobName("scene", "cd" * 32),
-    model.LargeArray: model.LargeArray(1, "r", TASK.spec, ArrayRange(0, 9), (), 0),
+    model.LargeArray: model.LargeArray(
+        job_id=1, request_id="r", spec=TASK.spec, array=ArrayRange(0, 9), after=(), values_bytes=0
+    ),
     model.Invitation: model.Invitation("anna", "operator", b"digest"),
-    model.PendingRetry: model.PendingRetry("r", None, "anna", 0, (1,)),
+    model.PendingRetry: model.PendingRetry("r", job_id=None, owner="anna", memory_mib=0, worklist=(1,)),
     model.Keys: model.Keys(),
-    members.MemberRecord: members.MemberRecord("n1", 1, "a:1", members.MemberStatus.VOTER),
+    members.MemberRecord: members.MemberRecord(
+        "n1", store_id=1, address="a:1", status=members.MemberStatus.VOTER
+    ),
     members.Bootstrap: BOOTSTRAP,
     members.Member: MEMBER,
 }

@@ -28,6 +28,7 @@ def test_archive_contains_all_imported_modules(tmp_path: Path) -> None:
     with zipfile.ZipFile(io.BytesIO(lab.build_python_archive(wheel))) as archive:
         archive.extractall(tmp_path)
     (tmp_path / "msgspec").symlink_to(Path(msgspec.__file__).parent)
+
     modules = ", ".join(f"docs.lab.{path.stem}" for path in tmp_path.glob("docs/lab/*.py"))
     # With -ES, Python finds neither this checkout nor installed packages.
     subprocess.run([sys.executable, "-ESc", f"import {modules}"], cwd=tmp_path, check=True)
@@ -37,12 +38,19 @@ def test_page_includes_dashboard_colours() -> None:
     assert lab.read_page_files()["dashboard/colours.css"].count(b"--term-0:") == 2, "light and dark"
 
 
-def test_download_is_verified_and_cached() -> None:
+def test_failed_download_is_reported() -> None:
     with pytest.raises(SystemExit, match="cannot fetch package"):
         lab.download("package", SHA256, ["false"])
+
+
+def test_download_is_verified_and_cached() -> None:
     with pytest.raises(SystemExit, match="does not have the SHA-256"):
         lab.download("package", SHA256, ["sh", "-c", "echo wrong >> package"])
+
+    # The corrupt file was deleted, so appending now produces the right contents.
     path = lab.download("package", SHA256, ["sh", "-c", "echo right >> package"])
+
+    # A cached file is returned without running the command.
     assert lab.download("package", SHA256, ["false"]) == path
 
 

@@ -19,10 +19,12 @@ from tests.raftd.raft.oracle import PROPERTIES
 from tests.raftd.raft.scenario import Interpreter
 from tests.support import EFFORT
 
+# URL fragments describe a run. In this one, S1 campaigns and 16 message deliveries complete its election.
 ELECTED = "steps=campaign_1,step*16"
 
 
 def call(lab: Lab, name: str, argument: object = "") -> View:
+    """Call the engine as the front end does. "off" sets the disabled rules, and "go" jumps to a step."""
     return json.decode(lab.call(name, str(argument)), type=View)
 
 
@@ -31,6 +33,11 @@ def play_to_end(fragment: str) -> tuple[Lab, View]:
     view = call(lab, "open", fragment)
     assert not view.error
     return lab, call(lab, "go", view.length)
+
+
+def final_view(fragment: str) -> View:
+    _, view = play_to_end(fragment)
+    return view
 
 
 def violated_properties(view: View) -> list[str]:
@@ -52,27 +59,33 @@ def test_stepped_lesson_matches_scenario_result(name: str) -> None:
 def test_rule_can_be_toggled(name: str) -> None:
     lab, view = play_to_end(f"lesson={name}")
     assert PROPERTIES[RULES[name].violates] in violated_properties(view)
-    assert not violated_properties(call(lab, "off", ""))
-    assert call(lab, "off", name).frame == view.frame
+
+    with_rule = call(lab, "off", "")
+    assert not violated_properties(with_rule)
+
+    without_rule = call(lab, "off", name)
+    assert without_rule.frame == view.frame
 
 
 @pytest.mark.parametrize("name", LESSONS)
 def test_lesson_plays_with_any_rule_disabled(name: str) -> None:
     for rule in RULES:
-        assert play_to_end(f"lesson={name}&off={rule}")[1].finished
+        assert final_view(f"lesson={name}&off={rule}").finished
 
 
 def test_rule_change_reports_unreplayable_step() -> None:
     lab, view = play_to_end("off=vote-once&steps=campaign_1,campaign_2,step*16")
     view = call(lab, "do", f"drop {view.frame.messages[-1].id}")  # only a second leader sends it
     changed = call(lab, "off", "")
-    assert (changed.off, changed.length) == ([], view.length - 1)
+    assert changed.off == []
+    assert changed.length == view.length - 1
     assert f"step {changed.length}" in changed.error
 
 
 def test_step_shows_patched_handler_source() -> None:
     lab, view = play_to_end("steps=campaign_1,step")
-    real, patched = view.frame.function, call(lab, "off", "compare-logs").frame.function
+    real = view.frame.function
+    patched = call(lab, "off", "compare-logs").frame.function
     assert real is not None
     assert patched is not None
     assert real.source.startswith("def handle_request_vote(")
@@ -82,7 +95,7 @@ def test_step_shows_patched_handler_source() -> None:
 
 def test_executed_lines_follow_the_branch_taken() -> None:
     def executed_source(fragment: str) -> str:
-        frame = play_to_end(fragment)[1].frame
+        frame = final_view(fragment).frame
         assert frame.function
         lines = dict(enumerate(frame.function.source.splitlines(), frame.function.line))
         return "\n".join(lines[number] for number in frame.executed_lines)
@@ -95,7 +108,14 @@ def test_executed_lines_follow_the_branch_taken() -> None:
 
 
 @pytest.mark.parametrize("lesson", ["lesson=election", "lesson=figure-8&off=own-term"])
-@pytest.mark.parametrize(("position", "resumed"), [(21, 20), (20, 20), (5, 5)])
+@pytest.mark.parametrize(
+    ("position", "resumed"),
+    [
+        pytest.param(21, 20, id="after divergence"),
+        pytest.param(20, 20, id="at divergence"),
+        pytest.param(5, 5, id="before divergence"),
+    ],
+)
 def test_resume_restores_the_rest_of_a_lesson(lesson: str, position: int, resumed: int) -> None:
     lab = Lab()
     assert not call(lab, "open", f"{lesson}&at=20").diverged
@@ -108,6 +128,7 @@ def test_shortest_election_timer_expires_first() -> None:
     lab = Lab()
     before = call(lab, "open", "lesson=election").frame
     assert [node.ticks_left for node in before.nodes] == [10, 11, 12, 13, 14]
+
     after = call(lab, "next").frame
     assert after.timed_out == [1]
     assert [node.ticks_left for node in after.nodes[1:]] == [1, 2, 3, 4]
@@ -117,7 +138,7 @@ def test_shortest_election_timer_expires_first() -> None:
 def test_history_lists_previous_steps() -> None:
     lab = Lab()
     sentences = [call(lab, "next").frame.sentence for _ in range(9)]
-    assert call(lab, "go", 9).history == sentences[3:8]
+    assert call(lab, "go", 9).history == sentences[3:8]  # the five before the current step
     assert call(lab, "go", 2).history == sentences[:1]
     assert call(lab, "go", 0).history == []
 
@@ -142,7 +163,7 @@ def test_lesson_names_and_lengths_stay_stable_for_shared_links() -> None:
         "own-term": 69,
         "confirm-reads": 28,
     }
-    assert {name: play_to_end(f"lesson={name}")[1].length for name in lengths} == lengths
+    assert {name: final_view(f"lesson={name}").length for name in lengths} == lengths
 
 
 def test_annotated_handlers_exist() -> None:
@@ -179,14 +200,16 @@ def test_annotated_handlers_exist() -> None:
     ],
 )
 def test_step_description_matches_event(fragment: str, expected: str) -> None:
-    assert expected in play_to_end(fragment)[1].frame.sentence
+    assert expected in final_view(fragment).frame.sentence
 
 
 def test_new_member_restores_tables_from_snapshot() -> None:
     _, view = play_to_end(f"{ELECTED},submit_1*4,step*40,snapshot_1,change_1_+6,step*70")
-    assert view.frame.nodes[5].snapshot == 5
+    new_member = view.frame.nodes[5]
+    assert new_member.snapshot == 5  # the leader's no-op and four submissions
     for node in view.frame.nodes:
-        assert (node.executing, node.free) == ({"t2": "n2", "t3": "n3"}, ["n1"])
+        assert node.executing == {"t2": "n2", "t3": "n3"}
+        assert node.free == ["n1"]
 
 
 def test_rewind_works_after_core_halts() -> None:
@@ -198,9 +221,13 @@ def test_rewind_works_after_core_halts() -> None:
 
 
 def test_leader_learns_commit_from_delayed_vote_request() -> None:
+    # Deliver messages by id. The oldest one, a vote request, arrives last.
     arrivals = ",".join(f"arrive_{number}" for number in (28, 30, 29, 31, 34, 36, 23))
     _, view = play_to_end(f"{ELECTED},step*2,campaign_2,campaign_3,{arrivals}")
-    assert (view.frame.nodes[2].role, view.frame.nodes[2].commit) == ("leader", 1)
+
+    s3 = view.frame.nodes[2]
+    assert s3.role == "leader"
+    assert s3.commit == 1
     assert "not in the paper" in view.frame.sentence
     assert not view.frame.stopped
 
@@ -219,8 +246,11 @@ def test_repeated_steps_are_compressed_and_limited(monkeypatch: pytest.MonkeyPat
     "fragment",
     [
         "lesson=election&from=9999",
+        # Malformed parameters.
         *("x", "lesson", "at=0&at=0", "at=1", "at=-1", "at=²", "from=x", "lesson=../x", "off=x", "%ff=%00"),
+        # Unknown or malformed commands.
         *("steps=voters_999", "steps=tick_99999", "steps=__init__", "steps=step%0A", "steps=crash_'"),
+        # Invalid repeat counts and impossible steps.
         *("steps=step*2001", "steps=step*", "steps=drop_1", "steps=crash_9", "steps=crash_1*2"),
         *("steps=restart_1", "steps=snapshot_1", "steps=sever_1_1", "steps=campaign_1*99"),
         pytest.param("&" * 100_000, id="long"),
@@ -233,7 +263,8 @@ def test_invalid_url_is_rejected_without_state_change(fragment: str) -> None:
     lab, before = play_to_end("steps=step")
     view = call(lab, "open", fragment)
     assert view.error.startswith("This link cannot be opened. ")
-    assert (view.fragment, view.frame) == (before.fragment, before.frame)
+    assert view.fragment == before.fragment
+    assert view.frame == before.frame
 
 
 URL_TOKENS = (
@@ -259,7 +290,8 @@ def test_arbitrary_url_does_not_crash(fragment: str) -> None:
 
 def random_call(rng: Random, view: View) -> tuple[str, object]:
     leaders = [node.id for node in view.frame.nodes if node.role == "leader"]
-    node, other = rng.randint(1, 6), rng.randint(1, 6)
+    node = rng.randint(1, 6)
+    other = rng.randint(1, 6)
     leader = rng.choice(leaders or [node])
     message = rng.choice([packet.id for packet in view.frame.messages] or [1])
     commands = [
@@ -267,14 +299,16 @@ def random_call(rng: Random, view: View) -> tuple[str, object]:
     ]
     commands += [f"submit {leader}", f"read {leader}", f"change {leader} {rng.choice('+-')}{node}"]
     commands += [f"sever {node} {other}", f"mend {node} {other}", "heal", f"drop {message}"]
-    calls: dict[tuple[str, object], int] = {
+
+    weights: dict[tuple[str, object], int] = {
         ("next", ""): 50,
         ("do", f"arrive {message}"): 20,
         ("do", rng.choice(commands)): 27,
         ("go", max(0, view.position - rng.randrange(10))): 2,
         ("off", ",".join(rng.sample(list(RULES), rng.randint(0, 4)))): 1,
     }
-    return rng.choices(list(calls), list(calls.values()))[0]
+    [choice] = rng.choices(list(weights), list(weights.values()))
+    return choice
 
 
 # An example takes about a second of CPU time. In a single test, they would exceed the timeout on a busy machine.
@@ -287,5 +321,8 @@ def test_random_play_is_safe_and_restorable_from_link(lesson: str, seed: int) ->
     view = call(lab, "go", rng.randint(0, view.length))
     for _ in range(150):
         view = call(lab, *random_call(rng, view))
-        assert view.off or not (violated_properties(view) or view.frame.stopped), view.fragment
+        if not view.off:
+            assert not violated_properties(view), view.fragment
+            assert not view.frame.stopped, view.fragment
+
     assert call(Lab(), "open", view.fragment) == call(lab, "go", view.position)

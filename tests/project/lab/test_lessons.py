@@ -21,11 +21,32 @@ def violated_properties(frame: Frame) -> dict[str, list[int]]:
 
 
 def test_scenario_comments_become_lesson_text() -> None:
-    text = (
-        "# T\n\n# Question: a\n# b?\n\n# Answer: c\n\nvoters 1\n\n# d\ntick\n    an effect\nheal\n# e\nstep\n"
-    )
-    assert parse("x", text) == Lesson(
-        "x", "T", "a b?", "c", [], ["voters 1"], ["tick", "heal", "step"], ["d", "d", "e"]
+    text = """\
+# Title
+
+# Question: Who
+# leads?
+
+# Answer: S1
+
+voters 1
+
+# Time passes.
+tick
+    an effect
+heal
+# A message arrives.
+step
+"""
+    assert parse("example", text) == Lesson(
+        name="example",
+        title="Title",
+        question="Who leads?",
+        answer="S1",
+        off=[],
+        setup=["voters 1"],
+        commands=["tick", "heal", "step"],
+        narrations=["Time passes.", "Time passes.", "A message arrives."],
     )
 
 
@@ -34,7 +55,7 @@ def test_every_scenario_file_has_lesson() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "nodes"),
+    ("name", "involved_nodes"),
     [
         ("compare-logs", [1, 2, 3, 4, 5]),
         ("vote-once", [1, 5]),
@@ -42,8 +63,11 @@ def test_every_scenario_file_has_lesson() -> None:
         ("confirm-reads", [1]),
     ],
 )
-def test_solution_violates_safety_only_with_rule_disabled(name: str, nodes: list[int]) -> None:
-    assert violated_properties(final_frame(f"lesson={name}"))[PROPERTIES[RULES[name].violates]] == nodes
+def test_solution_violates_safety_only_with_rule_disabled(name: str, involved_nodes: list[int]) -> None:
+    violations = violated_properties(final_frame(f"lesson={name}"))
+    protected_property = PROPERTIES[RULES[name].violates]
+    assert violations[protected_property] == involved_nodes
+
     safe = final_frame(f"lesson={name}&off=")
     assert not violated_properties(safe)
     assert not safe.stopped
@@ -51,23 +75,30 @@ def test_solution_violates_safety_only_with_rule_disabled(name: str, nodes: list
 
 def test_free_play_can_lose_committed_entry_from_earlier_term() -> None:
     steps = ",".join(["campaign 1", "step*25", "submit 1", *LESSONS["own-term"].commands[1:]])
-    assert list(violated_properties(final_frame(f"off=own-term&steps={steps}"))) == [
-        "Leader Completeness",
-        "State Machine Safety",
-    ]
+    frame = final_frame(f"off=own-term&steps={steps}")
+    assert list(violated_properties(frame)) == ["Leader Completeness", "State Machine Safety"]
 
 
 def test_figure_8_loses_committed_entry_without_own_term_rule() -> None:
     assert "Leader Completeness" in violated_properties(final_frame("lesson=figure-8&off=own-term"))
 
 
+def test_figure_8_overwrites_second_entry_on_all_nodes() -> None:
+    frame = final_frame("lesson=figure-8")
+    assert [node.log[1].term for node in frame.nodes] == [3] * 5
+
+
 def test_figure_8_keeps_entry_if_last_message_is_delivered() -> None:
-    assert [node.log[1].term for node in final_frame("lesson=figure-8").nodes] == [3] * 5
-    last = LESSONS["figure-8"].commands.index("sever 1 3")
-    assert f"at step {last}," in LESSONS["figure-8"].answer
-    frame = final_frame(f"lesson=figure-8&from={last}&steps=step,campaign_5,step*11")
-    assert frame.nodes[4].role == "follower"
-    assert [node.log[1].term for node in frame.nodes[:3]] == [2] * 3
+    lesson = LESSONS["figure-8"]
+    link_failure_step = lesson.commands.index("sever 1 3")
+    assert f"at step {link_failure_step}," in lesson.answer
+
+    # Deliver the message instead. S5 then loses its election.
+    frame = final_frame(f"lesson=figure-8&from={link_failure_step}&steps=step,campaign_5,step*11")
+
+    s1, s2, s3, _, s5 = frame.nodes
+    assert s5.role == "follower"
+    assert [node.log[1].term for node in (s1, s2, s3)] == [2] * 3
 
 
 @pytest.mark.parametrize("name", LESSONS)

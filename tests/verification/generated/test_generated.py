@@ -24,7 +24,7 @@ INTERNAL_FIELDS = {
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ThreadedCluster]:
-    with ThreadedCluster(1) as running_cluster:
+    with ThreadedCluster(size=1) as running_cluster:
         yield running_cluster
 
 
@@ -33,8 +33,9 @@ def run_history(cluster: ThreadedCluster, seed: int) -> set[tuple[type, str]]:
 
     async def run() -> set[tuple[type, str]]:
         # Every fifth history runs with the real limits.
-        with small_limits(Random(f"limits {seed}")) if seed % 5 else nullcontext():
-            history = GeneratedHistory(seed, cluster.nodes["n1"].member)
+        limits = small_limits(Random(f"limits {seed}")) if seed % 5 else nullcontext()
+        with limits:
+            history = GeneratedHistory(seed=seed, real=cluster.nodes["n1"].member)
             await history.run(HISTORY_LENGTH)
         return history.accepted
 
@@ -66,9 +67,9 @@ def test_generated_histories_cover_every_command_field(cluster: ThreadedCluster)
 @pytest.mark.parametrize("number", [-1, 2**31, 2**32, 2**63 - 1, 2**64 - 1])
 def test_stored_integers_fit_their_protobuf_fields(cluster: ThreadedCluster, number: int) -> None:
     member = cluster.nodes["n1"].member
-    for example in GeneratedHistory(0, member).prepare_examples():
+    for example in GeneratedHistory(seed=0, real=member).prepare_examples():
         for command in with_number(type(example), example, number):
-            history = GeneratedHistory(0, member)
+            history = GeneratedHistory(seed=0, real=member)
             history.prepare_examples()
             try:
                 cluster.run(history.check_readable_after(command))

@@ -65,26 +65,96 @@ def get(value: int, invoked: int, returned: int) -> RegisterOperation:
 @pytest.mark.parametrize(
     ("history", "expected"),
     [
-        ([], True),
-        ([get(0, 0, 1)], True),
-        ([get(1, 0, 1)], False),
-        ([write(1, 0, 1), get(1, 2, 3)], True),
-        ([write(1, 0, 1), get(0, 2, 3)], False),
+        pytest.param([], True, id="empty"),
+        pytest.param([get(0, invoked=0, returned=1)], True, id="initial value"),
+        pytest.param([get(1, invoked=0, returned=1)], False, id="value never written"),
+        pytest.param(
+            [write(1, invoked=0, returned=1), get(1, invoked=2, returned=3)], True, id="read after write"
+        ),
+        pytest.param(
+            [write(1, invoked=0, returned=1), get(0, invoked=2, returned=3)], False, id="stale read"
+        ),
         # During a write, a read may return either value. But after one read has returned the new value, no later read
         # may return the old one.
-        ([write(1, 0, 9), get(0, 1, 2), get(1, 3, 4)], True),
-        ([write(1, 0, 9), get(1, 1, 2), get(0, 3, 4)], False),
-        ([write(1, 0, 9), get(1, 1, 4), get(0, 3, 5)], True),
+        pytest.param(
+            [write(1, invoked=0, returned=9), get(0, invoked=1, returned=2), get(1, invoked=3, returned=4)],
+            True,
+            id="old then new during write",
+        ),
+        pytest.param(
+            [write(1, invoked=0, returned=9), get(1, invoked=1, returned=2), get(0, invoked=3, returned=4)],
+            False,
+            id="new then old during write",
+        ),
+        pytest.param(
+            [write(1, invoked=0, returned=9), get(1, invoked=1, returned=4), get(0, invoked=3, returned=5)],
+            True,
+            id="overlapping reads during write",
+        ),
         # A write with an unknown outcome may take effect at any later time or never, but is not undone.
-        ([write(1, 0, None), get(0, 1, 2), get(0, 3, 4)], True),
-        ([write(1, 0, None), get(0, 1, 2), get(1, 90, 99)], True),
-        ([write(1, 0, None), get(1, 1, 2), get(0, 3, 4)], False),
-        ([write(1, 5, None), get(1, 1, 2)], False),
+        pytest.param(
+            [
+                write(1, invoked=0, returned=None),
+                get(0, invoked=1, returned=2),
+                get(0, invoked=3, returned=4),
+            ],
+            True,
+            id="unacknowledged write is lost",
+        ),
+        pytest.param(
+            [
+                write(1, invoked=0, returned=None),
+                get(0, invoked=1, returned=2),
+                get(1, invoked=90, returned=99),
+            ],
+            True,
+            id="unacknowledged write applies late",
+        ),
+        pytest.param(
+            [
+                write(1, invoked=0, returned=None),
+                get(1, invoked=1, returned=2),
+                get(0, invoked=3, returned=4),
+            ],
+            False,
+            id="unacknowledged write is undone",
+        ),
+        pytest.param(
+            [write(1, invoked=5, returned=None), get(1, invoked=1, returned=2)],
+            False,
+            id="read before unacknowledged write",
+        ),
         # The write returns at the moment at which the read begins. So either can be first.
-        ([write(1, 0, 1), get(0, 1, 2)], True),
+        pytest.param(
+            [write(1, invoked=0, returned=1), get(0, invoked=1, returned=2)],
+            True,
+            id="read starts as write returns",
+        ),
         # The writes of 1 and 2 overlap, so either can be first. But reads cannot return 1, then 2, then 1 again.
-        ([write(3, 0, 1), write(1, 2, 9), write(2, 2, 9), get(1, 3, 4), get(2, 5, 6), get(1, 7, 8)], False),
-        ([write(3, 0, 1), write(1, 2, 9), write(2, 2, 9), get(1, 3, 4), get(2, 5, 6), get(2, 7, 8)], True),
+        pytest.param(
+            [
+                write(3, invoked=0, returned=1),
+                write(1, invoked=2, returned=9),
+                write(2, invoked=2, returned=9),
+                get(1, invoked=3, returned=4),
+                get(2, invoked=5, returned=6),
+                get(1, invoked=7, returned=8),
+            ],
+            False,
+            id="concurrent writes in both orders",
+        ),
+        pytest.param(
+            [
+                write(3, invoked=0, returned=1),
+                write(1, invoked=2, returned=9),
+                write(2, invoked=2, returned=9),
+                get(1, invoked=3, returned=4),
+                get(2, invoked=5, returned=6),
+                get(2, invoked=7, returned=8),
+            ],
+            True,
+            id="concurrent writes in one order",
+        ),
     ],
 )
 def test_register_history_verdicts(history: list[RegisterOperation], expected: bool) -> None:
@@ -93,27 +163,31 @@ def test_register_history_verdicts(history: list[RegisterOperation], expected: b
 
 
 def test_counterexample_identifies_offending_operation() -> None:
-    history = [write(1, 0, 1), get(0, 2, 3), write(2, 2, None)]
-    result = check_history(history, Register())
+    completed_write = write(1, invoked=0, returned=1)
+    stale_read = get(0, invoked=2, returned=3)
+    pending_write = write(2, invoked=2, returned=None)
+
+    result = check_history([completed_write, stale_read, pending_write], Register())
+
     assert isinstance(result, Counterexample)
-    assert result.operation == history[1]
+    assert result.operation == stale_read
     assert result.states == (1,)
-    assert result.concurrent == (history[2],)
-    assert result.before == (history[0],)
+    assert result.concurrent == (pending_write,)
+    assert result.before == (completed_write,)
     assert "[2, 3] r: Get() -> 0" in str(result)
 
 
 def test_inconsistent_operation_is_rejected() -> None:
     with pytest.raises(ValueError, match="cannot precede"):
-        get(0, 2, 1)
+        get(0, invoked=2, returned=1)
     with pytest.raises(ValueError, match="must be set"):
-        Operation("r", Get(), None, 0, 1)
+        Operation("r", Get(), response=None, invoked=0, returned=1)
 
 
 def test_search_over_limit_raises() -> None:
-    history = [write(value, 0, 100) for value in range(12)]
+    history = [write(value, invoked=0, returned=100) for value in range(12)]
     with pytest.raises(TooManyConfigurations, match="over 50"):
-        check_history([*history, get(99, 1, 2)], Register(), limit=50)
+        check_history([*history, get(99, invoked=1, returned=2)], Register(), limit=50)
 
 
 @given(linearizable(max_size=14))
@@ -139,10 +213,12 @@ def test_large_history_is_checked_per_object() -> None:
             returned = point + rng.randrange(50)
             if rng.random() < 0.3:
                 value = number
-                operations.append(write(value, invoked, returned if rng.random() > 0.1 else None))
+                operations.append(
+                    write(value, invoked=invoked, returned=returned if rng.random() > 0.1 else None)
+                )
             else:
                 operations.append(get(value, invoked, returned))
-    invalid = get(1_000_000, 700, 701)
+    invalid = get(1_000_000, invoked=700, returned=701)
     history[7].append(invalid)
 
     result = check_histories(history, lambda _: Register())
@@ -152,9 +228,14 @@ def test_large_history_is_checked_per_object() -> None:
 
 
 def test_inconclusive_search_does_not_affect_other_objects() -> None:
-    too_concurrent = [*(write(value, 0, 100) for value in range(20)), get(99, 1, 2)]
+    too_concurrent = [
+        *(write(value, invoked=0, returned=100) for value in range(20)),
+        get(99, invoked=1, returned=2),
+    ]
     result = check_histories(
-        {1: too_concurrent, 2: [get(0, 0, 1)], 3: [get(1, 0, 1)]}, lambda _: Register(), limit=50
+        {1: too_concurrent, 2: [get(0, invoked=0, returned=1)], 3: [get(1, invoked=0, returned=1)]},
+        lambda _: Register(),
+        limit=50,
     )
     assert isinstance(result[1], TooManyConfigurations)
     assert isinstance(result[3], Counterexample)

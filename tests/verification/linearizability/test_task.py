@@ -32,7 +32,9 @@ from tests.verification.linearizability.task import (
 PENDING, RUNNING = TaskState.PENDING, TaskState.RUNNING
 SUCCEEDED, FAILED, CANCELLED = TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED
 LOST = AttemptOutcome.LOST
-TOKEN_1, TOKEN_2, TOKEN_3 = FencingToken(1, 4), FencingToken(1, 9), FencingToken(2, 1)
+TOKEN_1 = FencingToken(epoch=1, counter=4)
+TOKEN_2 = FencingToken(epoch=1, counter=9)
+TOKEN_3 = FencingToken(epoch=2, counter=1)
 END = 1_000
 """Time of the final read, which observes every attempt's start and finish."""
 
@@ -43,6 +45,11 @@ def op(call: Call, response: Response | None, invoked: int, returned: int | None
     return Operation("c", call, response, invoked, returned)
 
 
+def unacknowledged(call: Call, *, invoked: int) -> TaskOperation:
+    """Return a call without a response, which may take effect at any later time or never."""
+    return op(call, response=None, invoked=invoked, returned=None)
+
+
 def submitted(invoked: int = 0, returned: int = 1, *, fresh: bool = True, task_id: str = ID) -> TaskOperation:
     """Return an accepted submission."""
     return op(Submit(), Accepted(task_id, fresh), invoked, returned)
@@ -50,7 +57,7 @@ def submitted(invoked: int = 0, returned: int = 1, *, fresh: bool = True, task_i
 
 def occupied(token: FencingToken = TOKEN_1, until: int = END) -> TaskOperation:
     """Return an operation that starts an attempt."""
-    return op(Occupy(token), Done(), 0, until)
+    return op(Occupy(token), Done(), invoked=0, returned=until)
 
 
 def vacated(
@@ -60,22 +67,22 @@ def vacated(
     until: int = END,
 ) -> TaskOperation:
     """Return an operation that finishes an attempt."""
-    return op(Vacate(token, outcome, next_state), Done(), 0, until)
+    return op(Vacate(token, outcome, next_state), Done(), invoked=0, returned=until)
 
 
 def cancelled(at: int) -> TaskOperation:
     """Return the cancellation of a queued task."""
-    return op(Cancel(), CancelRecorded(CANCELLED), at, at + 1)
+    return op(Cancel(), CancelRecorded(CANCELLED), invoked=at, returned=at + 1)
 
 
 def retried(request_id: str = "r1", *, at: int) -> TaskOperation:
     """Return an acknowledged retry."""
-    return op(Retry(request_id), Done(), at, at + 1)
+    return op(Retry(request_id), Done(), invoked=at, returned=at + 1)
 
 
 def observed(state: TaskState, *attempts: Attempt, at: int, until: int | None = None) -> TaskOperation:
     """Return a read that showed the task in this state with these attempts."""
-    return op(Read(), Observed(ID, state, attempts), at, at + 1 if until is None else until)
+    return op(Read(), Observed(ID, state, attempts), invoked=at, returned=at + 1 if until is None else until)
 
 
 def attempt(outcome: AttemptOutcome = AttemptOutcome.RUNNING, token: FencingToken = TOKEN_1) -> Attempt:
@@ -97,25 +104,28 @@ VALID: dict[str, TaskHistory] = {
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=6),
     ],
     "concurrent and later duplicates": [
-        submitted(0, 5),
-        submitted(1, 4, fresh=False),
-        submitted(7, 8, fresh=False),
+        submitted(invoked=0, returned=5),
+        submitted(invoked=1, returned=4, fresh=False),
+        submitted(invoked=7, returned=8, fresh=False),
     ],
-    "unacknowledged submission took effect": [op(Submit(), None, 0, None), observed(PENDING, at=50)],
-    "unacknowledged submission was repeated": [op(Submit(), None, 0, None), submitted(3, 9, fresh=False)],
+    "unacknowledged submission took effect": [unacknowledged(Submit(), invoked=0), observed(PENDING, at=50)],
+    "unacknowledged submission was repeated": [
+        unacknowledged(Submit(), invoked=0),
+        submitted(invoked=3, returned=9, fresh=False),
+    ],
     "unacknowledged submission took effect after the repeated one": [
-        op(Submit(), None, 0, None),
-        submitted(3, 9),
+        unacknowledged(Submit(), invoked=0),
+        submitted(invoked=3, returned=9),
     ],
     "read during the submission does not see the task yet": [
-        op(Read(), NotFound(), 0, 5),
-        submitted(0, 9),
+        op(Read(), NotFound(), invoked=0, returned=5),
+        submitted(invoked=0, returned=9),
     ],
-    "different request with same id": [submitted(), op(Submit("other"), Conflict(), 2, 3)],
+    "different request with same id": [submitted(), op(Submit("other"), Conflict(), invoked=2, returned=3)],
     "rejected submission has no effect": [
-        op(Submit(), Rejected(), 0, 1),
-        op(Read(), NotFound(), 2, 3),
-        submitted(4, 5),
+        op(Submit(), Rejected(), invoked=0, returned=1),
+        op(Read(), NotFound(), invoked=2, returned=3),
+        submitted(invoked=4, returned=5),
     ],
     "concurrent reads see old and new state": [
         submitted(),
@@ -134,41 +144,41 @@ VALID: dict[str, TaskHistory] = {
     ],
     "cancelled in the queue": [
         submitted(),
-        op(Cancel(), CancelRecorded(CANCELLED), 2, 3),
+        op(Cancel(), CancelRecorded(CANCELLED), invoked=2, returned=3),
         observed(CANCELLED, at=4),
     ],
     "success wins race with cancel": [
         submitted(),
         occupied(),
-        op(Cancel(), CancelRecorded(RUNNING), 2, 3),
+        op(Cancel(), CancelRecorded(RUNNING), invoked=2, returned=3),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=9),
     ],
     "node lost while cancelling": [
         submitted(),
         occupied(),
-        op(Cancel(), CancelRecorded(RUNNING), 2, 3),
+        op(Cancel(), CancelRecorded(RUNNING), invoked=2, returned=3),
         vacated(CANCELLED, LOST),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
     "cancelled in queue after unobserved attempt loss": [
         submitted(),
         occupied(),
-        vacated(None, LOST),
+        vacated(next_state=None, outcome=LOST),
         observed(RUNNING, attempt(), at=3),
-        op(Cancel(), CancelRecorded(CANCELLED), 5, 6),
+        op(Cancel(), CancelRecorded(CANCELLED), invoked=5, returned=6),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
     "cancelled while running, vacate unobserved": [
         submitted(),
         occupied(),
-        vacated(None, LOST),
-        op(Cancel(), CancelRecorded(RUNNING), 2, 3),
+        vacated(next_state=None, outcome=LOST),
+        op(Cancel(), CancelRecorded(RUNNING), invoked=2, returned=3),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
     "unacknowledged cancel took effect late": [
         submitted(),
-        op(Cancel(), None, 2, None),
+        unacknowledged(Cancel(), invoked=2),
         occupied(),
         observed(RUNNING, attempt(), at=10),
         vacated(CANCELLED, AttemptOutcome.CANCELLED),
@@ -176,7 +186,7 @@ VALID: dict[str, TaskHistory] = {
     ],
     "unacknowledged cancel never took effect": [
         submitted(),
-        op(Cancel(), None, 2, None),
+        unacknowledged(Cancel(), invoked=2),
         occupied(),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=10),
@@ -185,7 +195,7 @@ VALID: dict[str, TaskHistory] = {
         submitted(),
         occupied(),
         observed(PENDING, attempt(), at=3),
-        op(StartPrefetched(TOKEN_1), None, 0, None),
+        unacknowledged(StartPrefetched(TOKEN_1), invoked=0),
         observed(RUNNING, attempt(), at=5),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=7),
@@ -193,7 +203,7 @@ VALID: dict[str, TaskHistory] = {
     "prefetched attempt finishes before start is recorded": [
         submitted(),
         occupied(),
-        op(StartPrefetched(TOKEN_1), None, 0, None),
+        unacknowledged(StartPrefetched(TOKEN_1), invoked=0),
         observed(PENDING, attempt(), at=3),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=5),
@@ -202,16 +212,16 @@ VALID: dict[str, TaskHistory] = {
         submitted(),
         occupied(),
         observed(PENDING, attempt(), at=2),
-        op(Cancel(), CancelRecorded(PENDING), 4, 5),
+        op(Cancel(), CancelRecorded(PENDING), invoked=4, returned=5),
         vacated(CANCELLED, LOST),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
     "job cancellation": [
         submitted(),
-        op(Cancel(), CancelRecorded(None), 2, 3),
+        op(Cancel(), CancelRecorded(None), invoked=2, returned=3),
         observed(CANCELLED, at=4),
     ],
-    "queue timeout": [submitted(), op(Expire(), Done(), 0, END), observed(FAILED, at=9)],
+    "queue timeout": [submitted(), op(Expire(), Done(), invoked=0, returned=END), observed(FAILED, at=9)],
     "retried task keeps its attempts and succeeds": [
         *FAILED_ONCE,
         retried(at=4),
@@ -222,13 +232,17 @@ VALID: dict[str, TaskHistory] = {
     "retry clears the cancellation request": [
         submitted(),
         occupied(),
-        op(Cancel(), CancelRecorded(RUNNING), 2, 3),
+        op(Cancel(), CancelRecorded(RUNNING), invoked=2, returned=3),
         vacated(CANCELLED, LOST),
         retried(at=4),
         occupied(TOKEN_2),
         vacated(PENDING, LOST, TOKEN_2),
     ],
-    "retry restarts the queue timeout": [*FAILED_ONCE, retried(at=4), op(Expire(), Done(), 0, END)],
+    "retry restarts the queue timeout": [
+        *FAILED_ONCE,
+        retried(at=4),
+        op(Expire(), Done(), invoked=0, returned=END),
+    ],
     "resent retry has no effect": [*CANCELLED_AFTER_RETRY, retried(at=8), observed(CANCELLED, at=10)],
     "new request id requeues again": [
         *CANCELLED_AFTER_RETRY,
@@ -237,21 +251,21 @@ VALID: dict[str, TaskHistory] = {
     ],
     "rejected retry does not consume its id": [
         submitted(),
-        op(Retry("r1"), Rejected(), 2, 3),
+        op(Retry("r1"), Rejected(), invoked=2, returned=3),
         cancelled(at=4),
         retried(at=6),
         observed(PENDING, at=8),
     ],
     "unacknowledged retry took effect late": [
         submitted(),
-        op(Retry("r1"), None, 2, None),
+        unacknowledged(Retry("r1"), invoked=2),
         cancelled(at=4),
         observed(PENDING, at=6),
     ],
     "two unacknowledged cancels both took effect": [
         submitted(),
-        op(Cancel(), None, 2, None),
-        op(Cancel(), None, 2, None),
+        unacknowledged(Cancel(), invoked=2),
+        unacknowledged(Cancel(), invoked=2),
         retried(at=4),
         observed(CANCELLED, at=6),
     ],
@@ -271,19 +285,22 @@ INVALID: dict[str, TaskHistory] = {
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=2, until=9),
         observed(RUNNING, attempt(), at=10),
     ],
-    "acknowledged submission is lost": [submitted(), op(Read(), NotFound(), 2, 3)],
+    "acknowledged submission is lost": [submitted(), op(Read(), NotFound(), invoked=2, returned=3)],
     "acknowledged submission disappears and returns": [
         submitted(),
-        op(Read(), NotFound(), 2, 3),
+        op(Read(), NotFound(), invoked=2, returned=3),
         observed(PENDING, at=4),
     ],
-    "visible before submission": [observed(PENDING, at=0), submitted(5, 6)],
-    "submission returns two ids": [submitted(), submitted(3, 4, fresh=False, task_id="t2")],
-    "submission is accepted as new twice": [submitted(), submitted(3, 4)],
-    "accepted submission is rejected as a conflict": [submitted(), op(Submit(), Conflict(), 2, 3)],
+    "visible before submission": [observed(PENDING, at=0), submitted(invoked=5, returned=6)],
+    "submission returns two ids": [submitted(), submitted(invoked=3, returned=4, fresh=False, task_id="t2")],
+    "submission is accepted as new twice": [submitted(), submitted(invoked=3, returned=4)],
+    "accepted submission is rejected as a conflict": [
+        submitted(),
+        op(Submit(), Conflict(), invoked=2, returned=3),
+    ],
     "different request with same id is accepted": [
         submitted(),
-        op(Submit("other"), Accepted(ID, fresh=False), 2, 3),
+        op(Submit("other"), Accepted(ID, fresh=False), invoked=2, returned=3),
     ],
     "runs without submission": [occupied(), observed(RUNNING, attempt(), at=2)],
     "runs again after success": [
@@ -297,7 +314,7 @@ INVALID: dict[str, TaskHistory] = {
     "running attempt reverts to prefetched": [
         submitted(),
         occupied(),
-        op(StartPrefetched(TOKEN_1), None, 0, None),
+        unacknowledged(StartPrefetched(TOKEN_1), invoked=0),
         observed(RUNNING, attempt(), at=2),
         observed(PENDING, attempt(), at=4),
     ],
@@ -311,7 +328,7 @@ INVALID: dict[str, TaskHistory] = {
         submitted(),
         occupied(),
         observed(PENDING, attempt(), at=2),
-        op(Cancel(), CancelRecorded(PENDING), 4, 5),
+        op(Cancel(), CancelRecorded(PENDING), invoked=4, returned=5),
         vacated(PENDING, LOST),
         observed(PENDING, attempt(LOST), at=9),
     ],
@@ -340,7 +357,7 @@ INVALID: dict[str, TaskHistory] = {
     "attempt finishes twice": [submitted(), occupied(), vacated(PENDING, LOST), vacated()],
     "succeeds after cancel in queue": [
         submitted(),
-        op(Cancel(), CancelRecorded(CANCELLED), 2, 3),
+        op(Cancel(), CancelRecorded(CANCELLED), invoked=2, returned=3),
         occupied(),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=9),
@@ -348,25 +365,25 @@ INVALID: dict[str, TaskHistory] = {
     "requeued after cancel while running": [
         submitted(),
         occupied(),
-        op(Cancel(), CancelRecorded(RUNNING), 2, 3),
+        op(Cancel(), CancelRecorded(RUNNING), invoked=2, returned=3),
         vacated(PENDING, LOST),
         observed(PENDING, attempt(LOST), at=9),
     ],
     "cancelled without a request, after a lost attempt": [
         submitted(),
         occupied(),
-        vacated(None, LOST),
+        vacated(next_state=None, outcome=LOST),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
     "cancelled without a request": [submitted(), occupied(), vacated(CANCELLED, AttemptOutcome.CANCELLED)],
     "cancelled before the request": [
         submitted(),
         observed(CANCELLED, at=2),
-        op(Cancel(), CancelRecorded(CANCELLED), 5, 6),
+        op(Cancel(), CancelRecorded(CANCELLED), invoked=5, returned=6),
     ],
     "cancel reports a running task before it runs": [
         submitted(),
-        op(Cancel(), CancelRecorded(RUNNING), 2, 3),
+        op(Cancel(), CancelRecorded(RUNNING), invoked=2, returned=3),
         observed(PENDING, at=4),
         occupied(),
     ],
@@ -385,7 +402,7 @@ INVALID: dict[str, TaskHistory] = {
         occupied(),
         vacated(PENDING, LOST),
         observed(PENDING, attempt(LOST), at=2),
-        op(Expire(), Done(), 0, END),
+        op(Expire(), Done(), invoked=0, returned=END),
     ],
     "requeued without a retry": [*FAILED_ONCE, observed(PENDING, attempt(LOST), at=4)],
     "acknowledged retry is lost": [*FAILED_ONCE, retried(at=4), observed(FAILED, attempt(LOST), at=6)],

@@ -59,7 +59,10 @@ def test_single_retry_avoids_failing_nodes(seed: int, nodes: str) -> None:
     assert sweep.failed == 0
 
 
-@pytest.mark.parametrize(("retries", "failure_s"), [(0, 0.001), (1, 0.5)])
+@pytest.mark.parametrize(
+    ("retries", "failure_s"),
+    [pytest.param(0, 0.001, id="fast failures"), pytest.param(1, 0.5, id="slow failures with retry")],
+)
 @pytest.mark.parametrize("inputs", ["all", "random half", "second half", "blocks"])
 def test_failing_inputs_do_not_slow_down_sweep(
     seed: int, inputs: str, retries: int, failure_s: float, monkeypatch: pytest.MonkeyPatch

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -32,7 +33,12 @@ class BurstWorld(SimulatedWorld):
     async def _run_phases(self) -> None:
         for machine in self.machines:
             machine.start()
-        await self._wait_until(lambda: self._stable_leader() is not None, 30, "RecoversInTime", "a leader")
+        await self._wait_until(
+            lambda: self._stable_leader() is not None,
+            timeout_s=30,
+            invariant="RecoversInTime",
+            description="a leader",
+        )
         leader = self._stable_leader()
         assert leader is not None
         await sleep(5)  # let the executors attach
@@ -40,7 +46,7 @@ class BurstWorld(SimulatedWorld):
         first_index = leader.raw.state.log.last_index
         spec = TaskSpec("noop")
         array = ArrayRange(0, self.task_count - 1, max_running=self.max_running)
-        submit = Submit("burst", request_digest(spec, array), 0, spec, array)
+        submit = Submit("burst", request_digest(spec, array), created_ms=0, spec=spec, array=array)
         await leader.process.spawn(leader.node.propose([submit], timeout=10))
         await self._wait_until_drained()
 
@@ -60,7 +66,12 @@ class IdleWorld(SimulatedWorld):
     async def _run_phases(self) -> None:
         for machine in self.machines:
             machine.start()
-        await self._wait_until(lambda: self._stable_leader() is not None, 30, "RecoversInTime", "a leader")
+        await self._wait_until(
+            lambda: self._stable_leader() is not None,
+            timeout_s=30,
+            invariant="RecoversInTime",
+            description="a leader",
+        )
         await sleep(5)
 
         wakeups: set[tuple[str, float]] = set()
@@ -77,10 +88,9 @@ class IdleWorld(SimulatedWorld):
 
         leader = self._stable_leader()
         assert leader is not None
-        names = sorted({name for name, _ in wakeups}, key=lambda name: (name != leader.process.name, name))
-        self.wakeups_per_s = tuple(
-            sum(name == process_name for process_name, _ in wakeups) / IDLE_S for name in names
-        )
+        counts = Counter(name for name, _ in wakeups)
+        leader_first = sorted(counts, key=lambda name: (name != leader.process.name, name))
+        self.wakeups_per_s = tuple(counts[name] / IDLE_S for name in leader_first)
 
 
 def test_idle_nodes_wake_mostly_for_heartbeats() -> None:
@@ -106,7 +116,9 @@ def test_idle_nodes_wake_mostly_for_heartbeats() -> None:
     assert max(followers) < heartbeats_per_s + 2
 
 
-@pytest.mark.parametrize("max_running", [0, pytest.param(1_000, marks=pytest.mark.ci)])
+@pytest.mark.parametrize(
+    "max_running", [pytest.param(0, id="unlimited"), pytest.param(1_000, id="limited", marks=pytest.mark.ci)]
+)
 def test_short_tasks_are_batched_into_few_log_entries(max_running: int) -> None:
     world = BurstWorld(Plan(seed=1, faults=(), fault_s=0, clients=0))
     world.max_running = max_running

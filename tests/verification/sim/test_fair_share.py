@@ -18,18 +18,18 @@ pytestmark = pytest.mark.nightly
 
 SMALL_REQUESTS = (
     None,
-    Resources(2048),
-    Resources(0, 500),
+    Resources(memory_mib=2048),
+    Resources(milli_gpus=500),
     Resources(limits=(("a", 2),)),
     Resources(limits=(("b", 1),)),
 )
 # (slots, resources)
 LARGE_REQUESTS = (
     (4, None),
-    (1, Resources(8192)),
-    (1, Resources(0, 2000)),
-    (3, Resources(6144, 2000)),
-    (1, Resources(0, 0, (("a", 2), ("b", 1)))),
+    (1, Resources(memory_mib=8192)),
+    (1, Resources(milli_gpus=2000)),
+    (3, Resources(memory_mib=6144, milli_gpus=2000)),
+    (1, Resources(limits=(("a", 2), ("b", 1)))),
 )
 
 
@@ -42,11 +42,13 @@ class LargeTasks(Scenario):
 
     async def play(self) -> None:
         for number, resources in enumerate(SMALL_REQUESTS):
-            await self.submit(sleep_spec(170 + 60 * number, f"owner {number}", resources), 600)
+            await self.submit(
+                sleep_spec(ms=170 + 60 * number, owner=f"owner {number}", resources=resources), count=600
+            )
         await sleep(1)
 
         large = [
-            await self.submit(sleep_spec(100, "anna", resources, slots))
+            await self.submit(sleep_spec(ms=100, owner="anna", resources=resources, slots=slots))
             for slots, resources in LARGE_REQUESTS
         ]
         leader = await self.leader()
@@ -54,7 +56,7 @@ class LargeTasks(Scenario):
         self.by_name(leader.name).start()
 
         for task_id in large:
-            await self.wait_for_state(task_id, TaskState.SUCCEEDED, 15)
+            await self.wait_for_state(task_id, TaskState.SUCCEEDED, timeout_s=15)
         queue = (await self.leader()).state.indexes.queue
         assert len(queue) == len(SMALL_REQUESTS), "the backlog of small tasks ran out too early"
 
@@ -64,11 +66,16 @@ class NestedTasks(Scenario):
 
     async def play(self) -> None:
         parents = [
-            await self.submit(sleep_spec(600_000, "anna", Resources(5120, 1000))) for _ in self.machines
+            await self.submit(
+                sleep_spec(ms=600_000, owner="anna", resources=Resources(memory_mib=5120, milli_gpus=1000))
+            )
+            for _ in self.machines
         ]
-        await self.wait_for_state(parents[-1], TaskState.RUNNING, 5)
-        large = await self.submit(sleep_spec(100, "ben", Resources(8192, 2000)))
-        await self.submit(sleep_spec(300, "ben"), 300)
+        await self.wait_for_state(parents[-1], TaskState.RUNNING, timeout_s=5)
+        large = await self.submit(
+            sleep_spec(ms=100, owner="ben", resources=Resources(memory_mib=8192, milli_gpus=2000))
+        )
+        await self.submit(sleep_spec(ms=300, owner="ben"), count=300)
         await sleep(1)
 
         # The planner holds this parent's node for the large task, and only that node can run the child.
@@ -78,7 +85,10 @@ class NestedTasks(Scenario):
         host = self.by_name("n1").host
         assert host is not None
         child = await self.submit(
-            replace(sleep_spec(100, "anna", Resources(2048, 1000)), require=(("home", ""),))
+            replace(
+                sleep_spec(ms=100, owner="anna", resources=Resources(memory_mib=2048, milli_gpus=1000)),
+                require=(("home", ""),),
+            )
         )
         await sleep(2)
         assert not self.task(child).attempts
@@ -88,21 +98,22 @@ class NestedTasks(Scenario):
                 await sleep(60)
 
         host.process.start(wait)
-        await self.wait_for_state(child, TaskState.SUCCEEDED, 5)
+        await self.wait_for_state(child, TaskState.SUCCEEDED, timeout_s=5)
         await self.propose(Cancel(parents[0]))
-        await self.wait_for_state(large, TaskState.SUCCEEDED, 10)
+        await self.wait_for_state(large, TaskState.SUCCEEDED, timeout_s=10)
 
 
 class LateOwner(Scenario):
     """An owner who submits later gets half of the throughput."""
 
     async def play(self) -> None:
-        await self.submit(sleep_spec(20, "anna"), 2_000)
+        await self.submit(sleep_spec(ms=20, owner="anna"), count=2_000)
         await sleep(1)
-        await self.submit(sleep_spec(20, "ben"), 1_200)
+        await self.submit(sleep_spec(ms=20, owner="ben"), count=1_200)
         await sleep(0.5)
 
-        jobs = (await self.leader()).state.jobs
+        leader = await self.leader()
+        jobs = leader.state.jobs
         before = [job.succeeded for job in jobs.values()]
         await sleep(2)
         anna, ben = [job.succeeded - earlier for job, earlier in zip(jobs.values(), before, strict=True)]

@@ -22,10 +22,12 @@ class RestartDuringPlacement(Scenario):
             self.call_later(0.001, partial(machine.stop, DOWNTIME_S))
             first = await self.submit(TaskSpec("noop", ()), count)
             for task_id in range(first, first + count):
-                await self.wait_for_state(task_id, TaskState.SUCCEEDED, 20)
+                await self.wait_for_state(task_id, TaskState.SUCCEEDED, timeout_s=20)
                 task = self.task(task_id)
                 assert AttemptOutcome.LOST not in [attempt.outcome for attempt in task.attempts]
-                assert (task.failures, task.crashes, task.not_before_ms) == (0, 0, 0)
+                assert task.failures == 0
+                assert task.crashes == 0
+                assert task.not_before_ms == 0
             await sleep(2 * DOWNTIME_S)
 
 
@@ -36,13 +38,15 @@ class RestartWithUnkillableAttempts(Scenario):
         count = SLOTS * len(self.machines)
         first = await self.submit(TaskSpec("sleep", ("3000",)), count)
         await sleep(1)
+
         leader = await self.leader()
         follower = next(machine for machine in self.machines if machine.name != leader.name)
         task_ids = leader.state.nodes[follower.name].task_ids
         follower.supervisor.hung_until_s = self.loop.time() + 3
         follower.stop(DOWNTIME_S)
+
         for task_id in range(first, first + count):
-            await self.wait_for_state(task_id, TaskState.SUCCEEDED, 30)
+            await self.wait_for_state(task_id, TaskState.SUCCEEDED, timeout_s=30)
         assert {self.task(task_id).attempts[0].outcome for task_id in task_ids} == {AttemptOutcome.LOST}
 
 
@@ -53,4 +57,4 @@ def test_attempts_on_stopping_node_are_requeued_uncharged(seed: int) -> None:
 
 
 def test_node_with_unreported_attempts_keeps_its_lease() -> None:
-    RestartWithUnkillableAttempts(0, SLOTS).run().check()
+    RestartWithUnkillableAttempts(seed=0, slots=SLOTS).run().check()

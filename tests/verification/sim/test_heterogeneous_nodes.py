@@ -10,6 +10,7 @@ from tests.verification.sim.scenario import Scenario
 
 SEEDS = range(min(EFFORT, 5))
 
+CALL_COUNT = 60
 CALL = TaskSpec("python", ("3.11",), submitter_id="a")
 
 
@@ -17,24 +18,25 @@ class HeterogeneousNodes(Scenario):
     async def play(self) -> None:
         self.by_name("n1").supervisor.missing_module = "numpy"
         await self.propose(SetLabels("n2", (("python", "3.12"),)))
-        first = await self.submit(CALL, 60)
-        await self.wait_for_state(first + 20, TaskState.SUCCEEDED, 30)
+        first = await self.submit(CALL, CALL_COUNT)
+        await self.wait_for_state(first + CALL_COUNT // 3, TaskState.SUCCEEDED, timeout_s=30)
 
+        # Fail over while calls are still queued.
         leader = self.by_name((await self.leader()).name)
         leader.kill(power=False)
         leader.start()
 
-        calls = range(first, first + 60)
+        calls = range(first, first + CALL_COUNT)
         for task_id in calls:
-            await self.wait_for_state(task_id, TaskState.SUCCEEDED, 30)
+            await self.wait_for_state(task_id, TaskState.SUCCEEDED, timeout_s=30)
         nodes = [attempt.node for task_id in calls for attempt in self.task(task_id).attempts]
         assert "n2" not in nodes
-        assert 0 < nodes.count("n1") < 30
+        assert 0 < nodes.count("n1") < CALL_COUNT // 2
 
         # Once no node can run the call, it fails and names the nodes that were tried.
         self.by_name("n3").supervisor.missing_module = "numpy"
         last = await self.submit(CALL)
-        await self.wait_for_state(last, TaskState.FAILED, 30)
+        await self.wait_for_state(last, TaskState.FAILED, timeout_s=30)
         assert "missing on n1, n3" in describe_reason(self.task(last).reason)
 
 

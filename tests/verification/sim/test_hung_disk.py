@@ -14,24 +14,29 @@ SLEEP = TaskSpec("sleep", ("1000",))
 
 class HungDisk(Scenario):
     async def play(self) -> None:
+        # Odd seeds hang the leader's disk, even seeds that of the first node.
         victim = self.by_name((await self.leader()).name) if self.plan.seed % 2 else self.machines[0]
-        first = await self.submit(SLEEP, 6)
+        first = await self.submit(SLEEP, count=6)
         await sleep(0.5)
+
+        # Once the health probe times out, the node gets no new tasks.
         victim.supervisor.hung_until_s = self.loop.time() + 100
         await sleep(PROBE_INTERVAL_S + PROBE_TIMEOUT_S + 1)
         assert (await self.leader()).sessions.health_error(victim.name)
-        assert victim.name not in await self.run_job()
+        used_nodes = await self.run_job()
+        assert victim.name not in used_nodes
 
         # Draining moves the stuck tasks while the disk still hangs.
         assert (await self.leader()).state.nodes[victim.name].task_ids
-        await self.propose(SetEligibility(victim.name, Eligibility.DRAINING, 1))
-        await self.wait_for_success(first, 6)
+        await self.propose(SetEligibility(victim.name, Eligibility.DRAINING, deadline_ms=1))
+        await self.wait_for_success(first, count=6)
         assert victim.supervisor.hang_left_s
 
         # After the disk recovers, the node runs tasks again.
         await self.propose(SetEligibility(victim.name, Eligibility.READY))
         await sleep(victim.supervisor.hang_left_s + 10)
-        assert victim.name in await self.run_job()
+        used_nodes = await self.run_job()
+        assert victim.name in used_nodes
 
     async def run_job(self, count: int = 24) -> set[str]:
         """Run enough tasks to fill every slot twice, and return the nodes that were used."""
@@ -42,7 +47,7 @@ class HungDisk(Scenario):
         """Wait until these tasks succeed, and return the nodes of all their attempts."""
         task_ids = range(first, first + count)
         for task_id in task_ids:
-            await self.wait_for_state(task_id, TaskState.SUCCEEDED, 40)
+            await self.wait_for_state(task_id, TaskState.SUCCEEDED, timeout_s=40)
         return {attempt.node for task_id in task_ids for attempt in self.task(task_id).attempts}
 
 

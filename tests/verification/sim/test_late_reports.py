@@ -28,7 +28,7 @@ class ThreeTaskWorld(SimulatedWorld):
         await sleep(5)  # let the executors attach
         leader, first_follower, second_follower = sorted(self.hosts, key=lambda host: not host.node.is_leader)
         spec = TaskSpec("sleep", (str(task_ms),))
-        submits = [Submit(name, request_digest(spec, None), 0, spec, None) for name in "abc"]
+        submits = [Submit(name, request_digest(spec), created_ms=0, spec=spec) for name in "abc"]
         await leader.process.spawn(leader.node.propose(submits, timeout=10))
         return leader, first_follower, second_follower
 
@@ -37,7 +37,7 @@ class PartitionedFromLeader(ThreeTaskWorld):
     """A follower finishes its task, but cannot report it until long after the blob GC's grace period."""
 
     async def _run_phases(self) -> None:
-        leader, follower, _ = await self.start_tasks(2_000)
+        leader, follower, _ = await self.start_tasks(task_ms=2_000)
         await sleep(1)
 
         self.network.partition(follower.store_id, leader.store_id)
@@ -48,9 +48,11 @@ class PartitionedFromLeader(ThreeTaskWorld):
         await sleep(2 * GRACE_S)
 
         [task] = [task for task in leader.state.tasks.values() if task.attempts[0].node == follower.name]
-        assert (task.state, len(task.attempts)) == (TaskState.SUCCEEDED, 1)
+        assert task.state is TaskState.SUCCEEDED
+        assert len(task.attempts) == 1
         assert isinstance(task.result, BlobRef)
-        for ref in (task.result, *(ref for _, ref in task.output_files)):
+        output_refs = [ref for _, ref in task.output_files]
+        for ref in (task.result, *output_refs):
             path = await leader.process.spawn(leader.blobs.fetch(ref.digest))
             assert path.stat().st_size == ref.size_bytes
         assert task.output_files
@@ -62,12 +64,15 @@ def test_result_and_output_files_survive_late_report() -> None:
 
 
 class SlowToRecord(ThreeTaskWorld):
+    """Results stay replicated although their locations are recorded late."""
+
     async def _run_phases(self) -> None:
-        leader, *_ = await self.start_tasks(100)
+        leader, *_ = await self.start_tasks(task_ms=100)
         await self._wait_until_drained()
         for task in leader.state.tasks.values():
             assert isinstance(task.result, BlobRef)
-            assert sum(host.blobs.local.stat(task.result.digest) is not None for host in self.hosts) >= 2
+            holders = [host for host in self.hosts if host.blobs.local.stat(task.result.digest) is not None]
+            assert len(holders) >= 2
 
 
 def test_replicas_survive_late_location_record(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,15 +87,17 @@ def test_replicas_survive_late_location_record(monkeypatch: pytest.MonkeyPatch) 
 
 
 class ElectionsWhileNodeIsDead(ThreeTaskWorld):
+    """A dead node is declared lost although no leader stays in office for a whole lease."""
+
     async def _run_phases(self) -> None:
-        leader, dead, follower = await self.start_tasks(600_000)
+        leader, dead, follower = await self.start_tasks(task_ms=600_000)
         await sleep(60)  # now the attempts have leases of 6 s
         dead.machine.kill(power=True)
         await self._wait_until(
             lambda: leader.state.nodes[dead.name].health is Health.UNREACHABLE,
-            3,
-            "FailureDetected",
-            "the node to become unreachable",
+            timeout_s=3,
+            invariant="FailureDetected",
+            description="the node to become unreachable",
         )
 
         for _ in range(4):

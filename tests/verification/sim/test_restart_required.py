@@ -14,23 +14,30 @@ class ReplacedInstallation(Scenario):
     async def play(self) -> None:
         host = self.machines[self.plan.seed % len(self.machines)].host
         assert host is not None
-        host.process.call_later(1.5, host.attach.set_restart_required, True)
-        assert host.name in await self.run_job()
-        assert (await self.leader()).sessions.restart_required(host.name)
-        assert host.name not in await self.run_job()
 
+        # The installation is replaced during the first job, so the second job avoids the node.
+        host.process.call_later(1.5, host.attach.set_restart_required, True)
+        used_nodes = await self.run_job()
+        assert host.name in used_nodes
+        assert (await self.leader()).sessions.restart_required(host.name)
+        used_nodes = await self.run_job()
+        assert host.name not in used_nodes
+
+        # The original version is restored.
         host.process.call_soon(host.attach.set_restart_required, False)
         await sleep(1)
-        assert host.name in await self.run_job()
+        used_nodes = await self.run_job()
+        assert host.name in used_nodes
 
     async def run_job(self) -> set[str]:
         """Run tasks, check that none is charged, and return the nodes of all their attempts."""
         first = await self.submit(TaskSpec("sleep", ("1000",)), TASK_COUNT)
         nodes = set[str]()
         for task_id in range(first, first + TASK_COUNT):
-            await self.wait_for_state(task_id, TaskState.SUCCEEDED, 40)
+            await self.wait_for_state(task_id, TaskState.SUCCEEDED, timeout_s=40)
             task = self.task(task_id)
-            assert (task.failures, task.crashes) == (0, 0)
+            assert task.failures == 0
+            assert task.crashes == 0
             nodes.update(attempt.node for attempt in task.attempts)
         return nodes
 

@@ -19,18 +19,22 @@ CHAIN = (
 
 class RetryFailover(Scenario):
     async def play(self) -> None:
-        graph = await self.propose(SubmitGraph("submit", graph_digest("chain", CHAIN, 0), 0, "chain", CHAIN))
+        digest = graph_digest("chain", CHAIN, max_failures=0)
+        graph = await self.propose(SubmitGraph("submit", digest, created_ms=0, name="chain", tasks=CHAIN))
         assert isinstance(graph, Accepted), graph
         first, *_, last = graph.task_ids
+
+        # Cancel the whole chain, and retry it. The first log entry requeues only its beginning.
         await self.propose(Cancel(first))
-        await self.propose(Retry(first, "retry", retry_digest(first), 0))
-        assert (self.task(first).state, self.task(last).state) == (TaskState.PENDING, TaskState.CANCELLED)
+        await self.propose(Retry(first, request_id="retry", digest=retry_digest(first), created_ms=0))
+        assert self.task(first).state is TaskState.PENDING
+        assert self.task(last).state is TaskState.CANCELLED
 
         leader = (await self.leader()).machine
         leader.kill(power=True)
         await sleep(1)
         leader.start()
-        await self.wait_for_state(last, TaskState.SUCCEEDED, 40)
+        await self.wait_for_state(last, TaskState.SUCCEEDED, timeout_s=40)
         assert self.trace.counters["retry spanned a failover"] == 1
 
 

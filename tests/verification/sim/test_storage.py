@@ -34,7 +34,8 @@ class StorageHarness:
 
     def recover_last_index(self) -> int:
         self.disk.power_off()
-        return reopen(self.disk)[1].last_index
+        _, recovered = reopen(self.disk)
+        return recovered.last_index
 
 
 def run_simulated(scenario: Callable[[SimulatedLoop], Coroutine[None, None, None]]) -> None:
@@ -48,15 +49,21 @@ def run_simulated(scenario: Callable[[SimulatedLoop], Coroutine[None, None, None
 def test_full_disk_completes_writes_that_fit_in_order() -> None:
     async def scenario(loop: SimulatedLoop) -> None:
         harness = StorageHarness(loop, free_bytes=0)
-        harness.storage.submit(1, HardState(1, 0, 1), (), must_sync=True)
-        for number, size in enumerate((900, 900, 2000, 10), 2):
-            harness.storage.submit(number, None, [entry(number, 1, bytes(size))], must_sync=True)
+        harness.storage.submit(1, hard_state=HardState(term=1, vote=0, commit=1), entries=(), must_sync=True)
+
+        # The third entry needs a new segment. The fourth would fit, but must not overtake it.
+        for number, size in enumerate((900, 900, 2000, 10), start=2):
+            harness.storage.submit(
+                number, hard_state=None, entries=[entry(number, term=1, data=bytes(size))], must_sync=True
+            )
 
         await sleep(3 * FULL_RETRY_S)
-        assert (harness.completed, harness.full_events) == ([1, 2, 3], [True])
+        assert harness.completed == [1, 2, 3]
+        assert harness.full_events == [True]
 
         harness.storage.close()
-        assert (harness.completed, harness.failures) == ([1, 2, 3], [])
+        assert harness.completed == [1, 2, 3]
+        assert harness.failures == []
         assert harness.recover_last_index() == 3
 
     run_simulated(scenario)
@@ -64,18 +71,21 @@ def test_full_disk_completes_writes_that_fit_in_order() -> None:
 
 def test_compaction_overtakes_write_blocked_on_full_disk() -> None:
     async def scenario(loop: SimulatedLoop) -> None:
-        harness = StorageHarness(loop, 5 * SEGMENT_BYTES)
+        harness = StorageHarness(loop, free_bytes=5 * SEGMENT_BYTES)
         for number in range(1, 17):
-            harness.storage.submit(number, None, [entry(number + 1, 1, bytes(1400))], must_sync=True)
+            harness.storage.submit(
+                number, hard_state=None, entries=[entry(number + 1, term=1, data=bytes(1400))], must_sync=True
+            )
 
         await sleep(3 * FULL_RETRY_S)
         assert harness.full_events == [True]
-        assert harness.completed[-1] < 15
+        assert harness.completed[-1] < 15, "several writes must be blocked"
 
-        harness.storage.submit(17, None, [entry(18)], must_sync=True)
+        harness.storage.submit(17, hard_state=None, entries=[entry(18)], must_sync=True)
         harness.storage.compact(harness.completed[-1])
         await sleep(3 * FULL_RETRY_S)
-        assert (harness.completed[-1], harness.failures) == (17, [])
+        assert harness.completed[-1] == 17
+        assert harness.failures == []
         assert harness.recover_last_index() == 18
 
     run_simulated(scenario)

@@ -22,7 +22,8 @@ class TornWrites(Scenario):
             leader = await self.leader()
             follower = next(machine for machine in self.machines if machine.name != leader.name)
             follower.on_next_write = partial(follower.kill, power=True)
-            await self.wait_for_state(await self.submit(MULTI_SECTOR_TASK), TaskState.SUCCEEDED, 30)
+            task_id = await self.submit(MULTI_SECTOR_TASK)
+            await self.wait_for_state(task_id, TaskState.SUCCEEDED, timeout_s=30)
             follower.start()
             await sleep(2)  # let it catch up, so that its next write is the next submission
             if self.trace.counters["torn tail"] >= 2:

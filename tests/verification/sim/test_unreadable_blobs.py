@@ -26,7 +26,14 @@ class ReadOutage(Scenario):
         self._set_unreadable(True)
 
         await self.propose(
-            Submit("r1", request_digest(spec, array), 0, spec, array, payload_locations=locations)
+            Submit(
+                "r1",
+                request_digest(spec, array),
+                created_ms=0,
+                spec=spec,
+                array=array,
+                payload_locations=locations,
+            )
         )
         await sleep(OUTAGE_S)
         self._set_unreadable(False)
@@ -44,6 +51,8 @@ def test_tasks_survive_read_outage_with_backoff(seed: int, monkeypatch: pytest.M
     outage = ReadOutage(seed, slots=1)
     outage.run().check()
     for task in outage.finished_tasks:
-        assert (task.state, task.failures, task.crashes) == (TaskState.SUCCEEDED, 0, 0)
+        assert task.state is TaskState.SUCCEEDED
+        assert task.failures == 0
+        assert task.crashes == 0
         # With backoff, a task retries every 4 to 15 s on average.
         assert OUTAGE_S / 15 < task.input_waits < OUTAGE_S / 4

@@ -31,6 +31,8 @@ PARAMS = {
     "after": [],
 }
 SECOND_NS = 1_000_000_000
+T2_END = "end t2 1 1.2 4 8"
+"""The ledger line in `RecordedRun` at which t2 finishes."""
 
 
 def make_attempt(
@@ -38,7 +40,16 @@ def make_attempt(
 ) -> AttemptView:
     """Return an attempt with token 1.COUNTER that starts at second COUNTER and lasts half a second."""
     at_ms = counter * 1000
-    return AttemptView(number, FencingToken(1, counter), outcome, node, "", at_ms, at_ms, at_ms + 500)
+    return AttemptView(
+        number,
+        FencingToken(1, counter),
+        outcome,
+        node,
+        reason="",
+        occupied_at_ms=at_ms,
+        started_at_ms=at_ms,
+        finished_at_ms=at_ms + 500,
+    )
 
 
 def make_task(
@@ -49,9 +60,19 @@ def make_task(
     state: TaskState = TaskState.SUCCEEDED,
     dependency: str = "",
 ) -> TaskView:
-    """Return a task record."""
+    """Return the record of task tNUMBER. ``dependency`` names the task that caused its cancellation."""
     code = ReasonCode.DEPENDENCY_CANCELLED if dependency else None
-    return TaskView(f"t{number}", request_id, position, state, attempts, "", 10 * number, code, dependency)
+    return TaskView(
+        f"t{number}",
+        request_id,
+        position,
+        state,
+        attempts,
+        reason="",
+        changed_index=10 * number,
+        reason_code=code,
+        dependency=dependency,
+    )
 
 
 @dataclass
@@ -117,7 +138,16 @@ class RecordedRun:
 
         def add(client: str, kind: str, subject: str, **overrides: Any) -> None:
             invoked_ns = len(events) * SECOND_NS
-            event = Event(client, kind, subject, {}, {}, (), invoked_ns, invoked_ns + SECOND_NS // 2)
+            event = Event(
+                client,
+                kind,
+                subject,
+                params={},
+                response={},
+                tasks=(),
+                invoked_ns=invoked_ns,
+                returned_ns=invoked_ns + SECOND_NS // 2,
+            )
             events.append(dataclasses.replace(event, **overrides))
 
         for request_id, task_ids, params in self.submits:
@@ -144,7 +174,7 @@ class RecordedRun:
 
     def violations(self) -> list[str]:
         """Return the violations that the audit finds."""
-        return audit(self.events(), ledger.parse("\n".join(self.ledger_lines)), 0)
+        return audit(self.events(), ledger.parse("\n".join(self.ledger_lines)), clock_offset_ns=0)
 
 
 def test_valid_run_has_no_violations() -> None:
@@ -163,7 +193,7 @@ def test_history_file_round_trips(tmp_path: Path) -> None:
             event.client,
             event.kind,
             event.subject,
-            0,
+            invoked_ns=0,
             params=event.params,
             response=event.response,
             tasks=event.tasks,
@@ -179,14 +209,16 @@ def tuples_to_lists(response: Any) -> Any:
     return {key: list(value) if isinstance(value, tuple) else value for key, value in response.items()}
 
 
-def replace_task(run: RecordedRun, position: int, **overrides: Any) -> None:
+def replace_task(run: RecordedRun, task_id: str, /, **overrides: Any) -> None:
+    position = [task.task_id for task in run.final_tasks].index(task_id)
     run.final_tasks[position] = dataclasses.replace(run.final_tasks[position], **overrides)
 
 
 def rerun_task(run: RecordedRun, number: int) -> None:
     """Requeue a cancelled task, and let it succeed after all others."""
     task_id = f"t{number}"
-    index = run.watch_events[-1][0] + 1
+    last_index, _, _ = run.watch_events[-1]
+    index = last_index + 1
     run.final_tasks[number - 1] = make_task(
         number, run.final_tasks[number - 1].request_id, make_attempt(index)
     )
@@ -197,13 +229,13 @@ def rerun_task(run: RecordedRun, number: int) -> None:
 
 def retry_t4(run: RecordedRun) -> None:
     run.retries += ["t4", "t4"]  # one request, sent twice
-    rerun_task(run, 4)
+    rerun_task(run, number=4)
 
 
 def test_retry_that_reruns_cancelled_dependent_is_valid() -> None:
     run = RecordedRun()
     retry_t4(run)
-    rerun_task(run, 6)
+    rerun_task(run, number=6)
     assert run.violations() == []
 
 
@@ -244,7 +276,7 @@ def test_lost_task_is_reported() -> None:
 )
 def test_wrong_task_record_is_reported(overrides: dict[str, Any], expected: str) -> None:
     run = RecordedRun()
-    replace_task(run, 1, **overrides)
+    replace_task(run, "t2", **overrides)
     assert_violation(run, expected)
 
 
@@ -267,7 +299,7 @@ def test_unexpected_ledger_line_is_reported(line: str, expected: str) -> None:
 @pytest.mark.parametrize("ledger_event", ["start", "beat"])
 def test_attempt_in_second_process_is_reported(ledger_event: str) -> None:
     run = RecordedRun()
-    run.ledger_lines.insert(3, f"{ledger_event} t2 1 1.2 3 9")
+    run.ledger_lines.insert(run.ledger_lines.index(T2_END), f"{ledger_event} t2 1 1.2 3 9")
     assert_violation(run, "one attempt ran twice: t2 1.2")
 
 
@@ -280,14 +312,14 @@ def test_attempt_lost_on_healthy_node_is_reported(run: RecordedRun) -> None:
 
 def test_success_missing_from_ledger_is_reported() -> None:
     run = RecordedRun()
-    run.ledger_lines.remove("end t2 1 1.2 4 8")
+    run.ledger_lines.remove(T2_END)
     assert_violation(run, "no success in the ledger")
 
 
 def test_failure_with_retries_left_is_reported() -> None:
     run = RecordedRun()
     run.submits[1] = ("b", ("t2", "t3"), {**PARAMS, "count": 2, "retries": 3})
-    replace_task(run, 1, attempts=(make_attempt(2, FAILED),), state=TaskState.FAILED)
+    replace_task(run, "t2", attempts=(make_attempt(2, FAILED),), state=TaskState.FAILED)
     assert_violation(run, "failed with retries left: t2")
 
 
@@ -295,7 +327,7 @@ def test_failure_with_retries_left_is_reported() -> None:
 def test_premature_timeout_is_reported(timeout_ms: int) -> None:
     run = RecordedRun()
     run.submits[1] = ("b", ("t2", "t3"), {**PARAMS, "count": 2, "run_timeout_ms": timeout_ms})
-    replace_task(run, 1, attempts=(make_attempt(2, AttemptOutcome.TIMED_OUT),))
+    replace_task(run, "t2", attempts=(make_attempt(2, AttemptOutcome.TIMED_OUT),))
     assert_violation(run, "timed_out (): it lasted 500 ms")
 
 
@@ -336,14 +368,15 @@ def test_dropped_watch_event_is_reported() -> None:
 
 def test_start_before_dependency_finishes_is_reported() -> None:
     run = RecordedRun()
-    t5_start = run.ledger_lines.pop(8)
-    run.ledger_lines.insert(3, t5_start)
+    t5_start = "start t5 1 1.5 9 9"
+    run.ledger_lines.remove(t5_start)
+    run.ledger_lines.insert(run.ledger_lines.index(T2_END), t5_start)
     assert_violation(run, "early start: t5 depends on j1, but ran before t2 finished")
 
 
 def test_running_event_before_dependency_finishes_is_reported() -> None:
     run = RecordedRun()
-    run.watch_events.insert(10, (8, "t5", "running"))
+    run.watch_events.insert(10, (8, "t5", "running"))  # before t3 succeeds
     assert_violation(run, "early running event: t5 depends on j1, but started before t3 finished")
 
 
@@ -355,7 +388,7 @@ def test_success_despite_failed_dependency_is_reported() -> None:
 
 def test_cancellation_by_successful_dependency_is_reported() -> None:
     run = RecordedRun()
-    replace_task(run, 5, dependency="t1")
+    replace_task(run, "t6", dependency="t1")
     assert_violation(run, "cancelled although its dependencies succeeded: t6")
 
 
@@ -368,7 +401,7 @@ def test_request_accepted_twice_is_not_linearizable(task_id: str) -> None:
 
 def test_requeue_without_retry_is_not_linearizable() -> None:
     run = RecordedRun()
-    rerun_task(run, 4)
+    rerun_task(run, number=4)
     assert_violation(run, "not linearizable: c[0]")
 
 

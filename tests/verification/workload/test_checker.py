@@ -13,8 +13,8 @@ from tests.verification.workload.history import AttemptView, TaskView
 
 pytestmark = pytest.mark.ci
 
-FIRST_TOKEN = FencingToken(1, 1)
-SECOND_TOKEN = FencingToken(1, 2)
+FIRST_TOKEN = FencingToken(epoch=1, counter=1)
+SECOND_TOKEN = FencingToken(epoch=1, counter=2)
 # EVENT TASK ATTEMPT TOKEN NANOSECONDS PID
 LEDGER = "start t1 2 1.2 0 7\nend t1 2 1.2 0 7\n"
 
@@ -33,10 +33,10 @@ def make_finished_task(
     task_id: str = "t1", token: FencingToken = SECOND_TOKEN, state: TaskState = TaskState.SUCCEEDED
 ) -> TaskView:
     attempt = AttemptView(
-        2,
-        token,
-        AttemptOutcome(state.value),
-        "n1",
+        number=2,
+        token=token,
+        outcome=AttemptOutcome(state.value),
+        node="n1",
         reason="",
         occupied_at_ms=1,
         started_at_ms=2,
@@ -112,10 +112,10 @@ def test_duplicate_scheduled_run_is_reported() -> None:
 @pytest.mark.parametrize(
     ("text", "violation"),
     [
-        ("", "outcome contradicts ledger"),
-        (LEDGER + LEDGER, "outcome contradicts ledger"),
-        (LEDGER + "start t2 1 1.3 0 8", "ran, but was not acknowledged"),
-        (f"start t1 1 1.1 0 6\n{LEDGER}end t1 1 1.1 0 6", "overlapping attempts"),
+        pytest.param("", "outcome contradicts ledger", id="never ran"),
+        pytest.param(LEDGER + LEDGER, "outcome contradicts ledger", id="ran twice"),
+        pytest.param(LEDGER + "start t2 1 1.3 0 8", "ran, but was not acknowledged", id="unknown task"),
+        pytest.param(f"start t1 1 1.1 0 6\n{LEDGER}end t1 1 1.1 0 6", "overlapping attempts", id="overlap"),
     ],
 )
 def test_ledger_mismatch_is_reported(text: str, violation: str) -> None:
@@ -127,10 +127,10 @@ def test_ledger_mismatch_is_reported(text: str, violation: str) -> None:
 @pytest.mark.parametrize(
     ("memory", "disk", "enforced", "expected"),
     [
-        (109, 109, True, []),
-        (111, 100, True, ["growth"]),
-        (100, 111, True, ["growth"]),
-        (200, 200, False, []),
+        pytest.param(109, 109, True, [], id="within limit"),
+        pytest.param(111, 100, True, ["growth"], id="memory grows"),
+        pytest.param(100, 111, True, ["growth"], id="disk grows"),
+        pytest.param(200, 200, False, [], id="not enforced"),
     ],
 )
 def test_growth_above_ten_percent_is_reported(
@@ -150,23 +150,57 @@ def make_backup_task(
     task_id: int = 1, state: model.TaskState = model.TaskState.SUCCEEDED, digest: str = "d1"
 ) -> model.Task:
     task = model.Task(
-        task_id, model.TaskSpec("shell"), state, None, None, "", 0, 0, (), 0, 0, 0, None, None, 0, 0
+        id=task_id,
+        spec=model.TaskSpec("shell"),
+        state=state,
+        job_id=None,
+        array_index=None,
+        request_id="",
+        submitted_at_ms=0,
+        not_before_ms=0,
+        attempts=(),
+        failures=0,
+        crashes=0,
+        uncharged_attempts=0,
+        result=None,
+        reason=None,
+        finished_at_ms=0,
+        changed_index=0,
     )
-    return replace(task, output_files=(("a", BlobRef(digest, 1)),))
+    return replace(task, output_files=(("a", BlobRef(digest, size_bytes=1)),))
 
 
 @pytest.mark.parametrize(
     ("backup", "violations"),
     [
-        (BackupContents([make_backup_task(), make_backup_task(2)], {"d1"}), []),
-        (BackupContents([make_backup_task(2)], {"d1"}), ["task missing from backup"]),
-        (BackupContents([make_backup_task(), make_backup_task()], {"d1"}), ["duplicate task in backup"]),
-        (
-            BackupContents([make_backup_task(state=model.TaskState.RUNNING)], {"d1"}),
-            ["wrong state in backup"],
+        pytest.param(
+            BackupContents([make_backup_task(), make_backup_task(task_id=2)], blobs={"d1"}), [], id="complete"
         ),
-        (BackupContents([make_backup_task()], set()), ["wrong or missing file in backup"]),
-        (BackupContents([make_backup_task(digest="d2")], {"d1", "d2"}), ["wrong or missing file in backup"]),
+        pytest.param(
+            BackupContents([make_backup_task(task_id=2)], blobs={"d1"}),
+            ["task missing from backup"],
+            id="missing task",
+        ),
+        pytest.param(
+            BackupContents([make_backup_task(), make_backup_task()], blobs={"d1"}),
+            ["duplicate task in backup"],
+            id="duplicate task",
+        ),
+        pytest.param(
+            BackupContents([make_backup_task(state=model.TaskState.RUNNING)], blobs={"d1"}),
+            ["wrong state in backup"],
+            id="wrong state",
+        ),
+        pytest.param(
+            BackupContents([make_backup_task()], set()),
+            ["wrong or missing file in backup"],
+            id="missing blob",
+        ),
+        pytest.param(
+            BackupContents([make_backup_task(digest="d2")], blobs={"d1", "d2"}),
+            ["wrong or missing file in backup"],
+            id="wrong digest",
+        ),
     ],
 )
 def test_backup_must_contain_acknowledged_tasks_and_files(

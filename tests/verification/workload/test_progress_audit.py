@@ -39,20 +39,49 @@ def make_task(number: int, index: int, job_id: str = "j1", state: TaskState = SU
         stopping=False,
     )
     return models.Task(
-        f"t{number}", "", "noop", (), (), 0, state, job_id, None, "r", 1, 2, None, 0, 0, (attempt,), None, "", index
-    )  # fmt: skip
+        task_id=f"t{number}",
+        name="",
+        kind="noop",
+        args=(),
+        env_names=(),
+        priority=0,
+        state=state,
+        job_id=job_id,
+        array_index=None,
+        request_id="r",
+        submitted_at_ms=1,
+        finished_at_ms=2,
+        not_before_ms=None,
+        retries=0,
+        run_timeout_ms=0,
+        attempts=(attempt,),
+        result=None,
+        reason="",
+        _changed_index=index,
+    )
 
 
 def make_progress(index: int, succeeded: int, running: int = 0) -> ProgressSample:
     """Return a progress sample for the three-task job."""
     pending = 3 - succeeded - running
-    return ProgressSample("info", "j1", index, 3, pending, running, succeeded, failed=0, cancelled=0)
+    return ProgressSample(
+        source="info",
+        job_id="j1",
+        index=index,
+        total=3,
+        pending=pending,
+        running=running,
+        succeeded=succeeded,
+        failed=0,
+        cancelled=0,
+    )
 
 
-def make_explanation(number: int, index: int, state: TaskState, *waits: tuple[str, str]) -> ExplanationSample:
-    """Return an explanation sample."""
-    summary = f"t{number} is waiting for {waits[0][0] if waits else 'a slot'}"
-    return ExplanationSample(f"t{number}", index, state, summary, waits, len(waits))
+def make_explanation(number: int, index: int, state: TaskState, **waits: str) -> ExplanationSample:
+    """Return an explanation of task tNUMBER at a log index. ``waits`` maps its unmet dependencies to their states."""
+    blocker = next(iter(waits), "a slot")
+    summary = f"t{number} is waiting for {blocker}"
+    return ExplanationSample(f"t{number}", index, state, summary, tuple(waits.items()), len(waits))
 
 
 @dataclass
@@ -60,23 +89,23 @@ class RecordedRun:
     """A valid run: t1 and t2 finish at indexes 10 and 20, and their dependent t3 at 30."""
 
     tasks: list[models.Task] = field(
-        default_factory=lambda: [make_task(1, 10), make_task(2, 20), make_task(3, 30)]
+        default_factory=lambda: [make_task(1, index=10), make_task(2, index=20), make_task(3, index=30)]
     )
     progress: list[ProgressSample] = field(
         default_factory=lambda: [
-            make_progress(5, 0),
-            make_progress(10, 1),
-            make_progress(12, 1, 1),
-            make_progress(30, 3),
+            make_progress(index=5, succeeded=0),
+            make_progress(index=10, succeeded=1),
+            make_progress(index=12, succeeded=1, running=1),
+            make_progress(index=30, succeeded=3),
         ]
     )
     explanations: list[ExplanationSample] = field(
         default_factory=lambda: [
-            make_explanation(3, 9, PENDING, ("t1", "running"), ("t2", "pending")),
-            make_explanation(3, 15, PENDING, ("t2", "running")),
-            make_explanation(3, 25, RUNNING),
-            make_explanation(3, 30, SUCCEEDED),
-            make_explanation(1, 3, PENDING),
+            make_explanation(3, index=9, state=PENDING, t1="running", t2="pending"),
+            make_explanation(3, index=15, state=PENDING, t2="running"),
+            make_explanation(3, index=25, state=RUNNING),
+            make_explanation(3, index=30, state=SUCCEEDED),
+            make_explanation(1, index=3, state=PENDING),
         ]
     )
     # EVENT TASK ATTEMPT TOKEN NANOSECONDS PID
@@ -137,11 +166,28 @@ def test_inaccurate_progress_is_reported(position: int, sample: ProgressSample, 
 @pytest.mark.parametrize(
     ("position", "overrides", "expected"),
     [
-        (0, {"waits_for": (("t1", "running"),)}, "t3 also waits for ['t2']"),
-        (1, {"waits_for": (("t1", "running"), ("t2", "running"))}, "t3 no longer waits for ['t1']"),
-        (1, {"waits_for": (("t2", "succeeded"),)}, "t3 waits for finished tasks"),
-        (1, {"summary": "t3 is about to start"}, "unmet dependencies that the summary omits"),
-        (3, {"index": 29}, "t3 finished at 30"),
+        pytest.param(
+            0, {"waits_for": (("t1", "running"),)}, "t3 also waits for ['t2']", id="dependency omitted"
+        ),
+        pytest.param(
+            1,
+            {"waits_for": (("t1", "running"), ("t2", "running"))},
+            "t3 no longer waits for ['t1']",
+            id="met dependency listed",
+        ),
+        pytest.param(
+            1,
+            {"waits_for": (("t2", "succeeded"),)},
+            "t3 waits for finished tasks",
+            id="finished dependency listed",
+        ),
+        pytest.param(
+            1,
+            {"summary": "t3 is about to start"},
+            "unmet dependencies that the summary omits",
+            id="wrong summary",
+        ),
+        pytest.param(3, {"index": 29}, "t3 finished at 30", id="finished too early"),
     ],
 )
 def test_inaccurate_explanation_is_reported(position: int, overrides: dict[str, Any], expected: str) -> None:
@@ -159,7 +205,7 @@ def test_stale_explanation_is_reported() -> None:
 def test_start_before_dependency_finishes_is_reported() -> None:
     run = RecordedRun()
     t3_start = run.ledger_lines.pop(4)
-    run.ledger_lines.insert(3, t3_start)
+    run.ledger_lines.insert(3, t3_start)  # before the end of t2
     assert_violation(run, "t3 ran before ['t2'] had finished")
 
 
@@ -187,4 +233,4 @@ def test_build_diamonds_connects_consecutive_layers() -> None:
     assert after[:2] == [(), (0,)]
     assert after[WIDTH + 1] == tuple(range(1, WIDTH + 1))
     assert after[WIDTH + 2] == (WIDTH + 1,)
-    assert after[999] == tuple(range(991, 999))
+    assert after[999] == tuple(range(999 - WIDTH, 999))
