@@ -1,4 +1,11 @@
-"""A malicious task record or archive cannot control what the client writes to disk."""
+"""A malicious task record or archive cannot control what the client writes to disk.
+
+Each test has a new cluster, so task ids start at t1. The test plays the worker: ``cluster.finish_task`` reports any
+output files it likes. An output whose name ends in "/" is a directory, sent as a tar archive.
+
+In a path, ``{a}`` is the array value named "a", and ``{}`` is the unnamed value (key "") or else the array index. As in
+GNU parallel, ``{a/}`` is the basename, ``{a//}`` the directory, and ``{a.}`` the value without its extension.
+"""
 
 from __future__ import annotations
 
@@ -74,10 +81,12 @@ def test_array_value_cannot_escape_output_directory(
     Path("out").mkdir()
     Path("out/link").symlink_to(home / "outside")
     for into, values in (
+        # The value contains ".." or is absolute.
         ("out/{}", {"": "../../outside"}),
         ("out/run-{}", {"": "x/../../../outside"}),
         ("{}", {"": str(home / "outside")}),
         ("out/{}", {"": "/a"}),
+        # The path escapes only after concatenation or a modifier.
         (".{}", {"": "."}),
         ("{a}{b}", {"a": ".", "b": "."}),
         ("{a}" + str(home / "outside"), {"a": ""}),
@@ -85,6 +94,7 @@ def test_array_value_cannot_escape_output_directory(
         ("{//}", {"": "../a"}),
         ("{/}", {"": "a/.."}),
         ("out/{}/../..", {"": "."}),
+        # The value selects the symlink.
         ("out/{}", {"": "link"}),
         ("out/{}/deep", {"": "./link/"}),
         ("out/li{}", {"": "nk"}),
@@ -104,9 +114,18 @@ def test_literal_path_prefix_is_trusted(
     Path("link").symlink_to(home / "outside")
 
     task_id = finish_with_files(cluster, {"f": b"1"}, {"a": "/data/../x..y.txt", "b": "~"})
-    for into in ("link/{a/}", "../outside/run-{a/.}", "~/outside/{}", "{b}", "link"):
+    expected_files = {
+        "link/{a/}": "x..y.txt/f",
+        "../outside/run-{a/.}": "run-x..y/f",
+        "~/outside/{}": "0/f",
+        "link": "f",
+    }
+    for into in expected_files:
         assert cli("result", task_id, "--into", into).code == ExitCode.OK
-    assert files_in(home / "outside") == {"x..y.txt/f", "run-x..y/f", "0/f", "f"}
+    assert files_in(home / "outside") == set(expected_files.values())
+
+    # A "~" that comes from a value is not expanded.
+    assert cli("result", task_id, "--into", "{b}").code == ExitCode.OK
     assert Path("~/f").exists()
 
 
@@ -115,35 +134,45 @@ def test_unsafe_or_malformed_archive_is_rejected(
 ) -> None:
     Path("out").mkdir()
     Path("out/link").symlink_to(home / "outside")
-    directory = make_archive({"name": "d", "type": tarfile.DIRTYPE})[: tarfile.BLOCKSIZE]
+    directory_header = make_archive({"name": "d", "type": tarfile.DIRTYPE})[: tarfile.BLOCKSIZE]
     sparse = {"GNU.sparse.map": "0,0", "GNU.sparse.size": str(1 << 30)}
     for files in (
+        # Paths that leave the directory.
         {"link/key": b""},
         {"link/": make_archive("key")},
         {"./": make_archive("link/key")},
         {"./": make_archive({"name": "link/new", "type": tarfile.DIRTYPE})},
         {"a/": make_archive("../b")},
         {"a/": make_archive(str(home / "outside/key"))},
+        # Links and special files.
         {"a/": make_archive({"name": "s", "type": tarfile.SYMTYPE, "linkname": "../../../outside"}, "s/key")},
         {"a/": make_archive({"name": "h", "type": tarfile.LNKTYPE, "linkname": "/etc/passwd"})},
         {"a/": make_archive({"name": "pipe", "type": tarfile.FIFOTYPE})},
+        # Invalid sizes, names and times.
         {"a/": make_archive({"name": "huge", "pax_headers": sparse})},
         {"a/": make_archive({"name": "endless", "size": -1536})},
         {"a/": make_archive({"name": "x", "pax_headers": {"path": "zero\0byte"}})},
         {"a/": make_archive({"name": "d", "type": tarfile.DIRTYPE, "pax_headers": {"mtime": "nan"}})},
+        # Corrupt or truncated archives.
         {"a/": b"not an archive"},
-        {"a/": directory + b"not a header".ljust(tarfile.BLOCKSIZE) + make_archive("lost")},
-        {"a/": directory + make_archive("lost")[:100]},
-        {"a/": directory},
+        {"a/": directory_header + b"not a header".ljust(tarfile.BLOCKSIZE) + make_archive("lost")},
+        {"a/": directory_header + make_archive("lost")[:100]},
+        {"a/": directory_header},  # no end marker
     ):
         result = cli("result", finish_with_files(cluster, files), "--into", "out")
         assert result.code == ExitCode.ERROR, result.err
-        assert "bug" not in result.err
+        assert "bug" not in result.err  # an unhandled exception is reported as a bug in raftctl
         assert not files_in(home), result.err
 
     assert not os.listdir(home / "outside")
 
-    # An archive can neither set special mode bits nor replace a file that the record lists.
+
+@pytest.mark.usefixtures("home")
+def test_archive_cannot_set_special_mode_bits_or_replace_listed_file(
+    cli: CliRunner, cluster: ThreadedCluster
+) -> None:
+    Path("out").mkdir()
+    # "#named" is both an empty file in the archive and an output of its own, which sorts before "./".
     files = {"./": make_archive({"name": "setuid", "mode": 0o6777}, "#named"), "#named": b"announced"}
     assert cli("result", finish_with_files(cluster, files), "--into", "out").code == ExitCode.OK
     mode = Path("out/setuid").stat().st_mode
@@ -160,7 +189,7 @@ def test_sdk_rejects_unsafe_names_and_wrong_sizes(cluster: ThreadedCluster, home
         for name in ("../outside/a", str(home / "a"), "link/a", ".", ""):
             with pytest.raises(UnsafePath):
                 client.download_files(replace(task, output_files={"a": ref, name: ref}), ".")
-        for size_bytes in (0, 4, 6):
+        for size_bytes in (0, ref.size_bytes - 1, ref.size_bytes + 1):
             with pytest.raises(BlobCorrupt):
                 client.download_files(
                     replace(task, output_files={"a": replace(ref, size_bytes=size_bytes)}), "."
@@ -172,9 +201,9 @@ def test_run_fails_on_missing_or_unrequested_outputs(
     cli: CliRunner, cluster: ThreadedCluster, home: Path
 ) -> None:
     command = BackgroundCommand(cli, "run", "--array", "1-3", "--out", "r{}", "train")
-    cluster.finish_task("t1", files={"r1": b"", "r2": b""})
-    cluster.finish_task("t2")
-    cluster.finish_task("t3", files={"r3": b"", "other/": make_archive()})
+    cluster.finish_task("t1", files={"r1": b"", "r2": b""})  # r2 is another task's output
+    cluster.finish_task("t2")  # r2 is missing
+    cluster.finish_task("t3", files={"r3": b"", "other/": make_archive()})  # other/ was not requested
 
     result = command.result()
     assert result.code == ExitCode.NOT_RUN, result.err
@@ -183,6 +212,7 @@ def test_run_fails_on_missing_or_unrequested_outputs(
 
 
 def test_run_trusts_only_user_supplied_paths(cli: CliRunner, cluster: ThreadedCluster, home: Path) -> None:
+    """The user named the symlink ``outside/data``, so it is followed. Only the archive names ``link``."""
     (home / "scratch").mkdir()
     (home / "outside/data").symlink_to(home / "scratch")
     (home / "scratch/link").symlink_to(home / "project")
@@ -202,6 +232,7 @@ def test_path_traversal_is_rejected_on_submission(
     for option in (("--cwd", ".", "--stdout"), ("--cwd", ".", "--stderr"), ("--out", "x", "--into")):
         for mode in (["--dry-run"], []):
             assert "../../notes" in cli("run", *mode, *option, "logs/{s}.log", *argv).err
+        # Allowed: a value that starts the path, a basename, and a ".." that the user wrote.
         for path in ("{s}.log", "logs/{s/}.log", "../logs/{}.log"):
             assert cli("run", "--dry-run", *option, path, *argv).code == ExitCode.OK
 
@@ -259,10 +290,10 @@ def test_download_removes_only_abandoned_partial_files(
 
     killed = subprocess.run([sys.executable, "-c", KILLED_DOWNLOAD], check=False)
     assert killed.returncode == -signal.SIGKILL
-    assert len(files_in(Path()) - user_files) == 2
+    assert len(files_in(Path()) - user_files) == 2  # the partial files of a and d/b
 
     task_id = finish_with_files(cluster, {"a": b"", "d/": make_archive("b")})
-    with replacing(Path("running")):
+    with replacing(Path("running")):  # a concurrent download, whose partial file must survive
         assert cli("result", task_id, "--into", ".").code == ExitCode.OK
     assert files_in(Path()) == user_files | {"a", "d/b", "running"}
 
@@ -285,6 +316,7 @@ def test_symlink_within_the_output_is_followed(
     cluster.finish_task("t1", files=files)
     assert command.result().code == ExitCode.OK
 
+    # `result` follows the symlink too.
     Path("e/v1/new").unlink()
     assert cli("result", "t1", "--into", ".").code == ExitCode.OK
     assert files_in(home) == {"project/e/v1/new"}
@@ -308,6 +340,7 @@ def test_symlink_that_leaves_the_output_is_rejected(
 
 
 def test_symlink_cannot_reach_unrequested_files(cli: CliRunner, cluster: ThreadedCluster, home: Path) -> None:
+    """``e/latest`` matches the requested pattern, but its target ``e/v1`` does not."""
     Path("e/v1").mkdir(parents=True)
     Path("e/latest").symlink_to("v1")
     command = BackgroundCommand(cli, "run", "--array", "1-1", "--out", "e/l*", "train", "{}")

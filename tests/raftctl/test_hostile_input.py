@@ -1,4 +1,8 @@
-"""Every file and request parser either accepts its input or rejects it with a short one-line error."""
+"""Every file and request parser either accepts its input or rejects it with a short one-line error.
+
+``make_readers`` lists the parsers, each with a valid input. The tests mutate that input and pass it to
+``get_rejection``, which fails on any unexpected exception.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,9 @@ from tests.support.sample_archive import BLOB, MANIFEST, STATE, VALID_ARCHIVE, b
 
 MEMBER = join_file.prepare("prod", ["m1:7411"])[0]
 JOIN_TEXT = join_file._encode("m1.join", MEMBER).encode()
-BRACKETS = b"[" * 100_000
+BRACKETS = b"[" * 100_000  # exceeds the recursion limit of JSON and TOML parsers
+WHOLE_INPUT = 1 << 20  # longer than any valid input
+# Fragments that parsers often mishandle: extreme numbers, wrong types, bad encodings, odd paths and deep nesting.
 JUNK = (
     b"",
     b"-1",
@@ -75,8 +81,10 @@ class Reader:
     """A parser and a valid input for it.
 
     Attributes:
+        file: where the parser expects its input, relative to the test directory.
         pack: converts an input to file contents, for example by adding a valid checksum.
         in_node: whether it runs in raftd, where errors need an exit code that prevents a systemd restart.
+        caller_wraps_os_error: whether raftd converts its ``OSError`` to a ``StorageError``, which has such a code.
     """
 
     file: str
@@ -84,14 +92,16 @@ class Reader:
     read: Callable[[Path], object]
     pack: Callable[[bytes], bytes] = bytes
     in_node: bool = False
+    caller_wraps_os_error: bool = False
 
 
-def load_node_settings(joined: Path | None = None, file: Path | None = None) -> config.NodeConfig:
-    member = MEMBER if joined is None else join_file.read(joined, verify=True)
+def load_node_settings(join_path: Path | None = None, file: Path | None = None) -> config.NodeConfig:
+    member = MEMBER if join_path is None else join_file.read(join_path, verify=True)
     return config.load({}, {}, file, member.node_settings(Path("m1.join")), member.nodes_dir)
 
 
 def encode_sample_state() -> bytes:
+    """Return a snapshot with one running and one pending task."""
     world = SchedulerWorld(["n1"])
     world.occupy(world.submit())
     world.submit()
@@ -99,6 +109,7 @@ def encode_sample_state() -> bytes:
 
 
 def add_checksum(data: bytes) -> bytes:
+    """Give valid JSON a correct checksum, so that a mutation reaches field validation."""
     with suppress(ValueError, TypeError, RecursionError):
         return identity.encode_json(json.loads(data))
     return data
@@ -114,6 +125,7 @@ def read_scene(path: Path) -> None:
 
 
 def make_command_reader(*argv: str) -> Callable[[Path], object]:
+    """Return a reader that runs a raftctl command. It prints errors to stderr instead of raising them."""
     return lambda path: run([*argv, str(path)])
 
 
@@ -125,14 +137,16 @@ def data_directory_readers() -> dict[str, Reader]:
             "identity.json",
             store,
             lambda path: identity.read_identity(fs, str(path.parent)),
-            add_checksum,
+            pack=add_checksum,
+            caller_wraps_os_error=True,
             in_node=True,
         ),
         "incarnation": Reader(
             "incarnation.json",
             store,
             lambda path: identity.read_incarnation(fs, str(path.parent), store_id=1),
-            add_checksum,
+            pack=add_checksum,
+            caller_wraps_os_error=True,
             in_node=True,
         ),
         "node key": Reader(
@@ -195,13 +209,13 @@ def make_readers(cluster: ThreadedCluster) -> dict[str, Reader]:
             "b",
             manifest,
             make_command_reader("backup", "--check"),
-            lambda data: build_archive(encode_member("manifest.json", data), STATE),
+            pack=lambda data: build_archive(encode_member("manifest.json", data), STATE),
         ),
         "backup state": Reader(
             "b",
             encode_sample_state(),
             check_restorable,
-            lambda data: build_archive(encode_manifest(MANIFEST), encode_member("state/0", data)),
+            pack=lambda data: build_archive(encode_manifest(MANIFEST), encode_member("state/0", data)),
             in_node=True,
         ),
         "dashboard request": Reader("body", b'["t1", "j2"]', request),
@@ -218,6 +232,7 @@ def make_readers(cluster: ThreadedCluster) -> dict[str, Reader]:
 def readers(
     cluster: ThreadedCluster, join_path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> dict[str, Reader]:
+    """All readers, rooted in ``tmp_path``. The ``join_path`` fixture points commands at the cluster."""
     for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME"):
         monkeypatch.setenv(name, str(tmp_path))
     return make_readers(cluster)
@@ -233,9 +248,9 @@ def get_rejection(reader: Reader, directory: Path, create: Callable[[Path], obje
     except RaftdError as error:
         message = error.message
         prevents_restart = exit_code(error) in (2, 3)  # systemd does not restart after these
-    except OSError as error:  # raftctl prints it as one line, and `DataDirectory` makes it a StorageError
+    except OSError as error:  # raftctl prints it as one line
         message = str(error)
-        prevents_restart = reader.pack is add_checksum
+        prevents_restart = reader.caller_wraps_os_error
     else:
         return ""
     finally:
@@ -266,8 +281,8 @@ def test_valid_inputs_are_accepted(
     length=st.integers(0, 4),
     replacement=st.sampled_from(JUNK) | st.binary(max_size=4),
 )
-@example(offset=0, length=1 << 20, replacement=BRACKETS)
-@example(offset=0, length=1 << 20, replacement=b"a = " + BRACKETS)
+@example(offset=0, length=WHOLE_INPUT, replacement=BRACKETS)
+@example(offset=0, length=WHOLE_INPUT, replacement=b"a = " + BRACKETS)
 def test_mutated_input_causes_at_most_one_line_error(
     readers: dict[str, Reader],
     tmp_path: Path,
@@ -280,7 +295,7 @@ def test_mutated_input_causes_at_most_one_line_error(
         start = offset % len(reader.valid)
         mutated = reader.valid[:start] + replacement + reader.valid[start + length :]
         message = get_rejection(reader, tmp_path, make_writer(reader.pack(mutated)))
-        assert message.isprintable(), name
+        assert message.isprintable(), name  # in particular, it has no newline
         assert "bug in raftctl" not in capsys.readouterr().err, name
 
 
@@ -293,14 +308,18 @@ def test_endless_file_is_rejected(
     # A request is not a file, and submissions and scenes may legitimately come from a pipe.
     for name in readers.keys() - {"dashboard request", "submissions", "scene"}:
         message = get_rejection(readers[name], tmp_path, create)
-        assert message or name in ("pid.json", "node partitions", "backup manifest"), name
+        # These must not hang either, but raise nothing: two ignore a bad file, and the command prints its error.
+        if name not in ("pid.json", "node partitions", "backup manifest"):
+            assert message, name
 
 
 @pytest.mark.parametrize("name", ["node join file", "client join file"])
 def test_corrupt_key_is_detected(readers: dict[str, Reader], tmp_path: Path, name: str) -> None:
     valid = readers[name].valid
     stride = 13  # trying every offset would be slow
-    for offset in range(valid.index(b"-----BEGIN"), len(valid) - 5, stride):
+    pem_start = valid.index(b"-----BEGIN")
+    pem_end = len(valid) - len(b"-----")
+    for offset in range(pem_start, pem_end, stride):
         other_letter = b"z" if valid[offset] < ord("a") else b"A"
         mutated = valid[:offset] + other_letter + valid[offset + 1 :]
         assert "corrupt" in get_rejection(readers[name], tmp_path, make_writer(mutated)), offset
@@ -327,7 +346,7 @@ def make_negative_size_header() -> bytes:
         ((encode_manifest(MANIFEST), STATE, encode_member(BLOB, b"other")), "digest mismatch"),
         ((encode_manifest(MANIFEST), STATE, make_negative_size_header()), ": -1 bytes"),
         ((encode_manifest(replace(MANIFEST, created_at_ms=10**30)), STATE), "created_at_ms"),
-        ((encode_header("manifest.json", 1 << 40),), ": 1099511627776 bytes"),
+        ((encode_header("manifest.json", 1 << 40),), f": {1 << 40} bytes"),
     ],
     ids=["junk", "no state", "wrong blob", "size", "date", "huge"],
 )

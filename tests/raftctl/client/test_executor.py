@@ -1,21 +1,20 @@
-"""`RaftExecutor` honours the ``concurrent.futures`` contract."""
+"""`RaftExecutor` honours the ``concurrent.futures`` contract.
+
+The cluster is named prod and has one node with two slots, so two calls run at a time. The `task_runner` fixture runs
+them on threads in this process, where they can block on `gate`, until a test pauses scheduling.
+"""
 
 from __future__ import annotations
 
 import concurrent.futures
 import gc
 import math
-import os
-import pickle
-import subprocess
-import sys
 import threading
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-import raftctl
 from raftctl.client.executor import RaftExecutor
 from raftctl.client.sync_client import Client
 from raftd.errors.futures import ClusterLost
@@ -28,7 +27,6 @@ from tests.support.terminal import on_terminal
 from tests.support.waiting import wait_until
 
 TIMEOUT_S = 20
-ROOT = Path(__file__).parents[3]
 
 gate = threading.Event()
 
@@ -133,11 +131,6 @@ def test_progress_is_shown_on_a_terminal(
     assert not any(terminal.screen())  # the line is removed at the end
 
 
-def test_dir_lists_only_public_names() -> None:
-    assert dir(raftctl) == sorted(raftctl.__all__)
-    assert all(getattr(raftctl, name) for name in dir(raftctl))
-
-
 def test_executor_options_apply_to_tasks(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     with RaftExecutor(cluster=cluster.endpoints, priority=7, retries=2) as executor:
         executor.submit(square, 3).result(TIMEOUT_S)
@@ -157,7 +150,7 @@ def test_max_workers_limits_submitted_calls(cluster: ThreadedCluster, task_runne
 def test_shutdown_cancels_pending_calls(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     cluster.pause_scheduling()
     for node in cluster.nodes.values():
-        node.failures["Cancel"] = [Failure("no_leader")]  # only the first RPC fails
+        node.failures["Cancel"] = [Failure("no_leader")]  # shutdown must wait for the retry
     executor = RaftExecutor(cluster=cluster.endpoints, max_workers=2)
     futures = [executor.submit(square, n) for n in range(6)]
     wait_until(lambda: len(cluster.tasks) == 2, TIMEOUT_S, "two calls are sent")
@@ -221,6 +214,7 @@ def test_executor_breaks_when_cluster_is_lost(cluster: ThreadedCluster, task_run
         shorten_timeouts(executor._pool._client, unreachable_timeout_s=0.5)
         cluster.stop(*cluster.nodes)
 
+        # The first call fails through its future. After that, `submit` itself raises.
         with pytest.raises(concurrent.futures.BrokenExecutor):
             executor.submit(square, 2).result(60)
         with pytest.raises(ClusterLost):
@@ -232,6 +226,7 @@ def test_executor_breaks_when_cluster_is_lost(cluster: ThreadedCluster, task_run
 
 def test_cancel_on_disconnect_sends_keepalives(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     gate.clear()
+    # A short timeout makes the client send keepalives frequently.
     cluster.nodes["n1"].override_response("KeepAlive", timeout_ms=20)
     rpc_counts = cluster.nodes["n1"].rpc_counts
 
@@ -240,9 +235,11 @@ def test_cancel_on_disconnect_sends_keepalives(cluster: ThreadedCluster, task_ru
     wait_until(lambda: sum(future.running() for future in futures) == 2, TIMEOUT_S, "both slots are busy")
     wait_until(lambda: rpc_counts["KeepAlive"] >= 3, TIMEOUT_S, "several keepalives")
 
-    [client] = {task.client for task in cluster.tasks.values()}
-    assert client
+    # All tasks are tied to the same client.
+    [client_id] = {task.client for task in cluster.tasks.values()}
+    assert client_id
 
+    # Ctrl-C inside the `with` block cancels the calls instead of waiting for them.
     with pytest.raises(KeyboardInterrupt), executor:
         raise KeyboardInterrupt
     wait_until(lambda: rpc_counts["Cancel"] > 0, TIMEOUT_S, "running calls are cancelled, too")
@@ -258,92 +255,5 @@ def test_project_blobs_are_renewed_while_executor_is_open(
         assert executor.submit(square, 2).result(TIMEOUT_S) == 4
         [task] = cluster.tasks.values()
         assert cluster.blobs[task.files["project:/"]]
+        # Recording a blob again renews it, which protects it from garbage collection.
         wait_until(lambda: cluster.rpc_count("BlobRecord") >= 3, TIMEOUT_S, "several renewals")
-
-
-# --- interpreter exit and fork ---------------------------------------------------------------------------------------
-
-
-def run_program(cluster: ThreadedCluster, source: str, *, warnings: str) -> subprocess.CompletedProcess[str]:
-    """Run a program that takes the cluster's pickled endpoints as its argument."""
-    return subprocess.run(
-        [sys.executable, "-W", warnings, "-c", source, pickle.dumps(cluster.endpoints).hex()],
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-    )
-
-
-EXITING_PROGRAM = """
-import atexit, pickle, sys
-
-@atexit.register
-def submit_at_exit():
-    try:
-        executor.submit(abs, -3)
-    except RuntimeError as error:
-        print(error)
-
-from raftctl.client.executor import RaftExecutor
-
-endpoints = pickle.loads(bytes.fromhex(sys.argv[1]))
-executor = RaftExecutor(cluster=endpoints)
-for x in (-1, -2):
-    # print() writes the newline separately, so the output of two threads could interleave.
-    executor.submit(abs, x).add_done_callback(lambda future: sys.stdout.write(str(future.result()) + "\\n"))
-{epilogue}
-"""
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("epilogue", ["", "executor.shutdown(wait=False)", "sys.exit(0)"])
-def test_interpreter_exit_waits_for_submitted_calls(
-    cluster: ThreadedCluster, task_runner: FunctionRunner, epilogue: str
-) -> None:
-    result = run_program(cluster, EXITING_PROGRAM.format(epilogue=epilogue), warnings="error")
-
-    lines = result.stdout.splitlines()
-    assert result.stderr == ""
-    assert sorted(lines[:2]) == ["1", "2"]
-    assert lines[2] == "cannot schedule new futures after interpreter shutdown"
-
-
-FORKING_PROGRAM = """
-import atexit, os, pickle, signal, sys
-atexit.register(os._exit, 3)  # runs last, and skips gRPC's teardown
-from raftd.errors import RaftdError
-from raftctl.client.executor import RaftExecutor
-from raftctl.client.sync_client import Client
-
-endpoints = pickle.loads(bytes.fromhex(sys.argv[1]))
-client = Client(endpoints)
-executor = RaftExecutor(cluster=endpoints)
-changes = client.watch(from_index=1)
-executor.submit(abs, -1)
-next(changes)
-
-child = os.fork()
-if child != 0:
-    _, status = os.waitpid(child, 0)
-    print("exited with", os.waitstatus_to_exitcode(status), flush=True)
-    os._exit(0)  # the call is still in flight
-
-signal.alarm(20)  # in case the child hangs
-for operation in (client.status, lambda: client.call(abs, -1), lambda: executor.submit(abs, -1)):
-    try:
-        operation()
-    except RaftdError as error:
-        print("rejected", flush=True)
-del changes
-client.close()
-executor.shutdown()
-"""
-
-
-def test_client_is_unusable_after_fork(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
-    """The child has none of the client's threads, so it must raise errors instead of hanging."""
-    cluster.pause_scheduling()
-    result = run_program(cluster, FORKING_PROGRAM, warnings="ignore")
-    assert result.stdout == "rejected\n" * 3 + "exited with 3\n", result.stderr

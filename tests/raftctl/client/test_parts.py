@@ -1,4 +1,8 @@
-"""Large calls: shared parts are deduplicated, yet each call gets its own copy."""
+"""Large calls: shared parts are deduplicated, yet each call gets its own copy.
+
+A large pickle is split into *steps*. Each is either inline bytes or the digest of a *part*, which is stored as a blob.
+`stamp` fingerprints a value to detect changes, and reuses the digests of parts that are still in memory.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ from tests.support.waiting import wait_until
 TIMEOUT_S = 20
 
 TABLE = array("q", range(250_000))
-TABLE_BYTES = len(TABLE) * TABLE.itemsize
+TABLE_BYTES = len(TABLE) * TABLE.itemsize  # 2 MB
 
 
 class Model:
@@ -67,14 +71,14 @@ def make_closure() -> Callable[[int], object]:
 @pytest.fixture
 def client(cluster: ThreadedCluster, task_runner: FunctionRunner) -> Iterator[Client]:
     with Client(cluster.endpoints) as client:
-        client.call(len, b"").result(TIMEOUT_S)  # uploads the local modules
+        client.call(len, b"").result(TIMEOUT_S)  # t1 uploads the runtime environment
         yield client
 
 
 def stored_bytes(cluster: ThreadedCluster) -> int:
-    """Return the size of all payloads and blobs, except the local modules."""
-    modules = set(cluster.tasks["t1"].files.values())
-    blobs = (data for digest, data in cluster.blobs.items() if digest not in modules)
+    """Return the size of all payloads and blobs, except the runtime environment that t1 uploaded."""
+    runtime_env = set(cluster.tasks["t1"].files.values())
+    blobs = (data for digest, data in cluster.blobs.items() if digest not in runtime_env)
     payloads = (cluster.spec(task_id).payload for task_id in cluster.tasks)
     return sum(map(len, (*blobs, *payloads)))
 
@@ -120,7 +124,7 @@ def test_each_call_gets_its_own_copy(client: Client) -> None:
         return len(table) + len(TABLE)
 
     results = client.gather(client.map(grow, [TABLE] * 5), timeout=TIMEOUT_S)
-    assert len(set(results)) == 1
+    assert len(set(results)) == 1  # a shared table would grow from call to call
 
 
 def test_mutated_closure_is_uploaded_again(client: Client) -> None:
@@ -169,7 +173,7 @@ def hashed_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def test_shared_arrays_of_equal_size_are_hashed_once(hashed_sizes: list[int]) -> None:
     arrays = np.arange(600_000), -np.arange(600_000)
     calls = [pickle_call(len, args=arrays, kwargs={}) for _ in range(3)]
-    stamp(arrays)
+    stamp(arrays)  # must not hash them again either
     assert hashed_sizes == [values.nbytes for values in arrays]
     assert calls[0].steps == calls[2].steps
 
@@ -189,6 +193,7 @@ def test_one_megabyte_result_needs_no_download(cluster: ThreadedCluster, client:
 def test_single_byte_change_in_shared_array_is_detected(order: Any, position: tuple[int, int]) -> None:
     table = np.zeros((2000, 1000), np.uint8, order)
     first_stamp = stamp(table)
+    # While this call is alive, its parts are candidates for reuse.
     first_call = pickle_call(len, args=(table,), kwargs={})
     assert stamp(table) == first_stamp
 
@@ -211,7 +216,8 @@ def test_single_byte_change_in_shared_array_is_detected(order: Any, position: tu
 )
 def test_large_call_fits_task_limits(argument: list[object]) -> None:
     call = pickle_call(len, args=(argument,), kwargs={})
-    assert len(call.parts) < MAX_FILES // 2 - 20  # future arguments need a second list of parts
+    # Each part is a task file. Future arguments need a second list of parts, and 20 is a margin for other files.
+    assert len(call.parts) < MAX_FILES // 2 - 20
     assert len(call.payload()) <= MAX_PAYLOAD_BYTES
     assert unpickle(call) == (len, (argument,), {})
 

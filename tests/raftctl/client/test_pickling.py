@@ -1,8 +1,13 @@
-"""Caching pickled functions never changes the result of a call."""
+"""Caching pickled functions never changes the result of a call.
+
+`dump_call` reuses the last function's pickle unless something that it captured has changed. Most tests therefore make
+one call to fill the cache, change something, and call again.
+"""
 
 from __future__ import annotations
 
 import math
+import multiprocessing
 import pickle
 import sys
 from collections.abc import Callable
@@ -17,6 +22,7 @@ from raftctl.client import pickling
 from raftctl.client.pickling import dump_call
 from raftd.tasks import pickles
 
+# Globals for the pickled functions to capture.
 factor = 2
 offsets = [1]
 
@@ -118,6 +124,7 @@ def test_changed_default_or_attribute_invalidates_cache() -> None:
 
 
 def test_newly_defined_global_invalidates_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    # `eval` hides the undefined name from the linters.
     read = mark_as_main(eval("lambda: later", globals()))
     with pytest.raises(NameError):
         round_trip(read)
@@ -160,6 +167,7 @@ def test_arguments_round_trip() -> None:
     shared = ["x"]
     for args, kwargs in (
         ((), {}),
+        # Values above 64 KiB, here and below, are written outside the pickle's frames.
         ((1, "args", b"x" * 100_000), {"args": None}),
         ((shared, shared), {"name": {1.5: {2, 3}}}),
         ((len, Point), {}),
@@ -187,6 +195,7 @@ def test_aliasing_of_self_and_argument_is_preserved() -> None:
 
 
 def test_import_invalidates_cache(pickled: list[object]) -> None:
+    """A pickle lists the loaded submodules of the packages that the function uses, so any import may change it."""
     square = mark_as_main(lambda x: x * x)
     dump_call(square, args=(1,), kwargs={})
     with pytest.MonkeyPatch.context() as patch:
@@ -208,6 +217,7 @@ def test_register_pickle_by_value_is_honored(monkeypatch: pytest.MonkeyPatch) ->
     finally:
         cloudpickle.unregister_pickle_by_value(module)
 
+    # Unpickle as a node would, without the module.
     monkeypatch.delitem(sys.modules, module.__name__)
     assert run_pickled(by_value) == 8
     with pytest.raises(ModuleNotFoundError):
@@ -229,3 +239,8 @@ class FrozenError(Exception):
 def test_remote_traceback_becomes_the_cause(error: Exception) -> None:
     data = pickle.dumps((error, "Traceback ..."))
     assert isinstance(pickling.load_error("t3", data).__cause__, pickling.RemoteTraceback)
+
+
+def test_multiprocessing_lock_error_suggests_manager() -> None:
+    with pytest.raises(RuntimeError, match=r"RLock .*Manager"):
+        pickling.dump_call(print, args=(multiprocessing.get_context("fork").RLock(),), kwargs={})

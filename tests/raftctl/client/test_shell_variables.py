@@ -1,4 +1,8 @@
-"""A job array rejects variables that appear to vary between its tasks, but are never set."""
+"""A job array rejects variables that appear to vary between its tasks, but are never set.
+
+raftctl substitutes placeholders such as ``{f}``, but sets neither ``$f`` nor Slurm's array variables. A command like
+``mv {f} $f.new`` would therefore move every file to ``.new``.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,17 @@ from raftd.errors import InvalidRequest
 from raftd.spec.arrays import ArrayRange
 from tests.support import EFFORT
 
+# The array parameters are f, i and a. Their values do not matter.
 ARRAY = ArrayRange.each({"f": ["a.fq"], "i": [1], "a": [1]})
+
+
+def is_accepted(*args: str, **fields: Any) -> bool:
+    """Return whether this command passes validation, by default as a job array over `ARRAY`."""
+    try:
+        encode_submission(Submission("shell", args, **{"array": ARRAY, **fields}))
+    except InvalidRequest:
+        return False
+    return True
 
 
 # Each line reads a variable that nothing sets, named like an array parameter or a Slurm array variable.
@@ -63,6 +77,15 @@ python -c 'print(os.getenv("SLURM_ARRAY_TASK_ID"))'
 """.strip().splitlines()
 
 
+@pytest.mark.parametrize("line", UNSET)
+def test_unset_variable_is_rejected(line: str) -> None:
+    assert not is_accepted("sh", "-c", line)
+
+    # The check applies only to arrays that use placeholders.
+    assert is_accepted("sh", "-c", line, literal_braces=True)
+    assert is_accepted("sh", "-c", line, array=None)
+
+
 # Each line sets such a variable, provides a default, or only appears to read one.
 SET_OR_UNRELATED = r"""
 echo $foo ${f_1} $F $1 $$f f$ $(({i} + 1)) ${names[{i}]} $SLURM_JOB_ID SLURM_ARRAY_TASK_ID
@@ -104,24 +127,10 @@ python -c 'print(os.getenv("SLURM_ARRAY_TASK_ID", 0))'
 """.strip().splitlines()
 
 
-def is_accepted(*args: str, **fields: Any) -> bool:
-    try:
-        encode_submission(Submission("shell", args, **{"array": ARRAY, **fields}))
-    except InvalidRequest:
-        return False
-    return True
-
-
-@pytest.mark.parametrize("line", UNSET)
-def test_unset_variable_is_rejected(line: str) -> None:
-    assert not is_accepted("sh", "-c", line)
-    assert is_accepted("sh", "-c", line, literal_braces=True)
-    assert is_accepted("sh", "-c", line, array=None)
-
-
 @pytest.mark.parametrize("line", SET_OR_UNRELATED)
 def test_other_variables_pass_without_masking_unset_variable(line: str) -> None:
     assert is_accepted("sh", "-c", line)
+    # The parser must not have given up: it still finds an unset variable on the next line.
     assert not is_accepted("sh", "-c", f"{line}\necho $SLURM_ARRAY_TASK_MAX")
 
 
@@ -132,6 +141,7 @@ def test_variable_is_rejected_where_no_shell_expands_it(argument: str) -> None:
 
 
 def test_only_explicit_environment_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A variable in the submitter's environment counts as set only if `inherit_env` matches it."""
     monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "7")
     args = "sh", "-c", "echo $f $SLURM_ARRAY_JOB_ID"
     assert not is_accepted(*args, env={"f": "x"})
@@ -146,10 +156,12 @@ def scripts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=os.pathsep)
     os.mkfifo(tmp_path / "pipe")
     for name, text in {
+        # These read the Slurm variable. outer.sh does so through job.py, and also calls itself.
         "job.sh": "# don't edit\necho >out_$SLURM_ARRAY_TASK_ID",
         "bin/job": "#!/usr/bin/env bash\necho ${SLURM_ARRAY_TASK_ID}",
         "job.py": "index = os.environ.get('SLURM_ARRAY_TASK_ID')",
         "outer.sh": "sh outer.sh\npython job.py",
+        # These mention it only in comments and docstrings.
         "ported.sh": "cat <<END\nit's\nEND\n# was $SLURM_ARRAY_TASK_ID, isn't now\necho $f",
         "ported.py": '"""Replaces $SLURM_ARRAY_TASK_ID."""\n# os.environ["SLURM_ARRAY_TASK_ID"]',
     }.items():
@@ -172,7 +184,7 @@ def scripts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         "sh outer.sh",
         "sh -c '. ./job.sh'",
         "sh -c 'cd bin && ./job'",
-        "sh -c 'SLURM_ARRAY_TASK_ID={}; ./job.sh'",
+        "sh -c 'SLURM_ARRAY_TASK_ID={}; ./job.sh'",  # set, but not exported
     ],
 )
 def test_slurm_variable_in_a_script_must_be_set(scripts: Path, line: str) -> None:
@@ -184,12 +196,12 @@ def test_slurm_variable_in_a_script_must_be_set(scripts: Path, line: str) -> Non
 @pytest.mark.parametrize(
     "line",
     [
-        "wc ./job.sh",
-        "sh ported.sh job.sh",
+        "wc ./job.sh",  # not executed
+        "sh ported.sh job.sh",  # job.sh is only an argument
         "python ported.py",
         "sh missing.sh",
-        "sh pipe",
-        "SLURM_ARRAY_TASK_ID={}; . ./job.sh",
+        "sh pipe",  # reading a FIFO would block
+        "SLURM_ARRAY_TASK_ID={}; . ./job.sh",  # a sourced script sees unexported variables
     ],
 )
 def test_other_scripts_are_accepted(scripts: Path, line: str) -> None:

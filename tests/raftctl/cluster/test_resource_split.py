@@ -1,4 +1,9 @@
-"""Splitting a machine's slots, memory and GPUs among the nodes of a local cluster."""
+"""Splitting a machine's slots, memory and GPUs among the nodes of a local cluster.
+
+A share changes only while its node is down, so a starting node receives only unassigned resources. ``slots=None``
+divides the cores among the nodes, and ``slots=0`` leaves tasks to the workers. `RECORD` has three nodes, whereas the
+`stopped_cluster` fixture has four: n1, n2, n3 and the worker w1.
+"""
 
 import os
 
@@ -86,7 +91,7 @@ def test_members_and_workers_divide_cores_unless_slots_are_given(
 
 def test_restarts_keep_slots_and_claim_those_of_removed_nodes() -> None:
     record = replace(RECORD, options=ClusterOptions(slots=None))
-    split = split_for_new_cluster(Share(slots=16), record)
+    split = split_for_new_cluster(Share(slots=16), record)  # n1 gets 6 slots, n2 and n3 get 5 each
 
     # The first three nodes hold all 16 slots, whichever nodes restart.
     record = record.with_node(make_node("n4"))
@@ -102,10 +107,11 @@ def test_restarts_keep_slots_and_claim_those_of_removed_nodes() -> None:
 @pytest.mark.parametrize("down", [{"n4"}, {"n1", "n4"}])
 def test_replacement_inherits_slots(down: set[str]) -> None:
     record = replace(RECORD, options=ClusterOptions(slots=None))
-    split = split_for_new_cluster(Share(slots=16), record)
+    split = split_for_new_cluster(Share(slots=16), record)  # n1 gets 6 slots, n2 and n3 get 5 each
 
     record = record.with_node(make_node("n4", replaces="n1"))
     split = split_resources(split, record, down=down, starting=["n4"])
+    # Once n1 is removed, a restarting n2 must not find its slots unassigned.
     split = split_resources(split, record.without_node("n1"), down=["n2"], starting=["n2"])
 
     assert {name: share.slots for name, share in split.nodes.items()} == {"n2": 5, "n3": 5, "n4": 6}
@@ -141,14 +147,16 @@ def test_rolling_restart_without_prior_shares_splits_equally() -> None:
 
 @given(st.lists(st.tuples(st.sampled_from(["start", "stop", "remove", "replace"]), st.integers(1, 5))))
 def test_shares_are_stable_and_never_overlap(steps: list[tuple[str, int]]) -> None:
+    """Each step acts on one of n1 to n5. "replace" is like "start", except that a new node replaces n1."""
     record = RECORD
     split = INITIAL_SPLIT
-    running = dict(INITIAL_SPLIT.nodes)
+    running = dict(INITIAL_SPLIT.nodes)  # the share with which each running node started
     for step, number in steps:
         name = f"n{number}"
         if step in ("stop", "remove"):
             running.pop(name, None)
-            record = record.without_node(name) if step == "remove" else record
+            if step == "remove":
+                record = record.without_node(name)
             continue
         if name not in record.names:
             record = record.with_node(make_node(name, replaces="n1" if step == "replace" else ""))
@@ -177,7 +185,7 @@ def test_resources_are_redetected_only_when_no_node_runs(
     monkeypatch.setattr(capacity, "gpus", lambda: ("GPU-a", "GPU-b"))
     process = identify(os.getpid())
     assert process is not None
-    directory.write_process("n1", process)
+    directory.write_process("n1", process)  # this process stands in for n1
     assert gpus() == ["0", "1", "", ""]
 
     directory.resource_split_file.write_text("corrupt")
@@ -189,22 +197,25 @@ def test_resources_are_redetected_only_when_no_node_runs(
     assert gpus() == ["GPU-a", "GPU-b", "", ""]
 
 
+WITH_CONFIG_FILE = ClusterOptions(config="digest")  # any digest makes the cluster read its config file
+
+
 def test_config_file_labels_are_copied_or_split(
     directory: ClusterDirectory, stopped_cluster: ClusterRecord
 ) -> None:
     directory.config_file.write_text('labels = { zone = "a", mem = "8G", gpus = "5,6" }')
-    record = replace(stopped_cluster, options=ClusterOptions(config="digest"))
+    record = replace(stopped_cluster, options=WITH_CONFIG_FILE)
     assert assign_resources(directory, record, record.names)["n2"].labels == {
         "zone": "a",
         "mem": "2048M",  # a quarter of 8G
-        "gpus": "6",
+        "gpus": "6",  # n1 has GPU 5
     }
 
 
 def test_invalid_label_error_names_config_file(
     directory: ClusterDirectory, stopped_cluster: ClusterRecord
 ) -> None:
-    record = replace(stopped_cluster, options=ClusterOptions(config="digest"))
+    record = replace(stopped_cluster, options=WITH_CONFIG_FILE)
     directory.config_file.write_text('labels = { mem = "high" }')
     with pytest.raises(InvalidRequest, match=directory.config_file.name):
         assign_resources(directory, record, record.names)

@@ -1,261 +1,78 @@
-"""``raftctl cluster`` cases that start no raftd: invalid arguments, locks and unrelated processes."""
+"""``raftctl cluster`` cases that start no raftd: invalid arguments, selection, listing and deletion.
+
+The selected cluster is named c. The `stopped_cluster` fixture creates its files in `directory`, for the members n1 to
+n3 and the worker w1. ``raftctl(line, code)`` runs a command and asserts its exit code, by default success.
+"""
 
 import errno
-import fcntl
-import json
-import os
 import shutil
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from raftctl.cluster import backend, ports
 from raftctl.cluster.launcher import Launcher
-from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
-from raftctl.discovery.cluster_record import LEGACY_FORMAT, ClusterRecord
-from raftctl.discovery.locks import lock_cluster, try_lock
-from raftctl.discovery.process import LINUX, ProcessIdentity, identify, is_alive
-from raftd.base.filesystem import RealFileSystem
+from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_record import ClusterRecord
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cli_runner import Raftctl
-from tests.support.old_versions import fingerprint_tree
 from tests.support.read_errors import fail_stat
 
-StartProcess = Callable[..., ProcessIdentity]
 
-IDLE_PROGRAM = """
-import signal
-signal.signal(signal.SIGTERM, signal.SIG_IGN)
-signal.signal(signal.SIGQUIT, signal.SIG_IGN)
-print(flush=True)
-signal.pause()
-"""
-
-
-@pytest.fixture
-def start_process() -> Iterator[StartProcess]:
-    """Yield a function that starts an idle process with the given variables. It ignores SIGTERM and SIGQUIT."""
-    with ExitStack() as stack:
-
-        def spawn(**variables: str) -> ProcessIdentity:
-            argv = [sys.executable, "-S", "-c", IDLE_PROGRAM]
-            process = stack.enter_context(subprocess.Popen(argv, stdout=subprocess.PIPE, env=variables))
-            stack.callback(process.kill)
-            assert process.stdout is not None
-            process.stdout.readline()
-            identity = identify(process.pid)
-            assert identity is not None
-            return identity
-
-        yield spawn
-
-
-def cluster_states(raftctl: Raftctl) -> list[str]:
-    return [row["state"] for row in raftctl("cluster list -o json").json()]
-
-
-def test_invalid_arguments_are_rejected(raftctl: Raftctl, directory: ClusterDirectory) -> None:
-    for arguments in (
-        "-n 0",
-        "--slots -1",
-        "Not_A_Name",
-        "--allow render-tile",
-        "--config /no/such/file",
-        "--log-format x",
-    ):
-        assert raftctl(f"cluster up {arguments}", ExitCode.USAGE).err.startswith("error: ")
-
-    # Invalid options of the other commands.
-    for arguments in ("down c --all", "wait --for rain", "restart --drain", "stop --address 127.0.0.1:1"):
-        assert raftctl(f"cluster {arguments}", ExitCode.USAGE).err.startswith("error: ")
-
-    # Commands that need an existing cluster.
-    for arguments in ("stop", "start", "restart", "info", "wait", "use d"):
-        assert "local cluster" in raftctl(f"cluster {arguments}", ExitCode.NOT_FOUND).err
-
-    # A size in place of the name.
-    output = raftctl("cluster up 5", ExitCode.USAGE).err
-    assert "raftctl cluster up -n 5" in output
-
-    # None of these commands created anything.
+def assert_nothing_was_created(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     assert raftctl("cluster down --all -o json").json() == {"deleted": []}
     assert not directory.has_files()
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "up -n 0",
+        "up --slots -1",
+        "up Not_A_Name",
+        "up --allow render-tile",
+        "up --config /no/such/file",
+        "up --log-format x",
+        "down c --all",
+        "wait --for rain",
+        "restart --drain",
+        "stop --address 127.0.0.1:1",
+    ],
+)
+def test_invalid_arguments_are_rejected(
+    raftctl: Raftctl, directory: ClusterDirectory, arguments: str
+) -> None:
+    assert raftctl(f"cluster {arguments}", ExitCode.USAGE).err.startswith("error: ")
+    assert_nothing_was_created(raftctl, directory)
+
+
+@pytest.mark.parametrize("arguments", ["stop", "start", "restart", "info", "wait", "use d"])
+def test_command_requires_existing_cluster(
+    raftctl: Raftctl, directory: ClusterDirectory, arguments: str
+) -> None:
+    assert "local cluster" in raftctl(f"cluster {arguments}", ExitCode.NOT_FOUND).err
+    assert_nothing_was_created(raftctl, directory)
+
+
+def test_size_in_place_of_name_suggests_option(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+    assert "raftctl cluster up -n 5" in raftctl("cluster up 5", ExitCode.USAGE).err
+    assert_nothing_was_created(raftctl, directory)
 
 
 @pytest.mark.usefixtures("stopped_cluster")
 def test_cluster_is_selected_by_argument_variable_or_use(
     raftctl: Raftctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # An argument overrides the variable.
     monkeypatch.setenv("RAFTCTL_CLUSTER", "d")
     assert raftctl("cluster info c").out.startswith("c  stopped  leader none")
 
+    # `use` saves the choice, but warns that the variable overrides it.
     output = raftctl("cluster use c").out
     assert "RAFTCTL_CLUSTER" in output
 
     monkeypatch.delenv("RAFTCTL_CLUSTER")
     assert raftctl("cluster info -o json").json()["cluster"] == "c"
-
-
-def test_stop_kills_hung_nodes_and_orphans(
-    raftctl: Raftctl,
-    directory: ClusterDirectory,
-    stopped_cluster: ClusterRecord,
-    start_process: StartProcess,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(backend, "STOP_GRACE_S", 0.1)
-    monkeypatch.setattr(backend, "ORPHAN_GRACE_S", 0.1)
-
-    hung_node = start_process()
-    orphan = start_process(**{MARKER_VARIABLE: directory.marker(stopped_cluster, "n2")})
-    bystander = start_process()
-    directory.write_process("n1", hung_node)
-    directory.write_process("n3", replace(bystander, started="0"))  # a reused pid
-    assert cluster_states(raftctl) == ["degraded"]
-    assert raftctl("kill n3").out == "n3: already down\n"
-
-    assert raftctl("cluster stop").out == "c: stopped n1\n"
-    assert not is_alive(hung_node)
-    assert is_alive(orphan) == (not LINUX)  # finding orphans requires /proc
-    assert is_alive(bystander)
-
-
-def test_legacy_cluster_supports_only_list_stop_and_down(
-    raftctl: Raftctl,
-    directory: ClusterDirectory,
-    stopped_cluster: ClusterRecord,
-    start_process: StartProcess,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(backend, "STOP_GRACE_S", 0.1)
-    directory.write(replace(stopped_cluster, format=LEGACY_FORMAT))
-    for path in directory.path.glob("*.join"):
-        path.write_text("join_file = 1")
-    node = start_process()
-    directory.write_process("n1", node)
-    before = fingerprint_tree(directory.path)
-
-    for arguments in ("up", "start", "restart", "info", "recover --force --into old.backup"):
-        assert "0.5.0" in raftctl(f"cluster {arguments}", ExitCode.ERROR).err
-    for arguments in ("status", "node start n2", "node add", "kill n1"):
-        assert "0.5.0" in raftctl(arguments, ExitCode.ERROR).err
-    assert [row["old_version"] for row in raftctl("cluster list -o json").json()] == [True]
-    assert fingerprint_tree(directory.path) == before
-    assert is_alive(node)
-
-    raftctl("cluster stop")
-    assert not is_alive(node)
-    raftctl("cluster down")
-    assert not directory.has_files()
-
-
-def test_copied_cluster_does_not_control_original(
-    raftctl: Raftctl, directory: ClusterDirectory, stopped_cluster: ClusterRecord, start_process: StartProcess
-) -> None:
-    node = start_process(**{MARKER_VARIABLE: directory.marker(stopped_cluster, "n1")})
-    directory.write_process("n1", node)
-    shutil.copytree(directory.path, directory.path.with_name("copy"))
-    assert raftctl("cluster down copy").out == "deleted copy\n"
-    assert is_alive(node)
-
-    directory.path.rename(directory.path.with_name("renamed"))
-    assert raftctl("kill n1 -c renamed").out == "killed n1\n"
-
-
-@pytest.mark.usefixtures("stopped_cluster")
-def test_corrupt_cluster_is_deleted_only_with_purge(
-    raftctl: Raftctl,
-    directory: ClusterDirectory,
-    start_process: StartProcess,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(backend, "STOP_GRACE_S", 0.1)
-    node = start_process()
-    directory.write_process("n1", node)
-    (directory.path / "cluster.json").write_text("{")
-
-    assert cluster_states(raftctl) == ["broken"]
-    for verb in ("up", "down"):
-        assert "raftctl cluster down c --purge" in raftctl(f"cluster {verb}", ExitCode.ERROR).err
-    assert is_alive(node)
-
-    assert raftctl("cluster down --purge").out == "deleted c\n"
-    assert not is_alive(node)
-
-
-def write_pid_file(directory: ClusterDirectory, host: str, started: str) -> None:
-    """Record a process for n1 that is not visible from here."""
-    record = {"pid": os.getpid(), "started": started, "started_at": "", "host": host}
-    (directory.node("n1") / "pid.json").write_text(json.dumps(record))
-
-
-@pytest.mark.usefixtures("stopped_cluster")
-def test_cluster_running_on_another_host_is_read_only(raftctl: Raftctl, directory: ClusterDirectory) -> None:
-    def files() -> dict[Path, bytes]:
-        return {path: path.read_bytes() for path in directory.path.rglob("*") if path.is_file()}
-
-    write_pid_file(directory, host="login1", started="another boot")
-    before = files()
-    assert cluster_states(raftctl) == ["running on login1"]
-    assert "running on login1" in raftctl("cluster info").out
-
-    verbs = ("up", "start", "stop", "restart --slots 2", "down --purge", "down --all", "recover --into b")
-    node_verbs = ("start", "stop", "freeze", "thaw", "kill", "remove", "replace")
-    for line in (
-        *(f"cluster {verb}" for verb in verbs),
-        *(f"node {verb} n1" for verb in node_verbs),
-        "partition --add n1",
-    ):
-        assert "running on login1" in raftctl(line, ExitCode.REJECTED).err, line
-    assert files() == before
-
-    # The hint ends with a shell command that clears the stale state.
-    _, _, command = raftctl("cluster start", ExitCode.REJECTED).err.rpartition(": ")
-    subprocess.run(["sh", "-c", command], check=True)
-    assert cluster_states(raftctl) == ["stopped"]
-
-
-@pytest.mark.usefixtures("stopped_cluster")
-def test_local_node_with_released_lock_is_stopped(raftctl: Raftctl, directory: ClusterDirectory) -> None:
-    identity = identify(os.getpid())
-    assert identity is not None
-    write_pid_file(directory, host=os.uname().nodename, started="before a reboot")
-    assert cluster_states(raftctl) == ["stopped"]
-    if LINUX:
-        write_pid_file(directory, host="container", started=identity.started + "0")
-        assert cluster_states(raftctl) == ["stopped"]
-
-
-@pytest.mark.usefixtures("stopped_cluster")
-def test_locked_data_directory_is_not_used_or_deleted(raftctl: Raftctl, directory: ClusterDirectory) -> None:
-    with open(directory.data("n2") / "lock", "w") as lock:
-        before = sorted(directory.path.rglob("*"))
-        fcntl.flock(lock, fcntl.LOCK_SH)  # as `raftd recover` does
-        assert "n2 cannot be managed" in raftctl("cluster down", ExitCode.REJECTED).err
-
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        assert "n2 cannot be managed" in raftctl("node start n2", ExitCode.REJECTED).err
-        assert sorted(directory.path.rglob("*")) == before
-
-
-def test_lock_probe_does_not_fail_starting_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "lock").touch()
-    with ExitStack() as probe:
-        assert probe.enter_context(try_lock(tmp_path / "lock", fcntl.LOCK_SH))
-        monkeypatch.setattr("time.sleep", lambda _: probe.close())
-        RealFileSystem().lock(str(tmp_path / "lock")).release()
-
-
-@pytest.mark.usefixtures("stopped_cluster")
-def test_lock_timeout_reports_holder_pid(raftctl: Raftctl) -> None:
-    with lock_cluster("c", timeout_s=1):
-        output = raftctl("cluster stop --timeout 100ms", ExitCode.REJECTED).err
-    assert f"cluster 'c' is locked by pid {os.getpid()}" in output
 
 
 @pytest.mark.usefixtures("stopped_cluster")
@@ -282,31 +99,11 @@ def test_interrupted_deletion_can_be_resumed(
     assert not directory.path.exists()
 
 
-def test_port_allocation_avoids_ephemeral_ports(
-    stopped_cluster: ClusterRecord, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    first_ephemeral = 10_500
-    monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", tmp_path / "range")
-    (tmp_path / "range").write_text(f"{first_ephemeral}\t65535\n")
-
-    assert all(10_000 <= port < first_ephemeral for port in ports.find_free_ports(9))
-
-
-def test_port_allocation_avoids_ports_of_stopped_clusters(
-    stopped_cluster: ClusterRecord, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", tmp_path / "range")
-    (tmp_path / "range").write_text("1\t2\n")  # excludes no candidate
-    monkeypatch.setattr(ports, "PORTS", [node.port for node in stopped_cluster.nodes])
-
-    with ports.reserve_ports(count=1, timeout_s=1.0) as (port,):
-        assert port not in ports.PORTS
-
-
 @pytest.mark.usefixtures("stopped_cluster")
 def test_list_shows_clusters_or_creation_hint(raftctl: Raftctl) -> None:
     rows = [line.split() for line in raftctl("cluster list").out.splitlines()]
-    assert ["c", "stopped", "4", "0", "now", "in", "use"] in rows
+    node_count, running_count, created_at = "4", "0", "now"
+    assert ["c", "stopped", node_count, running_count, created_at, "in", "use"] in rows
 
     raftctl("cluster down --purge")
     assert "no local clusters; to create one" in raftctl("cluster list").out
@@ -323,45 +120,10 @@ async def test_wiped_member_keeps_only_name_and_address(
 
 
 @pytest.mark.usefixtures("stopped_cluster")
-@pytest.mark.parametrize(
-    ("old_id", "new_id", "is_shared", "expected"),
-    [
-        pytest.param("a" * 32, "a" * 32, False, "stopped", id="same machine"),
-        pytest.param("a" * 32, "a" * 32, True, "running on old-name", id="shared file system"),
-        pytest.param("a" * 32, "b" * 32, False, "running on old-name", id="other machine"),
-        pytest.param("", "", False, "running on old-name", id="empty id"),
-        pytest.param("uninitialized", "uninitialized", False, "running on old-name", id="placeholder id"),
-    ],
-)
-def test_renamed_host_is_recognized_by_machine_id(
-    raftctl: Raftctl,
-    directory: ClusterDirectory,
-    monkeypatch: pytest.MonkeyPatch,
-    tmp_path: Path,
-    old_id: str,
-    new_id: str,
-    is_shared: bool,
-    expected: str,
-) -> None:
-    id_file = tmp_path / "machine-id"
-    pid_file = directory.node("n1") / "pid.json"
-    monkeypatch.setattr("raftctl.discovery.process._MACHINE_ID_FILE", id_file)
-    monkeypatch.setattr("raftctl.discovery.cluster_files.is_network_device", lambda _: is_shared)
-
-    id_file.write_text(old_id)
-    directory.write_process("n1", ProcessIdentity(os.getpid(), "before a reboot"))
-    pid_file.write_text(json.dumps(json.loads(pid_file.read_text()) | {"host": "old-name"}))
-
-    id_file.write_text(new_id)
-    assert cluster_states(raftctl) == [expected]
-    pid_file.unlink()  # lets the fixture delete the cluster
-
-
-@pytest.mark.usefixtures("stopped_cluster")
 def test_another_users_cluster_is_ignored(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.copytree(directory.path, directory.path.with_name("other"))
     with monkeypatch.context() as patch:
         fail_stat(patch, "other/cluster.json", errno.EACCES)
-        assert cluster_states(raftctl) == ["stopped"]
+        assert [row["state"] for row in raftctl("cluster list -o json").json()] == ["stopped"]  # only c

@@ -1,4 +1,8 @@
-"""``raftctl doctor`` detects each problem and suggests a fix."""
+"""``raftctl doctor`` detects each problem and suggests a fix.
+
+Node faults are simulated by forging fields of a node's ``NodeInfo`` response. The runbook is the table in
+docs/deployment/operations.md, which quotes the doctor's messages for each situation, with numbers masked.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ os.kill(os.getpid(), signal.SIGSTOP)
 
 
 def test_renderer_import_timeout_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "PACKAGE", "json")
+    monkeypatch.setattr(doctor, "PACKAGE", "json")  # always installed, unlike the renderer
     monkeypatch.setattr(doctor, "IMPORT_TIMEOUT_S", 0.0)
     assert "timed out" in doctor._check_renderer().message
 
@@ -88,7 +92,7 @@ FAULTS: dict[str, Callable[[ThreadedCluster], object]] = {
         "NodeInfo", overdue_certificate_expires_at_ms=1_800_000_000_000
     ),
     "upgrade": lambda cluster: cluster.nodes["n2"].override_response("NodeInfo", version="0.0.9"),
-    "restore": cordon_all,
+    "restore": cordon_all,  # a restored cluster starts cordoned
 }
 """How to provoke each runbook situation. Those that need files are tested separately."""
 
@@ -99,43 +103,39 @@ FAULTS: dict[str, Callable[[ThreadedCluster], object]] = {
 def test_findings_match_runbook_messages(cli: CliRunner, cluster: ThreadedCluster, situation: str) -> None:
     FAULTS[situation](cluster)
     messages = {mask_numbers(finding["message"]) for finding in cli("doctor", "-o", "json").json()}
-    assert messages & set(read_runbook()[situation].messages)
+    runbook_messages = read_runbook()[situation].messages
+    assert any(message in messages for message in runbook_messages)
 
 
-@pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.cluster(size=3)
-def test_lost_majority_is_reported(
-    cluster: ThreadedCluster,
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-    tmp_path: Path,
-) -> None:
-    """The stopped nodes count as lost, because the cluster directory has no data for them."""
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+@pytest.fixture
+def _no_machine_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the checks whose findings depend on the machine that runs the tests."""
     monkeypatch.setattr(doctor, "check_machine", lambda: iter(()))
+
+
+@pytest.fixture
+def _majority_down(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Make the cluster the local cluster "default", and stop n2 and n3."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     cluster.register("default")
     cluster.clear_leader()
     cluster.stop("n2", "n3")
 
+
+@pytest.mark.usefixtures("_short_timeouts", "_no_machine_checks", "_majority_down")
+@pytest.mark.cluster(size=3)
+def test_lost_majority_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
+    """The stopped nodes count as lost, because the cluster directory has no data for them."""
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
     findings = json.loads(capsys.readouterr().out)
     [message] = [finding["message"] for finding in findings if finding["code"] == "no_quorum"]
     assert read_runbook()["two-disks-lost"].messages[0] in mask_numbers(message)
 
 
-@pytest.mark.usefixtures("_short_timeouts")
+@pytest.mark.usefixtures("_short_timeouts", "_no_machine_checks", "_majority_down")
 @pytest.mark.cluster(size=3)
-def test_entry_that_crashed_majority_is_reported(
-    cluster: ThreadedCluster,
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-    tmp_path: Path,
-) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr(doctor, "check_machine", lambda: iter(()))
-    cluster.register("default")
-    cluster.clear_leader()
-    cluster.stop("n2", "n3")
+def test_entry_that_crashed_majority_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
+    # Leave what such a crash would: a store, so that the node does not count as lost, and its last error.
     directory = ClusterDirectory("default")
     error = EntryFailed(index=17, cause=ZeroDivisionError("a bug"))
     for name in ("n2", "n3"):
@@ -207,12 +207,13 @@ def test_world_readable_token_is_an_error(
 def test_orphaned_processes_are_reported(
     local_cluster: ClusterDirectory, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """A node's processes carry a marker in their environment. This one matches no existing cluster."""
     program = [sys.executable, "-c", SLEEPING_PROGRAM]
     with subprocess.Popen(
         program, env={**os.environ, MARKER_VARIABLE: "deleted/n1/7"}, stdout=subprocess.PIPE
     ) as orphan:
         assert orphan.stdout is not None
-        orphan.stdout.readline()
+        orphan.stdout.readline()  # wait until it has started
         assert run_doctor(capsys)["orphaned processes: 1"] == ("warning", f"kill {orphan.pid}")
         orphan.kill()
 
@@ -250,39 +251,46 @@ def test_low_disk_space_is_an_error(
     assert severity == "error"
 
 
-@pytest.mark.parametrize("command", ["doctor", "kinds", "version"])
-@pytest.mark.parametrize("source", ["nothing", "flag", "variable", "file"])
-def test_missing_cluster_is_an_error_only_if_selected(
-    command: str, source: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+@pytest.fixture
+def _no_clusters(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    monkeypatch.setattr(doctor, "check_machine", lambda: iter(()))
-    if source == "variable":
-        monkeypatch.setenv("RAFTCTL_CLUSTER", "nope")
-    elif source == "file":
-        config_file().parent.mkdir(parents=True)
-        config_file().write_text('cluster = "nope"')
 
-    exit_code = run([command, "-c", "nope"] if source == "flag" else [command])
-    assert (exit_code == ExitCode.OK) == (source == "nothing")
+
+@pytest.mark.usefixtures("_no_clusters", "_no_machine_checks")
+@pytest.mark.parametrize("command", ["doctor", "kinds", "version"])
+def test_missing_cluster_is_an_error_only_if_selected(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert run([command]) == ExitCode.OK
+    assert run([command, "-c", "nope"]) != ExitCode.OK
+
+    with monkeypatch.context() as patch:
+        patch.setenv("RAFTCTL_CLUSTER", "nope")
+        assert run([command]) != ExitCode.OK
+
+    config_file().parent.mkdir(parents=True, exist_ok=True)
+    config_file().write_text('cluster = "nope"')
+    assert run([command]) != ExitCode.OK
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.parametrize("default_exists", [False, True])
+@pytest.mark.parametrize(
+    "stopped_name", ["default", "archive"], ids=["default is stopped", "default is missing"]
+)
 def test_hint_names_the_running_cluster(
     cluster: ThreadedCluster,
-    default_exists: bool,
+    stopped_name: str,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     cluster.stop("n1")
-    cluster.register("default" if default_exists else "archive", size=1)
+    cluster.register(stopped_name, size=1)
+
+    # "staging" appears to be running, because its pid file names this process.
     identity = identify(os.getpid())
     assert identity is not None
-
     cluster.register("staging", size=1).write_process("n1", identity)
+
     assert run(["status"]) != ExitCode.OK
     assert "raftctl cluster use staging" in capsys.readouterr().err

@@ -1,4 +1,9 @@
-"""How the CLI and SDK handle lost or under-replicated blobs and slow transfers."""
+"""How the CLI and SDK handle lost, unreadable and under-replicated blobs.
+
+The `cluster` fixture has one node, n1, unless a marker sets its size. Tasks (t1, t2, ...) and jobs (j1, j2, ...) are
+numbered in submission order. No program really runs: a task stays pending until the test starts or finishes it.
+Proposing `DropReplicas` removes a node from a blob's locations, so on a single node it loses the blob.
+"""
 
 from __future__ import annotations
 
@@ -14,18 +19,16 @@ from raftctl.client.submission import Submission
 from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.commands import doctor
 from raftd.base.digests import digest_of
-from raftd.base.frame_size import MIN_FRAME_BYTES
 from raftd.errors import ExitCode
-from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import DropReplicas
 from raftd.scheduler.state.model import BlobRecord
 from raftd.spec.records import BlobRef
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.support.waiting import eventually, wait_until
+from tests.support.waiting import eventually
 
-DATA = bytes(1_100_000)  # too large for a pack
+DATA = bytes(1_100_000)  # too large to be packed with other blobs, so it has its own file
 DIGEST = digest_of(DATA)
 DEADLINE_S = 30.0
 
@@ -39,6 +42,7 @@ def _data_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def _no_repairs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the leader from restoring the replicas that a test drops."""
     monkeypatch.setattr("raftd.leader.blob_repair.RepairPass.run", lambda *_: asyncio.sleep(0))
 
 
@@ -50,7 +54,8 @@ def lose_blob(cluster: ThreadedCluster) -> None:
     path.write_bytes(b"x" + DATA[1:])
     record = blobs.directory.record(DIGEST)
     assert record is not None
-    assert cluster.run(blobs.pin_replicas([record]))
+    failures = cluster.run(blobs.pin_replicas([record]))  # pinning verifies the replica
+    assert DIGEST in failures
 
 
 def test_lost_input_is_reported_until_uploaded_again(cli: CliRunner, cluster: ThreadedCluster) -> None:
@@ -83,7 +88,7 @@ def test_unreadable_input_is_not_reported_as_lost(cli: CliRunner, cluster: Threa
     cli("blob", "put", "data.bin")
     path = cluster.blob_path(DIGEST)
     blobs = cluster.nodes["n1"].member.blobs
-    cli("run", "-d", "--delay", "1h", "--in", "data.bin", "true")
+    cli("run", "-d", "--delay", "1h", "--in", "data.bin", "true")  # t1, a pending task that needs the blob
     backup_path = path.rename("moved")
     path.symlink_to(path)  # opening it fails with ELOOP
 
@@ -99,7 +104,7 @@ def test_unreadable_input_is_not_reported_as_lost(cli: CliRunner, cluster: Threa
         assert result.code == ExitCode.UNAVAILABLE
         assert "unreadable" in result.err
 
-    # The cluster recovers once the file is readable again.
+    # The cluster recovers once the file is readable again and its node has verified it.
     backup_path.replace(path)
     cluster.run(blobs.reinstate([BlobRecord(BlobRef(DIGEST, len(DATA)), ("n1",))]))
     assert cli("status", "--check").code == 0
@@ -119,9 +124,11 @@ async def test_only_operators_see_lost_blob_digests(cluster: ThreadedCluster) ->
 def test_under_replicated_blob_is_an_error(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", 0.0)  # doctor would wait for the repair
     cluster.put_blob(b"fully replicated")
-    cluster.propose(DropReplicas("n1", (cluster.put_blob(DATA),)))
+    cluster.put_blob(DATA)
+    cluster.propose(DropReplicas("n1", (DIGEST,)))
+
     assert "error    1 under-replicated blob" in cli("doctor").out
     assert cli("blob", "list", "--under-replicated", "-q").out.split() == [DIGEST]
 
@@ -131,21 +138,29 @@ async def test_health_check_waits_for_ongoing_repair(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", DEADLINE_S)
-    cluster.propose(DropReplicas("n1", (cluster.put_blob(DATA),)))
+    cluster.put_blob(DATA)
+    cluster.propose(DropReplicas("n1", (DIGEST,)))
+
     async with AsyncClient(cluster.endpoints) as client:
         view = await wait_for_repairs(lambda: diagnostics.cluster_view(client))
     assert view.status.under_replicated_blobs == 0
 
 
-@pytest.mark.parametrize("is_file", [False, True])
+@pytest.mark.parametrize(
+    ("result_blob", "output_file", "read_command"),
+    [
+        pytest.param(DATA, b"intact", "result t1", id="result"),
+        pytest.param(None, DATA, "run -d --in t1:out true", id="output file"),
+    ],
+)
 def test_lost_result_is_reported_until_purged(
-    cli: CliRunner, cluster: ThreadedCluster, is_file: bool
+    cli: CliRunner, cluster: ThreadedCluster, result_blob: bytes | None, output_file: bytes, read_command: str
 ) -> None:
     cli("run", "-d", "--out", "out", "true")
-    cluster.finish_task("t1", blob=None if is_file else DATA, files={"out": DATA if is_file else b"intact"})
+    cluster.finish_task("t1", blob=result_blob, files={"out": output_file})
     lose_blob(cluster)
 
-    result = cli("run", "-d", "--in", "t1:out", "true") if is_file else cli("result", "t1")
+    result = cli(*read_command.split())
     assert "is lost" in result.err
     assert "resubmit" in result.err
 
@@ -156,83 +171,30 @@ def test_lost_result_is_reported_until_purged(
 
 @pytest.mark.usefixtures("_no_repairs")
 def test_task_with_lost_payload_cannot_be_retried(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    Path("input").write_bytes(DATA[:20_000])
+    payload = bytes(20_000)  # too large for the log, so the leader stores it as a blob
+    Path("input").write_bytes(payload)
     cli("run", "-d", "--stdin", "input", "false")
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)
-    cluster.propose(DropReplicas("n1", (digest_of(DATA[:20_000]),)))
+    cluster.propose(DropReplicas("n1", (digest_of(payload),)))
     assert "input is lost" in cli("retry", "t1").err
 
 
 @pytest.mark.usefixtures("_no_repairs")
 async def test_lost_runtime_env_is_uploaded_again(cluster: ThreadedCluster) -> None:
-    async def submit_and_lose_blobs(client: AsyncClient, task_count: int) -> None:
+    """The client has uploaded these blobs before, but must not assume that the cluster still has them."""
+
+    async def submit_program_and_call(client: AsyncClient) -> None:
+        expected_count = len(cluster.tasks) + 2
         await client.submit(Submission("shell", ("true",)))
         client.call(len, DATA)
-        await eventually(lambda: len(cluster.tasks) == task_count, DEADLINE_S, "the call is accepted")
-        assert cluster.spec("t1").files
-        cluster.propose(DropReplicas("n1", tuple(cluster.blobs)))
+        await eventually(lambda: len(cluster.tasks) == expected_count, DEADLINE_S, "the call is accepted")
 
-    cluster.register("prod")
+    cluster.register("prod")  # a local cluster's tasks inherit the client's environment
     async with AsyncClient("prod") as client:
-        for task_count in (2, 4):
-            await submit_and_lose_blobs(client, task_count)
+        await submit_program_and_call(client)
+        assert cluster.spec("t1").files, "the environment must be a blob"
+        lost_blobs = cluster.blobs
+        cluster.propose(DropReplicas("n1", tuple(lost_blobs)))
 
-
-async def test_uploads_are_renewed_until_they_are_submitted(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
-    async with AsyncClient(cluster.endpoints) as client:
-        files = await client.upload_files("data.bin")
-        await eventually(lambda: cluster.rpc_count("BlobRecord") >= 3, DEADLINE_S, "renewals")
-        await client.submit(Submission("noop", files=files))
-        assert client._connection.keepalive._renewal_task is not None
-        await eventually(client._connection.keepalive._renewal_task.done, DEADLINE_S, "the renewals stop")
-
-
-async def test_stored_blob_is_renewed_during_slow_upload(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
-
-    def is_renewed() -> bool:
-        return any(request.blob.digest == DIGEST for request in cluster.requests("BlobRecord"))
-
-    async with AsyncClient(cluster.endpoints) as client:
-        uploader = client._connection.blobs
-        await uploader.store({DIGEST: DATA})
-        cluster.nodes["n1"].requests["BlobRecord"].clear()
-
-        # The next upload blocks until the first blob has been renewed.
-        monkeypatch.setattr(
-            uploader, "_put_hashed", lambda *_: eventually(is_renewed, DEADLINE_S, "a renewal")
-        )
-        await uploader.store({DIGEST: DATA, digest_of(b"slow"): b"slow"})
-
-
-def test_explain_shows_result_upload_progress(
-    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    sent_and_total_bytes = (50, 200)
-    monkeypatch.setattr("raftd.blobs.cluster.ClusterBlobs.upload_progress", lambda *_: sent_and_total_bytes)
-    cluster.start_worker("w1")
-    cluster.submit()
-    cluster.start_task("t1", on="w1")
-    # Force a heartbeat, because these nodes rarely send one.
-    cluster.call(cluster.nodes["w1"].serving.executor.attach.on_progress)
-    wait_until(
-        lambda: "storing a result: 25% sent" in cli("task", "explain", "t1").out, DEADLINE_S, "a heartbeat"
-    )
-
-
-async def test_backup_stream_starts_with_small_frames(cluster: ThreadedCluster) -> None:
-    cluster.put_blob(DATA)
-    async with AsyncClient(cluster.endpoints) as client:
-        responses = client._router.download(
-            cluster.nodes["n1"].address,
-            lambda stubs: stubs.backups.Backup,
-            admin_pb2.BackupRequest(),
-            DEADLINE_S,
-        )
-        sizes = [len(response.data) async for response in responses if response.data]
-    assert sizes[0] == MIN_FRAME_BYTES
+        await submit_program_and_call(client)
+        assert cluster.blobs.keys() >= lost_blobs.keys()

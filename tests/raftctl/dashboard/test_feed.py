@@ -1,4 +1,11 @@
-"""The message feed from a cluster to the dashboard."""
+"""The message feed from a cluster to the dashboard.
+
+A subscriber receives a full snapshot, then deltas. The first subscriber starts the feed, so it receives two snapshots:
+an empty one, and another once the feed has loaded the cluster's history. Later subscribers receive one.
+
+The fake subscriber connects on its first read, and reads only inside `read_until` and `wait_for_*`, which fail on
+timeout. Its dictionaries are keyed by task number (1 for t1); ``finished`` counts how often each task was reported.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +24,15 @@ from tests.raftctl.dashboard.fake_subscriber import TIMEOUT_S, open_feed, submit
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually
 
+STARTUP_SNAPSHOTS = 2
+
 
 async def test_newer_jobs_do_not_hide_unfinished_job(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed_module, "MAX_JOBS", 1)
-    cluster.submit(count=2, array=ArrayRange(0, 0))
-    cluster.finish_task("t2")
+    cluster.submit(count=2, array=ArrayRange(0, 0))  # two jobs with one task each
+    cluster.finish_task("t2")  # the newer job
     async with open_feed(cluster) as (_, subscribe):
         subscriber = subscribe()
         await subscriber.read_until(
@@ -46,21 +55,27 @@ async def test_late_subscribers_see_each_event_exactly_once(cluster: ThreadedClu
     async with open_feed(cluster) as (_, subscribe):
         ids = submit(cluster, count=40)
         first = subscribe()
-        await first.wait_for_snapshots(2)
+        await first.wait_for_snapshots(STARTUP_SNAPSHOTS)
 
         subscribers = [first]
-        for position, task_id in enumerate(ids):
-            cluster.finish_task(task_id)
-            if position % 10 == 5:
-                # Subscribe while the latest events are still in flight.
-                await first.wait_for_finished(position - 4)
-                subscribers.append(subscribe())
-                await subscribers[-1].wait_for_snapshots(1)
+        for start in range(0, len(ids), 10):
+            batch = ids[start : start + 10]
+            for task_id in batch[:6]:
+                cluster.finish_task(task_id)
+
+            # Subscribe once the batch's first event has arrived, while the others may still be in flight.
+            await first.wait_for_finished(start + 1)
+            late = subscribe()
+            await late.wait_for_snapshots(1)
+            subscribers.append(late)
+
+            for task_id in batch[6:]:
+                cluster.finish_task(task_id)
 
         for subscriber in subscribers:
             await subscriber.wait_for_finished(len(ids))
             assert subscriber.finished == {int(task_id.removeprefix("t")): 1 for task_id in ids}
-        assert first.snapshot_count == 2
+        assert first.snapshot_count == STARTUP_SNAPSHOTS
         assert [late.snapshot_count for late in subscribers[1:]] == [1, 1, 1, 1]
 
 
@@ -94,7 +109,7 @@ async def test_feed_survives_follower_failure(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
         ids = submit(cluster, count=2)
         subscriber = subscribe()
-        await subscriber.wait_for_snapshots(2)
+        await subscriber.wait_for_snapshots(STARTUP_SNAPSHOTS)
         cluster.finish_task(ids[0])
         await subscriber.wait_for_finished(1)
 
@@ -111,11 +126,12 @@ async def test_feed_fails_over_from_partitioned_follower(
 ) -> None:
     """A partitioned follower responds, but receives no events from the leader."""
     monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 0.3)
+    # n2's watch reports only a leader change, and never advances.
     cluster.nodes["n2"].override_response("Watch", changes=[pb.Event(type="leader")], next_index=0)
     async with open_feed(cluster) as (_, subscribe):
         [task_id] = submit(cluster, count=1)
         subscriber = subscribe()
-        await subscriber.wait_for_snapshots(2)
+        await subscriber.wait_for_snapshots(STARTUP_SNAPSHOTS)
         cluster.finish_task(task_id)
         await subscriber.wait_for_finished(1)
 
@@ -123,10 +139,11 @@ async def test_feed_fails_over_from_partitioned_follower(
 async def test_gap_triggers_new_snapshot(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
         submit(cluster, count=3)
+        # The history claims to end at an early log index, from which the node can no longer serve a watch.
         cluster.nodes["n1"].override_response("ListAttempts", next_index=2)
         cluster.reset_change_feeds()
         subscriber = subscribe()
-        await subscriber.wait_for_snapshots(3)
+        await subscriber.wait_for_snapshots(STARTUP_SNAPSHOTS + 1)
 
 
 async def test_attempts_of_purged_tasks_are_evicted(
@@ -135,16 +152,17 @@ async def test_attempts_of_purged_tasks_are_evicted(
     monkeypatch.setattr(feed_module, "MAX_ATTEMPTS", 3)
     async with open_feed(cluster) as (_, subscribe):
         subscriber = subscribe()
-        await subscriber.wait_for_snapshots(2)
+        await subscriber.wait_for_snapshots(STARTUP_SNAPSHOTS)
         for task_id in submit(cluster, count=3):
             cluster.finish_task(task_id)
         await subscriber.wait_for_finished(3)
 
+        # The fourth attempt exceeds MAX_ATTEMPTS, so the feed reloads the history.
         cluster.propose(Purge(task_ids=(1, 2, 3)))
         cluster.submit()
         cluster.finish_task("t4")
         await subscriber.read_until(
-            lambda: subscriber.snapshot_count == 3 and list(subscriber.finished) == [4],
+            lambda: subscriber.snapshot_count == STARTUP_SNAPSHOTS + 1 and list(subscriber.finished) == [4],
             "a history with one task",
         )
 
@@ -157,9 +175,10 @@ async def test_slow_subscriber_catches_up_from_snapshot(
     async with open_feed(cluster) as (_, subscribe):
         fast = subscribe()
         slow = subscribe()
-        await fast.wait_for_snapshots(2)
+        await fast.wait_for_snapshots(STARTUP_SNAPSHOTS)
         await slow.wait_for_snapshots(1)
 
+        # Only `fast` reads, so the backlog of `slow` overflows.
         for count, task_id in enumerate(submit(cluster, count=10), 1):
             cluster.finish_task(task_id)
             await fast.wait_for_finished(count)
@@ -171,25 +190,31 @@ async def test_slow_subscriber_catches_up_from_snapshot(
 async def test_slow_subscriber_resync_keeps_other_string_tables_intact(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Rows refer to task names through a string table, and each new string is broadcast once.
+
+    A snapshot marks all strings as sent, so the other subscribers must receive the pending ones first.
+    """
     monkeypatch.setattr(feed_module, "MAX_BACKLOG", 2)
     # With this delay, only the slow subscriber's resync flushes the row.
     monkeypatch.setattr(feed_module, "BATCH_DELAY_S", 2 * TIMEOUT_S)
     async with open_feed(cluster) as (_, subscribe):
         fast = subscribe()
         slow = subscribe()
-        await fast.wait_for_snapshots(2)
+        await fast.wait_for_snapshots(STARTUP_SNAPSHOTS)
         await slow.wait_for_snapshots(1)
         [task_id] = submit(cluster, count=1)
         cluster.finish_task(task_id)
 
-        def is_named() -> bool:
-            """Send one more message to both subscribers, unless the row has arrived."""
-            if not fast.names:
-                member = cluster.nodes["n1"].member
-                cluster.call(lambda: member.raft_events.on_peer_exited(store_id=2))
-            return bool(fast.names)
+        member = cluster.nodes["n1"].member
 
-        await fast.read_until(is_named, "the row")
+        def fill_backlog_until_row_arrives() -> bool:
+            if fast.names:
+                return True
+            # Any Raft event will do: it is broadcast immediately, and `slow` does not read it.
+            cluster.call(lambda: member.raft_events.on_peer_exited(store_id=2))
+            return False
+
+        await fast.read_until(fill_backlog_until_row_arrives, "the row")
         assert fast.names == {1: "noop"}
 
 
@@ -218,13 +243,13 @@ async def test_last_known_log_of_stopped_node_is_retained(cluster: ThreadedClust
         log = subscriber.logs["n3"]
         last_index = cluster.index
 
-        terms = [1] + [2] * (last_index - 1)
+        terms = [1] + [2] * (last_index - 1)  # the bootstrap entry, then those of the first leader
         assert log == {
             "node": "n3",
             "terms": terms,
             "last_index": last_index,
             "commit_index": last_index,
-            "last_contact_at_ms": None,
+            "last_contact_at_ms": None,  # set only while a node is unreachable
         }
 
         cluster.stop("n3")

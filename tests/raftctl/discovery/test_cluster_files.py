@@ -1,10 +1,13 @@
-"""Reading and writing local cluster files, and reporting corrupt ones."""
+"""Reading and writing local cluster files, and reporting corrupt ones.
+
+The `directory` fixture is the directory of the local cluster "c", which does not exist yet. `RECORD` describes that
+cluster while it is being created (``complete=False``), with the nodes n1 on port 4001 and n2 on port 4002.
+"""
 
 import errno
 import fcntl
 import json
 import os
-import socket
 import stat
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,7 +15,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftctl.cluster import join_files, ports
+from raftctl.cluster import join_files
 from raftctl.discovery import cluster_files, locks
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import NodeRecord
@@ -39,20 +42,27 @@ def test_unreadable_store_is_not_reported_as_lost(
     directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory.create(COMPLETE)
-    fail_stat(monkeypatch, "identity.json")
+    fail_stat(monkeypatch, "identity.json")  # EIO for the file that shows whether a store exists
     with pytest.raises(OSError, match=os.strerror(errno.EIO)):
         directory.recovery_hint("n1")  # must not suggest replacing the node
 
 
-def test_record_with_invalid_key_or_value_is_rejected(directory: ClusterDirectory) -> None:
+@pytest.mark.parametrize(
+    ("original", "replacement", "message"),
+    [
+        # This must not default to false, because `up` deletes incomplete clusters.
+        pytest.param('"complete"', '"compl3te"', "compl3te", id="misspelled key"),
+        pytest.param("4001", '"text"', "port", id="port is not a number"),
+    ],
+)
+def test_record_with_invalid_key_or_value_is_rejected(
+    directory: ClusterDirectory, original: str, replacement: str, message: str
+) -> None:
     directory.create(COMPLETE)
     file = directory.path / "cluster.json"
-    text = file.read_text()
-    # A misspelled "complete" must not default to false, because `up` deletes incomplete clusters.
-    for original, replacement in (('"complete"', '"compl3te"'), ("4001", '"port"')):
-        file.write_text(text.replace(original, replacement))
-        with pytest.raises(CorruptState, match=replacement.strip('"')):
-            directory.read()
+    file.write_text(file.read_text().replace(original, replacement))
+    with pytest.raises(CorruptState, match=message):
+        directory.read()
 
 
 def bootstrap(directory: ClusterDirectory) -> Sequence[join_file.JoinFile]:
@@ -71,30 +81,31 @@ def test_cluster_files_are_private(directory: ClusterDirectory) -> None:
 def test_endpoints_list_all_nodes_and_hide_token(directory: ClusterDirectory) -> None:
     member_files = bootstrap(directory)
     endpoints = cluster_files.load_endpoints("c")
+    # The addresses come from the record, and only the secrets from the join files.
     assert endpoints.addresses == (("n1", "127.0.0.1:4001"), ("n2", "127.0.0.1:4002"))
     assert endpoints.token == member_files[0].token
     assert endpoints.token not in repr(endpoints)
 
 
 def test_newest_join_file_provides_signing_certificates(directory: ClusterDirectory) -> None:
-    _, second = bootstrap(directory)
-    join_file.write(
-        directory.invitation_file, second.for_invitation("w", "worker", "invited", second.members)
-    )
+    _, n2_file = bootstrap(directory)
+    token = "invited"
+    join_file.write(directory.invitation_file, n2_file.for_invitation("w", "worker", token, n2_file.members))
 
-    # n1 misses a key rotation.
-    os.utime(directory.join_file(RECORD.nodes[0]), (1, 1))
+    # n1 misses a key rotation, so its file is older than n2's.
+    os.utime(directory.join_file(RECORD.node("n1")), times=(1, 1))
     signer = create_signer(cluster_id=1)
     rotated = replace(
-        second, signing_key=signer.key.decode(), signing_certificates=signer.certificate.decode()
+        n2_file, signing_key=signer.key.decode(), signing_certificates=signer.certificate.decode()
     )
-    join_file.write(directory.join_file(RECORD.nodes[1]), rotated, replace=True)
+    join_file.write(directory.join_file(RECORD.node("n2")), rotated, replace=True)
 
     assert cluster_files.load_endpoints("c").certificates == rotated.signing_certificates
 
+    # The workers' invitation receives the new certificates, but no member secrets.
     join_files.refresh_invitation(directory, RECORD)
     invitation = join_file.read(directory.invitation_file)
-    assert invitation.token == "invited"
+    assert invitation.token == token
     assert invitation.signing_key == ""
     assert invitation.signing_certificates == rotated.signing_certificates
 
@@ -200,7 +211,8 @@ def test_mount_point_is_emptied_but_not_deleted(
         real_rmdir(path, **options)
 
     monkeypatch.setattr(os, "rmdir", rmdir)
-    assert directory.remove() == (mounted,)
+    remaining_mounts = directory.remove()
+    assert remaining_mounts == (mounted,)
     assert list(directory.path.rglob("*")) == [directory.node("n1"), mounted]
     assert not directory.has_files()
     assert cluster_files.cluster_names() == ()
@@ -229,7 +241,6 @@ def test_joining_node_is_endpoint_but_not_member(directory: ClusterDirectory) ->
     joining = NodeRecord("n7", "0000000000000007", port=4007, joined=False)
     grown = COMPLETE.with_node(joining)
     assert grown.names == ("n1", "n2", "n7")
-    assert grown.numbers_given == 7
 
     bootstrap(directory)
     directory.write(grown)
@@ -240,35 +251,12 @@ def test_joining_node_is_endpoint_but_not_member(directory: ClusterDirectory) ->
     joined = grown.with_node(replace(joining, joined=True))
     assert [node.name for node in joined.members] == ["n1", "n2", "n7"]
 
-    # The number of a removed node is not reused.
-    replaced = joined.without_node("n7").with_node(NodeRecord("blue", "0000000000000008", port=4008))
+
+def test_number_of_removed_node_is_not_reused() -> None:
+    """`numbers_given` is the highest number that was ever part of a node name such as n7."""
+    grown = COMPLETE.with_node(NodeRecord("n7", "0000000000000007", port=4007, joined=False))
+    assert grown.numbers_given == 7
+
+    replaced = grown.without_node("n7").with_node(NodeRecord("blue", "0000000000000008", port=4008))
     assert replaced.names == ("n1", "n2", "blue")
     assert replaced.numbers_given == 7
-
-
-def test_port_search_fails_without_loopback_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On an IPv6-only machine, no port will ever become available."""
-    monkeypatch.setattr(ports, "HOST", "192.0.2.1")  # reserved for documentation, so no machine has it
-    with pytest.raises(RaftdError, match=r"cannot bind 192\.0\.2\.1"):
-        ports.find_free_ports(1)
-    with pytest.raises(RaftdError, match="cannot bind"):
-        ports.find_port_conflict(21_000)
-
-
-@pytest.mark.parametrize("port_index", [1, 2], ids=["metrics", "connections"])
-def test_port_is_skipped_if_derived_port_is_taken(monkeypatch: pytest.MonkeyPatch, port_index: int) -> None:
-    first, second, third = ports.find_free_ports(3)
-    busy_port = ports.node_ports(first)[port_index]
-    with socket.create_server(("127.0.0.1", busy_port)):
-        assert ports.find_port_conflict(first) == busy_port
-        assert ports.find_port_conflict(second) is None
-        monkeypatch.setattr(ports, "_candidates", lambda: iter([first, second, third]))
-        assert ports.find_free_ports(1, reserved={ports.node_ports(second)[port_index]}) == (third,)
-
-
-def test_port_search_fails_when_range_is_exhausted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ports, "EPHEMERAL_RANGE_FILE", Path(os.devnull, "none"))
-    monkeypatch.setattr(ports, "PORTS", range(21_000, 21_040))
-    monkeypatch.setattr(ports, "FALLBACK_ATTEMPTS", 0)
-    with pytest.raises(RaftdError, match="not enough free ports"):
-        ports.find_free_ports(41)

@@ -1,4 +1,11 @@
-"""The ``status --watch`` screen, rendered from synthetic statuses and changes."""
+"""The ``status --watch`` screen, rendered from synthetic statuses and changes.
+
+``make_view()`` is a cluster of five one-slot voters in term 4, at commit index 1204. n3 leads, and n5 is lost. t17 and
+t18 have run for 4 s on n1 and n2. The status counts seven jobs but lists only two, and one has a time estimate.
+With ``stale=True``, it has no leader and only two voters are up.
+
+The screen is 80x24 unless a test passes a size. ``make_attempt()`` is a 1.5 s attempt on n2.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +25,7 @@ from raftctl.views.pager import Pager
 from raftctl.views.panels import Frame
 from raftctl.views.screen import MIN_LINES, allocate_rows, render_screen
 from raftctl.views.status import Details, render_warnings
-from raftctl.views.style import SafeConsole, to_ascii
+from raftctl.views.style import to_ascii
 from raftctl.views.ui_state import Command, Pane, UiState
 from raftd.base.reasons import ReasonCode
 from raftd.errors import NoLeader
@@ -45,10 +52,12 @@ def render_lines(
 
 
 def view_with(**changes: object) -> ClusterView:
+    """Return the sample view with these status fields replaced."""
     return replace(make_view(), status=replace(make_view().status, **changes))
 
 
 def make_event(index: int, state: str, reason: str = "") -> m.Event:
+    """Return the event at log index ``index``, in which task ``t<index>`` enters this state on n2."""
     event_task = make_task(
         index, m.TaskState(state), make_attempt(outcome=m.AttemptOutcome(state), reason=reason)
     )
@@ -95,7 +104,7 @@ def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
     assert [cell_len(line) for line in lines] == [width] * height
     assert [len(to_ascii(line)) for line in lines] == [width] * height
     assert all(line.isprintable() and to_ascii(line).isascii() for line in lines)
-    if width >= 80:
+    if width >= 80:  # the long worker name must not push the state column off the screen
         assert any("n5" in line and "lost" in line for line in lines[1:])
 
 
@@ -103,28 +112,30 @@ def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
     ("lost_count", "summary"), [(1, "and 58 more: 58 idle"), (9, "and 58 more: 7 lost, 51 idle")]
 )
 def test_members_and_unhealthy_nodes_come_first(lost_count: int, summary: str) -> None:
+    """The panel has room for 7 of the 65 nodes: the five members and two workers."""
+    healths = ["up"] * (60 - lost_count) + ["lost"] * lost_count
     workers = [
-        make_node_row(f"a{number}", role="worker", health="up" if number < 60 - lost_count else "lost")
-        for number in range(60)
+        make_node_row(f"a{number}", role="worker", health=health) for number, health in enumerate(healths)
     ]
+    first_lost = workers[healths.index("lost")]
     cluster = view_with(nodes=(*workers, *make_view().status.nodes))
     cluster = replace(
         cluster, infos={**cluster.infos, **{worker.name: make_node_info(worker.name) for worker in workers}}
     )
     lines = render_lines(cluster)
 
-    *node_rows, summary_row = lines[2:10]
+    *node_rows, summary_row = lines[2:10]  # the Nodes panel
     names = [row.split()[1] for row in node_rows]
     assert names[:5] == ["n1", "n2", "n3", "n4", "n5"]
-    assert f"a{60 - lost_count}" in names
+    assert first_lost.name in names
     assert summary in summary_row
 
 
 def test_hidden_rows_are_counted() -> None:
     running = tuple(replace(make_view().status.executing[0], task_id=f"t{number}") for number in range(17))
     text = "".join(render_lines(view_with(executing=running)))
-    assert "and 12 more" in text
-    assert "and 5 more" in text, "the status has only two of seven jobs"
+    assert "and 12 more" in text  # five of the 17 tasks fit
+    assert "and 5 more" in text  # the status lists two of seven jobs
 
 
 def test_hidden_panels_are_named() -> None:
@@ -140,11 +151,14 @@ def test_owner_column_is_sticky_and_hidden_from_sole_owner() -> None:
     lines = render_lines(
         cluster, details=Details("me", resources={"t17": m.Resources(milli_gpus=2_000)}), history=history
     )
-    assert lines[FIRST_TASK_ROW].split()[1:7] == ["n1", "t17", "4", "s", "ada", "2"]
+    _border, *cells = lines[FIRST_TASK_ROW].split()
+    assert cells[:6] == ["n1", "t17", "4", "s", "ada", "2"]  # node, id, time, owner, GPUs
 
+    # The history remembers the columns, so they stay when the task is gone.
     idle_lines = render_lines(view_with(executing=()), history=history)
     assert idle_lines[EXECUTING_HEADING] == lines[EXECUTING_HEADING]
 
+    # Ada herself sees no owner column, because all tasks are hers.
     owner_lines = render_lines(cluster, details=Details("ada"))
     assert "OWNER" not in owner_lines[EXECUTING_HEADING]
 
@@ -228,23 +242,29 @@ def test_elapsed_time_freezes_while_cluster_is_unreachable() -> None:
 
 def test_sparkline_shows_load_failures_and_outages() -> None:
     history = History()
-    history.record_view(make_view(), NOW)
-    history.record_event(make_event(1, "succeeded"), NOW + 1_000)  # ran between two polls
-    history.record_event(make_event(2, "failed"), NOW + 2_000)
-    history.record_view(view_with(nodes=(make_node_row("n2", slots=2, slots_free=0),)), NOW + 3_000)
-    history.record_view(replace(make_view(), infos={}), NOW + 4_000)
+    history.record_view(make_view(), NOW)  # ▁ idle
+    history.record_event(make_event(1, "succeeded"), NOW + 1_000)  # ▄ one slot was busy between two polls
+    history.record_event(make_event(2, "failed"), NOW + 2_000)  # █ a failure
+    fully_busy = view_with(nodes=(make_node_row("n2", slots=2, slots_free=0),))
+    history.record_view(fully_busy, NOW + 3_000)  # ▆
+    no_responses = replace(make_view(), infos={})
+    history.record_view(no_responses, NOW + 4_000)  # ···· a status stays valid for 4 s
 
+    # One character per second. Seconds without data are blank.
     assert history.render_sparkline("n2", slots=2, seconds=10, now=NOW + 8_000).plain == " ▁▄█▆···· "
 
 
 def test_failures_and_elections_are_pinned_in_log() -> None:
     history = History()
     history.record_view(view_with(term=3), NOW)
-    history.record_view(make_view(), NOW)
+    history.record_view(view_with(term=4), NOW)  # an election
     history.record_event(make_event(1, "failed", "boom"), NOW)
-    for index in range(2, 500):
-        history.record_event(make_event(index, "succeeded" if index < 490 else "running"), NOW)
+    for index in range(2, 490):
+        history.record_event(make_event(index, "succeeded"), NOW)
+    for index in range(490, 500):
+        history.record_event(make_event(index, "running"), NOW)
 
+    # The rows that the pinned lines leave go to the latest Occupy and the latest Vacate.
     lines, _ = history.select_lines(rows=4, now=NOW + 1_000)
     assert [(line.log_index, line.label, line.text) for line in lines] == [
         ("499", "Occupy", "t499 on n2"),
@@ -258,6 +278,7 @@ def test_failures_and_elections_are_pinned_in_log() -> None:
 
 
 def test_finished_tasks_fill_only_the_spare_job_rows() -> None:
+    """The Jobs panel has two rows with up to one job. Jobs come first, then the newest finished tasks."""
     history = History()
     for number in (101, 102, 103):
         history.record_work(replace(make_task(number, m.TaskState.CANCELLED), finished_at_ms=NOW + number))
@@ -283,6 +304,7 @@ def test_unhealthy_nodes_share_one_warning() -> None:
 
 
 def test_lost_attempt_is_described_once() -> None:
+    """Both the outcome and the reason say "lost", so the line omits the reason."""
     lost = replace(
         make_attempt(outcome=m.AttemptOutcome.LOST, reason="node n2 was lost"),
         reason_code=ReasonCode.NODE_LOST,
@@ -309,29 +331,10 @@ def test_slot_counts_have_a_heading() -> None:
     assert "/" in node[column : column + len("BUSY")]
 
 
-@pytest.mark.parametrize("name", ["yellow", "bold yellow", "green", "cyan"])
-def test_colours_contrast_with_black_and_white(name: str) -> None:
-    colour = SafeConsole(color_system="256").get_style(name).color
-    assert colour is not None
-    assert not colour.is_system_defined
-
-    # Relative luminance and contrast ratios as defined by WCAG.
-    red, green, blue = (channel**2.2 for channel in colour.get_truecolor().normalized)
-    luminance = 0.2126 * red + 0.7152 * green + 0.0722 * blue
-    contrast_with_white = 1.05 / (luminance + 0.05)
-    contrast_with_black = (luminance + 0.05) / 0.05
-    assert contrast_with_white > 4
-    assert contrast_with_black > 4
-
-
-@pytest.mark.parametrize(("name", "is_bold"), [("bold yellow", False), ("bold red", True), ("bold", True)])
-def test_pale_colours_are_not_bold_with_16_colours(name: str, is_bold: bool) -> None:
-    assert SafeConsole(color_system="standard").get_style(name).bold is is_bold
-
-
 @pytest.mark.parametrize("size", [(80, 24), (120, 40)])
 def test_selected_row_scrolls_into_view(size: tuple[int, int]) -> None:
     status = make_view().status
+    # 300 tasks with two slots, and thus two rows, each. t299 has run the longest.
     crowded = view_with(
         executing=tuple(
             replace(status.executing[0], task_id=f"t{n // 2}", elapsed_ms=n // 2) for n in range(600)
@@ -345,11 +348,12 @@ def test_selected_row_scrolls_into_view(size: tuple[int, int]) -> None:
     tasks = [row for row in frame.rows if row.kind is Kind.TASK]
     assert tasks[0].id == "t299", "the longest-running task comes first"
 
+    middle_task = tasks[150]
     last_node = frame.rows[len(crowded.status.nodes) - 1]
-    for row in (last_node, tasks[-1], tasks[150], frame.rows[-1]):
+    for row in (last_node, tasks[-1], middle_task, frame.rows[-1]):
         lines = [line.plain for line in render_screen(frame, size, UiState(row))]
         [selected] = [line for line in lines if line.startswith("│>")]
-        assert row.id in selected[2:].split()
+        assert row.id in selected.removeprefix("│>").split()
 
 
 @pytest.mark.parametrize("size", [(50, 8), (80, 24), (120, 40)])

@@ -1,4 +1,9 @@
-"""How ``map`` groups calls into chunks. Calls are plain numbers; the tests simulate the cluster and the clock."""
+"""How ``map`` groups calls into chunks. Calls are plain numbers; the tests simulate the cluster and the clock.
+
+The first `STRIPE_WIDTH` (32) calls are *probes*: they run individually, to measure the function. If it is fast, the
+rest are dealt round-robin into chunks, 32 chunks at a time. The *window* limits the tasks in flight. Until a fast
+call finishes, it doubles every `WINDOW_DOUBLING_S`; ``core.due_s`` is the next such time.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +16,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftctl.client.calls.chunk_core import MAX_CHUNK_SIZE, STRIPE_WIDTH, WINDOW_DOUBLING_S, ChunkCore
+from raftctl.client.calls.chunk_core import (
+    MAX_CHUNK_SIZE,
+    SHORT_CALL_S,
+    STRIPE_WIDTH,
+    WINDOW_DOUBLING_S,
+    ChunkCore,
+)
 from raftd.tasks.chunks import LIMIT_S, SLOW_CALL_S
 from tests.support import EFFORT
 
@@ -27,6 +38,7 @@ class RunningChunk(NamedTuple):
 
 
 def make_core(count: int, max_in_flight: int = 10_000) -> ChunkCore[int]:
+    """Return a core whose complete input is the calls 0 to ``count - 1``."""
     core = ChunkCore[int](max_in_flight)
     core.pending.extend(range(count))
     core.is_flushed = True
@@ -66,6 +78,7 @@ def simulate(
 
         if not running:
             return now_s, tasks
+        # Advance to the next event: the window's timer, or a finished chunk.
         if core.pending and core.due_s < running[0].finishes_at_s:
             now_s = core.due_s
         else:
@@ -75,6 +88,7 @@ def simulate(
 
 def test_fast_calls_share_tasks() -> None:
     _, tasks = simulate([FAST_CALL_S] * 20_000, slots=3)
+    # Apart from the probes and the last round of chunks, all chunks are full.
     assert len(tasks) <= 2 * STRIPE_WIDTH + 20_000 / MAX_CHUNK_SIZE
 
 
@@ -86,7 +100,7 @@ def test_millisecond_calls_need_few_tasks(call_s: float) -> None:
 
 
 def test_slow_calls_are_not_chunked() -> None:
-    _, tasks = simulate([0.021] * 1000, slots=3)
+    _, tasks = simulate([SHORT_CALL_S + 0.001] * 1000, slots=3)
     assert len(tasks) == 1000
 
 
@@ -116,6 +130,7 @@ def test_each_call_runs_once(runs: list[tuple[float, int]], max_in_flight: int) 
 
     executed = [call for task in tasks for call in task]
     assert sorted(executed) == list(range(len(durations_s)))
+    # With one task at a time, they also run in order.
     if max_in_flight == 1:
         assert executed == sorted(executed)
 
@@ -129,16 +144,26 @@ def test_calls_are_sent_individually_until_one_finishes() -> None:
     assert not core.take_chunks(0.99 * WINDOW_DOUBLING_S, may_grow=True)
     assert not core.take_chunks(WINDOW_DOUBLING_S, may_grow=False)
 
-    for _ in range(5):
+    for _ in range(5):  # the window doubles from 32 to 1024
         sent += core.take_chunks(core.due_s, may_grow=True)
     assert sent == [[call] for call in range(1000)]
 
 
-def test_first_chunks_wait_for_probes_and_include_last_calls() -> None:
-    last_calls = range(200, 218)
-    core = make_core(last_calls.stop)
-    for _ in core.take_chunks(now_s=0.0, may_grow=True):
+def test_first_chunks_wait_for_all_probes() -> None:
+    core = make_core(count=218)
+    probes = core.take_chunks(now_s=0.0, may_grow=True)
+    for _ in probes:
         assert not core.take_chunks(now_s=0.0, may_grow=True)
+        core.on_finished(ran_count=1, elapsed_s=FAST_CALL_S)
+    assert core.take_chunks(now_s=0.0, may_grow=True)
+
+
+def test_first_chunks_include_last_calls() -> None:
+    """Later calls are often slower, so their chunks should take the free slots first."""
+    last_calls = range(200, 218)
+    core = make_core(count=last_calls.stop)
+    probes = core.take_chunks(now_s=0.0, may_grow=True)
+    for _ in probes:
         core.on_finished(ran_count=1, elapsed_s=FAST_CALL_S)
 
     first_chunks = core.take_chunks(now_s=0.0, may_grow=True)[: len(last_calls)]
@@ -152,6 +177,7 @@ def test_fast_calls_stay_chunked_while_cluster_is_unresponsive() -> None:
     core.on_finished(ran_count=1, elapsed_s=1.0)  # an outlier caused by machine load
 
     sent: list[list[int]] = []
+    # Nothing else finishes, so the window keeps doubling.
     for _ in range(10):
         sent += core.take_chunks(core.due_s, may_grow=True)
     assert min(map(len, sent)) > 1
@@ -163,6 +189,7 @@ def test_slow_input_is_flushed_after_timeout() -> None:
     assert core.take_chunks(now_s=0.0, may_grow=True) == [[0]]
     core.on_finished(ran_count=1, elapsed_s=FAST_CALL_S)
 
+    # The function has proved fast, so the next call waits for others to fill a chunk.
     core.pending.append(1)
     assert not core.take_chunks(now_s=0.01, may_grow=True)
     assert core.take_chunks(WINDOW_DOUBLING_S, may_grow=True) == [[1]]
@@ -176,6 +203,7 @@ def test_crashed_chunk_is_retried_individually() -> None:
     chunk = sent[-1]
     assert len(chunk) > 1
 
+    # A crashed chunk reports that none of its calls ran.
     core.on_finished(ran_count=0, elapsed_s=0.0, remaining=chunk)
     assert core.take_chunks(WINDOW_DOUBLING_S, may_grow=True) == [[call] for call in chunk]
 
@@ -186,6 +214,7 @@ def test_large_results_cause_bounded_resubmission() -> None:
     max_large_per_chunk = 4
 
     def count_executed(chunk: list[int]) -> int:
+        """Return how many calls run before the chunk reaches its limit on large results."""
         large_positions = [position for position, call in enumerate(chunk, start=1) if call < large_count]
         if len(large_positions) < max_large_per_chunk:
             return len(chunk)
@@ -200,6 +229,6 @@ def test_large_results_cause_bounded_resubmission() -> None:
         sent += chunks
 
     assert not core.pending
-    assert sum(map(len, sent)) < 3 * call_count
+    assert sum(map(len, sent)) < 3 * call_count  # on average, a call is sent fewer than three times
     # The chunk size recovers after the large results.
     assert len(sent) < 2 * large_count / max_large_per_chunk

@@ -1,4 +1,8 @@
-"""Chunked ``RaftExecutor.map`` calls behave like unchunked ones."""
+"""Chunked ``RaftExecutor.map`` calls behave like unchunked ones.
+
+The cluster has one node, n1, with two slots, and numbers its tasks t1, t2, ... The `task_runner` fixture runs them
+on threads in this process until a test pauses scheduling. Calls therefore share this module's globals.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +63,7 @@ def _fixed_chunk_size(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def record_call(x: int) -> int:
+    """Block until the test opens the gate, then record the call."""
     assert gate.wait(TIMEOUT_S)
     recorded_calls.append(x)
     return x
@@ -70,10 +75,17 @@ class FailsToUnpickle:
 
 
 def misbehave(behavior: Any) -> Any:
-    """Exit, return a value that may not survive pickling, or raise KeyError for an unknown behavior."""
-    if behavior == "exit":
-        sys.exit(3)
-    return {"unreadable": FailsToUnpickle(), "lock": threading.Lock(), "fine": 1}[behavior]
+    match behavior:
+        case "fine":
+            return 1
+        case "exit":
+            sys.exit(3)
+        case "return unpicklable":
+            return threading.Lock()
+        case "return unloadable":
+            return FailsToUnpickle()
+        case "raise":
+            raise KeyError(behavior)
 
 
 def run_chunk(function: Any, *calls: tuple[Any, ...]) -> list[Any]:
@@ -111,11 +123,11 @@ def test_per_call_options_disable_chunking(cluster: ThreadedCluster, options: An
 @pytest.mark.usefixtures("_fixed_chunk_size")
 def test_chunked_calls_fail_independently(executor: RaftExecutor) -> None:
     cases: list[tuple[Any, type[BaseException], str]] = [
-        ("missing", KeyError, "in misbehave"),
+        ("raise", KeyError, "in misbehave"),
         ("exit", SystemExit, "in misbehave"),
-        ("lock", TypeError, "cannot pickle"),
-        ("unreadable", errors.DeserializationError, "not a number"),
-        (threading.Lock(), TypeError, ""),
+        ("return unpicklable", TypeError, "cannot pickle"),
+        ("return unloadable", errors.DeserializationError, "not a number"),
+        (threading.Lock(), TypeError, ""),  # the argument itself cannot be pickled
     ]
     for behavior, error_type, cause in cases:
         results = executor.map(misbehave, ["fine", "fine", behavior, "fine"])
@@ -124,6 +136,7 @@ def test_chunked_calls_fail_independently(executor: RaftExecutor) -> None:
             next(results)
         assert cause in str(exc_info.value.__cause__)
         assert "item 2 " in exc_info.value.__notes__[-1]
+        # The remote traceback omits raftd's own frames.
         assert "raftd/tasks" not in str(exc_info.value.__cause__)
 
 
@@ -135,31 +148,35 @@ def test_sys_exit_in_call_is_logged(executor: RaftExecutor, caplog: pytest.LogCa
     assert "item 1 " in message
 
 
-@pytest.mark.parametrize("chunksize", [1, 3])
+@pytest.mark.parametrize(("chunksize", "task_of_item_4"), [(1, "t5"), (3, "t2")])
 @pytest.mark.usefixtures("task_runner")
-def test_error_identifies_item_task_and_node(cluster: ThreadedCluster, chunksize: int) -> None:
+def test_error_identifies_item_task_and_node(
+    cluster: ThreadedCluster, chunksize: int, task_of_item_4: str
+) -> None:
     with RaftExecutor(cluster=cluster.endpoints) as executor, pytest.raises(KeyError) as exc_info:
-        list(executor.map(misbehave, [*["fine"] * 4, "missing", "fine"], chunksize=chunksize))
+        list(executor.map(misbehave, [*["fine"] * 4, "raise", "fine"], chunksize=chunksize))
 
-    task_number = 4 // chunksize + 1
-    exc_info.match(rf"item 4 .* t{task_number} on node \w")
+    exc_info.match(rf"item 4 .* {task_of_item_4} on node \w")
 
 
 @pytest.mark.usefixtures("task_runner")
 def test_explicit_chunk_behaves_as_single_call(cluster: ThreadedCluster) -> None:
     with RaftExecutor(cluster=cluster.endpoints, run_timeout=60) as executor:
-        results = executor.map(misbehave, ["fine", "fine", "fine", "missing"], chunksize=2)
+        results = executor.map(misbehave, ["fine", "fine", "fine", "raise"], chunksize=2)
         assert list(itertools.islice(results, 2)) == [1, 1]
         with pytest.raises(KeyError):
-            next(results)
+            next(results)  # the third call is fine, but it shares a chunk with the fourth
         assert [task.name for task in cluster.tasks.values()] == ["misbehave"] * 2
 
-        # The chunk is one argument, so a future in it counts as nested.
-        with pytest.raises(errors.InvalidArguments, match="a future nested"):
-            next(executor.map(abs, [executor.submit(int)], chunksize=2))
+
+def test_future_in_explicit_chunk_is_rejected(executor: RaftExecutor) -> None:
+    """The chunk is one argument, so a future in it counts as nested."""
+    with pytest.raises(errors.InvalidArguments, match="a future nested"):
+        next(executor.map(abs, [executor.submit(int)], chunksize=2))
 
 
 def test_previously_crashed_chunk_runs_no_calls(task_runner: FunctionRunner) -> None:
+    """Any of its calls may have caused the crash, so the client must resend them individually."""
     current_context().crashes = 1
     assert run_chunk(abs, (-1,)) == []
 
@@ -176,22 +193,25 @@ def test_large_results_are_not_collected_in_one_task(
 ) -> None:
     monkeypatch.setattr(chunks, "RESULTS_BYTES", 150)
     assert list(executor.map(bytes, [100] * 3)) == [bytes(100)] * 3
-    assert len(cluster.tasks) == 2
+    assert len(cluster.tasks) == 2  # the second result exceeds the limit, so the third call is resent
 
 
 @pytest.mark.usefixtures("task_runner")
 @pytest.mark.parametrize("limit", ["LIMIT_S", "SLOW_CALL_S"])
 def test_chunk_stops_at_time_limit(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    def load_counter() -> Any:
+        return partial(next, itertools.count()), (), {}
+
     def run() -> list[int]:
-        no_args = ()
-        outcomes = run_chunk(partial(next, itertools.count()), no_args, no_args, no_args)
+        three_calls = dump_arguments((), by_name=False) * 3
+        outcomes, _elapsed_s = chunks.run_chunk(load_counter, three_calls)
         return [load_value("t1", data) for _, data in outcomes]
 
     monkeypatch.setattr(chunks, "LIMIT_S", TIMEOUT_S)
     monkeypatch.setattr(chunks, "SLOW_CALL_S", TIMEOUT_S)
     assert run() == [0, 0, 0]  # each call gets a fresh copy of the counter
 
-    monkeypatch.setattr(chunks, limit, -1)
+    monkeypatch.setattr(chunks, limit, -1)  # any call exceeds this
     assert run() == [0]
 
 
@@ -215,23 +235,30 @@ def test_chunk_stops_after_call_changes_runtime_env(
 
     outcomes = run_chunk(change, ("nothing",), (changed,), ("nothing",))
 
+    # The third call did not run.
     assert [has_succeeded for has_succeeded, _ in outcomes] == [True, True]
 
 
 @pytest.mark.usefixtures("task_runner")
 def test_forked_child_does_not_continue_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A real fork is unsafe with gRPC threads, so the call only changes the pid that the chunk runner sees."""
+
     def return_as_child(error: Exception | None) -> None:
         child_pid = os.getpid() + 1
-        monkeypatch.setattr(chunks, "os", SimpleNamespace(**vars(os) | {"getpid": lambda: child_pid}))
+        child_os = SimpleNamespace(**vars(os))
+        child_os.getpid = lambda: child_pid
+        monkeypatch.setattr(chunks, "os", child_os)
         if error:
             raise error
 
     def count_executed(error: Exception | None) -> int:
-        monkeypatch.setattr(chunks, "os", os)  # a real fork is unsafe with gRPC threads
+        monkeypatch.setattr(chunks, "os", os)  # start as the parent
         return len(run_chunk(return_as_child, (error,), (error,), (error,)))
 
     monkeypatch.setattr(chunks, "SLOW_CALL_S", TIMEOUT_S)
     assert count_executed(error=None) == 1
+
+    # An exception in the child propagates, instead of becoming the call's outcome.
     with pytest.raises(KeyError):
         count_executed(KeyError())
 
@@ -250,46 +277,61 @@ def test_cancelled_running_chunk_is_not_resubmitted(cluster: ThreadedCluster, ex
     assert len(cluster.tasks) == 1
 
 
-@pytest.mark.parametrize("chunksize", [None, 3])
-@pytest.mark.parametrize("trigger", ["timeout", "shutdown"])
-@pytest.mark.usefixtures("_fixed_chunk_size")
-def test_unstarted_chunks_are_cancelled(
-    cluster: ThreadedCluster, task_runner: FunctionRunner, trigger: str, chunksize: int | None
+with_chunks_of_three = pytest.mark.parametrize(
+    ("chunksize", "running_count"),
+    [pytest.param(None, 3, id="automatic chunk"), pytest.param(3, 1, id="explicit chunk counts as one call")],
+)
+
+
+@with_chunks_of_three
+@pytest.mark.usefixtures("_fixed_chunk_size", "task_runner")
+def test_timeout_cancels_unstarted_chunks(
+    cluster: ThreadedCluster, chunksize: int | None, running_count: int
 ) -> None:
     gate.clear()
     recorded_calls.clear()
     with RaftExecutor(max_workers=1, cluster=cluster.endpoints) as executor:
-        results = executor.map(
-            record_call, range(9), chunksize=chunksize, timeout=0 if trigger == "timeout" else None
-        )
-        running_count = 1 if chunksize else 3  # an explicit chunk counts as one call
+        results = executor.map(record_call, range(9), chunksize=chunksize, timeout=0)
         wait_until(lambda: f" {running_count} running" in repr(executor), TIMEOUT_S, "the first chunk runs")
 
-        if trigger == "timeout":
-            with pytest.raises(TimeoutError):
-                next(results)
-        else:
-            executor.shutdown(wait=False, cancel_futures=True)
+        with pytest.raises(TimeoutError):
+            next(results)
         gate.set()
 
     assert recorded_calls == [0, 1, 2]
-    if trigger == "shutdown":
-        assert list(itertools.islice(results, 3)) == [0, 1, 2]
-        with pytest.raises(concurrent.futures.CancelledError):
-            next(results)
+
+
+@with_chunks_of_three
+@pytest.mark.usefixtures("_fixed_chunk_size", "task_runner")
+def test_shutdown_cancels_unstarted_chunks(
+    cluster: ThreadedCluster, chunksize: int | None, running_count: int
+) -> None:
+    gate.clear()
+    recorded_calls.clear()
+    with RaftExecutor(max_workers=1, cluster=cluster.endpoints) as executor:
+        results = executor.map(record_call, range(9), chunksize=chunksize)
+        wait_until(lambda: f" {running_count} running" in repr(executor), TIMEOUT_S, "the first chunk runs")
+
+        executor.shutdown(wait=False, cancel_futures=True)
+        gate.set()
+
+    assert recorded_calls == [0, 1, 2]
+    assert list(itertools.islice(results, 3)) == [0, 1, 2]
+    with pytest.raises(concurrent.futures.CancelledError):
+        next(results)
 
 
 def test_all_calls_are_submitted_even_if_none_finishes(
     cluster: ThreadedCluster, executor: RaftExecutor
 ) -> None:
     cluster.pause_scheduling()
-    executor.map(abs, range(70))
+    executor.map(abs, range(70))  # the initial window of 32 tasks must double twice
     wait_until(lambda: len(cluster.tasks) == 70, TIMEOUT_S, "each call is a task")
     executor.shutdown(cancel_futures=True)
 
 
 def test_calls_run_even_if_results_are_never_read(executor: RaftExecutor) -> None:
-    executor.map(record_call, range(40))
+    executor.map(record_call, range(40))  # more than the initial window of 32 tasks
     executor.shutdown(wait=False)
     gate.set()
     executor.shutdown()

@@ -1,19 +1,19 @@
-"""Function calls: their tasks, their futures, and cancellation."""
+"""Function calls: the tasks that they create, and their arguments, results and errors.
+
+The cluster has one node, n1, with two slots, and numbers its tasks t1, t2, ... The `task_runner` fixture runs them
+on threads in this process until a test pauses scheduling.
+"""
 
 from __future__ import annotations
 
-import asyncio
 import concurrent.futures
 import re
 import sys
-import threading
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import aclosing
 from functools import partial
 from typing import Any
 
-import grpc
 import pytest
 
 from raftctl.client import pickling
@@ -22,29 +22,15 @@ from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
 from raftd import errors
-from raftd.errors.futures import TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
-from tests.raftctl.harness.clients import make_client
+from tests.raftctl.client.calls.sample_calls import add, fail, wait_until_accepted
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.waiting import wait_until
 
 TIMEOUT_S = 20
-
-
-def add(a: int, b: int) -> int:
-    return a + b
-
-
-def fail(message: str) -> None:
-    raise ValueError(message)
-
-
-def raise_error(error_type: type[BaseException]) -> None:
-    raise error_type
 
 
 class FailsToUnpickle:
@@ -59,10 +45,6 @@ class Unpicklable:
 
     def __reduce__(self) -> Any:
         raise TypeError("cannot be pickled")
-
-
-def wait_until_accepted(future: Future[Any]) -> None:
-    wait_until(lambda: future.task_id, TIMEOUT_S, "the call is accepted")
 
 
 @pytest.fixture
@@ -133,6 +115,7 @@ def test_call_options_apply_to_task(cluster: ThreadedCluster, client: Client) ->
     assert task.name == "urgent"
     assert task.priority == 5
     assert task.retries == 2
+    # A Python task's only argument is the caller's Python version.
     assert list(task.args) == [f"{sys.version_info.major}.{sys.version_info.minor}"]
 
 
@@ -140,8 +123,8 @@ def test_call_options_apply_to_task(cluster: ThreadedCluster, client: Client) ->
     "option",
     [
         {"retries": -1},
-        {"priority": 3_000_000_000},
-        {"name": "\udc80"},
+        {"priority": 3_000_000_000},  # exceeds 32 bits
+        {"name": "\udc80"},  # not valid UTF-8
     ],
     ids=lambda option: next(iter(option)),
 )
@@ -158,7 +141,7 @@ def test_unknown_method_suggests_alternative(client: Client, guess: str, hint: s
 
 
 def test_call_can_depend_on_named_task(client: Client) -> None:
-    first = client.submit(Submission("noop", name="first", delay=3600))
+    first = client.submit(Submission("noop", name="first", delay=3600))  # the delay keeps it unfinished
     future = client.with_options(after="first").call(add, 1, 2)
     assert [dependency.id for dependency in client.task(future).waiting_for] == [first.task_id]
 
@@ -272,6 +255,7 @@ def test_unpickling_failure_raises_deserialization_error(client: Client) -> None
 
 @pytest.mark.cluster(allow=())
 def test_rejection_is_raised_by_future(cluster: ThreadedCluster) -> None:
+    """The cluster allows no task kinds, not even ``python``."""
     with Client(cluster.endpoints) as client, pytest.raises(errors.UnknownKind):
         client.call(add, 1, 2).result(TIMEOUT_S)
 
@@ -283,209 +267,3 @@ def test_task_failure_includes_reason(cluster: ThreadedCluster, client: Client) 
     cluster.finish_task(str(future.task_id), pb.TASK_STATE_FAILED, inline=None, reason="timed out")
     with pytest.raises(errors.TaskFailed, match="t1 failed: timed out"):
         future.result(TIMEOUT_S)
-
-
-def test_calls_are_batched_on_one_stream(cluster: ThreadedCluster, client: Client) -> None:
-    futures = client.map(add, range(100), range(100))
-    assert client.gather(futures, timeout=TIMEOUT_S) == [2 * n for n in range(100)]
-    assert len(cluster.batch_sizes) < 50  # calls that wait for the connection share a request
-    assert cluster.run_stream_count() == 1
-    assert cluster.rpc_count("GetTask") == 0  # nothing is polled
-
-
-# --- waiting ---------------------------------------------------------------------------------------------------------
-
-
-def test_as_completed_yields_every_future(client: Client) -> None:
-    futures = client.map(add, range(20), range(20))
-    assert sorted(future.result() for future in client.as_completed(futures)) == [2 * n for n in range(20)]
-
-
-def test_futures_work_with_stdlib_wait(client: Client) -> None:
-    futures = client.map(add, range(5), range(5))
-    done, not_done = concurrent.futures.wait(futures, TIMEOUT_S)
-    assert done == set(futures)
-    assert not not_done
-    assert set(concurrent.futures.as_completed(futures, TIMEOUT_S)) == set(futures)
-
-
-def test_gather_and_as_completed_time_out(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.pause_scheduling()
-    futures = client.map(add, range(3), range(3))
-    with pytest.raises(errors.WaitTimedOut, match="3 of 3 calls"):
-        client.gather(futures, timeout=0.05)
-    with pytest.raises(errors.WaitTimedOut):
-        list(client.as_completed(futures, timeout=0.05))
-    cluster.resume_scheduling()
-    assert client.gather(futures, timeout=TIMEOUT_S) == [0, 2, 4]
-
-
-def test_gather_raises_or_returns_exceptions(client: Client) -> None:
-    futures: list[Future[Any]] = [client.call(add, 1, 1), client.call(fail, "a"), client.call(add, 2, 2)]
-
-    first, error, last = client.gather(futures, return_exceptions=True, timeout=TIMEOUT_S)
-    assert first == 2
-    assert str(error) == "a"
-    assert last == 4
-
-    with pytest.raises(ValueError, match="a"):
-        client.gather(futures)
-
-
-@pytest.mark.parametrize("error_type", [SystemExit, KeyboardInterrupt])
-def test_base_exception_in_call_does_not_stop_client(client: Client, error_type: type[BaseException]) -> None:
-    with pytest.raises(error_type):
-        client.gather([client.call(raise_error, error_type)], timeout=TIMEOUT_S)
-    assert client.call(add, 1, 2).result(TIMEOUT_S) == 3
-
-
-async def test_awaited_stop_iteration_becomes_runtime_error(
-    cluster: ThreadedCluster, task_runner: FunctionRunner
-) -> None:
-    async with make_client(cluster) as client:
-        async with asyncio.timeout(TIMEOUT_S):
-            with pytest.raises(RuntimeError, match="StopIteration"):
-                await client.call(next, iter(()))
-
-
-async def test_cancelling_await_cancels_call(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
-    cluster.pause_scheduling()
-    async with make_client(cluster) as client:
-        future = client.call(add, 1, 2)
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0.01):
-                await future
-        assert future.cancelled()
-        with pytest.raises(asyncio.CancelledError):
-            await future
-
-
-async def test_future_is_awaitable(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
-    async with make_client(cluster) as client:
-        assert await client.call(add, 1, 2) == 3
-
-        futures = client.map(add, range(5), range(5))
-        assert await client.gather(futures) == [0, 2, 4, 6, 8]
-
-        async with aclosing(client.as_completed(client.map(add, range(5), range(5)))) as finished:
-            assert sorted([future.result() async for future in finished]) == [0, 2, 4, 6, 8]
-
-        with pytest.raises(ValueError, match="no"):
-            await client.call(fail, "no")
-
-
-async def test_blocking_on_client_event_loop_is_rejected(
-    cluster: ThreadedCluster, task_runner: FunctionRunner
-) -> None:
-    async with make_client(cluster) as client:
-        future = client.call(add, 1, 2)
-        with pytest.raises(RuntimeError, match="await the future"):
-            future.result()
-        assert await future == 3
-        assert future.result() == 3
-
-
-def test_callback_can_use_client(client: Client) -> None:
-    succeeded_counts: list[int] = []
-    called = threading.Event()
-
-    def callback(future: concurrent.futures.Future[int]) -> None:
-        succeeded_counts.append(client.status().succeeded)
-        called.set()
-
-    client.call(add, 1, 2).add_done_callback(callback)
-    assert called.wait(TIMEOUT_S)
-    assert succeeded_counts == [1]
-
-
-def test_system_exit_in_callback_does_not_stop_client(client: Client) -> None:
-    def callback(future: concurrent.futures.Future[int]) -> None:
-        raise SystemExit
-
-    client.call(add, 1, 2).add_done_callback(callback)
-    assert client.call(add, 3, 4).result(TIMEOUT_S) == 7
-    assert client.call(add, 5, 6).result(TIMEOUT_S) == 11
-
-
-# --- cancelling ------------------------------------------------------------------------------------------------------
-
-
-def test_cancelling_pending_call_cancels_its_task(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.pause_scheduling()
-    future = client.call(add, 1, 2)
-    wait_until_accepted(future)
-
-    assert future.cancel()
-    assert future.cancelled()
-    done, _ = concurrent.futures.wait([future], TIMEOUT_S)
-    assert done == {future}
-    wait_until(
-        lambda: cluster.tasks["t1"].state == pb.TASK_STATE_CANCELLED, TIMEOUT_S, "the task is cancelled"
-    )
-
-
-def test_in_flight_call_is_cancelled_once_accepted(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.pause_scheduling()
-    cluster.fail_rpcs("Submit", Failure("no_leader"))
-    future = client.call(add, 1, 2)
-    wait_until(lambda: cluster.rpc_count("Submit"), TIMEOUT_S, "the Submit RPC")
-
-    assert future.cancel()
-    cluster.fail_rpcs("Submit", None)
-    wait_until(
-        lambda: [task.state for task in cluster.tasks.values()] == [pb.TASK_STATE_CANCELLED],
-        TIMEOUT_S,
-        "the task is cancelled",
-    )
-
-
-def test_close_waits_for_in_flight_cancellation(
-    cluster: ThreadedCluster, task_runner: FunctionRunner
-) -> None:
-    cluster.pause_scheduling()
-    lost_response = Failure("outcome_unknown", status=grpc.StatusCode.ABORTED, after_applying=True)
-    cluster.fail_rpcs("Submit", lost_response)
-    with Client(cluster.endpoints) as client:
-        future = client.call(add, 1, 2)
-        wait_until(lambda: cluster.tasks, TIMEOUT_S, "the task exists")
-        assert future.cancel()
-        cluster.fail_rpcs("Submit", None)
-    assert cluster.tasks["t1"].state == pb.TASK_STATE_CANCELLED
-
-
-def test_running_call_requires_client_cancel(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.pause_scheduling()
-    future = client.call(add, 1, 2)
-    wait_until_accepted(future)
-    cluster.start_task("t1")
-    wait_until(future.running, TIMEOUT_S, "the call runs")
-
-    assert not future.cancel()
-    assert [affected.id for affected in client.cancel(future)] == ["t1"]
-    with pytest.raises(concurrent.futures.CancelledError) as exc_info:
-        future.result(TIMEOUT_S)
-    assert isinstance(exc_info.value, TaskCancelled)
-
-
-def test_cancelling_task_cancels_its_future(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.pause_scheduling()
-    future = client.call(add, 1, 2)
-    wait_until_accepted(future)
-    client.cancel("t1")
-    with pytest.raises(concurrent.futures.CancelledError):
-        future.result(TIMEOUT_S)
-    assert future.cancelled()
-
-
-def test_cancel_accepts_futures_and_ids(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.pause_scheduling()
-    cluster.fail_rpcs("Run", Failure("no_leader"))  # so that the next call stays unsent until it is cancelled
-    unsent = client.call(add, 1, 2)
-
-    cancelled, missing = client.cancel(unsent, "t9", missing_ok=True)
-
-    assert cancelled.id == ""
-    assert str(cancelled.state) == "cancelled"
-    assert cancelled.count == 1
-    assert isinstance(missing.error, errors.TaskNotFound)
-    assert unsent.cancelled()

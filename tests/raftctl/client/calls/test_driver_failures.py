@@ -1,22 +1,25 @@
-"""Function calls during node failures, outages and client shutdown."""
+"""Function calls during node failures, outages and client shutdown.
+
+The client sends calls and receives results on one ``Run`` stream, initially to the leader n1. Each batch on it counts
+as a ``Submit`` RPC. The `task_runner` fixture runs tasks in this process until a test pauses scheduling.
+
+Faults are keyed by RPC method: each entry in a node's ``failures`` fails one RPC, ``persistent_failures`` and
+``fail_rpcs`` fail every RPC, and ``hangs`` withholds responses. `shorten_timeouts` also cuts the request timeout to
+0.1 s, so tests call it only once the client has connected.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import threading
 from collections.abc import Iterator
-from typing import Any
 from unittest.mock import Mock
 
 import grpc
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls import blob_store
 from raftctl.client.calls import core as call_core
-from raftctl.client.calls import run_stream as client_stream
-from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import encode_submission
 from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
@@ -26,6 +29,7 @@ from raftd.errors.futures import ClusterLost
 from raftd.pb import scheduler_pb2 as pb
 from raftd.services.scheduler import run_stream
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
+from tests.raftctl.client.calls.sample_calls import add, wait_until_accepted
 from tests.raftctl.harness.clients import make_client, shorten_timeouts
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
@@ -33,14 +37,6 @@ from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.waiting import eventually, wait_until
 
 TIMEOUT_S = 20
-
-
-def add(a: int, b: int) -> int:
-    return a + b
-
-
-def wait_until_accepted(future: Future[Any]) -> None:
-    wait_until(lambda: future.task_id, TIMEOUT_S, "the call is accepted")
 
 
 @pytest.fixture
@@ -71,7 +67,7 @@ def test_missed_results_are_fetched_from_new_leader(cluster: ThreadedCluster, cl
     futures = client.map(add, range(5), range(5))
     wait_until(lambda: all(future.task_id for future in futures), TIMEOUT_S, "all calls are accepted")
 
-    cluster.nodes["n1"].hangs.add("Run")
+    cluster.nodes["n1"].hangs.add("Run")  # the results never reach the client
     cluster.resume_scheduling()
     wait_until(
         lambda: all(task.state == pb.TASK_STATE_SUCCEEDED for task in cluster.tasks.values()),
@@ -90,7 +86,7 @@ def test_resubmission_after_lost_reply_is_deduplicated(cluster: ThreadedCluster,
     first = client.call(add, 1, 1)
     wait_until_accepted(first)
 
-    cluster.nodes["n1"].hangs.add("Run")
+    cluster.nodes["n1"].hangs.add("Run")  # the open stream still receives calls, but sends no replies
     second = client.call(add, 2, 2)
     wait_until(lambda: len(cluster.tasks) == 2, TIMEOUT_S, "the second call is accepted")
 
@@ -135,7 +131,7 @@ def test_calls_survive_short_outage(cluster: ThreadedCluster, task_runner: Funct
 
 
 @pytest.mark.usefixtures("_short_timeouts")
-@pytest.mark.parametrize("sent", [True, False])
+@pytest.mark.parametrize("sent", [True, False], ids=["called before outage", "called during outage"])
 def test_futures_fail_after_unreachable_timeout(
     cluster: ThreadedCluster, task_runner: FunctionRunner, *, sent: bool
 ) -> None:
@@ -150,6 +146,8 @@ def test_futures_fail_after_unreachable_timeout(
             future = client.call(add, 1, 2)
         with pytest.raises(ClusterLost):
             future.result(TIMEOUT_S)
+
+        # Later calls fail too. `ClusterLost` is a `BrokenExecutor`.
         with pytest.raises(concurrent.futures.BrokenExecutor):
             client.call(add, 1, 2).result(TIMEOUT_S)
 
@@ -196,6 +194,7 @@ def test_download_progress_resets_unreachable_timeout(
 ) -> None:
     """A download that is interrupted and outlasts `unreachable_timeout` still succeeds."""
     node = cluster.nodes["n1"]
+    # An attempt takes 9 frames of 0.1 s, which exceeds `timeout`. The first fails after its last frame.
     size = 9 * FRAME_BYTES
     node.delays_s["BlobGet"] = 0.1
     node.failures["BlobGet"] = [Failure("unavailable", after_applying=True)]
@@ -229,19 +228,6 @@ def test_large_call_fails_when_disks_are_full(cluster: ThreadedCluster) -> None:
     assert isinstance(error, errors.DiskFull)
 
 
-def test_concurrent_uploads_are_limited(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
-    with Client(cluster.endpoints) as client:
-        # The first call also uploads the runtime environment, which must not be counted below.
-        client.call(len, b"").result(TIMEOUT_S)
-        expected = cluster.rpc_count("BlobPut") + blob_store.MAX_CONCURRENT_TRANSFERS
-
-        cluster.nodes["n1"].hangs.add("BlobPut")
-        client.map(len, [bytes([n]) * (MAX_PAYLOAD_BYTES + 1) for n in range(20)])
-        wait_until(lambda: cluster.rpc_count("BlobPut") >= expected, TIMEOUT_S, "the uploads start")
-        assert client.status().leader == "n1"  # a round trip lets excess uploads start
-        assert cluster.rpc_count("BlobPut") == expected
-
-
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.parametrize("method", ["Run", "Submit"])
 def test_failed_calls_are_not_sent_after_recovery(
@@ -253,12 +239,13 @@ def test_failed_calls_are_not_sent_after_recovery(
             client.gather(client.map(add, range(3), range(3)), timeout=TIMEOUT_S)
 
         cluster.fail_rpcs(method, None)
+        # Lift the short timeouts, so that the next call succeeds even on a busy machine.
         driver = client._connection.driver
         driver._sender.timeout_s = TIMEOUT_S
         driver._unreachable_timeout_s = TIMEOUT_S
         assert client.call(add, 1, 2).result(TIMEOUT_S) == 3
         wait_until(lambda: not driver.pending_count, TIMEOUT_S, "no transfers are in progress")
-        assert len(cluster.tasks) == 1
+        assert len(cluster.tasks) == 1  # only the last call
 
 
 def test_calls_fail_if_stream_is_rejected(cluster: ThreadedCluster, client: Client) -> None:
@@ -268,8 +255,10 @@ def test_calls_fail_if_stream_is_rejected(cluster: ThreadedCluster, client: Clie
 
 
 def test_failed_call_is_not_resent_with_next_call(cluster: ThreadedCluster, client: Client) -> None:
-    cluster.nodes["n1"].failures["Run"] = [Failure("error", status=grpc.StatusCode.INTERNAL)]
-    with pytest.raises(errors.RaftdError, match="scripted"):
+    cluster.nodes["n1"].failures["Run"] = [
+        Failure("error", "injected error", status=grpc.StatusCode.INTERNAL)
+    ]
+    with pytest.raises(errors.RaftdError, match="injected error"):
         client.call(add, 1, 2).result(TIMEOUT_S)
     assert client.call(add, 3, 4).result(TIMEOUT_S) == 7
     wait_until(lambda: not client._connection.driver.pending_count, TIMEOUT_S, "no transfers are in progress")
@@ -302,7 +291,7 @@ def test_close_during_upload_reports_call_may_not_run(
 def test_close_during_download_fails_call(cluster: ThreadedCluster, task_runner: FunctionRunner) -> None:
     cluster.nodes["n1"].hangs.add("BlobGet")
     with Client(cluster.endpoints) as client:
-        future = client.call(bytes, 5 * FRAME_BYTES)
+        future = client.call(bytes, 5 * FRAME_BYTES)  # too large to arrive on the stream
         wait_until(lambda: cluster.rpc_count("BlobGet"), TIMEOUT_S, "the download starts")
     with pytest.raises(errors.ClientClosed):
         future.result(TIMEOUT_S)
@@ -312,6 +301,7 @@ def test_close_during_download_fails_call(cluster: ThreadedCluster, task_runner:
 async def test_background_exception_fails_pending_calls(
     cluster: ThreadedCluster, task_runner: FunctionRunner, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
+    """A bug in the client's state machine fails the call instead of hanging it, and the client recovers."""
     async with make_client(cluster) as client, asyncio.timeout(TIMEOUT_S):
         assert await client.call(add, 1, 2) == 3
         with monkeypatch.context() as patch:
@@ -324,34 +314,19 @@ async def test_background_exception_fails_pending_calls(
 async def test_health_warnings_resume_after_fatal_error(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """When calls stall for `STALL_S`, the client asks why (``Explain``) and warns. No task runs here."""
     monkeypatch.setattr("raftctl.client.calls.wait_monitor.STALL_S", 0.01)
     async with make_client(cluster) as client:
         first = client.call(add, 1, 2)
         await eventually(lambda: first.task_id, TIMEOUT_S, "the call is accepted")
 
         with monkeypatch.context() as patch:
+            # A bug in the client fails all pending calls.
             patch.setattr(call_core.CallCore, "send", Mock(side_effect=ZeroDivisionError))
             with pytest.raises(ZeroDivisionError):
                 await client.call(add, 1, 2)
 
+        # The next stalled call is monitored again.
         cluster.nodes["n1"].override_response("Explain", code="input_unreadable", summary="injected outage")
         client.call(add, 1, 2)
         await eventually(lambda: "injected outage" in caplog.text, TIMEOUT_S, "the client warns")
-
-
-async def test_idle_stream_is_closed(
-    cluster: ThreadedCluster, task_runner: FunctionRunner, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(client_stream, "IDLE_TIMEOUT_S", 0.05)
-    async with make_client(cluster) as client:
-        assert await client.call(add, 1, 2) == 3
-        await eventually(lambda: cluster.run_stream_count() == 0, TIMEOUT_S, "the stream is closed")
-        assert await client.call(add, 1, 2) == 3
-
-
-async def test_future_threads_start_lazily(cluster: ThreadedCluster) -> None:
-    before = set(threading.enumerate())  # a thread of an earlier test may still be exiting
-    async with make_client(cluster) as client:
-        await client.status()
-        names = {thread.name for thread in set(threading.enumerate()) - before}
-        assert not names & {"raftctl-futures", "raftctl-callbacks"}

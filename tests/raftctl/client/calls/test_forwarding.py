@@ -1,4 +1,8 @@
-"""A call's output reaches its caller live, once, and before the result."""
+"""A call's output reaches its caller live, once, and before the result.
+
+No function really runs. Calls become the tasks t1, t2, ..., and each test plays their part with ``write_output`` and
+``finish_task``, which wait for the task and start it. The client reads output with the ``Logs`` RPC.
+"""
 
 import io
 import logging
@@ -22,7 +26,9 @@ from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import wait_until
 
 TIMEOUT_S = 20
-RESULT = pickle.dumps(7)
+RESULT = pickle.dumps(7)  # of abs(7)
+TRANSPORT_FAILURE = Failure(code="")
+NEVER_S = 600.0  # outlasts any test
 
 Capture = pytest.CaptureFixture[str]
 
@@ -91,8 +97,9 @@ def test_failing_log_handler_does_not_fail_call(
 def test_last_call_does_not_wait_for_a_batch(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """After one RPC has read several tasks, the next waits for `BATCH_INTERVAL_S`, unless no calls are left."""
     monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", 0.02)
-    monkeypatch.setattr(output_follower, "BATCH_INTERVAL_S", 600.0)
+    monkeypatch.setattr(output_follower, "BATCH_INTERVAL_S", NEVER_S)
 
     futures = client.map(abs, [7, 7])
     cluster.write_output("t1", b"one\n")
@@ -109,10 +116,15 @@ def test_last_call_does_not_wait_for_a_batch(
 def test_map_does_not_mistake_slow_output_for_slow_calls(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """``map`` sends `STRIPE_WIDTH` calls first, and grows that window on a timer if their results are late.
+
+    A result that is only waiting for its output must not count as late.
+    """
     take_chunks = ChunkCore.take_chunks
     later_chunks: list[list[Any]] = []
 
     def grow_only_while_reading(core: ChunkCore[Any], now_s: float, *, may_grow: bool) -> list[Any]:
+        """Hold the window until the client reads output. From then on, record what it chooses to send."""
         is_reading = bool(cluster.rpc_count("Logs"))
         chunks = take_chunks(core, now_s, may_grow=may_grow and is_reading)
         if is_reading:
@@ -120,8 +132,9 @@ def test_map_does_not_mistake_slow_output_for_slow_calls(
         return chunks
 
     monkeypatch.setattr(ChunkCore, "take_chunks", grow_only_while_reading)
-    monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", 600.0)
-    monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", 600.0)
+    # Output is read only once a task finishes, and that read neither succeeds nor times out.
+    monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", NEVER_S)
+    monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", NEVER_S)
     cluster.fail_rpcs("Logs", Failure("peer_unreachable"))
 
     with RaftExecutor(cluster=cluster.endpoints) as executor:
@@ -132,7 +145,7 @@ def test_map_does_not_mistake_slow_output_for_slow_calls(
         cluster.write_output("t1", b"line\n")
         result, elapsed_s = 0, 0.001
         cluster.finish_task("t1", inline=pickle.dumps((result, elapsed_s)))
-        wait_until(lambda: len(later_chunks) >= 3, TIMEOUT_S, "the window's timer")
+        wait_until(lambda: len(later_chunks) >= 3, TIMEOUT_S, "several chances to grow")
         has_grown = any(later_chunks)
 
         cluster.fail_rpcs("Logs", None)
@@ -143,6 +156,7 @@ def test_map_does_not_mistake_slow_output_for_slow_calls(
 def test_records_reach_handlers_and_other_readers_see_text(
     cluster: ThreadedCluster, client: Client, capsys: Capture, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """Log records and diagnostics travel encoded within stderr. The caller prints only the plain text."""
     record = encode_record(make_log_record("logged"))
     future = client.call(abs, 7)
     cluster.write_output(
@@ -202,7 +216,7 @@ def test_unreadable_output_causes_one_warning(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", 0.1)
-    cluster.fail_rpcs("Logs", Failure(code=""))
+    cluster.fail_rpcs("Logs", TRANSPORT_FAILURE)
     with Client(cluster.endpoints) as client:
         futures = client.map(abs, [7] * 3)
         for task_id in "t1", "t2", "t3":
@@ -215,10 +229,11 @@ def test_unreadable_output_causes_one_warning(
 def test_close_releases_results_that_wait_for_output(
     cluster: ThreadedCluster, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cluster.fail_rpcs("Logs", Failure(code=""))
+    cluster.fail_rpcs("Logs", TRANSPORT_FAILURE)
     future = client.call(abs, 7)
     cluster.write_output("t1", b"lost\n")
     cluster.finish_task("t1", inline=RESULT)
+    # `node` is set when the result arrives, while the future still waits for the output.
     wait_until(lambda: future.node, TIMEOUT_S, "the result")
 
     client.close()

@@ -1,36 +1,33 @@
-"""The runtime environment sent to remote tasks: selected variables, local modules and a shared directory."""
+"""The runtime environment sent to tasks: environment variables and the working directory.
+
+It travels as an encrypted blob (the task file `RUNTIME_ENV`), whose key is in `RUNTIME_ENV_VARIABLE`. A packer with a
+``state_dir`` serves a local cluster, whose tasks inherit everything. Without one, the cluster is remote, as is the
+`cluster` fixture: tasks inherit only allowlisted variables, such as TZ, ``LC_*`` and ``*_NUM_THREADS``. "Other" task
+kinds are those besides ``shell`` and ``python``.
+"""
 
 from __future__ import annotations
 
-import importlib
 import os
-import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import pytest
-from msgspec import msgpack
 
 from raftctl.base.mounts import file_system_type
 from raftctl.client.models import Accepted
-from raftctl.client.program import modules as program_module
 from raftctl.client.program import runtime_env as runtime_env_module
-from raftctl.client.program.modules import ModuleTracker
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
 from raftd import __version__
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.file_names import PROJECT, RUNTIME_ENV, RUNTIME_ENV_VARIABLE
-from raftd.tasks.runtime_env import RuntimeEnv, own_places
+from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
+from raftd.tasks.runtime_env import RuntimeEnv
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.functions import FunctionRunner
 from tests.raftd.tasks.runtime_env import decode_runtime_env
-
-TIMEOUT_S = 20
 
 
 def attach_env(
@@ -99,34 +96,53 @@ def test_unavailable_variable_cannot_be_inherited(name: str) -> None:
         capture_env(inherit_env=[name])
 
 
-def test_local_tasks_require_submitter_cwd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    options = runtime_env_module._extract_options(Submission("shell", ("pwd",)))
-    state = tmp_path / "state"
-    state.mkdir()
+def make_local_packer(state_dir: Path, cwd: str = "") -> RuntimeEnvPacker:
+    """Return a packer for shell tasks on a local cluster."""
+    options = runtime_env_module._extract_options(Submission("shell", cwd=cwd))
+    return RuntimeEnvPacker(state_dir=state_dir, cluster="c", options=options)
 
-    # A task's private directory is not required, because it is deleted when that task finishes.
-    for directory, is_required in ((tmp_path / "project", True), (state / "n1/work/slot-1", False)):
-        directory.mkdir(parents=True)
-        monkeypatch.chdir(directory)
-        packer = RuntimeEnvPacker(state_dir=state, cluster="c", options=options)
-        packed = packer.pack()
-        runtime_env = decode_runtime_env(
-            packed.env[RUNTIME_ENV_VARIABLE], packed.blobs[packed.files[RUNTIME_ENV]]
-        )
-        assert runtime_env.is_local
-        assert runtime_env.cwd == str(directory)
-        assert runtime_env.cwd_inode == directory.stat().st_ino
-        assert runtime_env.cwd_required is is_required
 
-        directory.rmdir()
-        with pytest.raises(
-            InvalidRequest, match=f"the current directory {directory} was deleted"
-        ) as exc_info:
-            packer.pack()
-        assert exc_info.value.parameter == "cwd"
+@pytest.mark.parametrize(
+    ("cwd", "is_required"),
+    [
+        pytest.param("project", True, id="ordinary directory"),
+        pytest.param("state/n1/work/slot-1", False, id="private directory that is deleted with its task"),
+    ],
+)
+def test_local_tasks_inherit_submitter_cwd(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cwd: str, is_required: bool
+) -> None:
+    directory = tmp_path / cwd
+    directory.mkdir(parents=True)
+    monkeypatch.chdir(directory)
 
-    # Remote clusters do not need the directory.
-    assert RuntimeEnvPacker(state_dir=None, cluster="").pack().env
+    packed = make_local_packer(tmp_path / "state").pack()
+
+    blob = packed.blobs[packed.files[RUNTIME_ENV]]
+    runtime_env = decode_runtime_env(packed.env[RUNTIME_ENV_VARIABLE], blob)
+    assert runtime_env.is_local
+    assert runtime_env.cwd == str(directory)
+    assert runtime_env.cwd_inode == directory.stat().st_ino
+    assert runtime_env.cwd_required is is_required
+
+
+@pytest.mark.parametrize("cwd", ["project", "state/n1/work/slot-1"])
+def test_deleted_cwd_is_rejected_only_on_local_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cwd: str
+) -> None:
+    directory = tmp_path / cwd
+    directory.mkdir(parents=True)
+    monkeypatch.chdir(directory)
+    local_packer = make_local_packer(tmp_path / "state")
+    local_packer.pack()  # the cached result must not hide the deletion
+
+    directory.rmdir()
+
+    with pytest.raises(InvalidRequest, match=f"the current directory {directory} was deleted") as exc_info:
+        local_packer.pack()
+    assert exc_info.value.parameter == "cwd"
+    remote_packer = RuntimeEnvPacker(state_dir=None, cluster="")
+    assert remote_packer.pack().env
 
 
 @pytest.mark.parametrize("is_local", [True, False])
@@ -165,7 +181,7 @@ def test_explicit_cwd_is_sent(tmp_path: Path) -> None:
     runtime_env = capture_env(cwd=str(tmp_path))
     assert runtime_env is not None
     assert runtime_env.cwd == str(tmp_path)
-    assert runtime_env.cwd_inode == 0
+    assert runtime_env.cwd_inode == 0  # only the path counts; each attempt resolves it again
     assert runtime_env.cwd_required
 
 
@@ -194,6 +210,7 @@ def test_implicit_cwd_is_sent_only_on_network_file_system(
     assert on_local_disk.cwd_inode == 0
     assert on_local_disk.cwd_required is False
 
+    # Declare the temporary directory's file system a network file system.
     monkeypatch.setattr("raftctl.base.mounts._NETWORK_FILE_SYSTEMS", (fs_type,))
     on_network = capture_env()
     assert on_network is not None
@@ -212,112 +229,6 @@ def test_file_system_type_parses_mountinfo() -> None:
     assert file_system_type(mounts, os.makedev(0, 1)) == ""
 
 
-@pytest.fixture
-def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A program directory with a few modules. All other ``sys.path`` entries hold installed packages."""
-    files = ("helper.py", "later.py", "pack/__init__.py", "pack/data/a b.txt", "pack/.secret", "space/inner.py",
-             "data/large.bin", "notes.txt")  # fmt: skip
-    for name in files:
-        path = tmp_path / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(f"# {name}")
-    # The global tracker has cached the modules of earlier tests.
-    monkeypatch.setattr("raftctl.client.program.runtime_env.MODULE_TRACKER", ModuleTracker())
-    monkeypatch.setattr(sys, "path", [str(tmp_path), *(path for path in sys.path if "site-packages" in path)])
-    monkeypatch.setattr(sys, "dont_write_bytecode", False)
-    yield tmp_path
-    for name in list(sys.modules):
-        if name.partition(".")[0] in {"helper", "later", "pack", "space"}:
-            del sys.modules[name]
-
-
-def shipped_files(tracker: ModuleTracker) -> dict[str, str]:
-    """Return the shipped files, ignoring unrelated modules that other tests imported."""
-    tracker.refresh()
-    files = msgpack.decode(tracker.modules()[1], type=dict[bytes, bytes])
-    unrelated = {
-        os.fsencode(Path(path).name)
-        for name, module in list(sys.modules.items())
-        for path in own_places(module)
-        if "." not in name and not Path(path).is_relative_to(sys.path[0])
-    }
-    return {
-        os.fsdecode(name): data.decode()
-        for name, data in files.items()
-        if name.split(b"/")[0] not in unrelated
-    }
-
-
-def test_module_edited_before_import_is_resent(directory: Path) -> None:
-    tracker = ModuleTracker()
-    shipped_files(tracker)
-    (directory / "helper.py").write_text("# changed")
-    importlib.import_module("helper")
-    assert shipped_files(tracker)["helper.py"] == "# changed"
-    assert tracker.reloads == 1
-
-    importlib.reload(sys.modules["helper"])
-    tracker.refresh()
-    assert tracker.reloads == 1, "unchanged code must not restart interpreters"
-
-
-def test_modules_are_snapshotted_until_reloaded(directory: Path) -> None:
-    tracker = ModuleTracker()
-    names = {"helper.py", "later.py", "pack/__init__.py", "pack/data/a b.txt"}
-    assert shipped_files(tracker) == {name: f"# {name}" for name in names}
-
-    importlib.import_module("helper")
-    importlib.import_module("space.inner")
-    (directory / "helper.py").write_text("# changed")
-    (directory / "later.py").unlink()
-    names.add("space/inner.py")
-    assert shipped_files(tracker) == {name: f"# {name}" for name in names}
-
-    version = tracker.refresh()
-    assert tracker.refresh() == version
-    importlib.reload(sys.modules["helper"])
-    assert tracker.refresh() > version
-    assert shipped_files(tracker)["helper.py"] == "# changed"
-
-
-def test_main_program_can_come_from_stdin(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    main = ModuleType("__main__")
-    main.__file__ = "<stdin>"
-    monkeypatch.setitem(sys.modules, "__main__", main)
-    assert "helper.py" in shipped_files(ModuleTracker())
-
-
-def test_oversized_modules_are_rejected(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(program_module, "MAX_MODULES_BYTES", 10)
-    packer = RuntimeEnvPacker(state_dir=None, cluster="")
-    for _ in range(2):
-        with pytest.raises(InvalidRequest, match="local modules") as exc_info:
-            packer.pack()
-        assert exc_info.value.parameter == "project"
-    assert RUNTIME_ENV in packer.with_options(send_modules=False).pack().files
-
-
-def test_calls_share_runtime_env_blobs(
-    cluster: ThreadedCluster, directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("TZ", "UTC")
-    with FunctionRunner(cluster), Client(cluster.endpoints) as client:
-        client.gather(client.map(abs, range(20)), timeout=TIMEOUT_S)
-        [files] = {frozenset(task.files.items()) for task in cluster.tasks.values()}
-        assert {digest for _, digest in files} == cluster.blobs.keys()
-        assert len(files) == 2  # the environment and the local modules
-        assert cluster.rpc_count("BlobPut") == 2
-
-        monkeypatch.setenv("TZ", "CET")
-        future = client.with_options(files={PROJECT: cluster.put_blob(b"a project")}).call(abs, 1)
-        assert future.result(TIMEOUT_S) == 1
-        task = cluster.tasks[future.task_id or ""]
-        assert task.files.keys() == {RUNTIME_ENV, PROJECT}  # the project replaces the local modules
-        runtime_env = cluster.runtime_env(task.task_id)
-        assert runtime_env.env[b"TZ"] == b"CET"
-        assert runtime_env.modules == ""
-
-
 def test_submissions_with_equal_runtime_env_share_one_blob(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -325,47 +236,53 @@ def test_submissions_with_equal_runtime_env_share_one_blob(
     monkeypatch.setenv("TZ", "UTC")
     submission = Submission("shell", ("true",), env={"SECRET": "tiger"})
     with Client(cluster.endpoints) as client:
-        client.submit_many([submission, Submission("noop"), submission])
-        client.submit(submission)
-        client.submit(Submission("noop", env={"B": "lion"}))
-        assert len(cluster.blobs) == 2
+        first, _, second = client.submit_many([submission, Submission("noop"), submission])
+        separate = client.submit(submission)
+        other_env = client.submit(Submission("noop", env={"B": "lion"}))
+        assert len(cluster.blobs) == 2  # one for `submission`, one for `other_env`
 
         monkeypatch.setenv("TZ", "CET")
-        client.submit(submission)
+        in_cet = client.submit(submission)
         monkeypatch.setenv("TZ", "UTC")
-        client.submit(submission)
+        back_in_utc = client.submit(submission)
 
-    assert len(cluster.blobs) == 3
-    for task_id in ("t1", "t3", "t4", "t7"):
-        assert cluster.runtime_env(task_id).env[b"TZ"] == b"UTC"
-    assert cluster.runtime_env("t6").env[b"TZ"] == b"CET"
-    assert cluster.runtime_env("t5").env == {b"B": b"lion"}
+    assert len(cluster.blobs) == 3  # only `in_cet` added one
+    for reply in (first, second, separate, back_in_utc):
+        assert isinstance(reply, Accepted)
+        assert cluster.runtime_env(reply.task_id).env[b"TZ"] == b"UTC"
+    assert cluster.runtime_env(in_cet.task_id).env[b"TZ"] == b"CET"
+    assert cluster.runtime_env(other_env.task_id).env == {b"B": b"lion"}
     for blob in cluster.blobs.values():
         assert b"tiger" not in blob
         assert b"lion" not in blob
 
 
 def test_batch_shares_one_blob_for_different_variables(cluster: ThreadedCluster) -> None:
-    submissions = [Submission("shell", ("true",), env={"SEED": str(seed)}) for seed in (1, 2, 3, 2)]
-    invalid = Submission("noop", cwd="/")
-    submissions += [invalid, Submission("shell", ("true",)), Submission("noop")]
+    with_seeds = [Submission("shell", ("true",), env={"SEED": str(seed)}) for seed in (1, 2, 3, 2)]
+    invalid = Submission("noop", cwd="/")  # noop tasks have no working directory
     with Client(cluster.endpoints) as client:
-        replies = client.submit_many(submissions)
+        replies = client.submit_many(
+            [*with_seeds, invalid, Submission("shell", ("true",)), Submission("noop")]
+        )
 
     assert [type(reply) for reply in replies] == [Accepted] * 4 + [InvalidRequest] + [Accepted] * 2
     assert len(cluster.blobs) == 1
-    seeds = [cluster.runtime_env(f"t{number}").env.get(b"SEED") for number in range(1, 6)]
-    assert seeds == [b"1", b"2", b"3", b"2", None]
-    assert list(cluster.tasks["t1"].env_names) == ["SEED"]
-    assert not cluster.tasks["t5"].env_names
-    assert not cluster.tasks["t6"].env_names
-    assert not cluster.spec("t6").env
+
+    # Each task sees only its own variables.
+    *seeded_ids, unseeded_id, noop_id = (reply.task_id for reply in replies if isinstance(reply, Accepted))
+    seeds = [cluster.runtime_env(task_id).env[b"SEED"] for task_id in seeded_ids]
+    assert seeds == [b"1", b"2", b"3", b"2"]
+    assert list(cluster.tasks[seeded_ids[0]].env_names) == ["SEED"]
+    assert b"SEED" not in cluster.runtime_env(unseeded_id).env
+    assert not cluster.tasks[unseeded_id].env_names
+    assert not cluster.tasks[noop_id].env_names
+    assert not cluster.spec(noop_id).env
 
 
 @pytest.mark.parametrize(
     ("cwd", "pwd", "expected"),
     [
-        pytest.param("{}/current", "", "v2", id="absolute link"),
+        pytest.param("{root}/current", "", "v2", id="absolute link"),
         pytest.param(".", "current", "v2", id="PWD is the link"),
         pytest.param("", "current", "v1", id="implicit cwd"),
         pytest.param(".", "v2", "v1", id="PWD is elsewhere"),
@@ -375,6 +292,10 @@ def test_batch_shares_one_blob_for_different_variables(cluster: ThreadedCluster)
 def test_explicit_cwd_follows_retargeted_symlink(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cwd: str, pwd: str, expected: str
 ) -> None:
+    """The link ``current`` moves from v1 to v2 after the submission.
+
+    The task follows it only if an explicit cwd names the link, either directly or through an accurate ``$PWD``.
+    """
     for release in ("v1", "v2"):
         (tmp_path / release).mkdir()
     link = tmp_path / "current"
@@ -382,8 +303,7 @@ def test_explicit_cwd_follows_retargeted_symlink(
     monkeypatch.chdir(link)
     monkeypatch.setenv("PWD", str(tmp_path / pwd))
 
-    options = runtime_env_module._extract_options(Submission("shell", cwd=cwd.format(tmp_path)))
-    spec = RuntimeEnvPacker(state_dir=tmp_path / "state", cluster="c", options=options).capture()
+    spec = make_local_packer(tmp_path / "state", cwd=cwd.format(root=tmp_path)).capture()
 
     link.unlink()
     link.symlink_to("v2")

@@ -1,17 +1,21 @@
-"""Watches and waits continue when their node fails."""
+"""Watches and waits, including across node failures and gaps in the change feed.
+
+The cluster has the single node n1 unless a ``cluster(size)`` marker adds more. n1 leads, and clients try it first.
+Tasks are numbered t1, t2, ... and stay pending until the test writes their output or finishes them.
+``reset_change_feeds`` discards past events, as an overflow would, which leaves a *gap* for watches that need them.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import signal
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 
 import pytest
 
 from raftctl.client.connection import get_connection
-from raftctl.client.models import EventBatch, LogChunk, OutputStream
-from raftctl.client.reads import task_output, watch
+from raftctl.client.models import EventBatch
+from raftctl.client.reads import watch
 from raftctl.client.routing import timeouts
 from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
@@ -94,7 +98,7 @@ async def test_watch_reports_gap(cluster: ThreadedCluster) -> None:
         await client.submit(NOOP)
         cluster.reset_change_feeds()
         await client.submit(NOOP)
-        async with aclosing(client.watch(from_index=2)) as batches:
+        async with aclosing(client.watch(from_index=2)) as batches:  # an index from before the reset
             gap = await anext(batch async for batch in batches if batch.gap)
             assert describe_events([gap]) == ["submitted t2"]
 
@@ -156,6 +160,7 @@ async def test_list_and_watch_resumes_from_each_snapshot(
         connection = get_connection(client)
         watcher = connection.watcher if source == "leader" else connection.follower.watcher
         async with aclosing(watcher.list_and_watch(read)) as updates:
+            # The three failed reads are reported as one interruption, and the fourth returns a snapshot.
             assert (await anext(updates)).interruption is not None
             assert (await anext(updates)).snapshot == []
 
@@ -181,9 +186,12 @@ async def test_wait_timeout_does_not_cancel_task(cluster: ThreadedCluster) -> No
         assert exc_info.value.exit_code is ExitCode.WAIT_TIMED_OUT
         assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
 
-        # An unknown id fails the wait immediately.
+
+async def test_wait_fails_immediately_for_unknown_id(cluster: ThreadedCluster) -> None:
+    async with make_client(cluster) as client:
+        await client.submit(NOOP)
         with pytest.raises(errors.TaskNotFound):
-            await client.wait(["t1", "t7"], timeout=30)
+            await client.wait(["t1", "t99"], timeout=30)
 
 
 async def test_wait_job_returns_finished_job(cluster: ThreadedCluster) -> None:
@@ -216,105 +224,6 @@ async def test_wait_accepts_bare_numeric_ids(cluster: ThreadedCluster) -> None:
         assert (await wait_job).succeeded == 2
 
 
-@pytest.mark.cluster(2)
-async def test_result_returns_inline_data_or_verified_blob(cluster: ThreadedCluster) -> None:
-    image = bytes(range(256)) * 20
-    async with make_client(cluster) as client:
-        await client.submit_many([NOOP] * 3)
-        cluster.finish_task("t1", inline=b"hello")
-        cluster.finish_task("t2", blob=image)
-        cluster.finish_task("t3", pb.TASK_STATE_FAILED, reason="boom")
-
-        assert await client.result("t1") == b"hello"
-
-        cluster.nodes["n1"].override_response("BlobGet", data=image[:-1] + b"?")
-        assert await client.result("t2") == image  # the corrupt download is retried on n2
-        assert cluster.nodes["n1"].rpc_counts["BlobGet"] == 1
-
-        with pytest.raises(errors.TaskFailed, match="boom"):
-            await client.result("t3")
-        with pytest.raises(errors.BlobNotFound):
-            await client.blobs.get("0" * 64)
-
-        # A large blob also makes the round trip.
-        reference = await client.blobs.put(b"x" * 600_000)
-        assert reference.size_bytes == 600_000
-        assert await client.blobs.get(reference.digest) == b"x" * 600_000
-
-
-@pytest.mark.cluster(output_limit_bytes=1024)
-async def test_logs_resume_after_reconnect_without_duplicates(cluster: ThreadedCluster) -> None:
-    stdout = bytes(range(250)) * 20
-    cluster.submit()
-    cluster.write_output("t1", stdout, b"oops\n")
-    cluster.finish_task("t1")
-    cluster.nodes["n1"].failures["Logs"] = [Failure("unavailable", after_messages=3)]
-
-    async with make_client(cluster) as client:
-        chunks: list[LogChunk] = [chunk async for chunk in client.logs("t1", follow=True)]
-
-        def read_stream(stream: OutputStream) -> bytes:
-            return b"".join(chunk.data for chunk in chunks if chunk.stream is stream)
-
-        # The node dropped the part of stdout that exceeded the output limit.
-        [gap] = [chunk for chunk in chunks if chunk.gap_bytes]
-        retained = stdout[: gap.offset] + stdout[gap.offset + gap.gap_bytes :]
-        assert read_stream(OutputStream.STDOUT) == retained
-        assert read_stream(OutputStream.STDERR) == b"oops\n"
-    assert cluster.rpc_count("Logs") == 2
-
-
-async def test_output_is_acknowledged_only_after_consumption(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(task_output, "ACK_BYTES", 4)
-    cluster.nodes["n1"].failures["AckOutput"] = [Failure("unavailable")]
-    async with make_client(cluster) as client:
-        await client.submit(Submission("shell", ("true",), complete_output=True))
-        cluster.write_output("t1", b"one\n", b"oops\n")
-
-        chunks = client.logs("t1", attempt=1, follow=True, consume=True)
-        data = [(await anext(chunks)).data]
-        assert not cluster.rpc_count("AckOutput")  # the caller may still be processing the first chunk
-
-        # The task can be signalled while its output is unacknowledged.
-        await client.signal("t1", "INT")
-        assert cluster.nodes["n1"].slots.signals == [(1, signal.SIGINT)]
-
-        cluster.write_output("t1", b"ab")
-        cluster.finish_task("t1")
-        data += [chunk.data async for chunk in chunks]
-        assert sorted(data) == [b"ab", b"one\n", b"oops\n"]  # nothing is lost or repeated after a failure
-
-        acks = cluster.requests("AckOutput")
-        assert acks[0].stdout_bytes + acks[0].stderr_bytes > 0
-        assert acks[-1].stdout_bytes == len(b"one\nab")
-        assert acks[-1].stderr_bytes == len(b"oops\n")
-
-
-@pytest.mark.parametrize("consume", [True, False])
-async def test_closing_logs_early_releases_consumed_output(cluster: ThreadedCluster, consume: bool) -> None:
-    async with make_client(cluster) as client:
-        await client.submit(Submission("shell", ("true",), complete_output=True))
-        cluster.write_output("t1", b"one\n")
-        chunks = client.logs("t1", follow=True, consume=consume)
-        await anext(chunks)
-        await chunks.aclose()
-
-    released = {request.attempt for request in cluster.requests("AckOutput") if request.release}
-    assert released == ({1} if consume else set())
-
-
-async def test_failed_final_ack_does_not_lose_output(cluster: ThreadedCluster) -> None:
-    cluster.submit()
-    cluster.write_output("t1", b"one\n")
-    cluster.finish_task("t1")
-    cluster.fail_rpcs("AckOutput", Failure("unavailable"))
-    async with make_client(cluster) as client:
-        async with asyncio.timeout(20):
-            assert [chunk.data async for chunk in client.logs("t1", follow=True, consume=True)] == [b"one\n"]
-
-
 def test_sync_client_reads_and_watches(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
         accepted = client.submit(NOOP)
@@ -337,6 +246,7 @@ def test_sync_client_reads_and_watches(cluster: ThreadedCluster) -> None:
 async def test_wait_skips_unmaterialized_tasks_of_cancelled_job(
     cluster: ThreadedCluster, cancel_first: bool
 ) -> None:
+    """With an array window of 2, t3 has an id but is not created before its job is cancelled."""
     async with make_client(cluster) as client:
         await client.admin.set_settings({"array_window": 2})
         accepted = await client.submit(Submission("noop", array=range(3)))
@@ -349,22 +259,3 @@ async def test_wait_skips_unmaterialized_tasks_of_cancelled_job(
             await eventually(lambda: cluster.watch_stream_count() == 1, TIMEOUT_S, "a watch is open")
             await client.cancel("j1")
         assert [task.task_id for task in await wait_task] == ["t1", "t2"]
-
-
-@pytest.mark.cluster(3)
-async def test_logs_fail_over_from_partitioned_node(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A partitioned node responds to the client, but cannot reach the node that has the output."""
-    monkeypatch.setattr(task_output, "BACKOFF_RANGE_S", (0.0, 0.0))
-    cluster.submit()
-    cluster.write_output("t1", b"one\n")
-    cluster.nodes["n1"].persistent_failures["Logs"] = Failure("peer_unreachable")
-    cluster.stop("n2")
-
-    async with make_client(cluster) as client:
-        assert [chunk.data async for chunk in client.logs("t1")] == [b"one\n"]
-
-        cluster.nodes["n3"].persistent_failures["Logs"] = Failure("peer_unreachable")
-        with pytest.raises(errors.PeerUnreachable):
-            await anext(client.logs("t1"))

@@ -1,4 +1,7 @@
-"""``cluster prepare``, and selecting a cluster by join file."""
+"""Writing join files (``cluster prepare``, ``cluster invite``, ``node add``), and selecting a cluster with one.
+
+The `cluster` fixture runs a cluster named "prod". `cli` is connected to it, whereas `run` has no cluster selected.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +71,7 @@ def test_prepare_validates_and_records_backup(capsys: pytest.CaptureFixture[str]
     first, second = (join_file.read(Path(f"{name}.join")).backup for name in ("m1", "m2"))
     assert first == second
 
+    # A node looks for the backup beside its join file, not where `prepare` found it.
     source = RestoreSource.parse(first, Path("here"))
     assert source.checksum == read_checksum(Path("old/monday.backup"))
     assert source.path == Path("here/monday.backup")
@@ -76,6 +80,7 @@ def test_prepare_validates_and_records_backup(capsys: pytest.CaptureFixture[str]
 def test_prepare_warns_about_single_host_backup(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
+    # An empty archive member named "single-host" marks the backup of a local cluster.
     Path("local.backup").write_bytes(
         build_archive(encode_manifest(MANIFEST), STATE, encode_member("single-host", b""))
     )
@@ -94,28 +99,37 @@ def test_prepare_replaces_files_only_with_force(capsys: pytest.CaptureFixture[st
     assert join_file.read(Path("m2.join")).name == "m2"
 
 
-@pytest.mark.parametrize("source", ["--join-file", "RAFTCTL_JOIN_FILE"])
+@pytest.mark.parametrize(
+    ("source", "argv", "env"),
+    [
+        pytest.param(
+            "--join-file", ["--join-file", "n1.join"], {"RAFTCTL_ADDRESS": "127.0.0.1:1"}, id="option"
+        ),
+        pytest.param("RAFTCTL_JOIN_FILE", [], {"RAFTCTL_JOIN_FILE": "n1.join"}, id="variable"),
+    ],
+)
 def test_join_file_overrides_address_and_token_variables(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], source: str
+    cluster: ThreadedCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    source: str,
+    argv: list[str],
+    env: dict[str, str],
 ) -> None:
     write_member_file(cluster)
     monkeypatch.setenv("RAFTCTL_TOKEN", "other-cluster-token")
-    if source == "--join-file":
-        monkeypatch.setenv("RAFTCTL_ADDRESS", "127.0.0.1:1")
-        argv = [source, "n1.join"]
-    else:
-        monkeypatch.setenv(source, "n1.join")
-        argv = []
+    for name, value in env.items():
+        monkeypatch.setenv(name, value)
     cluster.submit()
 
     assert run([*argv, "task", "list", "-o", "name"]) == ExitCode.OK
     assert capsys.readouterr().out == "t1\n"
 
     # Shell completion uses the same cluster.
-    monkeypatch.setattr(completion, "RPC_TIMEOUT_S", 10)
+    monkeypatch.setattr(completion, "RPC_TIMEOUT_S", 10)  # the default is too short for a busy machine
     assert completion.complete([*argv, "logs", "t"]) == {"t1": "noop (pending)"}
 
-    # A command for local clusters names the source of the join file.
+    # So does `cluster stop`, which needs a local cluster. Its error says what selected this one.
     assert run([*argv, "cluster", "stop"]) == ExitCode.USAGE
     assert source in capsys.readouterr().err
 
@@ -130,7 +144,7 @@ def test_address_requires_cluster_name_or_join_file(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("RAFTCTL_TOKEN", cluster.token)
     write_member_file(cluster)
-    cluster.register("staging")
+    cluster.register("staging")  # as a local cluster
 
     # An address alone is rejected before any RPC.
     address_option = ["--address", cluster.nodes["n2"].address]
@@ -149,7 +163,7 @@ def test_address_requires_cluster_name_or_join_file(
     monkeypatch.setenv("RAFTCTL_CLUSTER", "staging")
     assert run([*address_option, "task", "list"]) == ExitCode.OK
     rpc_counts = {name: node.rpc_counts["ListTasks"] for name, node in cluster.nodes.items()}
-    assert rpc_counts == {"n1": 0, "n2": 4, "n3": 0}
+    assert rpc_counts == {"n1": 0, "n2": 4, "n3": 0}  # one for each successful command
 
 
 def test_task_prefers_node_address_over_inherited_join_file(
@@ -158,11 +172,15 @@ def test_task_prefers_node_address_over_inherited_join_file(
     """A task can inherit RAFTCTL_JOIN_FILE from the program that submitted it."""
     Path("trusted.pem").write_text(CERTIFICATES)
     monkeypatch.setenv("RAFTCTL_JOIN_FILE", "missing.join")
-    monkeypatch.setenv("RAFTCTL_ADDRESS", cluster.nodes["n1"].address)
-    monkeypatch.setenv("RAFTCTL_TOKEN", cluster.token)
-    monkeypatch.setenv("RAFTCTL_OWN_NODE", f"1 {cluster.nodes['n1'].address} trusted.pem")
 
+    # The variables that a node sets for its tasks.
+    node = cluster.nodes["n1"]
+    monkeypatch.setenv("RAFTCTL_ADDRESS", node.address)
+    monkeypatch.setenv("RAFTCTL_TOKEN", cluster.token)
+    monkeypatch.setenv("RAFTCTL_OWN_NODE", f"{node.store_id} {node.address} trusted.pem")
     assert run(["submit", "noop"]) == ExitCode.OK
+
+    # Without the address, the command falls back to the join file, which does not exist.
     monkeypatch.delenv("RAFTCTL_ADDRESS")
     assert run(["submit", "noop"]) == ExitCode.USAGE
 
@@ -195,12 +213,14 @@ def test_invite_list_and_revoke(cli: CliRunner, cluster: ThreadedCluster) -> Non
     assert cli("cluster", "invitations", "-o", "name").out == "anna\n"
 
 
-def test_node_add_requires_signing_key_to_write_join_file(
+ADD_N4 = ["--join-file", "n1.join", "node", "add", "n4", "--advertise", "n4:7421", "--timeout", "1s"]
+
+
+def test_node_add_writes_join_file_for_new_member(
     cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     existing_file = write_member_file(cluster)
-    argv = ["--join-file", "n1.join", "node", "add", "n4", "--advertise", "n4:7421", "--timeout", "1s"]
-    assert run(argv) == ExitCode.WAIT_TIMED_OUT
+    assert run(ADD_N4) == ExitCode.WAIT_TIMED_OUT  # nobody starts n4
     assert "raftd run --join-file n4.join" in capsys.readouterr().err
 
     member_file = join_file.read(Path("n4.join"))
@@ -214,10 +234,14 @@ def test_node_add_requires_signing_key_to_write_join_file(
     assert settings["listen"] == "0.0.0.0:7421"
     assert "store_id" not in settings
 
-    # An operator's join file cannot add members.
+
+def test_node_add_requires_signing_key_to_write_join_file(
+    cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    existing_file = write_member_file(cluster)
     operator_file = msgspec.structs.replace(existing_file, role="operator", name="anna", signing_key="")
     join_file.write(Path("n1.join"), operator_file, replace=True)
-    assert run(argv) == ExitCode.USAGE
+    assert run(ADD_N4) == ExitCode.USAGE
     assert "n1.join has no key to sign node certificates" in capsys.readouterr().err
 
 

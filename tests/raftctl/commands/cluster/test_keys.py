@@ -1,4 +1,16 @@
-"""``cluster rotate-key`` and ``update-join-file``, and what a removed member can do with its old secrets."""
+"""``cluster rotate-key`` and ``update-join-file``, and what a removed member can do with its old secrets.
+
+A rotation replaces the cluster token (initially `TOKEN`) and the key that signs node certificates (`OLD_SIGNER`):
+
+1. All nodes trust the new key as well as the old one, and members store it in their join files.
+2. All nodes obtain a certificate signed by the new key.
+3. All nodes reject the old key.
+
+`start_rotation` enters phase 1 and `advance_rotation` the next. In their result, ``missing`` names the nodes that hold
+up the rotation. `rotate_key` runs the whole command.
+
+n1 is the leader. Each node has a join file NAME.join, and a worker w1 joins with an invitation named "for-w1".
+"""
 
 from __future__ import annotations
 
@@ -47,12 +59,14 @@ OLD_SIGNER = get_signer(CLUSTER_ID)
 UNKNOWN_MEMBER = CertificateSubject(store_id=99, cluster_id=CLUSTER_ID)
 
 
-@pytest.fixture
-def raftctl(
-    cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Raftctl:
-    """Run commands in the join file directory. The first argument names the join file to use."""
+@pytest.fixture(autouse=True)
+def _enter_join_file_directory(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(cluster.path)
+
+
+@pytest.fixture
+def raftctl(capsys: pytest.CaptureFixture[str]) -> Raftctl:
+    """Return a command runner. Its first argument names the join file to use."""
 
     def command(name: str, *argv: str) -> CommandResult:
         return CommandResult(run(["--join-file", f"{name}.join", *argv]), *capsys.readouterr())
@@ -98,6 +112,9 @@ def get_remote_node(cluster: ThreadedCluster, name: str = "n1") -> RemoteNode:
     return RemoteNode(name, int(node.store_id, 16), node.address)
 
 
+# --- complete rotation ---
+
+
 @pytest.mark.cluster(3)
 def test_rotation_replaces_all_secrets_while_tasks_run(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     cluster.start_worker("w1")
@@ -112,7 +129,8 @@ def test_rotation_replaces_all_secrets_while_tasks_run(cluster: ThreadedCluster,
 
     # All members share one new token and key, which clients and workers trust.
     member_files = [read_join_file(name) for name in ("n1", "n2", "n3")]
-    [(token, signer)] = {(file.token, file.signer) for file in member_files}
+    token, signer = member_files[0].token, member_files[0].signer
+    assert all(file.token == token and file.signer == signer for file in member_files)
     assert token != TOKEN
     assert signer.keys.keys().isdisjoint(OLD_SIGNER.keys)
     assert read_join_file("anna").signing_certificates.encode() == signer.certificate
@@ -132,7 +150,11 @@ def test_rotation_replaces_all_secrets_while_tasks_run(cluster: ThreadedCluster,
     cluster.start_node("w1")
 
 
-def test_key_missing_from_log_is_rejected(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
+# --- attacks with the old secrets ---
+
+
+def test_key_missing_from_log_is_rejected(cluster: ThreadedCluster) -> None:
+    """A member accepts a pushed key only if its fingerprint was committed."""
     forged_signer = create_signer(CLUSTER_ID, OLD_SIGNER.certificate)
     request = admin_pb2.UpdateKeysRequest(keys=forged_signer.key, certificates=forged_signer.certificate)
 
@@ -142,6 +164,7 @@ def test_key_missing_from_log_is_rejected(cluster: ThreadedCluster, raftctl: Raf
             await peer.unary(get_remote_node(cluster), UPDATE_KEYS, request.SerializeToString(), TIMEOUT_S)
         await peer.close()
 
+    # Attack before the rotation and in phases 1 and 2, while the impostor's certificate is still valid.
     for next_step in (start_rotation, advance_rotation, advance_rotation):
         cluster.run(send_forged_key())
         assert forged_signer.certificate not in cluster.nodes["n1"].serving.local.tls.trusted
@@ -151,7 +174,7 @@ def test_key_missing_from_log_is_rejected(cluster: ThreadedCluster, raftctl: Raf
 def test_rotation_rejects_old_credentials_on_open_and_new_connections(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
-    start_rotation()
+    start_rotation()  # so that the impostor trusts the new key, and only n1 can reject the connection
     n1 = get_remote_node(cluster)
     peer = make_impostor(UNKNOWN_MEMBER)
 
@@ -161,12 +184,14 @@ def test_rotation_rejects_old_credentials_on_open_and_new_connections(
             peer.open(n1) as node_channel,
             open_channel(n1.address, options=(), tls=TlsConfig(peer.local.tls.trusted)) as client_channel,
         ):
+            # Open one stream with the old key and one with the old token.
             raft = Stream(ConsensusStub(node_channel).Stream(metadata=peer.metadata(n1)))
             await raft.read()
             watch = SchedulerStub(client_channel).Watch(scheduler_pb2.WatchRequest(), metadata=token)
             await watch.read()
             await asyncio.to_thread(rotate_key, raftctl)
 
+            # Both streams are aborted, and so are new RPCs on their connections.
             with pytest.raises(grpc.aio.AioRpcError, match="predates a key rotation"):
                 await raft.read()
             with pytest.raises(grpc.aio.AioRpcError, match="predates a key rotation"):
@@ -175,6 +200,8 @@ def test_rotation_rejects_old_credentials_on_open_and_new_connections(
                 await _read_all(watch)
             with pytest.raises(grpc.aio.AioRpcError, match="a wrong token"):
                 await SchedulerStub(client_channel).Status(scheduler_pb2.StatusRequest(), metadata=token)
+
+        # A new connection fails in the TLS handshake.
         with pytest.raises(PeerUnreachable):
             await peer.unary_on_new_connection(n1, NODE_INFO, request=b"", timeout=TIMEOUT_S)
 
@@ -195,7 +222,9 @@ def test_rotation_closes_outgoing_connections_to_old_key(cluster: ThreadedCluste
 
     async def rotate_while_connected() -> None:
         attacker_node = get_remote_node(cluster, "n2")
-        finished = asyncio.Event()
+        raft_stream_closed = asyncio.Event()
+
+        # n1 opens each kind of connection: unary RPC, attach stream and Raft stream.
         await n1.peer_client.unary(attacker_node, NODE_INFO, request=b"", timeout=TIMEOUT_S)
         attach = await GrpcAttachTransport(n1.peer_client).connect("n2", attacker.address)
         sender = RaftSender(
@@ -203,17 +232,18 @@ def test_rotation_closes_outgoing_connections_to_old_key(cluster: ThreadedCluste
             incarnation=lambda: 1,
             remote=attacker_node,
             faults=n1.faults,
-            on_unreachable=lambda _: finished.set(),
+            on_unreachable=lambda _: raft_stream_closed.set(),
             on_rejected=lambda *_: None,
         )
         sender.probe()
         await eventually(lambda: sender.connected, timeout_s=30, what="the Raft stream is open")
         await asyncio.to_thread(rotate_key, raftctl)
 
+        # Each fails on its next use.
         sender.probe()
-        await finished.wait()
+        await raft_stream_closed.wait()
         with pytest.raises(PeerUnreachable, match="predates a key rotation"):
-            await attach.send(cast("AttachUp", None))
+            await attach.send(cast("AttachUp", None))  # fails before it encodes the message
         with pytest.raises(PeerUnreachable, match="signing key was rotated"):
             await n1.peer_client.unary(attacker_node, NODE_INFO, request=b"", timeout=TIMEOUT_S)
         await asyncio.gather(sender.close(), attach.close())
@@ -230,28 +260,31 @@ def test_old_token_in_member_join_file_is_rejected(cluster: ThreadedCluster, raf
     assert "a wrong token" in raftctl("n1", "status").err
 
 
-@pytest.mark.parametrize("forwarded_role", [None, AccessRole.NEW_WORKER, AccessRole.WORKER])
+@pytest.mark.parametrize(
+    ("poses_as_member", "role"),
+    [
+        pytest.param(False, AccessRole.WORKER, id="worker"),
+        pytest.param(True, AccessRole.NEW_WORKER, id="member forwarding for a new worker"),
+        pytest.param(True, AccessRole.WORKER, id="member forwarding for a worker"),
+    ],
+)
 def test_old_key_cannot_obtain_new_certificate(
-    cluster: ThreadedCluster, raftctl: Raftctl, forwarded_role: AccessRole | None
+    cluster: ThreadedCluster, poses_as_member: bool, role: AccessRole
 ) -> None:
-    cluster.start_worker("w1")
+    """The old key can forge a certificate for w1's invitation, but the attacker lacks that invitation's token."""
+    worker = cluster.start_worker("w1").serving.local
     start_rotation()
-    advance_rotation()
+    advance_rotation()  # the new key signs, and the old one is still trusted
 
-    # The attacker poses as a worker, or as a member that forwards a worker's request.
     public = public_key(create_key())
-    worker = cluster.nodes["w1"].serving.local
+    store_id = derive_store_id(public)
     invitation = cluster.nodes["n1"].member.state.invitations[0].id
-    principal = Principal(
-        forwarded_role or AccessRole.WORKER,
-        invitation=invitation,
-        store_id=derive_store_id(public),
-        key=worker.tls.keys[0],
-    )
-    if forwarded_role:
-        subject = CertificateSubject(derive_store_id(public), CLUSTER_ID)
+    new_key_id = worker.tls.keys[0]
+    principal = Principal(role, invitation=invitation, store_id=store_id, key=new_key_id)
+    if poses_as_member:
+        subject = CertificateSubject(store_id, CLUSTER_ID)
     else:
-        subject = CertificateSubject(derive_store_id(public), cluster_id=None, invitation=invitation)
+        subject = CertificateSubject(store_id, cluster_id=None, invitation=invitation)
     peer = make_impostor(subject)
     other_token = cluster.invite("other", "worker").token
 
@@ -268,7 +301,10 @@ def test_old_key_cannot_obtain_new_certificate(
 def test_node_registered_with_old_key_cannot_join_as_worker(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
-    # A member certificate can register a node without an invitation, and expired invitations are not listed.
+    """Before its removal, a member plants a node and an expired invitation, which the rotation does not list.
+
+    An expired invitation still admits its own registered workers, but must not admit this node.
+    """
     public = public_key(create_key())
     register = RegisterNode(
         "evil",
@@ -280,7 +316,7 @@ def test_node_registered_with_old_key_cannot_join_as_worker(
         kinds=(),
         address="evil:1",
     )
-    cluster.propose(register, NodeLost("evil", incarnation=1))
+    cluster.propose(register, NodeLost("evil", incarnation=1))  # a rotation does not wait for lost nodes
     token = cluster.invite("hidden", "worker", duration_ms=1).token
 
     result = rotate_key(raftctl)
@@ -289,6 +325,9 @@ def test_node_registered_with_old_key_cannot_join_as_worker(
     tls = TlsConfig(read_join_file("n1").signer.certificate)
     with pytest.raises(Unauthenticated, match="admits no new workers"):
         cluster.run(join_cluster(cluster.nodes["n1"].address, tls, token, public))
+
+
+# --- workers ---
 
 
 def test_rotation_lists_invitations_with_duplicate_names(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
@@ -319,7 +358,7 @@ def test_rotation_includes_draining_worker_but_not_removed_one(
     cluster.start_worker("w2")
     cluster.submit()
     cluster.start_task("t1", on="w1")
-    raftctl("n1", "cluster", "revoke", "for-w1")
+    raftctl("n1", "cluster", "revoke", "for-w1")  # w1 drains until t1 finishes
     cluster.stop("w2")
 
     assert start_rotation().missing.keys() == {"w2"}
@@ -330,7 +369,7 @@ def test_rotation_includes_draining_worker_but_not_removed_one(
     cluster.finish_task("t1")
 
 
-def test_worker_with_replaced_invitation_receives_new_key(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
+def test_worker_with_replaced_invitation_receives_new_key(cluster: ThreadedCluster) -> None:
     cluster.start_worker("w1")
     new_file = replace(read_join_file("w1"), token=cluster.invite("later", "worker").token)
     join_file.write(Path("w1.join"), new_file, replace=True)
@@ -346,14 +385,18 @@ def test_worker_with_updated_join_file_receives_new_certificate(
     cluster.stop("w1")
     assert advance_rotation().missing.keys() == {"w1"}
 
+    # The harness skips `accept_invitation` on a restart, so call it as a starting worker would.
     raftctl("n1", "cluster", "update-join-file", "w1.join")
     cluster.run(accept_invitation(str(worker.config.data_dir), read_join_file("w1")))
     cluster.start_node("w1")
     assert not advance_rotation().missing
 
 
+# --- members and join files ---
+
+
 @pytest.mark.cluster(3)
-@pytest.mark.parametrize("steps", [0, 1, 2])
+@pytest.mark.parametrize("steps", [0, 1, 2], ids=["phase 1", "phase 2", "phase 3"])
 @pytest.mark.ci  # tests/e2e/test_join_files.py also has a member that is down
 def test_rotation_waits_for_stopped_former_leader(
     cluster: ThreadedCluster, raftctl: Raftctl, steps: int
@@ -400,6 +443,7 @@ def test_rotation_restarts_if_key_is_lost_or_member_is_removed(
 
 
 def test_rotation_does_not_lock_out_copied_member_file(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
+    """Only n1's own file receives the new token, so the command stops before it would lose its access."""
     cluster.write_join_file(Path("copy.join"))
     result = raftctl("copy", "cluster", "rotate-key")
     assert result.code == ExitCode.ERROR
@@ -418,6 +462,7 @@ def test_rotation_does_not_lock_out_copied_member_file(cluster: ThreadedCluster,
 
 @pytest.mark.cluster(2)
 def test_rotation_reports_member_that_cannot_store_key(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
+    # A member does not write to a join file that belongs to another member.
     original_file = read_join_file("n2")
     join_file.write(Path("n2.join"), read_join_file("n1"), replace=True)
 
@@ -445,6 +490,7 @@ def test_clients_and_workers_reload_join_files(cluster: ThreadedCluster, raftctl
         with pytest.raises(errors.Unavailable, match="signing key was rotated"):
             viewer_client.admin.settings(timeout=0.3)
 
+        # `start_node` would wait for the worker to attach, which it cannot do yet.
         cluster.run(worker.start(fatal=lambda error: pytest.fail(str(error)), is_up=lambda _: True))
         assert raftctl("n1", "cluster", "update-join-file", "anna.join", "w1.join").code == ExitCode.OK
         viewer_client.status()
@@ -464,7 +510,7 @@ def test_new_member_keeps_key_while_replaying_old_rotations(
         raftctl("n1", "raft", "snapshot", "n1")
     rotate_key(raftctl)
 
-    # Start n2 with a join file that has only the latest key.
+    # The harness creates n2 with the original key. Restart it with a join file that has only the latest.
     node = cluster.start_node("n2")
     cluster.stop("n2")
     join_file.write(

@@ -1,4 +1,8 @@
-"""``cluster revoke`` and ``node remove --force``, and what a hostile worker can do afterwards."""
+"""``cluster revoke`` and ``node remove --force``, and what a hostile worker can do afterwards.
+
+By default, a worker w1 joins with an invitation named "for-w1". Its ``serving.local`` holds its credentials, which the
+tests keep using after the revocation. Proposing `NodeLost` expires a worker's lease.
+"""
 
 from __future__ import annotations
 
@@ -36,21 +40,24 @@ TRUSTED = get_signer(CLUSTER_ID).certificate
 
 @pytest.fixture(autouse=True)
 def _fast_revalidation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make members notice a revocation quickly on streams that are already open."""
     monkeypatch.setattr(authorization, "REVALIDATION_INTERVAL_S", 0.02)
 
 
-def worker_rpc_error(
-    cluster: ThreadedCluster, worker: LocalNode, renew_key: bytes = b"", target: str = "n1"
-) -> str:
-    """Send an RPC as a worker (``IssueCertificate`` if it has a key to renew). Return the error, or "" on success."""
+def access_error(cluster: ThreadedCluster, worker: LocalNode, target: str = "n1") -> str:
+    """Send a harmless RPC with a worker's credentials. Return the error, or "" on success."""
+    return _rpc_error(cluster, worker, target, NODE_INFO, request=b"")
+
+
+def renewal_error(cluster: ThreadedCluster, worker: LocalNode, key: bytes, target: str = "n1") -> str:
+    """Request a certificate for `key` with a worker's credentials. Return the error, or "" on success."""
+    request = admin_pb2.IssueCertificateRequest(public_key=public_key(key))
+    return _rpc_error(cluster, worker, target, ISSUE_CERTIFICATE, request.SerializeToString())
+
+
+def _rpc_error(cluster: ThreadedCluster, worker: LocalNode, target: str, method: str, request: bytes) -> str:
     peer = PeerClient(worker, FaultTable(worker.name, file=None))
     node = cluster.nodes[target]
-    if renew_key:
-        method = ISSUE_CERTIFICATE
-        request = admin_pb2.IssueCertificateRequest(public_key=public_key(renew_key)).SerializeToString()
-    else:
-        method = NODE_INFO
-        request = b""
     try:
         cluster.run(
             peer.unary(RemoteNode(target, store_id=0, address=node.address), method, request, timeout=20)
@@ -62,8 +69,14 @@ def worker_rpc_error(
     return ""
 
 
-def make_unregistered_worker(cluster: ThreadedCluster, token: str, key: bytes) -> LocalNode:
-    """Return a worker that obtained a certificate but never registered."""
+def connect_with_token(cluster: ThreadedCluster, token: str) -> Client:
+    return Client(
+        Endpoints(cluster.endpoints.addresses, token=token, certificates=CERTIFICATES, cluster="prod")
+    )
+
+
+def obtain_certificate(cluster: ThreadedCluster, token: str, key: bytes) -> LocalNode:
+    """Exchange an invitation token for a worker's credentials, without registering a node."""
     response = cluster.run(
         join_cluster(cluster.nodes["n1"].address, client_tls_config(CLUSTER_ID), token, public_key(key))
     )
@@ -79,25 +92,25 @@ def expire_invitations(cluster: ThreadedCluster) -> None:
 
 def test_worker_cannot_obtain_certificate_for_another_store(cluster: ThreadedCluster) -> None:
     worker = cluster.start_worker("w1").serving.local
-    assert worker_rpc_error(cluster, worker, renew_key=worker.tls.identity) == ""
-    assert "only its own certificate" in worker_rpc_error(cluster, worker, renew_key=create_key())
+    assert renewal_error(cluster, worker, key=worker.tls.identity) == ""
+    assert "only its own certificate" in renewal_error(cluster, worker, key=create_key())
 
 
 def test_expired_invitation_admits_only_registered_workers(cluster: ThreadedCluster, cli: CliRunner) -> None:
     token = cluster.invite("prod", "worker").token
     worker = cluster.start_worker("w1", token).serving.local
-    spare = make_unregistered_worker(cluster, token, create_key())
-    assert worker_rpc_error(cluster, spare) == ""
+    unregistered = obtain_certificate(cluster, token, create_key())
+    assert access_error(cluster, unregistered) == ""
 
     # Expiry locks out workers that have not registered.
     expire_invitations(cluster)
-    assert "its invitation expired" in worker_rpc_error(cluster, spare)
+    assert "its invitation expired" in access_error(cluster, unregistered)
     with pytest.raises(Unauthenticated, match="admits no new workers"):
-        make_unregistered_worker(cluster, token, create_key())
+        obtain_certificate(cluster, token, create_key())
 
     # The registered worker can still rejoin and renew its certificate.
-    make_unregistered_worker(cluster, token, private_key(worker.tls.identity))
-    assert worker_rpc_error(cluster, worker, renew_key=worker.tls.identity) == ""
+    obtain_certificate(cluster, token, private_key(worker.tls.identity))
+    assert renewal_error(cluster, worker, key=worker.tls.identity) == ""
 
     # The invitation stays listed and can be revoked.
     assert cli("cluster", "invitations").out.split()[-4:] == ["prod", "worker", "expired", "w1"]
@@ -114,8 +127,9 @@ def test_graceful_revocation_lets_running_task_finish(cluster: ThreadedCluster, 
     assert "w1 (1 running)" in cli("cluster", "revoke", "for-w1").out
     assert "was revoked" in cli("node", "uncordon", "w1").err
     assert cli("node", "uncordon", "--all").code == 0
-    assert worker_rpc_error(cluster, worker, renew_key=worker.tls.identity) == ""
+    assert renewal_error(cluster, worker, key=worker.tls.identity) == ""
 
+    # It can finish the task and replicate the output to a member.
     cluster.write_output("t1", b"final output")
     cluster.finish_task("t1")
     member = cluster.nodes["n1"].member
@@ -130,7 +144,7 @@ def test_graceful_revocation_lets_running_task_finish(cluster: ThreadedCluster, 
     cluster.invite("for-w1", "worker")
     cluster.propose(NodeLost("w1", incarnation=1))
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
-    assert "was revoked" in worker_rpc_error(cluster, worker)
+    assert "was revoked" in access_error(cluster, worker)
     assert cli("task", "logs", "t1").out.strip() == "final output"
 
 
@@ -143,26 +157,21 @@ def test_immediate_revocation_requeues_task_only_after_lease_expiry(
     cluster.submit()
     cluster.start_task("t1", on="w1")
     (attempt,) = cluster.nodes["w1"].serving.executor.slots._attempts.values()
-    token = attempt.assignment.access_token
+    task_token = attempt.assignment.access_token
 
     result = cli(*command.split())
     assert result.code == 0
-    if "--force" in command:
+    if "--force" in command:  # removing the node leaves its invitation valid
         assert "cluster revoke for-w1" in result.err
     assert isinstance(cluster.wait_for_fatal_error("w1"), StoreRemoved)
 
     # Every member rejects the worker and its task's token, also after a leader change.
     cluster.make_leader("n2")
     for name in ("n1", "n2", "n3"):
-        assert worker_rpc_error(cluster, worker, target=name)
-        assert worker_rpc_error(cluster, worker, renew_key=worker.tls.identity, target=name)
+        assert access_error(cluster, worker, target=name)
+        assert renewal_error(cluster, worker, key=worker.tls.identity, target=name)
 
-    with (
-        Client(
-            Endpoints(cluster.endpoints.addresses, token=token, certificates=CERTIFICATES, cluster="prod")
-        ) as client,
-        pytest.raises(Unauthenticated),
-    ):
+    with connect_with_token(cluster, task_token) as client, pytest.raises(Unauthenticated):
         client.submit(Submission("noop"))
     assert cluster.nodes["n2"].member.members.node("w1") is None, "members must stop contacting w1"
     assert cluster.tasks["t1"].state == pb.TASK_STATE_RUNNING
@@ -174,6 +183,7 @@ def test_immediate_revocation_requeues_task_only_after_lease_expiry(
 
 @pytest.mark.cluster(3)
 def test_lagging_member_does_not_treat_new_worker_as_revoked(cluster: ThreadedCluster) -> None:
+    """To simulate lag, the certificate names an invitation at a log index that n1 has not reached."""
     key = create_key()
     subject = CertificateSubject(
         derive_store_id(public_key(key)),
@@ -184,7 +194,7 @@ def test_lagging_member_does_not_treat_new_worker_as_revoked(cluster: ThreadedCl
     identity = key + issue(get_signer(CLUSTER_ID), public_key(key), subject, datetime.now(UTC))
     worker = LocalNode(CLUSTER_ID, subject.store_id, "w1", TlsConfig(TRUSTED, identity))
 
-    assert "does not know" in worker_rpc_error(cluster, worker)
+    assert "does not know" in access_error(cluster, worker)
 
 
 def test_certificate_without_invitation_is_rejected(cluster: ThreadedCluster) -> None:
@@ -195,12 +205,14 @@ def test_certificate_without_invitation_is_rejected(cluster: ThreadedCluster) ->
         get_signer(CLUSTER_ID), public_key(key), CertificateSubject(store_id), datetime.now(UTC)
     )
     worker = LocalNode(CLUSTER_ID, store_id, "w1", TlsConfig(TRUSTED, identity))
-    assert "has no invitation" in worker_rpc_error(cluster, worker, renew_key=key)
+    assert "has no invitation" in renewal_error(cluster, worker, key=key)
 
 
 def test_worker_name_leader_is_reserved(cluster: ThreadedCluster) -> None:
     # Otherwise ``node remove leader --force`` would remove a member instead of this worker.
     worker = replace(cluster.start_worker("w1").serving.local, name="leader")
+
+    # Delete w1, so that its store can register again under the new name.
     cluster.lose_node("w1")
     cluster.propose(DeleteNode("w1"))
     hello = pb.Hello(role="worker", slots=1, address="w:1", format=FORMAT, incarnation=2)
@@ -234,16 +246,17 @@ def test_worker_cannot_be_added_as_member(cluster: ThreadedCluster) -> None:
 def test_revocation_lists_schedules_created_on_worker(
     cli: CliRunner, cluster: ThreadedCluster, command: str
 ) -> None:
+    """A schedule that a hostile worker created with its task's token outlives the worker."""
     cluster.start_worker("w1")
     cluster.submit(count=2)
     for task_id, node in (("t1", "n1"), ("t2", "w1")):
         token = cluster.start_task(task_id, on=node).credentials["RAFTCTL_TOKEN"]
-        with Client(
-            Endpoints(cluster.endpoints.addresses, token=token, certificates=CERTIFICATES, cluster="prod")
-        ) as client:
-            client.submit(Submission("noop", cron="0 0 29 2 *"))  # t3 from n1, t4 from w1
+        with connect_with_token(cluster, token) as client:
+            every_leap_day = "0 0 29 2 *"
+            client.submit(Submission("noop", cron=every_leap_day))  # t3 from n1, t4 from w1
         cluster.finish_task(task_id)
 
+    # The schedule's origin is known even after the task that created it is purged.
     assert cli("task", "purge", "t2").code == 0
     assert "by t2 on w1" in cli("events", "--task", "t4").out
 

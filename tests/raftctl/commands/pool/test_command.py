@@ -1,4 +1,8 @@
-"""``raftctl pool``: the autoscaling core, and the command against a fake batch engine."""
+"""``raftctl pool`` against a fake batch engine.
+
+In each round, the pool lists its allocations (batch jobs that each start a worker), asks the cluster for its demand,
+and submits or cancels allocations. Here no worker ever starts, and the cluster's tasks stay pending.
+"""
 
 import json
 import os
@@ -10,153 +14,13 @@ from pathlib import Path
 
 import grpc
 import pytest
-from msgspec.structs import replace
 
-from raftctl.client.models import NodeRow
 from raftctl.commands.pool import engines
-from raftctl.commands.pool.core import MAX_FAILURES, MAX_PENDING, Plan, Pool
+from raftctl.commands.pool.core import MAX_FAILURES
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cli_runner import CliRunner, CommandResult
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
-
-# Allocation states in the engine's listing.
-PENDING = True
-RUNNING = False
-
-
-def make_worker(ticket: str = "", *, free: int = 0, pool: str = "cpu") -> NodeRow:
-    labels = {"pool": pool, "ticket": ticket}
-    return NodeRow(
-        name="w",
-        store_id="1",
-        role="worker",
-        raft_role="",
-        health="up",
-        eligibility="ready",
-        address="",
-        pid=None,
-        incarnation=1,
-        slots=4,
-        slots_free=free,
-        kinds=("shell",),
-        since_contact_ms=0,
-        reachable=True,
-        labels=labels,
-    )
-
-
-def make_pool(*nodes: NodeRow, max_workers: int = 10) -> Pool:
-    pool = Pool("cpu", max_workers, poll_interval_s=10)
-    pool.observe_nodes(nodes, now_s=0)
-    return pool
-
-
-@pytest.mark.parametrize(
-    ("allocations", "nodes", "missing", "plan"),
-    [
-        pytest.param({}, [], 2, Plan(submit=2), id="empty pool"),
-        pytest.param({"1": PENDING, "2": RUNNING}, [], 2, Plan(), id="workers have not joined yet"),
-        pytest.param({"1": RUNNING}, [make_worker()], 2, Plan(submit=2), id="busy worker"),
-        pytest.param(
-            {"1": RUNNING}, [make_worker(pool="other")], 2, Plan(submit=1), id="worker of another pool"
-        ),
-        pytest.param({"1": RUNNING}, [make_worker(free=4)], 1, Plan(), id="task does not fit idle worker"),
-        pytest.param(
-            {"1": RUNNING},
-            [replace(make_worker(free=4), restart_required=True)],
-            1,
-            Plan(submit=1),
-            id="idle worker needs restart",
-        ),
-        pytest.param({"1": PENDING}, [], 30, Plan(submit=MAX_PENDING - 1), id="pending limit"),
-        pytest.param(dict.fromkeys("123456789", RUNNING), [], 30, Plan(submit=1), id="pool size limit"),
-        pytest.param({}, [make_worker()] * 10, 30, Plan(), id="listing omits running workers"),
-        pytest.param(
-            {"1": PENDING, "2": RUNNING}, [], 0, Plan(cancel=("1",)), id="no demand before worker joins"
-        ),
-        pytest.param(
-            {"1": PENDING, "2": RUNNING},
-            [make_worker()],
-            0,
-            Plan(cancel=("1",)),
-            id="no demand after worker joins",
-        ),
-        pytest.param({"1": PENDING}, [make_worker()], 0, Plan(), id="stale listing"),
-        # A task blocked on a child has released its slot, but still holds the GPU or the memory.
-        pytest.param(
-            {"1": RUNNING}, [replace(make_worker(free=4), gpus=1)], 1, Plan(submit=1), id="GPU in use"
-        ),
-        pytest.param(
-            {"1": RUNNING},
-            [replace(make_worker(free=4), memory_mib=9, memory_free_mib=1)],
-            1,
-            Plan(submit=1),
-            id="memory in use",
-        ),
-    ],
-)
-def test_plan_requests_only_missing_capacity(
-    allocations: dict[str, bool], nodes: list[NodeRow], missing: int, plan: Plan
-) -> None:
-    assert make_pool(*nodes).plan(allocations, missing) == plan
-
-
-def test_worker_needing_restart_is_not_a_failed_allocation() -> None:
-    pool = make_pool()
-    pool.record_submitted("1", ticket="ticket")
-    pool.observe_nodes([replace(make_worker("ticket", free=4), restart_required=True)], now_s=10)
-    pool.plan(allocations={}, demand=1)
-    assert not pool.failed
-
-
-def test_pool_aborts_after_three_consecutive_failed_allocations() -> None:
-    pool = make_pool()
-    for allocation in ("1", "2", "3", "4", "5"):
-        pool.record_submitted(allocation, f"ticket-{allocation}")
-        if allocation == "3":  # its worker joins, which resets the failure count
-            pool.observe_nodes([replace(make_worker("ticket-3"), health="lost")], now_s=10)
-        assert pool.plan(allocations={}, demand=1) == Plan(submit=1)
-
-    pool.record_submitted("6", ticket="ticket-6")
-    assert pool.plan(allocations={"7": PENDING}, demand=5) == Plan(cancel=("7",))
-    assert pool.should_abort
-    assert list(pool.failed) == ["4", "5", "6"]
-
-
-@pytest.mark.parametrize(
-    ("free", "waiting_later", "should_abort"),
-    [
-        pytest.param(4, {"t1", "t2"}, True, id="idle while the task waits"),
-        pytest.param(3, {"t1"}, False, id="worker is in use"),
-        pytest.param(4, {"t2"}, False, id="another task waits"),
-    ],
-)
-def test_pool_aborts_if_workers_idle_while_task_is_pending(
-    free: int, waiting_later: set[str], should_abort: bool
-) -> None:
-    pool = make_pool()
-    for allocation in ("1", "2", "3"):
-        assert pool.plan(allocations={}, demand=1, task_ids={"t1"}) == Plan(submit=1)
-        pool.record_submitted(allocation, allocation)
-        pool.observe_nodes([make_worker(allocation, free=free)], now_s=0)
-        pool.plan(allocations={allocation: RUNNING}, demand=1, task_ids=waiting_later)
-        pool.observe_nodes([], now_s=0)
-    pool.plan(allocations={}, demand=1, task_ids={"t1"})
-    assert pool.should_abort == should_abort
-
-
-def test_cancelled_or_unobserved_allocations_are_not_failures() -> None:
-    pool = make_pool()
-    pool.record_submitted("1", ticket="a")
-    pool.record_cancelled("1")
-    pool.plan(allocations={}, demand=0)
-
-    # After a long gap between polls, a worker may have come and gone unobserved.
-    pool.record_submitted("2", ticket="b")
-    pool.observe_nodes([], now_s=3600)
-    pool.plan(allocations={}, demand=0)
-    assert not pool.failed
 
 
 @pytest.mark.parametrize(
@@ -164,9 +28,9 @@ def test_cancelled_or_unobserved_allocations_are_not_failures() -> None:
     [
         ("--time=8:00:00", 8 * 60),
         ("-p main -t 90", 90),
-        ("--time 1-12", (24 + 12) * 60),
-        ("-t5 --time=2:30", 2.5),
-        ("--time-min=5 --time=UNLIMITED", 0),
+        pytest.param("--time 1-12", (24 + 12) * 60, id="days-hours"),
+        pytest.param("-t5 --time=2:30", 2.5, id="last option wins, as minutes:seconds"),
+        pytest.param("--time-min=5 --time=UNLIMITED", 0, id="no limit"),
     ],
 )
 def test_time_limit_is_parsed_from_sbatch_options(options: str, minutes: float) -> None:
@@ -174,7 +38,14 @@ def test_time_limit_is_parsed_from_sbatch_options(options: str, minutes: float) 
 
 
 class FakeEngine:
-    """A fake batch engine. The file `queue` is its queue, and `script-ID` holds each submitted script."""
+    """A batch engine made of shell commands, which keep their state in the working directory.
+
+    Files:
+        queue: the listing, with one allocation per line. Ids count from 1.
+        script-ID: each submitted worker script.
+        env: the environment of the last submit command.
+        cancelled: the ids of cancelled allocations.
+    """
 
     SUBMIT = (
         "n=$(($(ls | grep -c script-) + 1)); "  # the next allocation id
@@ -192,7 +63,7 @@ class FakeEngine:
     def run(
         self, *argv: str, rounds: int = 3, submit: str = SUBMIT, list_command: str = "cat queue"
     ) -> CommandResult:
-        """Run the pool for this many rounds, then stop it by rejecting its requests."""
+        """Run the pool "cpu" at 1 ms intervals for this many rounds, then stop it by rejecting its requests."""
         node = self._cluster.nodes["n1"]
         last_round = self._cluster.rpc_count("GetDemand") + rounds
 
@@ -215,7 +86,7 @@ class FakeEngine:
 def engine(
     cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> FakeEngine:
-    (tmp_path / "a b").mkdir()
+    (tmp_path / "a b").mkdir()  # the space tests quoting in the worker script
     monkeypatch.chdir(tmp_path / "a b")
     return FakeEngine(cli, cluster)
 
@@ -236,33 +107,26 @@ def test_restarted_pool_adopts_allocations_and_cancels_surplus(
 
 
 def test_unsatisfiable_tasks_request_no_allocation(engine: FakeEngine, cluster: ThreadedCluster) -> None:
-    cluster.submit(require=(("zone", "b"),))
-    cluster.submit(slots=2)
-    cluster.submit(run_timeout_ms=3_600_000)
+    cluster.submit(require=(("zone", "b"),))  # t1: the workers are in zone a
+    cluster.submit(slots=2)  # they have one slot by default
+    cluster.submit(run_timeout_ms=60 * 60_000)  # startup takes part of their 60 minutes
 
     result = engine.run("--label", "zone=a", "--", "--time=60")
 
-    assert result.err.count("t1") == 1
+    assert result.err.count("t1") == 1  # reported once, not in every round
     assert engine.submit_count == 0
 
 
-def test_worker_script_has_options_but_no_pool_variables(
-    engine: FakeEngine, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+def test_member_join_file_is_not_given_to_workers(engine: FakeEngine, cluster: ThreadedCluster) -> None:
+    cluster.submit()
+    member_file = cluster.write_join_file(Path("n1.join"))
+    assert engine.run("--worker-file", member_file).code == ExitCode.USAGE
+
+
+def test_worker_script_passes_options_to_sbatch_and_raftd(
+    engine: FakeEngine, cluster: ThreadedCluster
 ) -> None:
     cluster.submit()
-
-    # A member's join file must not be given to workers.
-    assert engine.run("--worker-file", cluster.write_join_file(Path("n1.join"))).code == ExitCode.USAGE
-
-    pool_variables = [
-        "RAFTD_TASK_ID",
-        "OMP_NUM_THREADS",
-        "CUDA_VISIBLE_DEVICES",
-        "SLURM_MEM_PER_NODE",
-        "SQUEUE_PARTITION",
-    ]
-    for name in (*pool_variables, "SLURM_CONF"):
-        monkeypatch.setenv(name, "1")
     engine.run("--mem", "2G", "--gpus", "2", "--label", "a=b c", "--time-limit", "1h", rounds=1)
 
     script = Path("script-1").read_text()
@@ -274,20 +138,52 @@ def test_worker_script_has_options_but_no_pool_variables(
         "mem=2G",
         "'a=b c'",
         "--time-limit 3600s",
-        "timeout 300s",
+        "timeout 300s",  # the default --idle-timeout
     ):
         assert part in script
     assert f"'{Path('workers.join').absolute()}'" in script
+
+
+def test_submit_command_does_not_inherit_pool_variables(
+    engine: FakeEngine, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pool may itself run as a task or batch job, whose settings must not apply to the workers."""
+    pool_variables = [
+        "RAFTD_TASK_ID",
+        "OMP_NUM_THREADS",
+        "CUDA_VISIBLE_DEVICES",
+        "SLURM_MEM_PER_NODE",
+        "SQUEUE_PARTITION",
+    ]
+    for name in (*pool_variables, "SLURM_CONF"):
+        monkeypatch.setenv(name, "1")
+    cluster.submit()
+
+    engine.run(rounds=1)
 
     inherited_names = {line.partition("=")[0] for line in Path("env").read_text().splitlines()}
     assert "SLURM_CONF" in inherited_names
     assert not [name for name in inherited_names if name in pool_variables or name.startswith("RAFT")]
 
 
+def install_fake_raftd(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make worker scripts start a program that prints its parent's pid and its environment as JSON."""
+    Path("python").symlink_to(sys.executable)  # a shebang path cannot contain spaces
+    fake_raftd = """\
+        #!./python
+        import json, os
+        print(json.dumps([os.getppid(), dict(os.environ)]))
+    """
+    Path("raftd").write_text(textwrap.dedent(fake_raftd))
+    Path("raftd").chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(Path("python").absolute()))  # the script finds raftd beside it
+
+
 @pytest.mark.parametrize("interpreter", [[], ["sh"]], ids=["shebang", "sh"])
 def test_worker_environment_excludes_secrets(
     engine: FakeEngine, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, interpreter: list[str]
 ) -> None:
+    # The pool's environment. Everything that must not reach the worker contains "hunter2".
     secrets = ["AWS_SECRET_ACCESS_KEY", "DATABASE_URL", "SLURM_JWT", "LC_TOKEN", "a.b", "-i", "it's $(odd)"]
     allowed_env = {
         "SLURM_CONF": "/etc/s",
@@ -296,34 +192,25 @@ def test_worker_environment_excludes_secrets(
         "HF_HOME": "/h",
         "HF_TOKEN": "named",
     }
-    job_env = {"SLURM_JOB_ID": "8", "CUDA_VISIBLE_DEVICES": "1", "SET_BY_PROLOG": "x"}
     functions = {"BASH_FUNC_login%%": "() { echo hunter2; }", "BASH_FUNC_module%%": "() { :; }"}
     pool_job_env = {"SLURM_JOB_ID": "7", "CUDA_VISIBLE_DEVICES": "0"}
     for name, value in (dict.fromkeys(secrets, "hunter2") | allowed_env | functions | pool_job_env).items():
         monkeypatch.setenv(name, value)
-
-    Path("python").symlink_to(sys.executable)  # a shebang path cannot contain spaces
-    fake_raftd = """\
-        #!./python
-        import json, os
-        print(json.dumps([os.getppid(), dict(os.environ)]))
-    """
-    Path("raftd").write_text(textwrap.dedent(fake_raftd))
-    monkeypatch.setattr(sys, "executable", str(Path("python").absolute()))  # the script finds raftd beside it
+    install_fake_raftd(monkeypatch)
 
     cluster.submit()
     engine.run("--inherit-env", "HF_*", rounds=1)
     assert "AWS_SECRET_ACCESS_KEY=hunter2" in Path("env").read_text()  # the submit command keeps secrets
     assert "hunter2" not in Path("script-1").read_text()
 
-    # Run the script as the batch engine would.
-    for file in ("raftd", "script-1"):
-        Path(file).chmod(0o755)
+    # Run the script as the batch engine would: in the pool's environment, plus the new job's variables.
+    job_env = {"SLURM_JOB_ID": "8", "CUDA_VISIBLE_DEVICES": "1", "SET_BY_PROLOG": "x"}
+    Path("script-1").chmod(0o755)
     stdout = subprocess.check_output([*interpreter, "./script-1"], env=os.environ | job_env, text=True)
     parent_pid, variables = json.loads(stdout)
     assert "hunter2" not in stdout
     assert variables.items() >= (allowed_env | job_env | {"HOME": os.environ["HOME"]}).items()
-    if not interpreter:
+    if not interpreter:  # sh may drop exported bash functions
         assert "BASH_FUNC_module%%" in variables
     assert parent_pid == os.getpid()  # no parent shell may retain the secrets
 
@@ -336,12 +223,13 @@ def test_sbatch_export_requires_inherit_env(engine: FakeEngine, monkeypatch: pyt
 
 
 def test_unrelated_jobs_with_pool_name_are_not_cancelled(engine: FakeEngine) -> None:
+    """Without demand, the pool "cpu" cancels its pending jobs. Their {name} is "raft-cpu"."""
     Path("queue").write_text("1 cpu PENDING\n2 raft-cpu PENDING\n")
     engine.run(list_command="awk '$2 == \"{name}\"' queue", rounds=1)
     assert Path("cancelled").read_text().split() == ["2"]
 
 
-def test_engine_failures_back_off_exponentially(engine: FakeEngine, cluster: ThreadedCluster) -> None:
+def test_failed_listings_back_off_exponentially(engine: FakeEngine, cluster: ThreadedCluster) -> None:
     cluster.submit()
     Path("queue").write_text("7 PENDING\n")
     fail_three_times = """
@@ -359,8 +247,9 @@ def test_engine_failures_back_off_exponentially(engine: FakeEngine, cluster: Thr
     assert re.findall(r": no response; .* in (\d+)ms", result.err) == ["2", "4", "8"]
     assert engine.submit_count == 0, "a failed listing must not count as empty"
 
-    # Failed submissions back off in the same way.
-    Path("queue").write_text("")
+
+def test_failed_submissions_back_off_exponentially(engine: FakeEngine, cluster: ThreadedCluster) -> None:
+    cluster.submit()
     result = engine.run(submit="echo full; false")
     assert re.findall(r": full; .* in (\d+)ms", result.err) == ["2", "4", "8"]
 
@@ -370,28 +259,35 @@ def test_hanging_engine_command_times_out(engine: FakeEngine, monkeypatch: pytes
     assert "timed out" in engine.run("--dry-run", list_command="sleep 1000 | cat").err
 
 
+EMPTY_LISTING = "true"
+"""A list command that prints nothing, as if every allocation exited immediately."""
+
+
 def test_pool_reports_error_of_workers_that_never_join(engine: FakeEngine, cluster: ThreadedCluster) -> None:
     cluster.submit()
-    Path("raft-cpu-3.out").write_text("error: the invitation has expired\n")
-    result = engine.run(list_command="true", rounds=9)
+    last_worker_output = Path(f"raft-cpu-{MAX_FAILURES}.out")
+    last_worker_output.write_text("error: the invitation has expired\n")
+
+    result = engine.run(list_command=EMPTY_LISTING, rounds=9)
     assert result.code == ExitCode.ERROR
     assert engine.submit_count == MAX_FAILURES
     assert "the invitation has expired" in result.err
-    assert "cpu-3.out" in result.err
+    assert last_worker_output.name in result.err
 
 
 def test_missing_worker_output_suggests_shared_directory(
     engine: FakeEngine, cluster: ThreadedCluster
 ) -> None:
     cluster.submit()
-    assert "try: start the pool in a shared directory" in engine.run(list_command="true", rounds=9).err
+    assert "try: start the pool in a shared directory" in engine.run(list_command=EMPTY_LISTING, rounds=9).err
 
 
-@pytest.mark.usefixtures("engine")
+@pytest.mark.usefixtures("engine")  # for its working directory
 def test_engine_validates_options_before_submitting(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.submit(count=2)
+    # This kubectl lists no jobs, and accepts a server-side dry run only in namespace "a".
     fake_kubectl = """\
         #!/bin/sh
         case "$*" in
@@ -420,25 +316,17 @@ def test_engine_validates_options_before_submitting(
     [
         "slurm cpu --max 0",
         "slurm cpu --max 1 --list no-such-program",
-        "slurm cpu --max 1 --mem 8",
+        "slurm cpu --max 1 --mem 8",  # no unit
         "slurm cpu --max 1 --idle-timeout 0",
-        "slurm cpu --max 1 --label pool=x",
+        "slurm cpu --max 1 --label pool=x",  # the pool sets this label
         "slurm cpu --max 1 --list true --submit true --dry-run --inherit-env NO_SUCH_VARIABLE",
         "kubernetes cpu --max 1 --image raft --inherit-env HOME",
         "slurm a;b --max 1",
-        "kubernetes cpu --max 1",
-        "pbs cpu --max 1",
+        "kubernetes cpu --max 1",  # no --image
+        "pbs cpu --max 1",  # unknown engine
     ],
 )
 def test_invalid_options_are_rejected(cli: CliRunner, line: str) -> None:
     result = cli("pool", *line.split())
     assert result.code in (ExitCode.ERROR, ExitCode.USAGE)
     assert "try:" in result.err
-
-
-def test_pool_infers_python_version_if_workers_agree() -> None:
-    old, new = [
-        replace(make_worker(), labels={"pool": "cpu", "python": version}) for version in ("3.11", "3.12")
-    ]
-    assert make_pool(new, new).labels == {"python": "3.12"}
-    assert make_pool(old, new).labels == {}

@@ -4,7 +4,6 @@ import random
 import struct
 import subprocess
 import sys
-import zlib
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftctl.commands.render.image import (
+    HEADER,
     Image,
     Tile,
     TileError,
@@ -26,6 +26,7 @@ from raftctl.commands.render.image import (
 )
 from raftctl.errors import UsageError
 from raftd.tasks.render.frame import FrameSpec
+from tests.raftctl.commands.render.png import decode_png
 from tests.raftctl.commands.render.tiles import pixel, tile_bytes
 from tests.raftctl.harness.cli_runner import CliRunner
 
@@ -68,7 +69,9 @@ def test_read_tiles_parses_concatenated_tiles() -> None:
     ("data", "message"),
     [
         pytest.param(b"", "incomplete tile header: 0 of", id="empty"),
-        pytest.param(TILE[:75], "incomplete tile header: 75 of", id="truncated header"),
+        pytest.param(
+            TILE[: HEADER.size - 1], f"incomplete tile header: {HEADER.size - 1} of", id="truncated header"
+        ),
         pytest.param(TILE[:-1], "tile 4 is incomplete", id="truncated pixels"),
         pytest.param(TILE + b"x", "1 trailing bytes after tile 4", id="trailing data"),
         pytest.param(b"X" + TILE[1:], "missing RAFTTILE", id="magic"),
@@ -82,20 +85,25 @@ def test_corrupt_tiles_are_rejected(data: bytes, message: str) -> None:
         read_tile(data)
 
 
-def test_inconsistent_tiles_are_rejected() -> None:
-    tiles = make_tiles(FRAME)
-    other_frame = FrameSpec(width=11, height=7, tiles_x=3, tiles_y=2, seed=2)
-    foreign_tile = read_tile(tile_bytes(other_frame, number=1))
-    misplaced_tile = replace(tiles[1], number=0)
-    for invalid_tiles, message in (
-        ([], "there are no tiles"),
-        (tiles[:3] + tiles[4:], "1 of 6 tiles are missing: 3"),
-        ([*tiles, tiles[2]], "tile 2 appears twice"),
-        ([tiles[0], foreign_tile, *tiles[2:]], "tiles 0 and 1 are from different frames"),
-        ([misplaced_tile, *tiles[1:]], "cover"),
-    ):
-        with pytest.raises(TileError, match=message):
-            assemble(invalid_tiles)
+TILES = make_tiles(FRAME)
+FOREIGN_TILE = make_tiles(FrameSpec(width=11, height=7, tiles_x=3, tiles_y=2, seed=2))[1]
+
+
+@pytest.mark.parametrize(
+    ("tiles", "message"),
+    [
+        pytest.param([], "there are no tiles", id="none"),
+        pytest.param(TILES[:3] + TILES[4:], "1 of 6 tiles are missing: 3", id="missing"),
+        pytest.param([*TILES, TILES[2]], "tile 2 appears twice", id="duplicate"),
+        pytest.param(
+            [TILES[0], FOREIGN_TILE, *TILES[2:]], "tiles 0 and 1 are from different frames", id="other seed"
+        ),
+        pytest.param([replace(TILES[1], number=0), *TILES[1:]], "cover", id="two tiles in one place"),
+    ],
+)
+def test_inconsistent_tiles_are_rejected(tiles: list[Tile], message: str) -> None:
+    with pytest.raises(TileError, match=message):
+        assemble(tiles)
 
 
 WIDTH = 9
@@ -116,45 +124,6 @@ def to_srgb(value: float) -> int:
     return round(255 * curve)
 
 
-def decode_png(data: bytes) -> tuple[int, int, bytes]:
-    """Decode an 8-bit RGB PNG, independently of the code that wrote it."""
-    width, height, depth, colour = struct.unpack(">IIBB", data[16:26])  # the IHDR chunk
-    assert depth == 8
-    assert colour == 2  # RGB
-
-    # After the 8-byte signature, each chunk has a length, a type, data and a checksum.
-    packed = b""
-    offset = 8
-    while offset < len(data):
-        length, kind = struct.unpack_from(">I4s", data, offset)
-        if kind == b"IDAT":
-            packed += data[offset + 8 : offset + 8 + length]
-        offset += 12 + length
-
-    # Each row starts with its filter type.
-    raw = zlib.decompress(packed)
-    stride = 3 * width
-    rows: list[bytearray] = [bytearray(stride)]
-    for row in range(height):
-        line = raw[row * (stride + 1) : (row + 1) * (stride + 1)]
-        rows.append(_unfilter(line[0], line[1:], rows[-1]))
-    return width, height, b"".join(rows[1:])
-
-
-def _unfilter(kind: int, line: bytes, above: bytearray) -> bytearray:
-    """Reverse a PNG row filter: None, Sub, Up, Average or Paeth."""
-    row = bytearray()
-    for index, value in enumerate(line):
-        left = row[index - 3] if index >= 3 else 0
-        up = above[index]
-        corner = above[index - 3] if index >= 3 else 0
-        estimate = left + up - corner
-        nearest = min((left, up, corner), key=lambda neighbour: abs(estimate - neighbour))
-        predictions = (0, left, up, (left + up) // 2, nearest)
-        row.append((value + predictions[kind]) & 0xFF)
-    return row
-
-
 def test_png_is_encoded_as_srgb() -> None:
     image = make_image()
     width, height, pixels = decode_png(encode_png(image))
@@ -166,7 +135,7 @@ def test_png_is_encoded_as_srgb() -> None:
 
 def test_encoding_depends_only_on_pixels() -> None:
     image = make_image()
-    other = Image(WIDTH, HEIGHT, struct.pack("<f", 0.0) + image.pixels[4:])
+    other = Image(WIDTH, HEIGHT, struct.pack("<f", 0.0) + image.pixels[4:])  # only the first float differs
     for encode_file in (encode_png, encode_exr):
         assert encode_file(image) == encode_file(make_image())
         assert encode_file(image) != encode_file(other)
@@ -196,9 +165,13 @@ def test_image_is_written_atomically(tmp_path: Path) -> None:
 
     write_image(make_image(), path)
     assert path.read_bytes() == encode_png(make_image())
+    assert list(tmp_path.iterdir()) == [path]
 
-    write_image(make_image(), tmp_path / "OUT.EXR")
-    assert sorted(entry.name for entry in tmp_path.iterdir()) == ["OUT.EXR", "out.png"]
+
+def test_file_extension_is_case_insensitive(tmp_path: Path) -> None:
+    path = tmp_path / "OUT.EXR"
+    write_image(make_image(), path)
+    assert list(tmp_path.iterdir()) == [path]
 
 
 def test_assemble_option_converts_tile_file_to_image(cli: CliRunner, tmp_path: Path) -> None:

@@ -1,4 +1,7 @@
-"""Job array options: --each, --each-line and --max-running."""
+"""Job array options: --array, --each, --each-line and --max-running.
+
+In a task's arguments, {NAME} is a value of --each, and {} is the line of --each-line or else the array index.
+"""
 
 from pathlib import Path
 
@@ -73,13 +76,18 @@ def test_each_line_creates_one_task_per_line(
     assert [task.args[1:] for task in cluster.tasks.values()] == [
         ["a b.png", "small/a b.png", "{print $1}"],
         ["{}.png", "small/{}.png", "{print $1}"],
-        ["caf\0é", "small/caf\0é", "{print $1}"],
+        [
+            "caf\0é",
+            "small/caf\0é",
+            "{print $1}",
+        ],  # a non-UTF-8 byte is stored as NUL and its Latin-1 character
     ]
 
 
 def test_placeholder_with_modifier_counts_as_used(
     cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
+    """{/.} is the line without directory and extension. Braces within a value, such as {1}, are not expanded."""
     (tmp_path / "names").write_text("in/a.txt\n")
     options = ("--each-line", str(tmp_path / "names"), "--each", "text={1}")
     assert cli("submit", *options, "shell", "{/.}.old", "{text}").code == 0
@@ -138,6 +146,7 @@ def test_single_index_array_suggests_range(cli: CliRunner, cluster: ThreadedClus
 def test_literal_braces_keep_known_placeholders(
     cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
+    """{f} is a column, but {g} is unknown. The repeated --array belongs to echo, so it is no error."""
     (tmp_path / "rows").write_text("f\na\n")
     command = ("--each-row", str(tmp_path / "rows"), "echo", "{f}", "{g}", "--array", "--array")
     assert cli("run", "-d", "--stdin=/dev/null", "--dry-run", *command).code == ExitCode.USAGE
@@ -147,6 +156,7 @@ def test_literal_braces_keep_known_placeholders(
 
 @pytest.mark.parametrize("command", [["run", "--dry-run"], ["submit", "shell"]], ids=" ".join)
 def test_csv_column_is_not_a_shell_variable(cli: CliRunner, tmp_path: Path, command: list[str]) -> None:
+    """$c19 is probably a mistake for {c19}, unless the task has such a variable or the check is disabled."""
     table = tmp_path / "wide.csv"  # tasks do not store the unused columns of a wide table
     row = ",".join(f"c{number}" for number in range(20))
     table.write_text(f"{row}\n{row}\n")
@@ -164,3 +174,15 @@ def test_listings_show_the_command_line_as_written(cli: CliRunner) -> None:
     cli("run", "-d", "--stdin", "/dev/null", "--array", "1-2", "echo {}")
     assert "sh -c echo 1" in cli("task", "list").out
     assert "sh -c echo {}" in cli("job", "list").out
+
+
+def test_find_exec_braces_trigger_placeholder_warning(cli: CliRunner) -> None:
+    """In a sweep, {} becomes the array index, so find would never see it. A named value can pass it through."""
+    find = ("shell", "--", "find", "{dir}", "-exec", "rm")
+    assert "index" in cli("submit", "--each", "dir=a,b", *find, "{}", "+").err
+    assert "index" not in cli("submit", "--each", "dir=a,b", "--each", "text={}", *find, "{text}", "+").err
+
+
+def test_parallel_syntax_is_reported_before_keep_order(cli: CliRunner) -> None:
+    """-k without a job array is also an error, but the GNU parallel syntax is the cause."""
+    assert ":::" in cli("run", "-k", "echo", "{1}", ":::", "a", "b").err

@@ -1,4 +1,8 @@
-"""Input and output files of tasks: ``submit --in``, ``--out`` and ``--stdin``, and ``task result --into``."""
+"""Task inputs: ``submit --in``, ``--stdin``, ``--project`` and environment variables.
+
+The `cluster` fixture has one node, n1, unless a marker sets its size. Tasks (t1, t2, ...) and jobs (j1, j2, ...) are
+numbered in submission order. No program really runs: a task stays pending until the test starts or finishes it.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +16,16 @@ from pathlib import Path
 import pytest
 
 from raftd.errors import ExitCode
-from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
-from raftd.tasks.files import list_files, pack, unpack
+from raftd.tasks.files import list_files, unpack
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 
 
 @pytest.fixture(autouse=True)
 def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Run commands in a directory with sample files and a space in its name."""
+    """Run commands in a directory with a space in its name. Each sample file contains its own name."""
     directory = tmp_path / "my work"
     (directory / "data" / "deep").mkdir(parents=True)
     for name in ("train.py", "a 1.csv", "b.csv", "data/deep/x"):
@@ -52,7 +55,7 @@ def test_input_files_keep_their_relative_names(
     assert cli("submit", *options, "--out", "*.png", "noop").out == "submitted t1\n"
 
     files = read_inputs(cluster, "t1")
-    archive = files.pop("data/")
+    archive = files.pop("data/")  # a directory is uploaded as one archive
     assert files == {"train.py": b"train.py", "a 1.csv": b"a 1.csv", "b.csv": b"b.csv", "other": b"other"}
 
     (tmp_path / "archive").write_bytes(archive)
@@ -65,9 +68,10 @@ def test_inputs_can_reference_upstream_outputs(
     cli: CliRunner, cluster: ThreadedCluster, workdir: Path
 ) -> None:
     (workdir / "t1:local").write_text("local")
-    cluster.submit(outputs=("*",))
-    cli("submit", "--array", "1-1", "--out", "*", "noop")
-    cli("submit", "--out", "*", "noop")
+    cluster.submit(outputs=("*",))  # t1
+    cli("submit", "--array", "1-1", "--out", "*", "noop")  # j1, with t2
+    cli("submit", "--out", "*", "noop")  # t3, which "last" selects
+    # An input is SELECTOR[:PATTERN], unless a local file has that name.
     inputs = ("t1:b-*.csv", "j1", "last:c", "t1-t2:d", "t1:local", "b.csv")
 
     result = cli("submit", *[f"--in={name}" for name in inputs], "noop")
@@ -77,6 +81,7 @@ def test_inputs_can_reference_upstream_outputs(
 
 
 def test_upstream_output_is_not_reported_as_missing(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    """Both arguments name local files that are not uploaded, but t1 may provide b.csv."""
     cluster.submit(outputs=("*.csv",))
     result = cli("submit", "--in", "t1:*.csv", "shell", "--", "wc", "b.csv", "train.py")
     assert "--in train.py" in result.err
@@ -116,6 +121,7 @@ def test_input_placeholder_selects_one_file_per_task(
 def test_invalid_file_options_are_rejected_before_submission(
     cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path, argv: tuple[str, ...], expected: str
 ) -> None:
+    # A second train.py outside the working directory, for the duplicate case.
     (tmp_path / "x").mkdir()
     (tmp_path / "x" / "train.py").write_text("another")
 
@@ -146,7 +152,7 @@ def test_special_files_in_directory_are_skipped(cli: CliRunner, workdir: Path) -
     skipped_paths = re.findall(r"(\S+) was skipped", result.err)
     assert sorted(skipped_paths) == ["data/deep/socket", "data/link", "data/pipe"]
 
-    # Only the first five skipped files are listed.
+    # Of seven skipped files, only the first five are listed.
     for number in range(4):
         os.mkfifo(f"data/pipe {number}")
     assert "2 more" in cli("submit", "--in", "data", "noop").err
@@ -170,12 +176,13 @@ def test_large_stdin_is_uploaded_as_blob(
 ) -> None:
     (workdir / "small").write_bytes(b"s" * MAX_PAYLOAD_BYTES)
     (workdir / "large").write_bytes(b"l" * (MAX_PAYLOAD_BYTES + 1))
-    cli("submit", "noop", "--stdin", "small")
-    cli("submit", "noop", "--stdin", "large")
+    cli("submit", "noop", "--stdin", "small")  # t1
+    cli("submit", "noop", "--stdin", "large")  # t2
     with (workdir / "large").open("rb") as stdin:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(stdin))
-        cli("submit", "noop", "--stdin", "-")
+        cli("submit", "noop", "--stdin", "-")  # t3
 
+    # Small input is the task's payload. Large input becomes an input file named "-".
     assert len(read_payload(cluster, "t1")) == MAX_PAYLOAD_BYTES
     assert read_inputs(cluster, "t1") == {}
     for task_id in ("t2", "t3"):
@@ -203,78 +210,40 @@ def test_environment_is_sent_but_not_displayed(
         result = cli("submit", "-v", *argv, "--inherit-env", "SECRET", "--env", "A=1", "shell", "--", "true")
         assert result.code == 0, result.err
 
-    for task_id, directory, names in (("t1", "", {"b.csv"}), ("t2", str(workdir), set())):
+    # t1 has an input file, and runs in a private directory. t2 runs in ours.
+    assert cluster.runtime_env("t1").cwd == ""
+    assert cluster.tasks["t1"].files.keys() == {RUNTIME_ENV, "b.csv"}
+    assert cluster.runtime_env("t2").cwd == str(workdir)
+    assert cluster.tasks["t2"].files.keys() == {RUNTIME_ENV}
+
+    for task_id in ("t1", "t2"):
         runtime_env = cluster.runtime_env(task_id)
         assert runtime_env.env[b"SECRET"] == b"tiger"
         assert runtime_env.env[b"A"] == b"1"
-        assert runtime_env.cwd == directory
-        assert cluster.tasks[task_id].files.keys() == {RUNTIME_ENV, *names}
         assert list(cluster.tasks[task_id].env_names) == ["A"]
         info = cli("task", "info", task_id).out + cli("task", "info", task_id, "-o", "json").out
         assert "tiger" not in info
 
 
-def test_invalid_inherit_env_is_rejected(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inherit_env_rejects_unset_variable(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SECRET", "tiger")
     result = cli("submit", "--inherit-env", "SECRETS", "shell", "--", "true")
     assert result.code != 0
     assert "SECRETS" in result.err
 
+
+def test_inherit_env_rejects_kind_without_environment(
+    cli: CliRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SECRET", "tiger")
     result = cli("submit", "--inherit-env", "SECRET", "noop")
     assert "noop" in result.err
     assert result.code == ExitCode.USAGE
 
 
-def test_output_files_are_written_to_a_directory(
-    cli: CliRunner, cluster: ThreadedCluster, workdir: Path, tmp_path: Path
-) -> None:
-    cli("submit", "noop", "--array", "3-4")
-    assert cli("task", "result", "j1", "--into", "out").code == ExitCode.ERROR
-
-    pack(list_files(workdir / "data"), tmp_path / "archive")
-    archive = (tmp_path / "archive").read_bytes()
-    cluster.finish_task("t1", files={"a b/frame_3": b"3", "log": b"one", "plots/": archive})
-    cluster.finish_task("t2", files={"frame_4": b"4", "log": b"two"})
-
-    # Both tasks have a file named "log", so they need separate directories.
-    result = cli("task", "result", "j1", "--into", "out")
-    assert "try: raftctl result j1 --into 'out/{}'" in result.err
-    assert not (workdir / "out").exists()
-
-    result = cli("task", "result", "j1", "--into", "out/{}")
-    assert "5 files" in result.out
-
-    contents = {name: path.read_text() for name, path in list_files(workdir / "out").items()}
-    assert contents == {
-        "3/a b/frame_3": "3", "3/log": "one", "3/plots/deep/x": "data/deep/x", "4/frame_4": "4", "4/log": "two",
-    }  # fmt: skip
-
-    # A single task needs no placeholder.
-    result = cli("task", "result", "t2", "--into", "here", "-o", "json")
-    assert result.json() == {"task_id": "t2", "files": ["here/frame_4", "here/log"]}
-    assert "output files  frame_4  1 B" in cli("task", "info", "t2").out
-
-    # A task without output files is reported.
-    cli("submit", "noop")
-    cluster.finish_task("t3")
-    assert "t3 has no output files" in cli("task", "result", "t3", "--into", "out").err
-
-
-def test_job_outputs_are_downloaded_despite_failed_task(
-    cli: CliRunner, cluster: ThreadedCluster, workdir: Path
-) -> None:
-    cli("submit", "noop", "--array", "1-3")
-    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
-    cluster.finish_task("t2", files={"frame_2": b"2"})
-    cluster.finish_task("t3", files={"frame_3": b"3"})
-
-    result = cli("task", "result", "j1", "--into", "out")
-    assert result.code == ExitCode.TASK_FAILED
-    assert result.err.startswith("error: t1 has no output files")
-    assert {name: path.read_text() for name, path in list_files(workdir / "out").items()} == {
-        "frame_2": "2", "frame_3": "3",
-    }  # fmt: skip
-    assert cli("task", "result", "t1", "--into", "out").code == ExitCode.TASK_FAILED
+def test_project_requires_dependency_file(cli: CliRunner) -> None:
+    result = cli("submit", "--project", ".", "shell", "--", "python", "train.py")
+    assert result.err.startswith("error: project . has neither uv.lock nor requirements.txt")
 
 
 @pytest.mark.requires("git")
@@ -282,8 +251,6 @@ def test_project_upload_respects_gitignore(
     cli: CliRunner, cluster: ThreadedCluster, workdir: Path, tmp_path: Path
 ) -> None:
     argv = ("submit", "--project", ".", "shell", "--", "python", "train.py")
-    assert cli(*argv).err.startswith("error: project . has neither uv.lock nor requirements.txt")
-
     for name in ("requirements.txt", ".venv/lib/x.py", "build/x"):
         (workdir / name).parent.mkdir(parents=True, exist_ok=True)
         (workdir / name).write_text(name)
@@ -305,6 +272,9 @@ def test_project_upload_respects_gitignore(
     assert cli(*argv).out == "submitted t2\n"
     assert list_uploaded_files("t2") == files | {".gitignore"}
 
+
+def test_project_rejects_kind_without_environment(cli: CliRunner, workdir: Path) -> None:
+    (workdir / "requirements.txt").touch()
     assert cli("submit", "--project", ".", "noop").err.startswith("error: --project cannot be used with")
 
 
@@ -312,8 +282,8 @@ def test_project_upload_respects_gitignore(
 def test_join_files_are_never_uploaded(
     cli: CliRunner, cluster: ThreadedCluster, workdir: Path, argv: tuple[str, str]
 ) -> None:
-    (workdir / "requirements.txt").touch()
-    assert cli("cluster", "invite", "olga", "--role", "operator").code == 0
+    (workdir / "requirements.txt").touch()  # for --project
+    assert cli("cluster", "invite", "olga", "--role", "operator").code == 0  # writes olga.join
     result = cli("submit", *argv, "shell", "--", "true")
     assert "olga.join is a join file" in result.err
     assert not cluster.blobs

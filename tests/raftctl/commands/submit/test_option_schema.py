@@ -1,4 +1,8 @@
-"""Task options behave the same in the CLI, ``submit --file`` and the SDK, alone and in pairs."""
+"""Task options behave the same in the CLI, ``submit --file`` and the SDK, alone and in pairs.
+
+All three front ends derive their options from the schema `OPTIONS`. `EXAMPLES` has one value for each option. The tests
+submit it through every front end, and compare the ``Submit`` requests that reach the cluster.
+"""
 
 import json
 import shlex
@@ -16,9 +20,7 @@ import pytest
 from raftctl import (
     Client,
     ExecutorOptions,
-    Graph,
     InvalidRequest,
-    NotFound,
     RaftdError,
     RaftExecutor,
     Submission,
@@ -51,6 +53,7 @@ class Example(NamedTuple):
 
 DIGEST = digest_of(b"data")
 
+# The `front_ends` fixture creates what these refer to: data.txt, and a task t1 named "train:v2" that outputs model.bin.
 EXAMPLES = {
     "name": Example("nightly", "nightly"),
     "request_id": Example("once", "once"),
@@ -59,6 +62,7 @@ EXAMPLES = {
     "each": Example(
         'v=1..2,false,null,0.5,"1..3"', {"v": [1, 2, False, None, 0.5, "1..3"]}, invalid=("v", "v=3..1")
     ),
+    # These two require a job array, so even "2" is invalid on its own.
     "max_running": Example("2", 2, invalid=("-1", "2")),
     "max_failures": Example("2", 2, invalid=("0", "2")),
     "literal_braces": Example(True, True),
@@ -101,36 +105,48 @@ class FrontEnds:
         self._client = client
 
     def assert_same_request(self, *names: str) -> pb.Submission | None:
-        """Return the request for these options' examples, or None if all front ends reject them locally."""
+        """Assert that all front ends send the same request for these options' examples.
+
+        Return that request, or None if they all reject the options without sending one.
+        """
         args = make_args(names)
+        text_options = {name: EXAMPLES[name].text for name in names}
+        native_options = {name: EXAMPLES[name].native for name in names}
+
         requests = []
-        for spelling in ("text", "native"):
-            options = {name: getattr(EXAMPLES[name], spelling) for name in names}
+        for options in (text_options, native_options):
             fields = {"kind": "shell", "args": args} | options
-            Path("task.json").write_text(json.dumps(fields))
-            requests.append(self._capture(self._cli, "submit", "-q", "--file", "task.json"))
-            requests.append(self._capture(self._submit, fields))
+            requests.append(self._capture(self._submit_file, fields))
+            requests.append(self._capture(self._submit_with_sdk, fields))
         if all(map(has_flag, names)):
             flags = [arg for name in names for arg in to_flags(name)]
             requests.append(self._capture(self._cli, "submit", "-q", *flags, "shell", *args))
+
         assert requests == [requests[0]] * len(requests), names
         return requests[0]
 
-    def _submit(self, fields: dict[str, Any]) -> None:
+    def _submit_file(self, fields: dict[str, Any]) -> None:
+        Path("task.json").write_text(json.dumps(fields))
+        self._cli("submit", "-q", "--file", "task.json")
+
+    def _submit_with_sdk(self, fields: dict[str, Any]) -> None:
         with suppress(RaftdError):  # compare what is sent, even if the cluster rejects it
             self._client.submit(Submission(**fields))
 
     def _capture(self, submit: Callable[..., object], *args: object) -> pb.Submission | None:
+        """Call `submit(*args)`, and return the submission that reached the cluster, if any."""
         count = len(self._cluster.requests("Submit"))
         submit(*args)
-        for request in self._cluster.requests("Submit")[count:]:
-            message = pb.Submission()
-            message.CopyFrom(request.submissions[0])
-            if message.HasField("request_age_ms"):  # the id was generated
-                message.ClearField("request_id")
-                message.ClearField("request_age_ms")
-            return message
-        return None
+        new_requests = self._cluster.requests("Submit")[count:]
+        if not new_requests:
+            return None
+
+        message = pb.Submission()
+        message.CopyFrom(new_requests[0].submissions[0])
+        if message.HasField("request_age_ms"):  # the id was generated, so it differs every time
+            message.ClearField("request_id")
+            message.ClearField("request_age_ms")
+        return message
 
 
 def make_args(names: tuple[str, ...]) -> list[str]:
@@ -139,11 +155,12 @@ def make_args(names: tuple[str, ...]) -> list[str]:
     if "each" in names:
         args.append("{v}")
     if "literal_braces" in names:
-        args.append(":::")
+        args.append(":::")  # otherwise rejected as GNU parallel syntax
     return args
 
 
 def has_flag(name: str) -> bool:
+    """Return whether the option can be set on the command line. Only flags have a --help panel."""
     return bool(OPTIONS[name].panel or EXAMPLES[name].argv)
 
 
@@ -157,7 +174,7 @@ def to_flags(name: str) -> list[str]:
 @pytest.fixture
 def client(cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("SCHEMA_SECRET", "1")
+    monkeypatch.setenv("SCHEMA_SECRET", "1")  # for the inherit_env example
     with Client(cluster.endpoints) as client:
         yield client
 
@@ -179,19 +196,19 @@ def test_each_option_changes_the_request_identically(front_ends: FrontEnds) -> N
     plain = front_ends.assert_same_request()
     array = front_ends.assert_same_request("array")
     for name in KEYWORDS:
-        if name in ("max_running", "max_failures"):
+        if name in ("max_running", "max_failures"):  # these require a job array
             assert front_ends.assert_same_request("array", name) not in (None, array), name
         else:
             assert front_ends.assert_same_request(name) not in (None, plain), name
 
 
-@pytest.mark.parametrize("array_option", ["array", "each"])
-@pytest.mark.parametrize("directory_options", [("cwd",), ("files", "inputs", "outputs")])
+@pytest.mark.parametrize("omitted_array_option", ["array", "each"])
+@pytest.mark.parametrize("omitted_directory_options", [("cwd",), ("files", "inputs", "outputs")])
 def test_combined_options_send_the_same_request(
-    front_ends: FrontEnds, array_option: str, directory_options: tuple[str, ...]
+    front_ends: FrontEnds, omitted_array_option: str, omitted_directory_options: tuple[str, ...]
 ) -> None:
-    """Omitting one side of each conflict covers all compatible pairs in four cases."""
-    names = [name for name in KEYWORDS if name not in (array_option, *directory_options)]
+    """Use all options at once, except one side of each conflict: array or each, and cwd or the file options."""
+    names = [name for name in KEYWORDS if name not in (omitted_array_option, *omitted_directory_options)]
     assert front_ends.assert_same_request(*names) is not None
     assert front_ends.assert_same_request(*filter(has_flag, names)) is not None
 
@@ -205,7 +222,8 @@ def test_option_pairs_send_the_same_request(front_ends: FrontEnds, first: str) -
 
 @pytest.fixture(
     params=[
-        pytest.param(count, marks=pytest.mark.cluster(slots=count), id=f"slots={count}") for count in (0, 1)
+        pytest.param(0, marks=pytest.mark.cluster(slots=0), id="slots=0"),
+        pytest.param(1, marks=pytest.mark.cluster(slots=1), id="slots=1"),
     ]
 )
 def _small_cluster(request: pytest.FixtureRequest, cluster: ThreadedCluster, front_ends: FrontEnds) -> None:
@@ -257,18 +275,21 @@ def test_invalid_values_name_the_option_as_typed(cli: CliRunner, client: Client)
             fields: dict[str, Any] = {"kind": "shell", "args": ["true"], name: text}
             with pytest.raises(InvalidRequest, match=f"{name}="):
                 client.submit(Submission(**fields))
+
             Path("task.json").write_text(json.dumps(fields))
-            for label, result in (
-                (f"key {name}", cli("submit", "--file", "task.json")),
-                (option_name(name), cli("submit", option_name(name), text, "shell", "true")),
-            ):
-                assert result.code == ExitCode.USAGE, result
-                assert label in result.err, result
+            result = cli("submit", "--file", "task.json")
+            assert result.code == ExitCode.USAGE, result
+            assert f"key {name}" in result.err, result
+
+            result = cli("submit", option_name(name), text, "shell", "true")
+            assert result.code == ExitCode.USAGE, result
+            assert option_name(name) in result.err, result
     assert not list(client.tasks())
 
 
 def test_option_parsing_is_idempotent() -> None:
-    for omitted in ("array", "each"):
+    """`replace` passes the parsed values through the constructor again."""
+    for omitted in ("array", "each"):  # they conflict
         submission = Submission("noop", **{name: EXAMPLES[name].text for name in KEYWORDS if name != omitted})
         assert replace(submission) == submission
 
@@ -282,7 +303,7 @@ def test_executor_options_match_the_schema(client: Client) -> None:
     call_options = {name for name, option in OPTIONS.items() if option.for_calls}
     assert ExecutorOptions.__optional_keys__ == call_options | {"project", "send_modules", "forward_output"}
 
-    client.submit(Submission("noop", name="train:v2"))
+    client.submit(Submission("noop", name="train:v2"))  # for the `after` example
     for name, example in EXAMPLES.items():
         options: dict[str, Any] = {name: example.text}
         if name in call_options:
@@ -315,48 +336,13 @@ def test_unknown_name_suggests_the_option(
 
 
 def test_sdk_rejects_invalid_sweeps(client: Client) -> None:
+    # {seed} is unused.
     with pytest.raises(InvalidRequest, match="seed"):
         client.submit(Submission("noop", ["{lr}"], each={"lr": [1], "seed": [1, 2]}))
+
+    # Environment variables do not support placeholders.
     with pytest.raises(InvalidRequest, match="env="):
         client.submit(Submission("noop", ["{lr}"], each={"lr": [1]}, env={"LR": "{lr}"}))
-
-
-def test_graph_errors_name_the_key(client: Client) -> None:
-    with pytest.raises(InvalidRequest, match="'sweep'"):
-        Graph({"sweep": Submission("noop", array="1-2")})
-    for typo in (Submission("noop", after="trian"), Submission("noop", inputs="trian:model.bin")):
-        with pytest.raises(NotFound, match=r"'test'.*'trian'"):
-            client.submit(Graph({"train": Submission("noop"), "test": typo}))
-
-
-@pytest.mark.parametrize(
-    "options",
-    [
-        {"after": "second"},
-        {"after": "first:each"},
-        {"after": "t99"},
-        {"inputs": "first:model.bin"},
-        {"request_id": "once"},
-        {"cron": "* * * * *"},
-    ],
-    ids=str,
-)
-def test_cluster_names_the_key_of_a_rejected_graph_task(client: Client, options: dict[str, Any]) -> None:
-    graph = Graph({"first": Submission("shell", ["true"]), "second": Submission("noop", **options)})
-    with pytest.raises(RaftdError, match="'second'"):
-        client.submit(graph)
-
-
-@pytest.mark.parametrize(
-    "options", [{"after": "train"}, {"after": "t1,train"}, {"inputs": "train:model.bin"}]
-)
-def test_graph_task_name_does_not_select_earlier_work(client: Client, options: dict[str, Any]) -> None:
-    train = Submission("shell", ["true"], name="train", outputs="model.bin")
-    client.submit(train)
-    with pytest.raises(InvalidRequest, match="'first'"):
-        client.submit(Graph({"first": train, "second": Submission("noop", **options)}))
-    assert len(list(client.tasks())) == 1
-    client.submit(Graph({"train": train, "second": Submission("noop", **options)}))
 
 
 @pytest.mark.parametrize("options", [{"args": [None]}, {"env": {"TOKEN": None}}])
@@ -367,10 +353,6 @@ def test_missing_value_is_rejected_in_json_and_python(
         Submission("noop", **options)
     Path("task.json").write_text(json.dumps({"kind": "shell", "args": ["true"], **options}))
     assert cli("submit", "--file", "task.json").code == ExitCode.USAGE
-
-
-def test_parallel_syntax_is_reported_before_keep_order(cli: CliRunner) -> None:
-    assert ":::" in cli("run", "-k", "echo", "{1}", ":::", "a", "b").err
 
 
 def test_schema_does_not_load_typer() -> None:

@@ -1,4 +1,9 @@
-"""Following a running task's output: premature requests and lost nodes."""
+"""Following a running task's output: premature requests and lost nodes.
+
+`follow_task` watches the task record while it reads each attempt's output. The tests script both. At the start, t1's
+first attempt is running. A failed read is final only if the attempt had finished before the read began, so a lasting
+failure appears twice in a script.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,7 @@ import threading
 from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from msgspec.structs import replace
@@ -25,18 +30,23 @@ from tests.raftctl.views.samples import make_attempt, make_task
 from tests.support.threads import BLOCKED_S
 
 RUNNING = AttemptOutcome.RUNNING
-SUCCEEDED = AttemptOutcome.SUCCEEDED
 LOST = AttemptOutcome.LOST
+
+NO_RESPONSE = None
+"""Output that never arrives, as if the node were lost."""
+
+
+class Step(NamedTuple):
+    """One response to a read. The task record changes to `task`, then `data` is returned or raised."""
+
+    data: bytes | Exception | None
+    task: Task
 
 
 class ScriptedClient:
-    """A fake client with scripted responses to output requests.
+    """A fake client that holds the script, and records the attempts whose output was released."""
 
-    Each response holds the output or error, and the updated task record. The record changes before the response
-    arrives. An output of None never arrives, as if the node were lost.
-    """
-
-    def __init__(self, *responses: tuple[bytes | Exception | None, Task]) -> None:
+    def __init__(self, *responses: Step) -> None:
         self.watch = TaskWatch(make_running_task())
         self.responses = list(responses)
         self.released: list[int] = []
@@ -62,7 +72,7 @@ class ScriptedReader:
             watch.update(record)
             if isinstance(data, Exception):
                 raise data
-            while data is None:
+            while data is None:  # NO_RESPONSE: hang until cancelled, or until `on_interruption` raises
                 if record.state.terminal:
                     on_interruption("no response")
                 await asyncio.sleep(0)
@@ -75,23 +85,22 @@ class ScriptedReader:
 
 @pytest.fixture(autouse=True)
 def _scripted_reader(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Route the module's two cluster operations, reading and releasing output, to the `ScriptedClient`."""
     monkeypatch.setattr(follow, "open_reader", ScriptedReader)
     monkeypatch.setattr(follow, "get_connection", lambda client: SimpleNamespace(router=client))
     monkeypatch.setattr(follow, "release_output", ScriptedClient.release_output)
 
 
 def make_running_task(*earlier_attempts: Attempt) -> Task:
-    return make_task(
-        1, TaskState.RUNNING, *earlier_attempts, make_attempt(len(earlier_attempts) + 1, "n3", RUNNING)
-    )
+    attempt = make_attempt(number=len(earlier_attempts) + 1, node="n3", outcome=RUNNING)
+    return make_task(1, TaskState.RUNNING, *earlier_attempts, attempt)
 
 
 def make_finished_task(*earlier_attempts: Attempt) -> Task:
+    """Return t1 after an attempt on n3 succeeded with four bytes of stdout, such as "done"."""
+    attempt = make_attempt(number=len(earlier_attempts) + 1, node="n3")
     return make_task(
-        1,
-        TaskState.SUCCEEDED,
-        *earlier_attempts,
-        replace(make_attempt(len(earlier_attempts) + 1, "n3"), stdout_bytes=4, stderr_bytes=0),
+        1, TaskState.SUCCEEDED, *earlier_attempts, replace(attempt, stdout_bytes=4, stderr_bytes=0)
     )
 
 
@@ -107,13 +116,14 @@ async def test_premature_read_is_retried_after_task_finishes(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
     not_started = errors.OutputLost("attempt 1 of t1 has not started")
-    client = ScriptedClient((not_started, make_finished_task()), (b"done", make_finished_task()))
+    client = ScriptedClient(Step(not_started, make_finished_task()), Step(b"done", make_finished_task()))
     assert await follow_output(client) == make_finished_task()
     assert capfdbinary.readouterr() == (b"done", b"")
 
 
 async def test_early_exit_releases_task_output() -> None:
-    client = ScriptedClient((BrokenPipeError(), make_running_task()))
+    """Otherwise the node would keep holding the output for a reader that is gone."""
+    client = ScriptedClient(Step(BrokenPipeError(), make_running_task()))
     with pytest.raises(BrokenPipeError):
         await follow_output(client)
     assert client.released == [1]
@@ -122,13 +132,14 @@ async def test_early_exit_releases_task_output() -> None:
 async def test_output_mismatch_is_raised_after_task_finishes(
     capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    """The first attempt prints "one" and is lost. The second prints "two!", which does not continue it."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # the diverging output is saved there
     lost_attempt = make_attempt(number=1, node="n2", outcome=LOST)
     responses = [
-        (b"one", make_running_task()),
-        (None, make_running_task(lost_attempt)),
-        (b"two", make_running_task(lost_attempt)),
-        (b"!", make_finished_task(lost_attempt)),
+        Step(b"one", make_running_task()),
+        Step(NO_RESPONSE, make_running_task(lost_attempt)),
+        Step(b"two", make_running_task(lost_attempt)),
+        Step(b"!", make_finished_task(lost_attempt)),
     ]
     with pytest.raises(OutputMismatch, match="t1 succeeded"):
         await follow_output(ScriptedClient(*responses))
@@ -139,8 +150,9 @@ async def test_wait_for_unreachable_node_is_announced_and_times_out(
     capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(follow, "LOST_NODE_TIMEOUT_S", 0.02)
+    unreachable = Step(NO_RESPONSE, make_finished_task())
     with pytest.raises(OutputMismatch, match=r"t1 succeeded.*n3 has the rest"):
-        await follow_output(ScriptedClient((None, make_finished_task()), (None, make_finished_task())))
+        await follow_output(ScriptedClient(unreachable, unreachable))
     assert capfdbinary.readouterr().err.count(b"waiting for n3") == 1
 
 
@@ -149,7 +161,10 @@ async def test_follow_switches_to_next_attempt_after_node_loss(
 ) -> None:
     lost_attempt = make_attempt(number=1, node="n2", outcome=LOST)
     await follow_output(
-        ScriptedClient((None, make_running_task(lost_attempt)), (b"done", make_finished_task(lost_attempt)))
+        ScriptedClient(
+            Step(NO_RESPONSE, make_running_task(lost_attempt)),
+            Step(b"done", make_finished_task(lost_attempt)),
+        )
     )
     stdout, stderr = capfdbinary.readouterr()
     assert stdout == b"done"
@@ -159,7 +174,7 @@ async def test_follow_switches_to_next_attempt_after_node_loss(
 async def test_slow_reader_does_not_interleave_attempts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The first attempt is lost while the thread that prints its output waits for the reader."""
+    """The first attempt is lost while the thread that prints its output is blocked, for example by a pager."""
     write_started = threading.Event()
     reader_ready = threading.Event()
     written = []
@@ -170,14 +185,18 @@ async def test_slow_reader_does_not_interleave_attempts(
         written.append(data)
 
     monkeypatch.setattr(output, "write_output", write_output)
-    chunks = [LogChunk(OutputStream.STDOUT, data, "n1", attempt=1, offset=0) for data in (b"one", b"two")]
-    first, second = (Printer(transcript=None).write(chunk) for chunk in chunks)
-    first_write = asyncio.create_task(first)
+
+    def start_write(data: bytes) -> asyncio.Task[None]:
+        chunk = LogChunk(OutputStream.STDOUT, data, "n1", attempt=1, offset=0)
+        return asyncio.create_task(Printer(transcript=None).write(chunk))
+
+    # Losing the attempt cancels its write, but cannot interrupt the thread.
+    first_write = start_write(b"one")
     await asyncio.to_thread(write_started.wait, timeout=20)
     first_write.cancel()
     write_started.clear()
 
-    second_write = asyncio.create_task(second)
+    second_write = start_write(b"two")
     assert not await asyncio.to_thread(write_started.wait, timeout=0.2), "the writes overlap"
 
     reader_ready.set()
@@ -188,11 +207,15 @@ async def test_slow_reader_does_not_interleave_attempts(
 async def test_late_chunk_is_not_attributed_to_next_attempt(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
+    """Attempt 1 is lost while the output thread is processing its chunk "one".
+
+    If attempt 2 began at that moment, the chunk would count as its output, and "one" would be printed twice.
+    """
     loop = asyncio.get_running_loop()
     lost_attempt = make_attempt(number=1, node="n2", outcome=LOST)
     restarted = threading.Event()
     client: Any = ScriptedClient(
-        (b"one", make_running_task()), (b"one two", make_finished_task(lost_attempt))
+        Step(b"one", make_running_task()), Step(b"one two", make_finished_task(lost_attempt))
     )
 
     class SlowTranscript(Transcript):
@@ -204,7 +227,7 @@ async def test_late_chunk_is_not_attributed_to_next_attempt(
             if chunk.attempt == 1:
                 restarted.clear()
                 loop.call_soon_threadsafe(client.watch.update, make_running_task(lost_attempt))
-                restarted.wait(4 * BLOCKED_S)
+                restarted.wait(4 * BLOCKED_S)  # times out, unless attempt 2 wrongly overtakes this chunk
             return super().feed(chunk)
 
     transcript = SlowTranscript("t1", print, is_terminal=False)
@@ -213,26 +236,26 @@ async def test_late_chunk_is_not_attributed_to_next_attempt(
 
 
 async def test_lost_output_of_started_attempt_is_an_error() -> None:
-    error = errors.OutputLost("no node has the output")
+    failed_read = Step(errors.OutputLost("no node has the output"), make_finished_task())
     with pytest.raises(OutputMismatch, match=r"t1 succeeded.*no node has the output"):
-        await follow_output(ScriptedClient((error, make_finished_task()), (error, make_finished_task())))
+        await follow_output(ScriptedClient(failed_read, failed_read))
 
 
 async def test_lost_output_of_unstarted_attempt_is_harmless() -> None:
-    error = errors.OutputLost("no node has the output")
     never_started = replace(make_attempt(), started_at_ms=None, outcome=AttemptOutcome.NOT_STARTED)
     retracted = make_task(1, TaskState.CANCELLED, never_started)
-    assert await follow_output(ScriptedClient((error, retracted), (error, retracted))) == retracted
+    failed_read = Step(errors.OutputLost("no node has the output"), retracted)
+    assert await follow_output(ScriptedClient(failed_read, failed_read)) == retracted
 
 
 async def test_read_error_after_the_last_byte_is_harmless() -> None:
-    error_response = errors.OutputLost("no node has the output"), make_finished_task()
-    client = ScriptedClient((b"done", make_running_task()), error_response, error_response)
+    failed_read = Step(errors.OutputLost("no node has the output"), make_finished_task())
+    client = ScriptedClient(Step(b"done", make_running_task()), failed_read, failed_read)
     assert await follow_output(client) == make_finished_task()
 
 
 async def test_unread_stderr_of_a_failed_program_is_an_error() -> None:
     failed = replace(make_attempt(), outcome=AttemptOutcome.FAILED, stdout_bytes=0, stderr_bytes=4)
-    error_response = errors.OutputLost("no node has the output"), make_task(1, TaskState.FAILED, failed)
+    failed_read = Step(errors.OutputLost("no node has the output"), make_task(1, TaskState.FAILED, failed))
     with pytest.raises(OutputMismatch, match="stderr"):
-        await follow_output(ScriptedClient(error_response, error_response))
+        await follow_output(ScriptedClient(failed_read, failed_read))

@@ -1,4 +1,9 @@
-"""Output deduplication across task attempts."""
+"""Output deduplication across task attempts.
+
+A retried task writes its output again. `Transcript.feed` returns only the part of a chunk that is not yet printed. If
+an attempt diverges, a terminal or stderr shows a note and starts over. Piped stdout cannot start over, so new output
+goes to a spill file, and `check_complete` raises an error that ends with its path.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,10 @@ def make_chunk(data: bytes, stream: OutputStream = STDOUT, *, gap_bytes: int = 0
 def print_attempts(
     attempts: Sequence[Sequence[bytes]], stream: OutputStream = STDOUT, *, is_terminal: bool = False
 ) -> tuple[bytes, str]:
-    """Return the printed output, with ``|`` in place of each note, and the final error."""
+    """Feed each attempt's chunks to a transcript, for a task that finally succeeds.
+
+    Return the printed output, with ``|`` in place of each note, and the final error or "".
+    """
     printed: list[bytes] = []
     with closing(Transcript("t1", lambda _: printed.append(b"|"), is_terminal=is_terminal)) as transcript:
         for attempt in attempts:
@@ -51,6 +59,7 @@ def print_attempts(
 
 @pytest.fixture(autouse=True)
 def _temporary_files(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Write spill files to `tmp_path`, however little space is free."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(_transcript, "MIN_FREE_BYTES", 0)
 
@@ -83,7 +92,11 @@ def test_final_stdout_is_printed_or_saved_to_file(attempts: list[list[bytes]]) -
     [pytest.param(STDERR, False, id="stderr"), pytest.param(STDOUT, True, id="terminal")],
 )
 def test_diverging_output_restarts_on_terminal_and_stderr(stream: OutputStream, is_terminal: bool) -> None:
-    attempts = [[b"at 9:01\n", b"step 1\n"], [b"at", b" 9:02\n"], [b"at 9:02\n", b"done\n"]]
+    attempts = [
+        [b"at 9:01\n", b"step 1\n"],
+        [b"at", b" 9:02\n"],  # diverges in its second chunk
+        [b"at 9:02\n", b"done\n"],  # continues the second attempt
+    ]
     printed = b"at 9:01\nstep 1\n|at 9:02\ndone\n"
     assert print_attempts(attempts, stream, is_terminal=is_terminal) == (printed, "")
 
@@ -103,11 +116,12 @@ def test_spill_file_is_removed_if_unneeded(tmp_path: Path) -> None:
 def test_spill_file_is_removed_if_disk_is_full(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(_transcript, "MIN_FREE_BYTES", 1 << 62)
     _, error = print_attempts([[b"a"], [b"b"]])
-    assert error.endswith("different output")
+    assert error.endswith("different output")  # no path follows
     assert not list(tmp_path.iterdir())
 
 
 def test_gaps_are_errors_but_only_stdout_gap_stops_printing() -> None:
+    """A gap is output that the node discarded."""
     transcript = Transcript("t1", print, is_terminal=False)
     gap = make_chunk(data=b"", stream=STDERR, gap_bytes=9)
     assert transcript.feed(gap) == gap

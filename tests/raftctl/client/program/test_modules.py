@@ -1,0 +1,142 @@
+"""Shipping a program's local (not installed) modules to a remote cluster.
+
+`ModuleTracker` snapshots each file when it first reads it, so that all calls run the same code as the program.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+from msgspec import msgpack
+
+from raftctl.client.program import modules as program_module
+from raftctl.client.program.modules import ModuleTracker
+from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.sync_client import Client
+from raftd.errors import InvalidRequest
+from raftd.spec.file_names import PROJECT, RUNTIME_ENV
+from raftd.tasks.runtime_env import own_places
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.functions import FunctionRunner
+
+TIMEOUT_S = 20
+
+
+@pytest.fixture
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A program directory with a few modules. Each file contains ``# <its name>``.
+
+    All other ``sys.path`` entries hold installed packages.
+    """
+    files = ("helper.py", "later.py", "pack/__init__.py", "pack/data/a b.txt", "pack/.secret", "space/inner.py",
+             "data/large.bin", "notes.txt")  # fmt: skip
+    for name in files:
+        path = tmp_path / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"# {name}")
+    # The global tracker has cached the modules of earlier tests.
+    monkeypatch.setattr("raftctl.client.program.runtime_env.MODULE_TRACKER", ModuleTracker())
+    monkeypatch.setattr(sys, "path", [str(tmp_path), *(path for path in sys.path if "site-packages" in path)])
+    # The tracker reads .pyc headers to tell whether a file was edited before or after its import.
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    yield tmp_path
+    for name in list(sys.modules):
+        if name.partition(".")[0] in {"helper", "later", "pack", "space"}:
+            del sys.modules[name]
+
+
+def shipped_files(tracker: ModuleTracker) -> dict[str, str]:
+    """Return the shipped files, ignoring unrelated modules that other tests imported."""
+    tracker.refresh()
+    _digest, archive = tracker.modules()
+    files = msgpack.decode(archive, type=dict[bytes, bytes])
+
+    program_directory = sys.path[0]
+    top_level_modules = [module for name, module in list(sys.modules.items()) if "." not in name]
+    local_paths = [Path(path) for module in top_level_modules for path in own_places(module)]
+    unrelated = {os.fsencode(path.name) for path in local_paths if not path.is_relative_to(program_directory)}
+    return {
+        os.fsdecode(name): data.decode()
+        for name, data in files.items()
+        if name.split(b"/")[0] not in unrelated
+    }
+
+
+def test_module_edited_before_import_is_resent(directory: Path) -> None:
+    tracker = ModuleTracker()
+    shipped_files(tracker)  # snapshots the original helper.py
+    (directory / "helper.py").write_text("# changed")
+    importlib.import_module("helper")
+    assert shipped_files(tracker)["helper.py"] == "# changed"
+    assert tracker.reloads == 1
+
+    importlib.reload(sys.modules["helper"])
+    tracker.refresh()
+    assert tracker.reloads == 1, "unchanged code must not restart interpreters"
+
+
+def test_modules_are_snapshotted_until_reloaded(directory: Path) -> None:
+    tracker = ModuleTracker()
+    # Modules and package data are shipped, but neither hidden files nor files outside packages.
+    names = {"helper.py", "later.py", "pack/__init__.py", "pack/data/a b.txt"}
+    assert shipped_files(tracker) == {name: f"# {name}" for name in names}
+
+    # A namespace package is added once it is imported. Later edits and deletions are ignored.
+    importlib.import_module("helper")
+    importlib.import_module("space.inner")
+    (directory / "helper.py").write_text("# changed")
+    (directory / "later.py").unlink()
+    names.add("space/inner.py")
+    assert shipped_files(tracker) == {name: f"# {name}" for name in names}
+
+    # A reload picks up the edit.
+    version = tracker.refresh()
+    assert tracker.refresh() == version
+    importlib.reload(sys.modules["helper"])
+    assert tracker.refresh() > version
+    assert shipped_files(tracker)["helper.py"] == "# changed"
+
+
+def test_main_program_can_come_from_stdin(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    main = ModuleType("__main__")
+    main.__file__ = "<stdin>"
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    assert "helper.py" in shipped_files(ModuleTracker())
+
+
+def test_oversized_modules_are_rejected(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(program_module, "MAX_MODULES_BYTES", 10)
+    packer = RuntimeEnvPacker(state_dir=None, cluster="")
+    for _ in range(2):  # the first failure must not leave a partial result in the cache
+        with pytest.raises(InvalidRequest, match="local modules") as exc_info:
+            packer.pack()
+        assert exc_info.value.parameter == "project"
+    assert RUNTIME_ENV in packer.with_options(send_modules=False).pack().files
+
+
+def test_calls_share_runtime_env_blobs(
+    cluster: ThreadedCluster, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TZ", "UTC")
+    with FunctionRunner(cluster), Client(cluster.endpoints) as client:
+        client.gather(client.map(abs, range(20)), timeout=TIMEOUT_S)
+        [files] = {frozenset(task.files.items()) for task in cluster.tasks.values()}
+        assert {digest for _, digest in files} == cluster.blobs.keys()
+        assert len(files) == 2  # the environment and the local modules
+        assert cluster.rpc_count("BlobPut") == 2
+
+        # A call with other variables and a project gets its own environment.
+        monkeypatch.setenv("TZ", "CET")
+        future = client.with_options(files={PROJECT: cluster.put_blob(b"a project")}).call(abs, 1)
+        assert future.result(TIMEOUT_S) == 1
+        task = cluster.tasks[future.task_id or ""]
+        assert task.files.keys() == {RUNTIME_ENV, PROJECT}  # the project replaces the local modules
+        runtime_env = cluster.runtime_env(task.task_id)
+        assert runtime_env.env[b"TZ"] == b"CET"
+        assert runtime_env.modules == ""

@@ -1,0 +1,188 @@
+"""Downloading output files, with ``result --into`` and ``run --out``.
+
+The `cluster` fixture has one node, n1, unless a marker sets its size. Tasks (t1, t2, ...) and jobs (j1, j2, ...) are
+numbered in submission order. No program really runs: a task stays pending until the test starts or finishes it.
+An output name that ends in a slash is a directory, sent as an archive. ``run`` reports its own errors with
+`ExitCode.NOT_RUN`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import stat
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from raftctl.cli.options import GlobalOptions
+from raftctl.client.async_client import AsyncClient
+from raftctl.commands.waiting.downloads import Downloader
+from raftd.errors import ExitCode
+from raftd.pb import scheduler_pb2 as pb
+from raftd.tasks.files import is_output, list_files, pack
+from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture(autouse=True)
+def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Use an empty working directory, and an empty stdin because ``run`` reads it."""
+    (tmp_path / "my work").mkdir()
+    monkeypatch.chdir(tmp_path / "my work")
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
+
+
+def make_archive(*names: str) -> bytes:
+    """Return an archive of files that each contain "packed"."""
+    Path("content").write_text("packed")
+    pack(dict.fromkeys(names, Path("content")), Path("archive"))
+    return Path("archive").read_bytes()
+
+
+def read_tree(directory: str) -> dict[str, str]:
+    return {name: path.read_text() for name, path in list_files(Path(directory)).items()}
+
+
+def test_output_files_are_written_to_a_directory(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "3-4")
+    assert cli("task", "result", "j1", "--into", "out").code == ExitCode.ERROR  # nothing has finished
+
+    cluster.finish_task("t1", files={"a b/frame_3": b"3", "log": b"one", "plots/": make_archive("deep/x")})
+    cluster.finish_task("t2", files={"frame_4": b"4", "log": b"two"})
+
+    # Both tasks have a file named "log", so each needs a directory named after its array index.
+    result = cli("task", "result", "j1", "--into", "out")
+    assert "try: raftctl result j1 --into 'out/{}'" in result.err
+    assert not Path("out").exists()
+
+    result = cli("task", "result", "j1", "--into", "out/{}")
+    assert "5 files" in result.out
+    assert read_tree("out") == {
+        "3/a b/frame_3": "3",
+        "3/log": "one",
+        "3/plots/deep/x": "packed",
+        "4/frame_4": "4",
+        "4/log": "two",
+    }
+
+    # A single task needs no placeholder.
+    result = cli("task", "result", "t2", "--into", "here", "-o", "json")
+    assert result.json() == {"task_id": "t2", "files": ["here/frame_4", "here/log"]}
+    assert "output files  frame_4  1 B" in cli("task", "info", "t2").out
+
+
+def test_task_without_output_files_is_reported(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop")
+    cluster.finish_task("t1")
+    assert "t1 has no output files" in cli("task", "result", "t1", "--into", "out").err
+
+
+def test_job_outputs_are_downloaded_despite_failed_task(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "1-3")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+    cluster.finish_task("t2", files={"frame_2": b"2"})
+    cluster.finish_task("t3", files={"frame_3": b"3"})
+
+    result = cli("task", "result", "j1", "--into", "out")
+    assert result.code == ExitCode.TASK_FAILED
+    assert result.err.startswith("error: t1 has no output files")
+    assert read_tree("out") == {"frame_2": "2", "frame_3": "3"}
+    assert cli("task", "result", "t1", "--into", "out").code == ExitCode.TASK_FAILED
+
+
+def test_files_can_be_fetched_while_the_job_runs(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("run", "-d", "--array", "1-3", "--out", "f{}", "touch", "f{}")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+    cluster.finish_task("t2", files={"f2": b"2"})
+
+    result = cli("result", "j1", "--into", "out")
+    assert result.code == ExitCode.ERROR
+    assert os.listdir("out") == ["f2"]
+    assert "t3 has not finished yet; t1 has failed" in result.err
+
+    # Once the job has finished, the rest can be fetched.
+    cluster.finish_task("t3", files={"f3": b"3"})
+    assert "raftctl result j1 --into" in cli("wait", "j1").err
+    assert "--into" not in cli("wait", "t1").err
+    assert cli("result", "j1", "--into", "out").code == ExitCode.TASK_FAILED
+    assert sorted(os.listdir("out")) == ["f2", "f3"]
+
+
+def test_outputs_are_downloaded_as_tasks_finish(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    command = BackgroundCommand(cli, "run", "--array", "1-4", "--out", "*.o", "--into", "built", "cc")
+    cluster.finish_task("t1", files={"a.o": b"first"})
+    wait_until(Path("built/a.o").exists, timeout_s=30, what="the first file is downloaded")
+
+    # t2 collides with t1's file, and t3 returns a file that was not requested.
+    cluster.finish_task("t2", files={"./": make_archive("b.o", "a.o")})
+    cluster.finish_task("t3", files={".profile": b"from a hostile node"})
+    cluster.finish_task("t4", files={"c.o": b"last"})
+
+    result = command.result()
+    assert result.code == ExitCode.NOT_RUN
+    assert "t1 and t2 both returned a.o" in result.err
+    assert {path.name: path.read_text() for path in Path("built").iterdir()} == {
+        "a.o": "first",
+        "c.o": "last",
+    }
+
+
+def test_downloaded_files_get_correct_modes(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    Path("main.o").touch(0o600)
+    # The harness marks a file as executable if it starts with "#!".
+    with ThreadPoolExecutor(1) as pool:  # a single program needs the main thread, for signals
+        pool.submit(cluster.finish_task, "t1", files={"main.o": b"code", "a.out": b"#!"})
+        assert cli("run", "--out", "*.o*", "cc").code == 0
+        assert Path("main.o").read_text() == "code"
+    assert stat.S_IMODE(Path("main.o").stat().st_mode) == 0o600, "an existing file must keep its mode"
+    assert Path("a.out").stat().st_mode & stat.S_IXUSR
+
+
+@pytest.mark.parametrize(
+    ("pattern", "matching", "non_matching"),
+    [
+        ("*.png", ["a.png", "b.png/in"], [".a.png", "d/a.png", "a.sh"]),
+        ("./plots/", ["plots/a", "plots/.b"], ["plots2/a"]),
+        ("**/*.c", ["a.c", "d/e/a.c"], [".git/a.c", "d/a.h"]),
+        ("**", ["a", "d/a"], [".profile"]),
+        ("a[1]", ["a[1]", "a1"], ["a2"]),
+    ],
+)
+def test_output_pattern_matching(pattern: str, matching: list[str], non_matching: list[str]) -> None:
+    assert [name for name in matching + non_matching if is_output(name, [pattern])] == matching
+
+
+def test_unwritable_output_suggests_result_command(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    Path("taken").mkdir()
+    command = BackgroundCommand(cli, "run", "--array", "1-2", "--out", "*", "cc")
+    cluster.finish_task("t1", files={"taken": b""})
+    cluster.finish_task("t2", files={"./": make_archive("a", "b")})
+
+    err = command.result().err
+    for text in ("taken: Is a directory", "try: raftctl result j1 --into", "wrote 2 files"):
+        assert text in err
+
+
+def test_interrupted_download_suggests_result_command(
+    cli: CliRunner, cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def interrupt() -> None:
+        async with AsyncClient(cluster.endpoints) as client:
+            download = asyncio.create_task(
+                Downloader(GlobalOptions(), client, ".", submission=None).fetch(await client.task("t1"))
+            )
+            asyncio.get_running_loop().call_soon(download.cancel)
+            await asyncio.wait([download])
+
+    cli("run", "-d", "--out", "a", "cc")
+    cluster.finish_task("t1", files={"a": b""})
+    capsys.readouterr()
+    asyncio.run(interrupt())
+
+    assert "raftctl result t1 --into" in capsys.readouterr().err
+    assert not list(Path().iterdir())

@@ -1,0 +1,91 @@
+"""Slow blob transfers: keeping uploads alive, and reporting progress.
+
+The cluster eventually deletes a blob that no task uses, so a client renews its uploads with ``BlobRecord`` RPCs.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.submission import Submission
+from raftd.base.digests import digest_of
+from raftd.base.frame_size import MIN_FRAME_BYTES
+from raftd.pb import admin_pb2
+from tests.raftctl.harness.cli_runner import CliRunner
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support.waiting import eventually, wait_until
+
+DATA = bytes(1_100_000)
+DIGEST = digest_of(DATA)
+DEADLINE_S = 30.0
+
+
+@pytest.fixture(autouse=True)
+def _data_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("data.bin").write_bytes(DATA)
+
+
+async def test_uploads_are_renewed_until_they_are_submitted(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
+    async with AsyncClient(cluster.endpoints) as client:
+        files = await client.upload_files("data.bin")
+        await eventually(lambda: cluster.rpc_count("BlobRecord") >= 3, DEADLINE_S, "renewals")
+
+        await client.submit(Submission("noop", files=files))
+        assert client._connection.keepalive._renewal_task is not None
+        await eventually(client._connection.keepalive._renewal_task.done, DEADLINE_S, "the renewals stop")
+
+
+async def test_stored_blob_is_renewed_during_slow_upload(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
+
+    def is_renewed() -> bool:
+        return any(request.blob.digest == DIGEST for request in cluster.requests("BlobRecord"))
+
+    async with AsyncClient(cluster.endpoints) as client:
+        uploader = client._connection.blobs
+        await uploader.store({DIGEST: DATA})
+        cluster.nodes["n1"].requests["BlobRecord"].clear()
+
+        # The next upload blocks until the first blob has been renewed.
+        monkeypatch.setattr(
+            uploader, "_put_hashed", lambda *_: eventually(is_renewed, DEADLINE_S, "a renewal")
+        )
+        await uploader.store({DIGEST: DATA, digest_of(b"slow"): b"slow"})
+
+
+def test_explain_shows_result_upload_progress(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent_and_total_bytes = (50, 200)
+    monkeypatch.setattr("raftd.blobs.cluster.ClusterBlobs.upload_progress", lambda *_: sent_and_total_bytes)
+    cluster.start_worker("w1")
+    cluster.submit()
+    cluster.start_task("t1", on="w1")
+    # Force a heartbeat, because these nodes rarely send one.
+    cluster.call(cluster.nodes["w1"].serving.executor.attach.on_progress)
+    wait_until(
+        lambda: "storing a result: 25% sent" in cli("task", "explain", "t1").out, DEADLINE_S, "a heartbeat"
+    )
+
+
+async def test_backup_stream_starts_with_small_frames(cluster: ThreadedCluster) -> None:
+    """Frames must arrive in time even on a slow link, whose speed is not known at first."""
+    cluster.put_blob(DATA)
+    async with AsyncClient(cluster.endpoints) as client:
+        responses = client._router.download(
+            cluster.nodes["n1"].address,
+            lambda stubs: stubs.backups.Backup,
+            admin_pb2.BackupRequest(),
+            DEADLINE_S,
+        )
+        sizes = [len(response.data) async for response in responses if response.data]
+    assert sizes[0] == MIN_FRAME_BYTES

@@ -1,0 +1,105 @@
+"""Task details, task rows and event lines.
+
+``make_task(17, ...)`` is t17, "render-tile 42", submitted 61 s before ``NOW``. Its attempts started 59.5 s before
+``NOW`` and took 1.5 s if they finished. Attempts 1 and 2 have the fencing tokens 1.57 and 1.58.
+"""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl.client import models as m
+from raftctl.views import failures, status, tasks
+from tests.raftctl.views.samples import (
+    NOW,
+    make_attempt,
+    make_task,
+    render_text,
+)
+
+TIME_WIDTH = len("12:00:00")
+
+
+@pytest.mark.parametrize("wide", [False, True])
+def test_task_internals_need_wide_output(wide: bool) -> None:
+    call = replace(make_task(17, m.TaskState.SUCCEEDED, make_attempt(), args=("3.11",)), kind="python")
+    text = render_text(tasks.render_task(call, NOW, wide=wide))
+    for internal in ("request-17", "1.57", "3.11"):  # request id, fencing token, Python version
+        assert (internal in text) == wide
+
+
+def test_task_view_lists_attempts() -> None:
+    lost = make_attempt(number=1, node="n1", outcome=m.AttemptOutcome.LOST, reason="n1 was lost")
+    running = make_task(
+        17, m.TaskState.RUNNING, lost, make_attempt(number=2, node="n2", outcome=m.AttemptOutcome.RUNNING)
+    )
+
+    text = render_text(tasks.render_task(running, NOW, wide=True))
+    # Columns: attempt, node, slot, token, outcome, duration, reason.
+    assert "1  n1       0  1.57   lost     1.5s  n1 was lost" in text
+    assert "2  n2       0  1.58   running   59s" in text
+
+
+def test_task_row_shows_latest_attempt() -> None:
+    lost = make_attempt(number=1, node="n1", outcome=m.AttemptOutcome.LOST, reason="n1 was lost")
+    latest = make_attempt(number=2, node="n2", outcome=m.AttemptOutcome.RUNNING)
+    running = make_task(17, m.TaskState.RUNNING, lost, latest)
+
+    assert tasks.render_row(running, NOW, width=60).plain.startswith("t17     running   n2      2       59s")
+    assert len(tasks.render_row(running, NOW, width=60).plain) <= 60
+
+
+def test_succeeded_task_lists_all_killed_processes() -> None:
+    killed = ", ".join(f"gzip (pid {pid})" for pid in range(1001, 1021))
+    assert "1020" in render_text(
+        tasks.render_task(make_task(17, m.TaskState.SUCCEEDED, make_attempt(reason=killed)), NOW)
+    )
+
+
+def test_unknown_times_are_dashes() -> None:
+    pending = make_task(19, m.TaskState.PENDING)
+    cells = tasks.render_row(pending, NOW, width=80).plain.split()
+    assert cells == ["t19", "pending", "-", "-", "-", "1m01s", "ago", "render-tile", "42"]
+    assert "none yet" in render_text(tasks.render_task(pending, NOW))
+
+
+def test_truncated_title_keeps_array_values() -> None:
+    array_task = replace(
+        make_task(7, m.TaskState.FAILED, args=("--script", "very-long")),
+        array_index=3,
+        values=(m.Value("lr", "0.1"), m.Value("depth", "5")),
+    )
+    assert failures.truncate_title(array_task, width=24) == "render-t… lr=0.1 depth=5"
+    assert failures.truncate_title(replace(array_task, values=()), width=12) == "render-ti… 3"
+    assert failures.truncate_title(array_task, width=60) == "render-tile --script very-long"
+    assert failures.truncate_title(make_task(7, m.TaskState.FAILED), width=8) == "render-…"
+
+
+def test_requeue_event_omits_the_previous_attempt() -> None:
+    requeued = make_task(
+        17, m.TaskState.PENDING, make_attempt(number=1, node="n2", outcome=m.AttemptOutcome.FAILED)
+    )
+    event = m.Event(index=12, time_ms=NOW, type="requeued", task=requeued, node="", message="")
+    assert "n2" not in status.render_event(event).plain
+
+
+def test_task_event_renders_as_one_line() -> None:
+    running = make_task(
+        17, m.TaskState.RUNNING, make_attempt(number=2, node="n2", outcome=m.AttemptOutcome.RUNNING)
+    )
+    event = m.Event(index=12, time_ms=NOW, type="running", task=running, node="", message="")
+    line = status.render_event(event).plain
+    assert line[TIME_WIDTH:] == "  t17    running     render-tile 42; on n2, attempt 2, token 1.58"
+
+
+def test_job_event_renders_as_one_line() -> None:
+    event = m.Event(index=14, time_ms=NOW, type="job_finished", task=None, node="", message="j3")
+    _time, *words = status.render_event(event).plain.split()
+    assert words == ["j3", "finished"]
+
+
+def test_leader_event_renders_as_one_line() -> None:
+    event = m.Event(index=13, time_ms=NOW, type="leader", task=None, node="n2", message="term 5")
+    line = status.render_event(event).plain
+    assert line[TIME_WIDTH:] == "  n2     leader      term 5"
