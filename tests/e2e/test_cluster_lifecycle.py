@@ -1,4 +1,9 @@
-"""Starting, stopping, freezing and partitioning local clusters and their nodes."""
+"""Starting, stopping, freezing and partitioning local clusters and their nodes.
+
+``cluster.run`` runs a raftctl command and asserts its exit code, by default 0. The ``cluster`` fixture lends out
+`shared_cluster` (n1 to n3), and restarts, thaws and reconnects its nodes after each test. ``make_cluster`` creates a
+private cluster.
+"""
 
 import dataclasses
 import json
@@ -24,7 +29,7 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[ProcessCluster]:
-    """Three nodes with a stable leader."""
+    """Three nodes with a long election timeout, so that a busy machine causes no elections."""
     with stable_cluster(size=3) as cluster:
         yield cluster
 
@@ -47,6 +52,7 @@ def swap_directories(first: Path, second: Path) -> Iterator[None]:
 
 
 def read_processes(cluster: ProcessCluster) -> dict[str, ProcessIdentity]:
+    """Return each node's pid and start time, which change if it restarts."""
     processes = {}
     for path in cluster.directory.glob("*/pid.json"):
         record = json.loads(path.read_text())
@@ -158,11 +164,11 @@ def test_killed_node_stays_down_until_started(cluster: ProcessCluster) -> None:
 
 def test_slow_mode_delays_elections_without_interrupting_tasks(make_cluster: ClusterFactory) -> None:
     cluster = make_cluster(3, "--slow")
-    task_id = cluster.submit("sleep", "30")
+    task_id = cluster.submit("sleep", "30")  # outlasts the election
     cluster.wait_running(task_id)
 
     old_leader = cluster.leader()
-    cluster.run("partition", "--add", old_leader)
+    cluster.run("partition", "--add", old_leader)  # isolates it
     new_leader = cluster.leader()
     assert new_leader != old_leader
 
@@ -176,7 +182,8 @@ def test_slow_mode_delays_elections_without_interrupting_tasks(make_cluster: Clu
     election = last_event("became_leader")
     pre_vote = last_event("requested_pre_votes")
     duration = datetime.fromisoformat(election["at"]) - datetime.fromisoformat(pre_vote["at"])
-    assert duration >= timedelta(seconds=1.6), "four messages are delayed by 0.4 s each"
+    slow_mode_delay = timedelta(seconds=0.4)
+    assert duration >= 4 * slow_mode_delay  # a request and a reply each for the pre-vote and the vote
 
     cluster.run("heal")
     cluster.run("task", "wait", task_id, "--timeout", "120s")
@@ -216,7 +223,7 @@ def test_start_tolerates_occupied_ports_and_corrupt_store(make_cluster: ClusterF
     # Corrupt n3's log, and occupy the ports of n1 and n2.
     segment = min((cluster.directory / "n3" / "data" / "log").iterdir())
     with segment.open("r+b") as log:
-        log.seek(600)
+        log.seek(600)  # mid-log, so that it cannot pass for a torn final write
         log.write(b"corrupt")
     with socket.socket() as first, socket.socket() as second:
         for listener, port in zip((first, second), ports, strict=True):
@@ -299,8 +306,11 @@ def test_failed_up_reports_reason_and_leaves_no_files(make_cluster: ClusterFacto
 def test_wait_blocks_until_condition_holds(cluster: ProcessCluster) -> None:
     for condition in ("leader", "healthy", "idle"):
         assert cluster.json("cluster", "wait", "--for", condition)["condition"] == condition
+
+    # An unknown condition is rejected.
     cluster.run("cluster", "wait", "--for", "rain", code=ExitCode.USAGE)
 
+    # With a follower down, the cluster is unhealthy but still has a leader.
     follower = next(name for name in ("n1", "n2") if name != cluster.leader())
     cluster.run("kill", follower)
     result = cluster.run(

@@ -1,4 +1,10 @@
-"""The dashboard in a real browser, against a real cluster."""
+"""The dashboard in a real browser, against a real cluster.
+
+``page.run`` evaluates JavaScript, ``page.wait`` polls it until it is true, and ``page.press`` clicks an element and
+returns its label. Setting ``location.hash`` to a task id opens the task's details.
+
+Most tests share one cluster and one page, so they see the tasks of earlier tests, and reset filters when they finish.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +27,16 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.browser
 
 
+# During a fault, a single button that undoes it replaces the other three.
+KILL_BUTTON = "#faults button:nth-child(1)"
+FREEZE_BUTTON = "#faults button:nth-child(2)"
+ISOLATE_BUTTON = "#faults button:nth-child(3)"
+UNDO_FAULT_BUTTON = "#faults button"
+
+NEWEST_JOB = "#job-rows tr:first-child"
+STAY_PENDING = ("--require", "never=yes")  # no node has this label
+
+# Evaluates to a text such as "0 pending, 0 running, 60 succeeded, 0 failed".
 TASK_COUNTS = (
     "[...document.querySelectorAll('#stats div')].slice(0, 4)"
     ".map(element => `${element.lastChild.textContent} ${element.firstChild.textContent}`).join(', ')"
@@ -71,6 +87,8 @@ def open_dashboard(cluster: ProcessCluster) -> Iterator[Page]:
     ):
         assert server.stdout is not None
         wait_until(arguments.exists, TIMEOUT_S, "the browser starts")
+
+        # The token reaches the browser through a private file that redirects to the dashboard.
         token = server.stdout.readline().strip().partition("#")[2]
         url = arguments.read_text().strip()
         assert token not in url, "other users can see the browser's argv"
@@ -114,6 +132,7 @@ def confirm(page: Page) -> str:
 def test_job_progress_and_controls_survive_leader_failure(
     cluster: ProcessCluster, page: Page, tmp_path: Path
 ) -> None:
+    # This test must run first, because it counts all tasks and jobs of the shared cluster.
     # The tasks wait for a file, so that none finishes before the dashboard has shown the job.
     go = tmp_path / "go"
     cluster.run(
@@ -122,7 +141,7 @@ def test_job_progress_and_controls_survive_leader_failure(
     page.wait("document.querySelector('#job-rows').textContent.includes('of 60')", TIMEOUT_S)
 
     # The job finishes although the leader is killed.
-    leader = page.press("#faults button").removeprefix("Kill ")
+    leader = page.press(KILL_BUTTON).removeprefix("Kill ")
     wait_for_text(page, "#logs", "down")  # the Raft panel expands automatically
     page.wait(
         f"/{leader} is down. n. is the leader/.test(document.querySelector('#headline').textContent)",
@@ -136,15 +155,15 @@ def test_job_progress_and_controls_survive_leader_failure(
     # Pause, resume and cancel a second job.
     cluster.run("submit", "--array", "0-9", "sleep", "100")
     page.wait("document.querySelector('#job-rows tr:nth-child(2)') !== null", TIMEOUT_S)
-    assert page.press("#job-rows tr:first-child button + button") == "Pause"
+    assert page.press(f"{NEWEST_JOB} button + button") == "Pause"
     wait_for_text(page, "#notice", "Paused 10 tasks")
-    wait_for_text(page, "#job-rows tr:first-child", "0 of 10, paused")
-    assert page.press("#job-rows tr:first-child button + button") == "Resume"
-    wait_for_text(page, "#job-rows tr:first-child", "Pause")
+    wait_for_text(page, NEWEST_JOB, "0 of 10, paused")
+    assert page.press(f"{NEWEST_JOB} button + button") == "Resume"
+    wait_for_text(page, NEWEST_JOB, "Pause")
 
-    page.press("#job-rows tr:first-child button")
+    page.press(f"{NEWEST_JOB} button")
     assert confirm(page) == "Cancel 10 tasks"
-    wait_for_text(page, "#job-rows tr:first-child", "10 cancelled")
+    wait_for_text(page, NEWEST_JOB, "10 cancelled")
     assert {job["cancelled"] for job in cluster.json("job", "list")} == {0, 10}
 
 
@@ -162,13 +181,14 @@ def entry_name(label: str) -> str:
 
 
 def test_log_view_shows_partitioned_leader_entries_being_replaced() -> None:
+    """A stream of tasks makes the isolated leader append entries. ``--slow`` keeps it in office long enough."""
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         cluster.run("cluster", "up", "-n", "3", "--slots", "2", "--slow")
         with open_dashboard(cluster) as page:
             cluster.run("submit", "--array", "0-199", "sleep", "1")
             page.wait("document.querySelector('#job-rows').textContent.includes('of 200')", TIMEOUT_S)
-            old_leader = page.press("#faults button:nth-child(3)").removeprefix("Isolate ")
+            old_leader = page.press(ISOLATE_BUTTON).removeprefix("Isolate ")
 
             def find_conflicting_entries() -> set[str]:
                 """Return the committed entries that conflict with an uncommitted entry of the old leader."""
@@ -181,6 +201,7 @@ def test_log_view_shows_partitioned_leader_entries_being_replaced() -> None:
                 conflicts = set()
                 for label in chain.from_iterable(logs.values()):
                     old_label = uncommitted.get(entry_name(label))
+                    # A committed label with the same index but another term is not a prefix of the old one.
                     if "not committed" not in label and old_label and label not in old_label:
                         conflicts.add(label)
                 return conflicts
@@ -188,7 +209,7 @@ def test_log_view_shows_partitioned_leader_entries_being_replaced() -> None:
             expected = wait_until(
                 find_conflicting_entries, TIMEOUT_S, "the new leader commits conflicting entries"
             )
-            assert page.press("#faults button") == "Heal partition"
+            assert page.press(UNDO_FAULT_BUTTON) == "Heal partition"
             wait_until(
                 lambda: expected <= set(page.run(ENTRIES)[old_leader]),
                 TIMEOUT_S,
@@ -197,13 +218,14 @@ def test_log_view_shows_partitioned_leader_entries_being_replaced() -> None:
 
             # The fault buttons are available again: freeze and thaw a node.
             page.wait("document.querySelector('#faults').children.length === 3", TIMEOUT_S)
-            frozen_node = page.press("#faults button:nth-child(2)").removeprefix("Freeze ")
+            frozen_node = page.press(FREEZE_BUTTON).removeprefix("Freeze ")
             page.wait(f"document.querySelector('#faults').textContent === 'Thaw {frozen_node}'", TIMEOUT_S)
-            page.press("#faults button")
+            page.press(UNDO_FAULT_BUTTON)
             page.wait("document.querySelector('#faults').textContent.startsWith('Kill n')", TIMEOUT_S)
 
 
 def test_bulk_retry_includes_only_finished_tasks(cluster: ProcessCluster, page: Page) -> None:
+    """Both tasks fail, but "retrying" has not finished: it waits an hour for its automatic retry."""
     cluster.run(
         "submit", "--name", "retrying", "--retries", "1", "--backoff", "1h..1h", "shell", "--", "false"
     )
@@ -227,14 +249,13 @@ def test_retry_reports_requeued_task_count(cluster: ProcessCluster, page: Page) 
     wait_for_text(page, "#details", "false")
 
     assert page.press("#details button") == "Retry"
-    wait_for_text(page, "#notice", "Requeued 2 tasks")
+    wait_for_text(page, "#notice", "Requeued 2 tasks")  # the failed task and its cancelled dependent
     page.run("location.hash = ''")
 
 
 def test_old_jobs_and_failure_reasons_are_collapsed(cluster: ProcessCluster, page: Page) -> None:
-    pending_job = cluster.run(
-        "submit", "-q", "noop", "--array", "1-2", "--require", "never=yes", "--name", "present"
-    )
+    """A collapsed list has three rows, so four jobs with distinct exit statuses overflow both lists."""
+    pending_job = cluster.run("submit", "-q", "noop", "--array", "1-2", *STAY_PENDING, "--name", "unfinished")
     for status in range(11, 15):
         cluster.run(
             "submit", "--array", "1-1", "--name", f"old-{status}", "shell", "--", "sh", "-c", f"exit {status}"
@@ -251,7 +272,9 @@ def test_old_jobs_and_failure_reasons_are_collapsed(cluster: ProcessCluster, pag
             wait_for_text(page, rows, f"{text}{status}")
         page.press(button)
         page.wait(f"document.querySelector('{rows}').children.length === 3", TIMEOUT_S)
-    wait_for_text(page, "#job-rows", "present")
+
+    # The unfinished job stays visible, although it is older than those four.
+    wait_for_text(page, "#job-rows", "unfinished")
     cluster.run("cancel", pending_job.stdout.strip())
 
 
@@ -284,11 +307,12 @@ def test_task_output_is_scrolled_to_bottom(cluster: ProcessCluster, page: Page) 
     output = "document.querySelector('#details pre')"
     line_height_px = 16
     assert page.run(f"{output}.getBoundingClientRect().bottom <= innerHeight + 1")
-    assert page.run(f"{output}.scrollTop") > 400 * line_height_px
+    assert page.run(f"{output}.scrollTop") > 400 * line_height_px  # most of the 500 lines
     page.run("location.hash = ''")
 
 
 def test_earlier_notice_timer_does_not_hide_error(page: Page) -> None:
+    """A success notice hides itself on a timer. Fake timers let the test fire it after an error has replaced it."""
     notice = page.run("""import('/page/actions.js').then(async ({ runAction }) => {
         const real = { setTimeout, clearTimeout }
         const timers = new Set()
@@ -330,8 +354,9 @@ def test_failed_task_among_20_000_can_be_found_and_retried(tmp_path: Path) -> No
         for number, reason in enumerate(reasons):
             # Keep the reason out of the command line, which the search also matches.
             (tmp_path / str(number)).write_text(reason)
+            # The task prints its reason and fails, until the file `repaired` exists.
             cluster.submit("shell", "--", "sh", "-c", f"[ -e {repaired} ] || ! cat {tmp_path}/{number} >&2")
-        cluster.run("submit", "--array", "1-12997", "noop")
+        cluster.run("submit", "--array", "1-12997", "noop")  # brings the total to 20,000
 
         with open_dashboard(cluster) as page:
             page.wait(f"{TASK_COUNTS} === '0 pending, 0 running, 19,997 succeeded, 3 failed'", 5 * TIMEOUT_S)
@@ -339,6 +364,8 @@ def test_failed_task_among_20_000_can_be_found_and_retried(tmp_path: Path) -> No
                 "the Raft panel is collapsed"
             )
             assert not page.run("document.querySelector('#faults').checkVisibility()")
+
+            # The two "bad header" failures differ only in a number, so they share a row.
             wait_for_text(page, "#reason-rows", "2 \N{MULTIPLICATION SIGN}")
             wait_for_text(page, "#reason-rows", "e.g. bad header in sample")  # whichever failed last
 
@@ -350,11 +377,13 @@ def test_failed_task_among_20_000_can_be_found_and_retried(tmp_path: Path) -> No
             assert task_url.endswith("/#t7002")
 
             # Opening a URL with an invalid token does not overwrite the stored token.
-            for url in (task_url.replace("t7002", "x" * 22), task_url):
+            invalid_token = "x" * 22
+            for url in (task_url.replace("t7002", invalid_token), task_url):
                 page.open("about:blank")
                 page.wait("location.href === 'about:blank'", TIMEOUT_S)
                 page.open(url)
                 wait_for_text(page, "#headline", "is the leader")
+            # `open_dashboard` fails on any page error, but the invalid token's 403 is expected.
             page.errors[:] = [error for error in page.errors if "403" not in error]
             wait_for_text(page, "#details", "the checksum is wrong")
 
@@ -370,9 +399,9 @@ def test_unauthorized_actions_are_hidden(cluster: ProcessCluster, role: str, exp
     program = find_chromium()
     assert program is not None
     cluster.run("cluster", "invite", role, "--role", role)
-    submit_pending = ("submit", "noop", "--array", "1-2", "--require", "never=yes", "--name")
+    submit_pending = ("submit", "noop", "--array", "1-2", *STAY_PENDING, "--name")
     cluster.run(*submit_pending, f"not-for-{role}")
-    if expected:
+    if role == "submitter":  # a viewer cannot submit
         cluster.run("--join-file", join_file, *submit_pending, "own")
 
     with (
@@ -393,7 +422,8 @@ def test_unauthorized_actions_are_hidden(cluster: ProcessCluster, role: str, exp
 def test_assets_are_small_and_self_hosted(page: Page) -> None:
     """The first load needs at most 24 requests and 130 kB."""
     sizes = get_asset_sizes(page)
-    assert 10 < len(sizes) <= 21, "the messages, the tasks and the failures need a request each"
+    data_requests = 3  # the messages, the tasks and the failures
+    assert 10 < len(sizes) <= 24 - data_requests
     assert sum(sizes) < 130_000
     origin = page.run("location.origin")
     assert page.run(

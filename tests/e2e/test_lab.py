@@ -1,4 +1,12 @@
-"""The Raft lab as a student uses it, with the mouse and the keyboard. ``scripts/nightly lab`` runs this file."""
+"""The Raft lab as a student uses it, with the mouse and the keyboard. ``scripts/nightly lab`` runs this file.
+
+The lab simulates the servers S1 to S5, either in a scripted lesson or in free play. Each of `RULES` is a Raft rule that
+can be disabled, and has a lesson of the same name that does so. The arrow keys, Home and End move between steps.
+
+``lab.open`` navigates to a URL fragment: ``lesson=election&at=20`` is step 20 of that lesson, and ``steps=`` lists the
+student's own commands. ``lab.load`` also reloads the page. ``lab.text`` returns only visible text, so it doubles as a
+visibility check. ``#notice`` shows errors, and ``#sentence`` describes the current step.
+"""
 
 import re
 import signal
@@ -21,6 +29,7 @@ VIOLATES = {
     "own-term": "Leader Completeness",
     "confirm-reads": "Linearizable Reads",
 }
+# Each server's remaining election timeout, as a fraction of the 20-tick maximum.
 TIMERS = "[...document.querySelectorAll('.node')].map(node => node.style.getPropertyValue('--timer'))"
 LOADING_TEXT = "document.querySelector('#loading-text')?.textContent"
 
@@ -35,8 +44,8 @@ def shared_lab() -> Iterator[LabPage]:
 def lab(shared_lab: LabPage) -> Iterator[LabPage]:
     """Yield the lab in free play. Fail on any page error or request outside the lab's directory."""
     shared_lab.page.errors.clear()
-    shared_lab.set_preferences()
-    shared_lab.press("Escape")
+    shared_lab.set_preferences()  # light mode, no animations
+    shared_lab.press("Escape")  # close any dialog that the previous test left open
     shared_lab.open()
     yield shared_lab
     requests = shared_lab.page.run("performance.getEntriesByType('resource').map(entry => entry.name)")
@@ -90,10 +99,11 @@ def tab_to(lab: LabPage, selector: str) -> None:
 def test_lesson_plays_to_completion(lab: LabPage, name: str) -> None:
     lesson = LESSONS[name]
     lab.set_preferences(motion=name == "election")  # without a graphics card, animations are slow
-    if name not in RULES:
+    if name in RULES:
+        lab.click(f"#rules a[href='#lesson={name}']")
+    else:
         lab.click("#show-lessons")
-    menu = "#rules" if name in RULES else "#lessons"
-    lab.click(f"{menu} a[href='#lesson={name}']")
+        lab.click(f"#lessons a[href='#lesson={name}']")
     lab.page.wait("document.querySelector('#question').textContent", TIMEOUT_S)
     assert lab.text("#question") == lesson.question
 
@@ -103,7 +113,7 @@ def test_lesson_plays_to_completion(lab: LabPage, name: str) -> None:
         lab.page.wait("document.querySelector('#play').textContent == 'Play'", TIMEOUT_S)
         assert not lab.text("#notice")
 
-    assert bool(lab.text(VIOLATED)) == bool(lesson.off)
+    assert bool(lab.text(VIOLATED)) == bool(lesson.off)  # `off` lists the rules that the lesson disables
     lab.click("#solved summary")
     assert lab.text("#answer") == lesson.answer
 
@@ -118,7 +128,7 @@ def test_solution_violates_property_only_with_rule_disabled(lab: LabPage, name: 
 
     # With the rule enabled again, all six properties hold.
     if not lab.text("#rules"):
-        lab.click("#rules-title")
+        lab.click("#rules-title")  # expand the panel
     lab.click(f"#rules input[value={name}]")
     assert not lab.text("#notice")
     lab.press("End")
@@ -146,18 +156,15 @@ def test_steps_fit_viewport_and_are_reversible(lab: LabPage, name: str) -> None:
 @pytest.mark.parametrize("start", ["steps=step*30&at=30", "lesson=own-term&at=12"])
 def test_link_restores_state_after_diverging(lab: LabPage, start: str) -> None:
     lab.open(start)
-    for selector in (
-        "#back",
-        "#back",
-        node_selector(4),
-        "#crash",
-        "#next",
-        "#next",
-        "#next",
-        "#next",
-        "#back",
-    ):
-        lab.click(selector)
+
+    # Rewind, diverge by crashing S4, and stop one step before the end of the new history.
+    lab.click("#back")
+    lab.click("#back")
+    lab.click(node_selector(4))
+    lab.click("#crash")
+    for _ in range(4):
+        lab.click("#next")
+    lab.click("#back")
     # The page changes its fragment after a delay.
     lab.page.wait(f"location.hash.endsWith('crash_4,step*4&at={read_slider(lab)}')", TIMEOUT_S)
 
@@ -185,6 +192,7 @@ def test_lesson_can_be_resumed_and_advanced(lab: LabPage) -> None:
 
 
 def test_election_timers_share_scale_and_expire(lab: LabPage) -> None:
+    """The lesson's timers start at 10 to 14 ticks. Its first step lets 10 ticks pass."""
     lab.open("lesson=election")
     assert lab.page.run(TIMERS) == ["0.5", "0.55", "0.6", "0.65", "0.7"]
     lab.press("ArrowRight")
@@ -201,18 +209,24 @@ def test_figure_7_terms_have_distinct_colours(lab: LabPage, dark: bool) -> None:
 
 def test_node_actions_update_display(lab: LabPage) -> None:
     elect(lab, 1)
-    for button, selector, expected in [
-        ("#submit", "#tables", "t1"),
-        ("#submit", "#workers", "n2 runs t2"),
-        ("#snapshot", "#logs", "snapshot"),
-        ("[title='Add server S6']", "#tables tr:last-child", "t1"),
-        ("[title='Remove server S2']", "#members", "+2"),
-        ("#crash", node_selector(1), "down"),
-        ("#crash", node_selector(1), "follower"),
-    ]:
+
+    def click_and_read(button: str, display: str) -> str:
         lab.click(button)
         settle(lab)
-        assert expected in lab.text(selector).lower(), button
+        return lab.text(display).lower()
+
+    # Each submission assigns the next task to the next free worker.
+    assert "t1" in click_and_read("#submit", "#tables")
+    assert "n2 runs t2" in click_and_read("#submit", "#workers")
+    assert "snapshot" in click_and_read("#snapshot", "#logs")
+
+    # An added server catches up. A removed one gets a button that adds it again.
+    assert "t1" in click_and_read("[title='Add server S6']", "#tables tr:last-child")
+    assert "+2" in click_and_read("[title='Remove server S2']", "#members")
+
+    # The same button crashes and restarts a server.
+    assert "down" in click_and_read("#crash", node_selector(1))
+    assert "follower" in click_and_read("#crash", node_selector(1))
     assert "S6" in lab.text("#nodes")
 
 
@@ -225,18 +239,22 @@ def test_leader_serves_read(lab: LabPage) -> None:
 
 
 def test_link_failures_and_partitions(lab: LabPage) -> None:
-    for buttons, blocked_links in [
-        (["#cuts button"], 1),
-        (["#cuts button"], 0),
-        (
-            ["#show-group", "#group input[value='2']", "#isolate"],
-            2 * 3,
-        ),  # between two nodes and the other three
-        (["#heal"], 0),
-    ]:
-        for button in buttons:
-            lab.click(button)
-        assert lab.page.run("document.querySelectorAll('#links .cut').length") == blocked_links
+    blocked_link_count = "document.querySelectorAll('#links .cut').length"
+
+    # The button toggles one link of the selected server.
+    lab.click("#cuts button")
+    assert lab.page.run(blocked_link_count) == 1
+    lab.click("#cuts button")
+    assert lab.page.run(blocked_link_count) == 0
+
+    # Partition the selected server and S2 from the other three.
+    lab.click("#show-group")
+    lab.click("#group input[value='2']")
+    lab.click("#isolate")
+    assert lab.page.run(blocked_link_count) == 2 * 3
+
+    lab.click("#heal")
+    assert lab.page.run(blocked_link_count) == 0
 
 
 def test_message_shows_fields_and_handler_source(lab: LabPage) -> None:
@@ -249,7 +267,7 @@ def test_message_shows_fields_and_handler_source(lab: LabPage) -> None:
     lab.click("#drop")
     lab.click(".message[title$=S4]")
     lab.click("#arrive")
-    # The first row is the header.
+    # The submitted entry is an Occupy. The first row is the header, so S2 is in row 3 and S4 in row 5.
     assert "Occupy" not in lab.text("#logs tr:nth-child(3)")
     assert "Occupy" in lab.text("#logs tr:nth-child(5)")
 
@@ -269,11 +287,11 @@ def test_keyboard_only_navigation(lab: LabPage) -> None:
     assert lab.text("#source")
 
     lab.press("Escape")
-    lab.press("5")
+    lab.press("5")  # selects S5
     tab_to(lab, "#crash")
     lab.press("Enter")
     assert "S5" in lab.text(".node.down")
-    assert read_slider(lab) == 4
+    assert read_slider(lab) == 4  # campaign, drop, next and crash
     lab.press("Home")
     assert not lab.text(".node.down")
 
@@ -309,7 +327,7 @@ def test_invalid_url_shows_recoverable_error(lab: LabPage, fragment: str) -> Non
     lab.open(fragment)
     assert "cannot be opened" in lab.text("#notice")
     assert len(lab.text("#notice")) < 300
-    assert not lab.page.run("document.images.length")
+    assert not lab.page.run("document.images.length")  # HTML in the fragment is not rendered
     lab.press("ArrowRight")
     assert read_slider(lab) == 1
 
@@ -321,6 +339,7 @@ def test_invalid_initial_url_falls_back_to_free_play(lab: LabPage) -> None:
 
 
 def test_loading_shows_progress(lab: LabPage) -> None:
+    # Record every text that the loading screen shows.
     watch = f"""window.texts = new Set()
         new MutationObserver(() => texts.add({LOADING_TEXT}))
             .observe(document, {{ subtree: true, childList: true, characterData: true }})"""

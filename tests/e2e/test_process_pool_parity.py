@@ -38,7 +38,11 @@ def cluster() -> Iterator[ProcessCluster]:
 
 @pytest.fixture
 def run(cluster: ProcessCluster, tmp_path: Path) -> ProgramRunner:
-    """Return a function that runs a program with the given interpreter arguments and asserts success."""
+    """Return a function that runs a program and asserts success.
+
+    The program is saved as the script "my program.py", which runs unless `argv` gives other interpreter arguments, and
+    as the module ``work.program``. With ``is_local=False``, it sees the cluster as if from another machine.
+    """
 
     def run(
         program: str, *argv: str, kind: str = "cluster", is_local: bool = True
@@ -63,6 +67,7 @@ def run(cluster: ProcessCluster, tmp_path: Path) -> ProgramRunner:
     return run
 
 
+# Changes each kind of worker state: globals, class attributes, closures, mutable defaults and process settings.
 VARIABLES = """
 import functools, os, sys
 from pools import Pool
@@ -106,16 +111,24 @@ def record_results(function):
 
 @record_results
 def count():
+    # Increments three counters. The decorator returns the results of all calls so far.
     Holder().load()
-    CACHE[len(CACHE)] = DEFAULT and MISSING
+    assert DEFAULT  # both sentinels travel with this function too, and must keep their identity
+    CACHE[len(CACHE)] = MISSING
     return COUNT, Holder.loads, len(CACHE)
 
 def inspect_state(absent=MISSING, default=DEFAULT, calls=[]):
     calls.append(1)
     assert default is DEFAULT and "PROXY" not in os.environ
     assert absent is MISSING and all(value is MISSING for value in CACHE.values())
-    process_state = os.environ["DEVICE"], os.path.basename(os.getcwd()), sys.getrecursionlimit()
-    return MODEL, LIMIT, len(TABLE), len(calls), process_state
+    # Everything that setup() did is still in effect.
+    assert MODEL == [10]
+    assert LIMIT == 3
+    assert len(TABLE) == 400_000
+    assert os.environ["DEVICE"] == "gpu"
+    assert os.path.basename(os.getcwd()) == "work"
+    assert sys.getrecursionlimit() == 2345
+    return len(calls)
 
 def model():
     return MODEL
@@ -123,23 +136,34 @@ def model():
 def has_alias():
     return ALIAS is CACHE
 
-with Pool(None, setup, (10, bytes(400_000))) as pool, Pool() as other:
-    assert [pool.submit(count).result() for _ in range(2)][-1] == [(1, 1, 1), (2, 2, 2)]
-    assert pool.submit(inspect_state).result() == ([10], 3, 400_000, 1, ("gpu", "work", 2345))
-    new_name = os.environ["NEW"] = "the runtime environment is sent again"
-    assert pool.submit(inspect_state).result() == ([10], 3, 400_000, 2, ("gpu", "work", 2345))
+with Pool(initializer=setup, initargs=(10, bytes(400_000))) as pool, Pool() as other:
+    pool.submit(count).result()
+    assert pool.submit(count).result() == [(1, 1, 1), (2, 2, 2)]
+    assert pool.submit(inspect_state).result() == 1
+
+    # A new global or environment variable makes the client resend its runtime environment. The state survives that.
+    new_name = os.environ["NEW"] = "new"
+    assert pool.submit(inspect_state).result() == 2
     assert pool.submit(count).result()[-1] == (3, 3, 3)
+
+    # Another pool has its own state.
     assert other.submit(model).result() is None
-    assert [other.submit(count).result() for _ in range(2)][-1] == [(1, 1, 1), (2, 2, 2)]
+    other.submit(count).result()
+    assert other.submit(count).result() == [(1, 1, 1), (2, 2, 2)]
     assert other.submit(has_alias).result()
 """
 
+# Continues the `with` block above. When the program changes a variable, its value replaces the worker's.
 CHANGES = """
     COUNT = Holder.loads = 50
-    assert pool.submit(count).result()[-1] == (51, 51, 4)
+    assert pool.submit(count).result()[-1] == (51, 51, 4)  # the worker keeps its own CACHE
+
+    # Now the program's one-item CACHE replaces it, and the worker keeps its counters.
     CACHE["more"] = MISSING
-    another_name = 1
+    another_name = 1  # resends the runtime environment
     assert pool.submit(count).result()[-1] == (52, 52, 2)
+
+    # Earlier values, redefined functions and new sentinels reach the worker too.
     for MODEL in ("new", None, "new"):
         assert pool.submit(model).result() == MODEL
     def model():
@@ -156,6 +180,8 @@ def test_worker_globals_persist_between_calls(run: ProgramRunner, kind: str) -> 
     run(VARIABLES + (CHANGES if kind == "cluster" else ""), kind=kind)
 
 
+# With "spawn", a worker imports the main file as __mp_main__. It gets its own logging setup, warning filter and
+# (unpicklable) socket, and skips the guarded block.
 SPAWN = """
 import dataclasses, logging, multiprocessing, os, socket, sys, warnings
 from pools import Pool
@@ -181,7 +207,7 @@ if __name__ == "__main__":
     CALLS.append("only in the program")
     with Pool(multiprocessing.get_context("spawn"), setup, (Point(0),)) as pool:
         assert pool.submit(work, Point(1)).result() == ("__mp_main__", 1, [Point(0), Point(1)])
-        new_name = 1
+        new_name = 1  # resends the runtime environment, which must not reset CALLS
         assert pool.submit(work, Point(2)).result()[2] == [Point(0), Point(1), Point(2)]
         assert isinstance(pool.submit(warnings.warn, "old").exception(), UserWarning)
 """
@@ -195,9 +221,10 @@ def test_spawn_imports_main_file_in_each_interpreter(run: ProgramRunner, kind: s
 
 @pytest.mark.parametrize("argv", [(), ("-m", "work.program")])
 def test_spawn_and_initializer_work_on_remote_cluster(run: ProgramRunner, argv: tuple[str, ...]) -> None:
+    # Continues SPAWN's `with` block: a future as an argument, then a default start method that acts like "spawn".
     extra_checks = """
-        table = pool.submit(Point, 3)
-        assert pool.submit(lambda point: CALLS[-1:] + [point], table).result() == [Point(2), Point(3)]
+        future = pool.submit(Point, 3)
+        assert pool.submit(lambda point: CALLS[-1:] + [point], future).result() == [Point(2), Point(3)]
     multiprocessing.set_start_method("forkserver")
     with Pool(initializer=setup, initargs=(bytes(400_000),)) as pool:
         assert pool.submit(lambda: (__name__, len(CALLS[0]))).result() == ("__mp_main__", 400_000)
@@ -225,20 +252,25 @@ def send():
 def work():
     return send()
 
-for options in ({"mp_context": multiprocessing.get_context("spawn")}, {"initializer": int, "initargs": "x"}):
+spawn_without_main_guard = {"mp_context": multiprocessing.get_context("spawn")}
+failing_initializer = {"initializer": int, "initargs": ("x",)}
+for options in (spawn_without_main_guard, failing_initializer):
     with Pool(**options) as pool:
         error = pool.submit(abs, 1).exception()
-        if __name__ != "__main__":
+        if __name__ != "__main__":  # a spawned worker is importing this file
             raise error
         assert isinstance(error, BrokenProcessPool)
         print(error, error.__cause__)
         wait_until(lambda: is_broken(pool), 20, "the pool rejects new calls")
+
+# work() reaches the unpicklable socket through send().
 with Pool() as pool:
     print(pool.submit(work).exception())
 """
 
 
 def test_startup_and_pickling_errors_include_hints(run: ProgramRunner) -> None:
+    # The program prints three errors. The initializer's separates the missing guard from the pickling error.
     unguarded, _, rest = run(BROKEN).stdout.partition("invalid literal for int()")
     assert 'if __name__ == "__main__"' in unguarded
     for hint in ("global variable CONNECTION", "function send", "initializer=", '"spawn"'):
@@ -295,7 +327,7 @@ def create(cls, example):
     assert cls(1) == example
     return cls(1)
 
-def use(queue):
+def use_proxies(queue):
     with LOCK:
         SHARED["key"] = "value"
     queue.put(1)
@@ -311,16 +343,21 @@ def with_manager():
     with multiprocessing.Manager() as manager:
         LOCK, SHARED, event = manager.Lock(), manager.dict(), manager.Event()
         with Pool(initializer=setup, initargs=(event,)) as pool:
-            assert [pool.submit(use, manager.Queue()).result() for _ in range(2)] == [1, 1]
+            assert [pool.submit(use_proxies, manager.Queue()).result() for _ in range(2)] == [1, 1]
         assert event.is_set() and SHARED["key"] == "value"
 
+# Instances of each kind of class come back as instances of the caller's own class.
 RATE = 1
 with Pool() as pool:
     for cls in (Point, Frozen, Slots, Pair, Color, Failure, Outer.Inner):
         result = pool.submit(create, cls, cls(1)).result()
         assert type(result) is cls and result == cls(1), cls
+
+# The last result is an Outer.Inner. Its method must still read this module's RATE, not a pickled copy.
 RATE = 2
 assert result.rate() == 2, "a result must not modify the caller's classes"
+
+# Manager proxies work as globals, arguments and initargs. Workers need the secret authkey to connect.
 multiprocessing.current_process().authkey = sys.argv[1][::-1].encode()
 with_manager()
 with Pool() as pool:
@@ -335,6 +372,7 @@ def test_main_module_classes_and_manager_proxies_round_trip(
     run: ProgramRunner, kind: str, cluster: ProcessCluster
 ) -> None:
     key = token_hex(10)
-    # The key is passed reversed, so that the search cannot find it in the program's argv.
+    # The nodes must not store the authkey in plaintext.
+    # It is passed reversed, so that the search cannot find it in the program's argv.
     run(CLASSES, "my program.py", key[::-1], kind=kind)
     assert not find_files_containing(key, cluster.directory)

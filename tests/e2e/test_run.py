@@ -1,4 +1,7 @@
-"""``raftctl run`` on a real cluster: pipes, exit statuses, signals, a closed terminal and a killed node."""
+"""``raftctl run`` on a real cluster: pipes, exit statuses, signals, a closed terminal and a killed node.
+
+The tests share three nodes with one slot each. The task selector ``last`` means this terminal's latest submission.
+"""
 
 import os
 import pty
@@ -20,7 +23,8 @@ run() { "$PYTHON" -m raftctl run "$@"; }
 show() { echo " = $1"; }
 """
 
-# Pairs of a script and its expected output. They run in order, in one shell.
+# Pairs of a script and its expected output. They run in order, in one shell and directory, so later steps use
+# the files of earlier ones. `show $?` appends " = STATUS" to the output.
 STEPS = [
     # Options after the program name belong to the program.
     ("run printf '%s,' -o -v --timeout --help --; show $?", "-o,-v,--timeout,--help,--, = 0\n"),
@@ -43,6 +47,7 @@ STEPS = [
     ),
     # A single argument is a shell command.
     (r"""run "printf '%s' \"two  words\" | tr a-z A-Z"; show $?""", "TWO  WORDS = 0\n"),
+    # Bash syntax works even if the submitter's bash is at a path that the node lacks.
     ("SHELL=/nowhere/bash run 'set -o pipefail; false | cat <(echo quoted)'; show $?", "quoted\n = 1\n"),
     # Unquoted process substitution is rejected with a hint. raftctl's own errors have status 125.
     (
@@ -60,6 +65,7 @@ STEPS = [
         """,
         " = 127 1\n",
     ),
+    # An unknown option before the program name is raftctl's own error.
     ('run --no-such-option true 2>err; show "$? $(head -c 25 err)"', " = 125 error: no such option: --\n"),
     # NUL-separated values may contain spaces, quotes, newlines and invalid UTF-8.
     (
@@ -81,7 +87,7 @@ STEPS = [
     ),
     ("run -q --after later --in later:copy cat copy; show $?", "piped\n = 0\n"),
     ('"$PYTHON" -m raftctl logs later; show $?', "piped\n = 0\n"),
-    # Files that are left in a private directory cause one warning.
+    # --in and --cwd private run a task in a temporary directory. Files left there cause one warning per command.
     ("run --in bytes 'cp bytes lost' 2>&1 | grep -c 'were deleted'", "1\n"),
     ("run --cwd private --array 1-2 touch lost{} 2>&1 | grep -c 'were deleted'", "1\n"),
     # A closed pipe terminates the command.
@@ -145,7 +151,8 @@ def test_streams_and_exit_status_match_local_execution(cluster: ProcessCluster) 
 
 
 def test_four_tasks_share_two_gpus(cluster: ProcessCluster) -> None:
-    cluster.run("node", "label", "n1", "gpus=4,6")
+    cluster.run("node", "label", "n1", "gpus=4,6")  # two GPUs, with the device ids 4 and 6
+    # The assigned GPU must override the submitter's value 7.
     argv = ("--array", "1-4", "--gpus", "1", "--env", "CUDA_VISIBLE_DEVICES=7")
     # mkdir fails if two tasks have the same GPU at the same time.
     result = cluster.run("run", *argv, "gpu=$CUDA_VISIBLE_DEVICES; mkdir $gpu && echo $gpu && rmdir $gpu")
@@ -184,6 +191,7 @@ def test_program_survives_client_termination(cluster: ProcessCluster, tmp_path: 
     # A node buffers at most 256 MiB per client, so this blocks unless the node notices that the client is gone.
     verbose_script = f"{script}; head -c 300000000 /dev/zero >&2"
 
+    # SIGTERM ends only the client, which explains how to reattach.
     terminated = start_run(cluster, "sh", "-c", script)
     task_id = cluster.task("last")["task_id"]
     terminated.send_signal(signal.SIGTERM)
@@ -194,7 +202,7 @@ def test_program_survives_client_termination(cluster: ProcessCluster, tmp_path: 
 
     # Closing the terminal also leaves the task running.
     pid, terminal = pty.fork()
-    if pid == 0:
+    if pid == 0:  # the child
         os.chdir(cluster.home)
         os.execve(sys.executable, [*RUN, "sh", "-c", verbose_script], cluster.environment)
     assert os.read(terminal, 100) == b"ready\r\n"
@@ -204,7 +212,8 @@ def test_program_survives_client_termination(cluster: ProcessCluster, tmp_path: 
 
     (tmp_path / "go").touch()
     # `last` is tracked per terminal, so it does not refer to the second task.
-    for detached_task in (task_id, cluster.run("task", "list", "-q", "--limit", "1").stdout.strip()):
+    second_task_id = cluster.run("task", "list", "-q", "--limit", "1").stdout.strip()
+    for detached_task in (task_id, second_task_id):
         assert cluster.run("logs", "-f", detached_task).stdout == "ready\ndone\n"
 
 
@@ -227,5 +236,5 @@ def test_program_reruns_after_node_failure_without_duplicate_output(
 
     code, out, err = wait_for_exit(process)
     assert code == 0
-    assert out == b"done\n"
+    assert out == b"done\n"  # `start_run` consumed the first "ready", and the rerun's is suppressed
     assert f"lost the connection to {node}; restarting on " in err

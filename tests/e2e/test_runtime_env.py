@@ -1,4 +1,9 @@
-"""Tasks inherit the submitter's runtime environment: working directory, variables and modules."""
+"""Tasks inherit the submitter's runtime environment: working directory, variables and modules.
+
+``small_cluster`` is a shared cluster of two nodes. A *local* client finds it under XDG_STATE_HOME, and its tasks use
+the client's files in place. A *remote* client has only a join file: it uploads its modules, and passes on only the
+variables in ``inherit_env``.
+"""
 
 import json
 import os
@@ -30,13 +35,16 @@ from tests.support.sdk_programs import remote_environment
 DOCUMENT = ROOT / "docs/reference/python.md"
 
 
+# The outcome of the case `LARGE` is a duration, which cannot be compared.
 @pytest.mark.parametrize("title", [title for title in pools.CASES if title != pools.LARGE])
 def test_executor_behaviour_matches_documented_table(
     small_cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch, title: str
 ) -> None:
+    """Each case runs a program and describes the outcome. That text must match the last column of the case's row."""
     for name in ("XDG_STATE_HOME", "RAFTCTL_CLUSTER"):
         monkeypatch.setenv(name, small_cluster.environment[name])
     if "cancel_on_disconnect" in title:
+        # This case kills its client, and waits for the cluster to notice.
         small_cluster.run("settings", "client_timeout_ms=2000")
     page = DOCUMENT.read_text(encoding="utf-8")
     [documented] = re.findall(rf"^\| {re.escape(title)} \| .+ \| (.+) \|$", page, re.MULTILINE)
@@ -93,11 +101,11 @@ from raftctl import RaftExecutor
 from helper import double
 
 def probe():
-    import pack.late
+    import pack.late  # never imported by the caller
     return pack.late.TEXT, double(21), os.getenv("SECRET"), os.getcwd(), os.getenv("PATH")
 
 with RaftExecutor(inherit_env=["SECRET"]) as executor:
-    executor.submit(double, 1).result()
+    executor.submit(double, 1).result()  # uploads the modules
     os.chdir("/")
     shutil.rmtree(os.path.dirname(os.path.abspath(sys.argv[0])))
     print(*executor.submit(probe).result(), sep="|")
@@ -137,7 +145,7 @@ def test_remote_call_imports_uploaded_caller_modules(small_cluster: ProcessClust
     assert number == "42"
     assert secret == "tiger"
     assert cwd.startswith(str(small_cluster.home)), "the call runs in a private directory"
-    assert path != "/nowhere"
+    assert path != "/nowhere"  # PATH is not in inherit_env
     newest = small_cluster.tasks("--limit", "1")[-1]
     assert "tiger" not in str(newest)
 
@@ -179,7 +187,9 @@ def probe(point):
 
 if __name__ == "__main__":
     with RaftExecutor() as executor:
+        # options.py parses sys.argv on import, so train() multiplies by 0.5 only if the worker has the caller's argv.
         assert list(executor.map(train, range(3))) == [0.0, 0.5, 1.0]
+        # A call's own child processes can find square() in the main module.
         assert list(executor.map(pool, ["fork", "spawn"])) == [[0, 1, 4, 9, 16]] * 2
         point, arguments = executor.submit(probe, Point(1)).result()
     assert arguments == ["--lr", "0.5"]
@@ -220,6 +230,7 @@ def test_calls_can_access_main_module_and_argv(
 
 
 VISIBLE = "visible-argument"
+"""A positive control: arguments are not encrypted, so a search of the nodes' files must find this one."""
 CHECK = '[ "$EXPLICIT" = "$INHERITED" ] && [ -n "$EXPLICIT" ]'
 """Succeeds if both variables reached the task."""
 
@@ -230,11 +241,10 @@ def submit_through_every_api(client: Client, raftctl: Callable[..., None], direc
     program = Submission("shell", ("sh", "-c", CHECK), env={"EXPLICIT": secret}, inherit_env=("INHERITED",))
     single = client.submit(replace(program, args=(*program.args, VISIBLE)))
     array = client.submit(replace(program, array=range(2)))
+    # The second submission only makes the batch's environments differ. It fails CHECK, so its id is not returned.
     batched, _ = client.submit_many([program, replace(program, env={"EXPLICIT": "other"})])
     assert isinstance(batched, Accepted), batched
-    first = program
-    second = replace(program, after="first")
-    graph = client.submit(Graph({"first": first, "second": second}))
+    graph = client.submit(Graph({"first": program, "second": replace(program, after="first")}))
     other = client.submit(Submission("noop", env={"EXPLICIT": secret}))
 
     def probe() -> bool:
@@ -280,14 +290,16 @@ def test_environment_secrets_are_never_stored_or_returned_in_plaintext(
         ids += client.retry(failed)[0].ids
         assert {task.state for task in client.wait(ids, timeout=60)} == {"succeeded"}
 
-        # No response contains the secret.
+        # Write snapshots for the search on disk below.
         for node in small_cluster.nodes():
             run_on(client, diagnostics.take_snapshot(client, node))
+
+        # No response contains the secret: status, tasks, one task's whole event history, and all blobs.
         responses: list[Any] = [client.status(), client.task(ids[0]), client.explain(ids[0]), *client.tasks()]
         responses += client.watch(task=ids[0], from_index=1, to_index=client.task(ids[0])._changed_index)
         responses += [client.blobs.get(stat.blob.digest) for stat in client.blobs.list()]
     response_text = "".join(map(repr, responses))
-    assert "EXPLICIT" in response_text
+    assert "EXPLICIT" in response_text  # only the value is hidden
     assert secret not in response_text
 
     # Neither do the logs and snapshots on disk.
@@ -299,7 +311,7 @@ def test_environment_secrets_are_never_stored_or_returned_in_plaintext(
 def test_project_can_pin_old_cloudpickle(
     make_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both uv and the project's cloudpickle are stubs."""
+    """The project's cloudpickle is an empty stub, so the call works only if the slot unpickles it with its own copy."""
     uv = tmp_path / "bin" / "uv"
     project = tmp_path / "project"
     uv.parent.mkdir()
@@ -310,6 +322,7 @@ def test_project_can_pin_old_cloudpickle(
     (project / "cloudpickle" / "__init__.py").write_text("__version__ = '2.2.1'")
     (project / "requirements.txt").write_text("cloudpickle==2.2.1")
 
+    # The node inherits this PATH, and builds the project's environment with the fake uv.
     monkeypatch.setenv("PATH", f"{uv.parent}:{os.environ['PATH']}")
     cluster = make_cluster(size=1)
     monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))

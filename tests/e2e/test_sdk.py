@@ -1,4 +1,8 @@
-"""The SDK on real clusters: documentation examples, and calls that survive node failures."""
+"""The SDK on real clusters: documentation examples, and calls that survive node failures.
+
+The shared cluster has the nodes n1 and n2, with one slot each. ``run_python`` runs Python with access to it, asserts
+success and an empty stderr, and returns stdout.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,7 @@ from tests.support.waiting import wait_until
 
 DOCUMENTS = (ROOT / "docs/guide/python.md", ROOT / "docs/reference/python.md")
 EXAMPLES = ROOT / "docs" / "examples"
+# Captures a Markdown Python block and the output block that follows it.
 _PROGRAM = re.compile(r"^```python\n(.*?)^```\n\n```output\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
@@ -80,6 +85,7 @@ def test_every_documented_program_has_output_block() -> None:
 def test_example_prints_expected_output(
     cluster: ProcessCluster, tmp_path: Path, example: str, output: str
 ) -> None:
+    # Only words.py reads these files.
     files = [tmp_path / "one.txt", tmp_path / "two.txt"]
     files[0].write_text("a node runs a task\n")
     files[1].write_text("A log task\n")
@@ -90,7 +96,7 @@ def test_missing_joblib_suggests_installation(cluster: ProcessCluster) -> None:
     program = """
 import sys
 
-sys.modules["joblib"] = None
+sys.modules["joblib"] = None  # makes importing it fail
 try:
     import raftctl.joblib
 except ImportError as error:
@@ -128,6 +134,7 @@ if __name__ == "__main__":
 def test_local_cluster_is_cleaned_up_on_exit(
     home: Path, body: str, code: int, expected_output: list[str]
 ) -> None:
+    # Never started: it only provides the state directory's environment, and lists what the program leaves behind.
     cluster = ProcessCluster("unused", home)
     result = subprocess.run(
         [sys.executable, "-c", LOCAL_CLUSTER_PROGRAM.format(body=body)],
@@ -173,7 +180,8 @@ def test_large_calls_and_results_are_stored_as_blobs(client: Client) -> None:
 
 
 def test_payloads_round_trip_at_storage_thresholds(client: Client) -> None:
-    """Small payloads are stored in the log, medium ones in packs, and large ones in separate files."""
+    """A payload's size decides whether it travels in the log, as a small blob or as a large one."""
+    # The sizes straddle INLINE_PAYLOAD_BYTES (4,096) and SMALL_BLOB_BYTES (262,144).
     payloads = [os.urandom(size) for size in (3_000, 4_096, 5_000, 66_000, 261_000, 262_144, 300_000)]
     results = client.gather(client.map(lambda data: data[::-1], payloads), timeout=DEADLINE_S)
     assert results == [data[::-1] for data in payloads]
@@ -182,22 +190,29 @@ def test_payloads_round_trip_at_storage_thresholds(client: Client) -> None:
 def test_client_cancels_running_call(client: Client) -> None:
     future = client.call(time.sleep, 600)
     wait_until(future.running, DEADLINE_S, "the call starts")
-    assert not future.cancel()
+    assert not future.cancel()  # as in concurrent.futures, this cancels only pending calls
     client.cancel(future)
     with pytest.raises(concurrent.futures.CancelledError):
         future.result(DEADLINE_S)
 
 
 def test_call_that_always_crashes_fails(client: Client) -> None:
+    """A crashed call is retried on the other node before it fails. The cluster stays usable."""
     with pytest.raises(errors.TaskFailed, match="on n1, n2"):
         client.call(lambda: os._exit(3)).result(DEADLINE_S)
     assert client.call(abs, -1).result(DEADLINE_S) == 1
 
 
 def test_crashing_call_does_not_fail_rest_of_chunk(client: Client) -> None:
+    def crash_on_last(item: int) -> int:
+        if item == 20:
+            os._exit(9)
+        return item
+
+    # `map` groups short calls into chunks, each of which runs as one task.
     with RaftExecutor(max_workers=1) as executor:
-        results = executor.map(lambda x: x or os._exit(9), range(-20, 1), timeout=DEADLINE_S)
-        assert list(itertools.islice(results, 20)) == list(range(-20, 0))
+        results = executor.map(crash_on_last, range(21), timeout=DEADLINE_S)
+        assert list(itertools.islice(results, 20)) == list(range(20))
         with pytest.raises(errors.TaskFailed, match="item 20"):
             next(results)
 
@@ -206,6 +221,8 @@ def test_crashing_call_does_not_fail_rest_of_chunk(client: Client) -> None:
 def test_first_crash_warns_once_with_its_item_and_line(
     client: Client, is_named: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """Items 18 and 19 each crash on their first attempt. Only whichever crashes first is reported."""
+
     def crash_once(item: int) -> int:
         marker = tmp_path / str(item)
         if item >= 18 and not marker.exists():
@@ -246,9 +263,11 @@ def test_call_submissions_share_log_entries(client: Client) -> None:
     before = client.status().commit_index
     assert sum(client.gather(client.map(lambda x: x, range(300)), timeout=DEADLINE_S)) == sum(range(300))
     entries = client.status().commit_index - before
-    assert entries < 700, "at most one entry per Occupy and Vacate, and a few for the submissions"
+    # Each call needs up to two entries, to start (Occupy) and finish (Vacate). Unbatched submissions would add 300.
+    assert entries < 2 * 300 + 100
 
 
+# Writes argv[1] megabytes to stdout, then their checksum to stderr.
 RANDOM_OUTPUT = """
 import hashlib, os, sys
 sent = hashlib.sha256()
@@ -296,6 +315,7 @@ def test_slow_reader_receives_all_output_across_failover(
     make_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     settings = tmp_path / "settings.toml"
+    # The task blocks whenever it is 20 MB ahead of the reader.
     settings.write_text("unread_output_bytes = 20_000_000\n")
     cluster = make_cluster(3, "--config", str(settings))
     monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
@@ -305,7 +325,7 @@ def test_slow_reader_receives_all_output_across_failover(
 
     def inject_faults(megabytes: int) -> None:
         if megabytes % 100 == 0:
-            cluster.run("status")
+            cluster.run("status")  # only to stall the reader
         if megabytes == 500:
             cluster.run("kill", leader)
 
@@ -336,6 +356,7 @@ def test_sweep_example_survives_failover(make_cluster: ClusterFactory) -> None:
         cluster.run("kill", "leader")
         lines += program.stdout
         watchdog.cancel()
+        # Notes about reruns depend on what the killed node was running.
         assert without_notes(program.stderr.read()) == ""
 
     assert program.wait() == 0
@@ -343,7 +364,7 @@ def test_sweep_example_survives_failover(make_cluster: ClusterFactory) -> None:
     progress = [line.strip() for line in lines[:point_count]]
     assert progress == [f"{done} of {point_count}" for done in range(1, point_count + 1)]
 
-    # The table starts with the same values as a local computation.
+    # The table starts with the same values as a local computation of the example's first two grid points.
     _header, first_row, *_ = lines[point_count:]
     sweep = import_file(EXAMPLES / "sweep.py")
     peaks = [sweep.peak(infection=0.2, recovery=recovery, steps=100_000) for recovery in (0.05, 0.07)]

@@ -1,6 +1,16 @@
 """Upgrades from this checkout to a synthetic next version, and rejection of the incompatible 0.5.0.
 
 Only ``scripts/nightly`` runs this file, because it takes minutes.
+
+A node runs the version of the `Installation` that last started it, so ``new.raftctl("node", "restart", "n1")`` upgrades
+n1. Members are named n1, n2, ..., and the worker w1. The *format* is the version of the cluster's stored data.
+
+The client program, ``upgrade_client``, runs named steps that check their own results. Besides `WORKLOAD`, these are:
+
+- ``enqueue`` submits tasks that stay queued until a node has the label ``gate=open``. ``collect`` checks their results.
+- ``load`` creates the file ``working-PID`` after its first results, and submits tasks until the file ``stop`` exists.
+- ``parents`` runs a call named "parent" on each member. It creates ``parent-N``, waits for the file ``installed``, and
+  then makes a nested call.
 """
 
 from __future__ import annotations
@@ -50,6 +60,7 @@ PACKAGES = ("raftd", "raftctl")
 WORKLOAD = ("programs", "calls", "batches", "lazy_imports", "nested")
 """The steps of ``upgrade_client`` that any client can run on any node."""
 
+# Enough of uv for a project without dependencies: `uv venv` creates an environment, and other commands do nothing.
 FAKE_UV = """#!/bin/sh
 [ "$1" != venv ] || exec "$(dirname "$0")/python" -m venv --without-pip "$3"
 """
@@ -67,7 +78,7 @@ class Installation:
         self._python = prefix / "bin/python"
         self._home = cluster.home
         self._environment = cluster.environment
-        del self._environment["PYTHONPATH"]
+        del self._environment["PYTHONPATH"]  # or the checkout would shadow the installed copy
         self._environment.pop("PYTHONDONTWRITEBYTECODE", None)  # or every process compiles the project again
         self.client = str(shutil.copy(upgrade_client.__file__, cluster.home))
         self.install(source)
@@ -149,6 +160,8 @@ def next_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for name in ("pyproject.toml", "raftd/__init__.py", "raftctl/__init__.py"):
         replace_text(source / name, f'"{__version__}"', f'"{NEXT_VERSION}"')
     replace_text(source / "raftd/base/formats.py", f"\nFORMAT = {FORMAT}", f"\nFORMAT = {NEXT_FORMAT}")
+
+    # Releasing a format records its schema.
     schema_dir = source / SCHEMA_DIR.relative_to(ROOT)
     schema_dir.mkdir(exist_ok=True)
     (schema_dir / f"{FORMAT}.json").write_text(json.dumps(describe()))
@@ -208,6 +221,7 @@ def assert_no_task_failed(cluster: ProcessCluster) -> None:
 
 
 def kill_slots(cluster: ProcessCluster, node: str) -> None:
+    """Kill a node's slot processes, and wait until the cluster notices."""
     slots = {
         pid for pid in descendants((cluster.pid(node),), process_table()) if SLOT_MODULE in read_argv(pid)
     }
@@ -294,6 +308,8 @@ def test_install_over_busy_cluster(make_cluster: ClusterFactory, tmp_path: Path,
 
     with under_load(cluster, client), client.python(client.client, "parents") as parents:
         install_over(cluster, nodes, next_version, parent_count=3)
+
+        # Nodes whose code was replaced accept no new tasks until they restart.
         assert cluster.json("task", "explain", cluster.submit("noop"))["code"] == "restart_required"
         assert "restart required" in nodes.raftctl("status", "--check", code=ExitCode.DEGRADED)
         assert "restart required" in nodes.raftctl("doctor", code=ExitCode.ERROR)
@@ -315,6 +331,7 @@ def test_install_over_busy_cluster(make_cluster: ClusterFactory, tmp_path: Path,
 def test_drain_requeues_parent_with_unschedulable_nested_call(
     make_cluster: ClusterFactory, tmp_path: Path, next_version: Path
 ) -> None:
+    """The only node cannot run the nested call before it restarts, so waiting for the parent would deadlock."""
     cluster = make_cluster(size=0)  # not started yet
     nodes = Installation(cluster, tmp_path / "nodes", ROOT)
     client = Installation(cluster, tmp_path / "client", ROOT)
@@ -341,7 +358,7 @@ def test_restore_old_backup(make_cluster: ClusterFactory, tmp_path: Path, next_v
     old.raftctl("cluster", "down")
 
     new.start_cluster("--from=old.backup", members=1)
-    cluster.run("node", "uncordon", "--all")
+    cluster.run("node", "uncordon", "--all")  # a restored cluster starts cordoned
     assert_versions(cluster, upgraded={"n1", "w1"})
     assert new.raftctl("result", "finished") == output
     cluster.run("node", "label", "w1", "gate=open")
@@ -365,6 +382,8 @@ def test_legacy_cluster_is_rejected_and_left_untouched(
     directory = Path(row["directory"])
     old.raftctl("backup", f"{directory}/old.backup")
     new.raftctl("cluster", "stop")
+
+    # Create a valid join file of the new version, so that one command below gets as far as the old data directory.
     new.raftctl("cluster", "prepare", "next", "127.0.0.1:7411")
     [new_join_file] = set(cluster.home.rglob("n1.join")) - {directory / "n1.join"}
 
@@ -403,7 +422,7 @@ def test_legacy_and_current_versions_reject_each_others_rpcs(
     cluster = make_cluster(size=0)  # not started yet
     node_source, client_source = (legacy_version, ROOT) if is_node_legacy else (ROOT, legacy_version)
     node = Installation(cluster, tmp_path / "node", node_source)
-    Installation(cluster, tmp_path / "client", client_source)
+    Installation(cluster, tmp_path / "client", client_source)  # provides client/bin/python
     node.start_cluster(members=1)
 
     node.raftctl(
@@ -413,5 +432,5 @@ def test_legacy_and_current_versions_reject_each_others_rpcs(
     error = capfd.readouterr().err
     assert LEGACY_VERSION in error
     assert __version__ in error
-    assert node.raftctl("task", "list", "-q").split() == ["t1"]
+    assert node.raftctl("task", "list", "-q").split() == ["t1"]  # only the outer task; the noop was rejected
     node.raftctl("cluster", "down")

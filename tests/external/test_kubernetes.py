@@ -1,6 +1,10 @@
 """Runs the commands in ``contrib/chart/README.md`` and ``raftctl pool kubernetes`` on a real Kubernetes.
 
 Only ``scripts/nightly`` runs this file, because it needs the Kubernetes binaries.
+
+There are two simulated hosts with kubectl. ``node`` is the Kubernetes node, not a raftd node; it can reach the pods,
+and ``laptop`` cannot. `run` asserts that a shell command succeeds. The tests share one chart installation, so those
+that need workers first scale them.
 """
 
 import json
@@ -34,10 +38,12 @@ pytestmark = [
 ]
 
 PAGE = (ROOT / "contrib" / "chart" / "README.md").read_text()
+# The README's console blocks in order, each as a list of commands.
 INSTALL, ADD_WORKERS, REMOTE_ACCESS, REPLACE, NEW_WORKER_FILE = (
     [line.removeprefix("$ ").replace("IMAGE", IMAGE) for line in block.splitlines()]
     for block in re.findall(r"^```console\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 )
+*INSTALL_CHART, WAIT_FOR_MEMBERS = INSTALL
 SMALL_CLUSTER_FLAGS = " ".join(re.findall(r"^--set .*", PAGE, re.MULTILINE))
 MEMBERS = {"raft-0", "raft-1", "raft-2"}
 RAFTCTL = "raftctl --join-file tests.join --timeout 200s"
@@ -50,6 +56,7 @@ server.register_instance({})
 server.serve_forever()
 """
 STORE = f"import xmlrpc.client; store = xmlrpc.client.ServerProxy('http://{GATEWAY}:8000')\n"
+# Waits for the key "resume", then writes its input and its array index to INDEX.out.
 COPY = """
 import pathlib, sys
 from time import sleep
@@ -58,6 +65,7 @@ while not store.get("resume"):
     sleep(1)
 pathlib.Path(sys.argv[1] + ".out").write_bytes(pathlib.Path("input").read_bytes() + sys.argv[1].encode())
 """
+# The first attempt saves a checkpoint on SIGTERM. The second one resumes from it.
 TRAIN = """
 import signal, socket
 from time import sleep
@@ -69,7 +77,7 @@ else:
     signal.sigwait([signal.SIGTERM])
     sleep(12)  # longer than the default grace period
     store.update({"checkpoint": socket.gethostname()})
-    raise SystemExit(143)
+    raise SystemExit(128 + signal.SIGTERM)
 """
 
 
@@ -90,9 +98,10 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Ho
         node.start(f"python -c {shlex.quote(STORE_SERVER)}")
         add_volume(node, "data-raft-0")
         add_volume(node, "data-raft-1")
-        for line in INSTALL[:-1]:
+        for line in INSTALL_CHART:
             run(laptop, f"{line} {SMALL_CLUSTER_FLAGS}" if line.startswith("helm") else line)
 
+        # Bootstrap needs all three members. The startup probe must not kill those that wait.
         retry_until_success(node, "kubectl logs raft-0 | grep 'bootstrap is blocked'")
         pod = kubectl_get(node, "pod/raft-0")
         assert not pod["status"]["containerStatuses"][0]["ready"]
@@ -100,8 +109,8 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Ho
         assert probe["failureThreshold"] * probe["periodSeconds"] > 365 * 86_400  # over a year
 
         add_volume(node, "data-raft-2")
-        outputs = [run(laptop, line) for line in (INSTALL[-1], *ADD_WORKERS)]
-        assert "raft-workers-" in outputs[-1]
+        outputs = [run(laptop, line) for line in (WAIT_FOR_MEMBERS, *ADD_WORKERS)]
+        assert "raft-workers-" in outputs[-1]  # from `raftctl run hostname`
         copy_join_file(node)
         yield hosts
 
@@ -127,6 +136,7 @@ def kubectl_get(node: Host, resource: str) -> Any:
 
 
 def query_cluster(node: Host, command: str) -> Any:
+    """Return a raftctl command's JSON output. Its stderr is diverted, so that notes do not corrupt the JSON."""
     return json.loads(run(node, f"{RAFTCTL} {command} -o json 2>>notes"))
 
 
@@ -136,6 +146,7 @@ def with_store(code: str) -> str:
 
 
 def copy_join_file(node: Host) -> None:
+    """Fetch the credentials that `RAFTCTL` uses."""
     run(node, "umask 077; kubectl exec raft-0 -- cat /mnt/data/member.join >tests.join")
 
 
@@ -165,7 +176,7 @@ def scale_workers(node: Host, count: int) -> None:
 def tasks_with_files(node: Host) -> Iterator[None]:
     """Keep some tasks running and others queued during the block, then verify their files."""
     scale_workers(node, count=2)
-    data = bytes(range(256)) * 8192
+    data = bytes(range(256)) * 8192  # 2 MiB
     (node.home / "input").write_bytes(data)
     (node.home / "task.py").write_text(STORE + COPY)
     run(node, "rm -rf results; " + with_store("store.clear()"))
@@ -186,9 +197,9 @@ def tasks_with_files(node: Host) -> Iterator[None]:
 
 def test_api_server_accepts_chart(tmp_path: Path) -> None:
     with control_plane(tmp_path) as hosts:
-        for line in INSTALL[:-1]:
+        for line in INSTALL_CHART:
             run(hosts["laptop"], line)
-        # Pod security is enforced only when the controllers create the pods.
+        # Pod security is enforced only when the controllers create the pods: three members and two workers.
         wait_until(
             lambda: len(kubectl_get(hosts["laptop"], "pods")["items"]) == 5, DEADLINE_S, "all pods exist"
         )
@@ -202,6 +213,7 @@ def test_tasks_run_on_workers_as_non_root(node: Host) -> None:
 
 def test_client_connects_through_follower_port_forward(node: Host, installed: dict[str, Host]) -> None:
     scale_workers(node, count=2)
+    # The README forwards a port to raft-0, which must be a follower here.
     if query_cluster(node, "status")["leader"] == "raft-0":
         run(node, f"{RAFTCTL} raft transfer-leader raft-1")
 
@@ -228,6 +240,7 @@ def test_tasks_survive_leader_pod_deletion(node: Host) -> None:
         run(node, f"kubectl delete pod {leader}")
 
     wait_until_healthy(node)
+    # The member is back with the same data at a new address.
     assert list_nodes(node)[leader]["store_id"] == store
     assert kubectl_get(node, f"pod/{leader}")["status"]["podIP"] != address
 
@@ -252,7 +265,7 @@ def test_evicted_task_resumes_from_checkpoint(node: Host) -> None:
 
 def test_liveness_probe_detects_hung_node(node: Host) -> None:
     uid = kubectl_get(node, "pod/raft-1")["metadata"]["uid"]
-    run(node, "kubectl exec raft-1 -- sh -c 'kill -STOP -1'")
+    run(node, "kubectl exec raft-1 -- sh -c 'kill -STOP -1'")  # freezes the pod's processes
     try:
         retry_until_success(
             node,
@@ -285,12 +298,14 @@ def test_member_with_empty_volume_is_rejected_until_replaced(node: Host) -> None
     run(node, "mv data-raft-2 lost && mkdir data-raft-2 && kubectl delete pod raft-2")
     retry_until_success(node, "kubectl logs raft-2 | grep 'node replace'")
 
-    replacement = node.start(REPLACE[0])
+    # `node replace` writes a join file, then blocks until the pod has restarted with it.
+    node_replace, *restart_with_join_file = REPLACE
+    replacement = node.start(node_replace)
     wait_until(
         lambda: re.search("raft-2.join|error", replacement.text()), DEADLINE_S, "the command's first output"
     )
     assert "raft-2.join" in replacement.text()
-    for line in REPLACE[1:]:
+    for line in restart_with_join_file:
         run(node, line)
     finish(replacement)
     wait_until_healthy(node)

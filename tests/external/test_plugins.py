@@ -26,6 +26,7 @@ pytestmark = [
 DEADLINE_S = 60
 SECRET = "a-very-secret-value"
 
+# The target "all" runs three jobs: two of "part", then "total". "broken" fails, and "huge" fits on no node.
 SNAKEFILE = """
 envvars: "PASSWORD"
 
@@ -55,6 +56,7 @@ rule huge:
     shell: "touch {output}"
 """
 
+# A Hydra application. "+lr=1,2" sweeps over two jobs, numbered from 0. Job N records its node and GPU in runs/N/gpu.
 TRAIN = """
 import os, pathlib, subprocess
 import hydra
@@ -69,7 +71,7 @@ def train(config):
     gpu = f"{os.environ['RAFTD_NODE']} {os.environ.get('CUDA_VISIBLE_DEVICES')}"
     pathlib.Path(HydraConfig.get().runtime.output_dir, "gpu").write_text(gpu)
     if config.lr == 1:
-        raise SystemExit(0)
+        raise SystemExit(0)  # must count as success
 
 train()
 """
@@ -84,6 +86,7 @@ class Program:
         self._output = directory / "output"
         with self._output.open("w") as file:
             self.process = subprocess.Popen(
+                # If pytest runs as a background job, its children inherit SIGINT as ignored.
                 ["env", "--default-signal=INT", sys.executable, *argv],
                 cwd=directory,
                 env={**cluster.environment, "PASSWORD": SECRET, "XDG_CACHE_HOME": str(cluster.home)},
@@ -129,6 +132,7 @@ def workdir(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def start(cluster: ProcessCluster, workdir: Path) -> Iterator[ProgramStarter]:
+    """Yield a function that starts Python with the given arguments in `workdir`."""
     programs: list[Program] = []
 
     def run(*argv: str) -> Program:
@@ -148,16 +152,13 @@ def wait_started(workdir: Path, count: int) -> None:
     )
 
 
-def kill_busy_leader(cluster: ProcessCluster, workdir: Path) -> dict[str, Any]:
-    """Kill the leader while it runs a task. Let all jobs finish and return that task."""
-    tasks = cluster.tasks("--state", "running", "--name", "part")[:1] or cluster.tasks("--state", "running")
-    node = tasks[0]["attempts"][-1]["node"]
+def kill_as_leader(cluster: ProcessCluster, task: dict[str, Any]) -> None:
+    """Make the node that runs `task` the leader, then kill it."""
+    node = task["attempts"][-1]["node"]
     if cluster.leader() != node:
         cluster.run("raft", "transfer-leader", node)
     cluster.run("kill", node)
     wait_until(lambda: cluster.nodes()[node]["health"] == "lost", DEADLINE_S, f"{node} is lost")
-    (workdir / "go").touch()
-    return tasks[0]
 
 
 def read_suggested_logs(cluster: ProcessCluster, text: str) -> str:
@@ -174,7 +175,10 @@ def test_workflow_survives_failover_and_reports_failed_job(
     snakemake = start(*SNAKEMAKE, "--keep-going", "all", "broken")
     wait_started(workdir, count=2)
     assert SECRET not in subprocess.check_output(["ps", "-eww", "-o", "args"], text=True)
-    interrupted = kill_busy_leader(cluster, workdir)
+
+    interrupted = cluster.tasks("--state", "running", "--name", "part")[0]
+    kill_as_leader(cluster, interrupted)
+    (workdir / "go").touch()
     text = snakemake.wait(code=1)
 
     # Each part wrote "started", then its thread count, GPU and password.
@@ -187,7 +191,7 @@ def test_workflow_survives_failover_and_reports_failed_job(
     assert task["state"] == "succeeded"
     assert len(task["attempts"]) == 2
     assert task["slots"] == 2
-    assert task["run_timeout_ms"] == 600_000
+    assert task["run_timeout_ms"] == 600_000  # runtime=10, in minutes
     assert task["resources"]["milli_gpus"] == 1000
     assert task["resources"]["memory_mib"] == 477  # 500 MB
 
@@ -198,6 +202,7 @@ def test_workflow_survives_failover_and_reports_failed_job(
 
 
 def test_snakemake_recipe(cluster: ProcessCluster, workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run the commands of the documentation's Snakemake recipe on `SNAKEFILE`."""
     monkeypatch.setenv("PASSWORD", SECRET)
     monkeypatch.setenv("XDG_CACHE_HOME", str(cluster.home))
     (workdir / "go").touch()
@@ -218,7 +223,7 @@ def test_ctrl_c_cancels_workflow(cluster: ProcessCluster, workdir: Path, start: 
     snakemake.process.send_signal(signal.SIGINT)
     snakemake.wait(code=1)
     cluster.run("cluster", "wait", "--for", "idle")
-    assert [task["state"] for task in cluster.tasks()] == ["cancelled"] * 3
+    assert [task["state"] for task in cluster.tasks()] == ["cancelled"] * 3  # both parts and "huge"
 
 
 def test_sweep_survives_failover_and_reports_failed_job(
@@ -226,7 +231,10 @@ def test_sweep_survives_failover_and_reports_failed_job(
 ) -> None:
     sweep = start(*SWEEP, "+lr=1,-1,2,3")
     wait_started(workdir, count=4)
-    interrupted = kill_busy_leader(cluster, workdir)
+
+    interrupted = cluster.tasks("--state", "running")[0]
+    kill_as_leader(cluster, interrupted)
+    (workdir / "go").touch()
     text = sweep.wait(code=1)
 
     # Only job 1, with the negative rate, fails.
@@ -234,11 +242,12 @@ def test_sweep_survives_failover_and_reports_failed_job(
     assert len(cluster.task(interrupted["task_id"])["attempts"]) == 2
     assert [task["name"] for task in cluster.tasks("--state", "failed")] == ["train#1"]
     assert "ValueError: the rate is negative" in text
-    cluster.run("cluster", "start")
+    cluster.run("cluster", "start")  # the killed node may have the only replica of the output
     assert "lr=-1" in read_suggested_logs(cluster, text)
 
 
 def test_sweep_jobs_get_distinct_gpus(cluster: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
+    """Six jobs run concurrently on six GPUs. The concurrency limit "db" is just high enough for that."""
     sweep = start(*SWEEP, "+lr=range(6)", "hydra.launcher.gpus=1", "hydra.launcher.limits={db:6}")
     wait_started(workdir, count=6)
     (workdir / "go").touch()
@@ -248,6 +257,7 @@ def test_sweep_jobs_get_distinct_gpus(cluster: ProcessCluster, workdir: Path, st
 
 
 def test_ctrl_c_cancels_sweep(cluster: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
+    """The concurrency limit "db" lets one job run and keeps two queued."""
     sweep = start(*SWEEP, "+lr=1,2,3", "hydra.launcher.limits={db:1}")
     wait_started(workdir, count=1)
     sweep.process.send_signal(signal.SIGINT)
@@ -257,7 +267,12 @@ def test_ctrl_c_cancels_sweep(cluster: ProcessCluster, workdir: Path, start: Pro
 
 
 @pytest.mark.parametrize(
-    "option", ["hydra.launcher.mem=8", "hydra.launcher.gpus=1.5", "+hydra.launcher.gpu=1"]
+    "option",
+    [
+        pytest.param("hydra.launcher.mem=8", id="memory without unit"),
+        pytest.param("hydra.launcher.gpus=1.5", id="fraction above one GPU"),
+        pytest.param("+hydra.launcher.gpu=1", id="unknown option"),
+    ],
 )
 def test_invalid_sweep_option_submits_nothing(
     cluster: ProcessCluster, start: ProgramStarter, option: str

@@ -4,10 +4,7 @@ Each test states a rule and lists every violation. To allow an exception, amend 
 """
 
 import ast
-import os
 import re
-import subprocess
-import sys
 import tomllib
 from collections.abc import Iterator
 from functools import cache
@@ -17,13 +14,20 @@ from typing import Any
 
 import pytest
 
+from tests.project.source_files import (
+    PACKAGES,
+    ROOT,
+    assert_none,
+    lines_matching,
+    python_files,
+    read_lines,
+    relative_name,
+    text_files,
+)
 from tests.support import repository_files
 
-ROOT = Path(__file__).parents[2]
-PACKAGES = ("raftd", "raftctl")
 MAX_MODULE_LINES = 500  # only lines of code count; split a longer module by subject, not by length
 MAX_FUNCTION_LINES = 75
-MAX_ARCHITECTURE_LINES = 180
 
 # Written in two parts, so that this file does not contain what it forbids.
 KILL_BY_NAME = re.compile(r"\b(p" + "kill|kill" + r"all)\b")
@@ -52,43 +56,6 @@ FORBIDDEN_NAMES = {
 # seconds.
 FORBIDDEN_SUFFIXES = ("_millis", "_msec", "_msecs", "_sec", "_secs", "_seconds", "_kb", "_mb", "_cnt")
 FORBIDDEN_MODULES = {"utils.py", "util.py", "helpers.py", "misc.py", "common.py"}
-
-
-def contrib_files() -> list[Path]:
-    """Return the files in contrib/, excluding Python and pip build artifacts."""
-    generated = re.compile(r"/(build|__pycache__|[^/]+\.egg-info)/")
-    files = repository_files("contrib/**/*")
-    return sorted(path for path in files if not generated.search(relative_name(path)))
-
-
-@cache
-def python_files() -> tuple[Path, ...]:
-    """Return all modules except generated ones."""
-    paths = repository_files(*(f"{top}/**/*.py" for top in (*PACKAGES, "tests")))
-    paths += [path for path in contrib_files() if path.suffix == ".py"]
-    return tuple(
-        sorted(path for path in paths if "_pb2" not in path.name and "__pycache__" not in path.parts)
-    )
-
-
-@cache
-def text_files() -> tuple[Path, ...]:
-    """Return all hand-written text files: code, scripts, protos, docs and configuration."""
-    scripts = repository_files("scripts/*", "scripts/lib/*")
-    documents = repository_files("*.md", "docs/**/*.md", "protos/*.md", "protos/**/*.proto")
-    return (
-        *python_files(),
-        *(path for path in contrib_files() if path.suffix != ".py"),
-        *sorted(scripts),
-        ROOT / ".ci" / "run",
-        *sorted(documents),
-        ROOT / "pyproject.toml",
-    )
-
-
-@cache
-def read_lines(path: Path) -> list[str]:
-    return path.read_text(encoding="utf-8").splitlines()
 
 
 @cache
@@ -126,28 +93,8 @@ def count_code_lines(path: Path) -> int:
     )
 
 
-def relative_name(path: Path) -> str:
-    return path.relative_to(ROOT).as_posix()
-
-
 def is_product(path: Path) -> bool:
     return path.relative_to(ROOT).parts[0] in PACKAGES
-
-
-def lines_matching(
-    pattern: re.Pattern[str], paths: Iterator[Path] | tuple[Path, ...] | list[Path]
-) -> list[str]:
-    """Return every line that matches, as `file:line: text`."""
-    return [
-        f"{relative_name(path)}:{number}: {line.strip()[:100]}"
-        for path in paths
-        for number, line in enumerate(read_lines(path), 1)
-        if pattern.search(line)
-    ]
-
-
-def assert_none(violations: list[str], rule: str) -> None:
-    assert not violations, f"{rule}:\n  " + "\n  ".join(violations)
 
 
 def test_modules_are_short() -> None:
@@ -175,6 +122,7 @@ def test_no_import_cycles() -> None:
     for name, path in modules.items():
         for node in ast_nodes(path):
             if isinstance(node, ast.ImportFrom) and node.module:
+                # `from a import b` depends on the module a.b if there is one, and otherwise on a.
                 targets = (f"{node.module}.{alias.name}" for alias in node.names)
                 imported[name].update(target if target in modules else node.module for target in targets)
             elif isinstance(node, ast.Import):
@@ -202,6 +150,7 @@ AWAITED_TASKS = {
 
 
 def test_node_has_no_unsupervised_tasks() -> None:
+    """A bare asyncio task loses its exception unless it is awaited. ``group.create_task`` (a TaskGroup) is safe."""
     creates_task = re.compile(r"(?<!group\.)\b(create_task|ensure_future)\(")
     violations = [
         f"{module}.{node.name}"
@@ -217,9 +166,15 @@ def test_node_has_no_unsupervised_tasks() -> None:
 
 def test_line_count_excludes_comments_and_docstrings(tmp_path: Path) -> None:
     module = tmp_path / "module.py"
-    module.write_text(
-        '"""A module."""\n\n# A comment.\nTEXT = """two\nlines"""  # another one\n"""A docstring."""\n'
-    )
+    lines = [
+        '"""A module."""',
+        "",
+        "# A comment.",
+        'TEXT = """two',
+        'lines"""  # another one',
+        '"""A docstring."""',
+    ]
+    module.write_text("\n".join(lines) + "\n")
     assert count_code_lines(module) == 2
 
 
@@ -266,7 +221,7 @@ def identifiers(path: Path) -> Iterator[tuple[int, str]]:
 
 
 def test_tests_do_not_sleep() -> None:
-    sleeping = re.compile(r"\btime\.sleep\(|asyncio\.sleep\((?!0\))")
+    sleeping = re.compile(r"\btime\.sleep\(|asyncio\.sleep\((?!0\))")  # a zero delay only yields
     tests = [
         path
         for path in python_files()
@@ -351,6 +306,7 @@ def test_only_one_module_prints() -> None:
 
 
 def test_lint_suppressions_have_reasons() -> None:
+    # A suppression whose error code is not followed by a second comment. This file is exempt, as it has the pattern.
     bare = re.compile(r"#\s*(type:\s*ignore|noqa|pragma:)(?!(: )?\S*\s+#\s*\w)")
     files = [path for path in python_files() if path.name != "test_tidy.py"]
     assert_none(lines_matching(bare, files), "a silenced check is followed by `# and why`")
@@ -361,13 +317,6 @@ def test_versions_are_consistent() -> None:
     for package in PACKAGES:
         assert f'__version__ = "{version}"' in (ROOT / package / "__init__.py").read_text(encoding="utf-8")
     assert f"## {version.partition('.dev')[0]}" in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-
-
-def test_changelog_entries_start_with_summary() -> None:
-    for entry in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8").split("\n## ")[1:]:
-        introduction, _, _ = entry.partition("\n### ")
-        version, _, summary = introduction.partition("\n")
-        assert 1 <= len(summary.strip().splitlines()) <= 10, f"{version}: move the details below a heading"
 
 
 def test_task_kind_entry_points_exist() -> None:
@@ -385,94 +334,6 @@ def project() -> dict[str, Any]:
     return tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
 
-def scripts() -> list[Path]:
-    paths = (path for path in repository_files("scripts/*", "scripts/lib/*") if path.suffix in ("", ".sh"))
-    return [*sorted(paths), ROOT / ".ci" / "run"]
-
-
-@pytest.mark.parametrize("script", scripts(), ids=relative_name)
-def test_scripts_are_plain_bash(script: Path) -> None:
-    """macOS ships bash 3.2: no associative arrays, no mapfile, no case conversion, no `|&`, no negative subscripts."""
-    text = script.read_text(encoding="utf-8")
-    if not script.name.endswith(".sh"):
-        assert os.access(script, os.X_OK), "not executable"
-        assert text.startswith("#!/usr/bin/env bash\n")
-    bash4_syntax = re.compile(
-        r"declare\s+-[a-zA-Z]*[Agn]|local\s+-[An]|\b(mapfile|readarray|coproc)\b|\$\{\w+(\[[@*]\])?(,,?|\^\^?|@\w)"
-        r"|\|&|&>>|\$\{\w+\[-\d|;;&|\bwait\s+-n\b|\bEPOCH(SECONDS|REALTIME)\b"
-    )
-    assert_none(lines_matching(bash4_syntax, [script]), "needs a bash newer than 3.2")
-    assert_none(lines_matching(re.compile(r"\t"), [script]), "tabs")
-
-
-def link_exists(directory: Path, link: str) -> bool:
-    """Return whether a link's target file and ``#`` anchor exist."""
-    name, _, anchor = link.partition("#")
-    path = directory / name
-    if not anchor or not path.exists():
-        return path.exists()
-    text = path.read_text(encoding="utf-8")
-    headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
-    # Derive anchors as GitHub does.
-    anchors = [re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings]
-    return anchor in anchors or f'<a id="{anchor}">' in text
-
-
-def test_documentation_links_resolve() -> None:
-    link = re.compile(r"\]\((?!https?://|mailto:)([^)\s]+)")
-    violations = [
-        f"{relative_name(path)}: {target}"
-        for path in text_files()
-        if path.suffix == ".md"
-        for target in link.findall(path.read_text(encoding="utf-8"))
-        if not link_exists(path.parent, path.name + target if target.startswith("#") else target)
-    ]
-    assert_none(violations, "a dead link")
-
-
-def test_security_table_cites_existing_tests() -> None:
-    _header, *rows = [line for line in read_lines(ROOT / "docs" / "SECURITY.md") if line.startswith("| ")]
-    cited_tests = [re.findall(r"`(\S+\.py)`", row.split(" | ")[-1]) for row in rows]
-    assert all(cited_tests)
-    assert_none(
-        [name for row in cited_tests for name in row if not (ROOT / "tests" / name).exists()], "no such test"
-    )
-
-
-def test_referenced_documents_exist() -> None:
-    mention = re.compile(r"(?<![\w/])docs/[\w./-]+\.\w+(?:#[\w-]+)?")
-    violations = [
-        f"{relative_name(path)}: {target}"
-        for path in text_files()
-        for target in mention.findall(path.read_text(encoding="utf-8"))
-        if not link_exists(ROOT, target)
-    ]
-    assert_none(violations, "no such document")
-
-
-def test_architecture_overview_is_short() -> None:
-    assert len(read_lines(ROOT / "ARCHITECTURE.md")) <= MAX_ARCHITECTURE_LINES
-
-
-def test_decision_index_is_complete() -> None:
-    directory = ROOT / "docs" / "internals" / "decisions"
-    listed = set(re.findall(r"\]\((\w+\.md)\)", (directory / "README.md").read_text()))
-    assert listed == {path.name for path in directory.glob("*.md")} - {"README.md"}
-
-
-def test_contrib_index_is_complete() -> None:
-    listed = re.findall(r"\]\(([\w-]+)/README\.md\)", (ROOT / "contrib" / "README.md").read_text())
-    assert set(listed) == {path.name for path in (ROOT / "contrib").iterdir() if path.is_dir()}
-
-
-def test_readme_starts_with_demo_and_test_commands() -> None:
-    beginning = "\n".join((ROOT / "README.md").read_text().splitlines()[:20])
-    assert "scripts/demo" in beginning
-    assert "scripts/test" in beginning
-    lines = (ROOT / ".ci" / "run").read_text().splitlines()
-    assert "count scripts/test" in lines, "continuous integration must run the command that the README names"
-
-
 def test_all_test_files_are_collected() -> None:
     """pytest collects only files named ``test_*.py``."""
     violations = [
@@ -482,32 +343,3 @@ def test_all_test_files_are_collected() -> None:
         and re.search(r"^(async )?def test_", path.read_text(encoding="utf-8"), re.MULTILINE)
     ]
     assert_none(violations, "a file with tests is named test_*.py")
-
-
-def test_rule_checker_requires_justification_for_id_calls(tmp_path: Path) -> None:
-    def is_accepted(source: str) -> bool:
-        (tmp_path / "rule.py").write_text(source)
-        check = [sys.executable, str(ROOT / "scripts" / "lib" / "check_rules.py"), str(tmp_path)]
-        return subprocess.run(check, capture_output=True, check=False).returncode == 0
-
-    assert not is_accepted("key = id(spec)\n")
-    assert not is_accepted("# A cache.\nkeys = map(id, specs)\n")
-    assert is_accepted("# This only saves time: equal specs give the same result.\nkey = id(spec), task.id\n")
-
-
-@pytest.mark.parametrize(
-    ("source", "is_accepted"),
-    [
-        ("(root / name).exists()", False),
-        ("file.is_dir(follow_symlinks=False)", False),
-        ("filter(Path.is_file, files)", False),
-        ("filter(os.path.isdir, names)", False),
-        ("from os.path import lexists", False),
-        ("exists(file) and fs.exists(file) and member.isdir()", True),
-    ],
-)
-def test_lenient_file_tests_are_banned(tmp_path: Path, source: str, is_accepted: bool) -> None:
-    (tmp_path / "module.py").write_text(source)
-    check = [sys.executable, str(ROOT / "scripts/lib/check_file_tests.py"), str(tmp_path)]
-    result = subprocess.run(check, capture_output=True, check=False)
-    assert (result.returncode == 0) == is_accepted

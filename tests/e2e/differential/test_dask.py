@@ -1,4 +1,13 @@
-"""Dask with an executor as its scheduler. ``scripts/nightly jupyter`` installs Dask and runs this file."""
+"""Dask with an executor as its scheduler. ``scripts/nightly jupyter`` installs Dask and runs this file.
+
+Each test runs a program in an empty directory, which its tasks share. Besides `PRELUDE` and common imports, it has:
+
+- ``Executor``: `RaftExecutor`. ``POOL.assert_same`` also runs the program with a process pool and compares the runs.
+- ``until(value, predicate=os.path.exists)``: waits for the predicate, so by default for a file.
+- ``try_call(function, ...)``: returns the result, or the name of the exception type.
+
+The executor batches short Dask tasks into one cluster task, so counting distinct task ids counts the batches.
+"""
 
 import textwrap
 from collections.abc import Iterator
@@ -24,11 +33,13 @@ def independent_tasks(function, count):
     return [dask.delayed(function)(n, dask_key_name=("step", n)) for n in range(count)]
 
 def after_short_tasks(function, count):
+    # Durations are estimated per key prefix. After these, "step" tasks are assumed to be short and get batched.
     short = [dask.delayed(abs)(n, dask_key_name=("step", 0, n)) for n in range(30)]
     step = dask.delayed(lambda number, _: function(number))
     return [step(n, short, dask_key_name=("step", 1, n)) for n in range(count)]
 
 def barrier(number):
+    # Returns only if barrier(0), barrier(1) and barrier(2) run concurrently.
     Path(str(number)).touch()
     for other in range(3):
         until(str(other))
@@ -38,6 +49,7 @@ def barrier(number):
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ProcessCluster]:
+    """One node with three slots."""
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         cluster.up(1, "--slots", "3")
@@ -94,8 +106,8 @@ def test_chunksize_options_and_subclasses_disable_batching(cluster: ProcessClust
 def test_max_workers_limits_concurrent_batches(cluster: ProcessCluster) -> None:
     program = """
         def exclusive(number):
-            os.mkdir("lock")
-            sum(range(100_000))
+            os.mkdir("lock")  # raises if another task is running
+            sum(range(100_000))  # hold the lock for a moment
             os.rmdir("lock")
         print(len(dask.compute(*independent_tasks(exclusive, 100), scheduler=Executor(1))))
     """
@@ -105,7 +117,7 @@ def test_max_workers_limits_concurrent_batches(cluster: ProcessCluster) -> None:
 @pytest.mark.parametrize("graph", ["independent_tasks", "after_short_tasks"])
 def test_long_tasks_use_all_slots(cluster: ProcessCluster, graph: str) -> None:
     program = f"""
-        os.cpu_count = lambda: 1
+        os.cpu_count = lambda: 1  # the client's core count must not limit concurrency
         print(dask.compute(*{graph}(barrier, 3), scheduler=Executor()))
     """
     assert run_program(cluster, program) == "(0, 1, 2)"
@@ -113,6 +125,7 @@ def test_long_tasks_use_all_slots(cluster: ProcessCluster, graph: str) -> None:
 
 def test_adjacent_long_tasks_among_short_ones_use_all_slots(cluster: ProcessCluster) -> None:
     program = """
+        # The 60 negative numbers are short tasks. The long tasks 0, 1 and 2 must land in different batches.
         step = dask.delayed(lambda number: barrier(number) if number >= 0 else 0)
         with Executor() as executor:
             for _ in range(3):  # Dask orders these tasks randomly
@@ -120,7 +133,7 @@ def test_adjacent_long_tasks_among_short_ones_use_all_slots(cluster: ProcessClus
                 for name in "012":
                     os.remove(name)
     """
-    assert run_program(cluster, program).split() == ["3", "3", "3"]
+    assert run_program(cluster, program).split() == ["3", "3", "3"]  # 0 + 1 + 2 in each round
 
 
 def test_exception_in_batch_keeps_type_and_traceback(cluster: ProcessCluster) -> None:
@@ -172,8 +185,9 @@ def test_executor_survives_failure_in_batch(cluster: ProcessCluster, action: str
 def test_aborted_graph_cancels_only_its_own_running_calls(
     cluster: ProcessCluster, action: str, error: str, chunksize: int | None
 ) -> None:
+    """Steps 0 and 1 form the graph, and step 2 is an unrelated call. Once all three run, step 0 aborts the graph."""
     program = f"""
-        signal.signal(signal.SIGINT, signal.default_int_handler)
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job inherits SIGINT as ignored
         PID = os.getpid()
 
         def step(number):
@@ -241,10 +255,11 @@ def test_graph_without_slots_waits_until_cancelled() -> None:
 
 
 def test_graph_uses_slots_that_arrive_later() -> None:
+    """The barrier needs three slots, but the cluster starts with two."""
     program = """
         with Executor() as executor, ThreadPoolExecutor() as threads:
             results = threads.submit(dask.compute, *independent_tasks(barrier, 3), scheduler=executor)
-            until("0", lambda _: any(map(os.path.exists, "012")))
+            until("a task at the barrier", lambda _: any(map(os.path.exists, "012")))
             run_raftctl("node", "add")
             print(results.result())
     """
@@ -255,6 +270,7 @@ def test_graph_uses_slots_that_arrive_later() -> None:
 
 
 def test_client_holds_few_large_results(cluster: ProcessCluster) -> None:
+    """Each of 60 blocks can be freed once its ``bool`` task has run. A weak set counts those still in memory."""
     program = """
         import weakref
         from dask.callbacks import Callback
@@ -274,7 +290,7 @@ def test_client_holds_few_large_results(cluster: ProcessCluster) -> None:
             dask.compute(*map(dask.delayed(bool), independent_tasks(Block, 60)), scheduler=Executor())
         print(max(counts))
     """
-    assert 0 < int(run_program(cluster, program)) <= 12
+    assert 0 < int(run_program(cluster, program)) <= 12  # a few per slot
 
 
 def test_diagnostics_report_each_task_once(cluster: ProcessCluster) -> None:

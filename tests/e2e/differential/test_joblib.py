@@ -1,4 +1,9 @@
-"""``joblib.Parallel`` on a cluster, compared with its default backend, loky."""
+"""``joblib.Parallel`` on a cluster, compared with its default backend, loky.
+
+Each case is a program that runs after `_COMMON` in an empty directory, once per backend. ``assert_same`` requires
+success and equal stdout, warnings and files, so a case only has to print what matters. ``run_both`` returns loky's run,
+then the cluster's. The ``cluster`` fixture has two nodes with one slot each.
+"""
 
 from dataclasses import replace
 
@@ -34,6 +39,7 @@ LOKY = ReferenceTool(
     reference_prelude=f"{_COMMON}BACKEND = 'loky'",
     cluster_prelude=f"{_COMMON}import raftctl.joblib; BACKEND = 'raft'; parallel_config(BACKEND)",
 )
+# Without the cluster's local state, the client assumes that the nodes do not share its filesystem.
 _AS_IF_REMOTE = """
 import msgspec
 from raftctl.discovery.find import find_endpoints
@@ -51,10 +57,15 @@ MATCHING_CASES = {
         print(out)
     """,
     "views of a memmap": """
-        out = make_memmap((6, 4), offset=4104)
+        out = make_memmap((6, 4), offset=4096 + 8)  # not page-aligned
         views = [out[0], out[1:3, ::3], np.asarray(out)[3, 1:], out[4:, 1], out[:0]]
         parallel_map(lambda view: view.fill(view.size), views)
-        print(out, parallel_map(lambda view: view.flush() or os.path.basename(view.filename), [out[1]]))
+
+        def flush_and_get_filename(view):
+            view.flush()
+            return os.path.basename(view.filename)
+
+        print(out, parallel_map(flush_and_get_filename, [out[1]]))
     """,
     "memmap in containers and closures": """
         from types import SimpleNamespace
@@ -103,6 +114,7 @@ MATCHING_CASES = {
 
         parallel_map(lambda i: warnings.warn(f"not converged {i % 2}", ConvergenceWarning), range(4))
     """,
+    # NumPy warns about the division by zero, then int(inf) raises.
     "warning before an exception": "print(catch(parallel_map, lambda x: int(np.float64(1) / x), [0]))",
     "warnings that a call handles": """
         def work(i):
@@ -117,7 +129,7 @@ MATCHING_CASES = {
         def work(i):
             class Unpicklable(FutureWarning):
                 def __init__(self, a, b):
-                    self.parts = a, b, (n for n in ())
+                    self.parts = a, b, (n for n in ())  # generators cannot be pickled
 
                 def __str__(self):
                     return self.parts[0]
@@ -139,6 +151,7 @@ MATCHING_CASES = {
         with Parallel(2) as parallel:
             print(repr(catch(parallel, [delayed(int)("x")])), parallel([delayed(int)("1")]))
     """,
+    # Only the SDK logs a call's sys.exit(), so that is muted. The input generator raises at n = 9.
     "sys.exit and a failing input": f"""{MUTE_EXIT_WARNING}
         print(repr(catch(parallel_map, sys.exit, [3])))
         print(repr(catch(parallel_map, abs, (1 / (9 - n) for n in range(20)))))
@@ -148,15 +161,17 @@ MATCHING_CASES = {
             if fails:
                 until(lambda: os.path.islink("pid"))
                 raise KeyError(1)
-            os.symlink(str(os.getpid()), "pid")
+            os.symlink(str(os.getpid()), "pid")  # publishes the pid atomically
             signal.pause()
         print(repr(catch(parallel_map, work, [False, True])))
-        until(lambda: catch(os.kill, int(os.readlink("pid")), 0))
+        until(lambda: catch(os.kill, int(os.readlink("pid")), 0))  # the paused process is gone
         os.remove("pid")
     """,
     "timeout": "print(repr(catch(parallel_map, time.sleep, [20], timeout=0.1)))",
     "n_jobs below one": """
-        print(catch(Parallel(0), []), max(2, joblib.effective_n_jobs(-2)) == max(2, joblib.effective_n_jobs() - 1))
+        print(catch(Parallel(0), []))
+        # -2 means all workers but one. The backends have different worker counts, so compare only the relation.
+        print(max(2, joblib.effective_n_jobs(-2)) == max(2, joblib.effective_n_jobs() - 1))
     """,
     "one job and shared memory": """
         items = []
@@ -187,11 +202,13 @@ MATCHING_CASES = {
 
 # (program, output with loky, output with a cluster)
 KNOWN_DIFFERENCES = {
+    # loky passes arrays above 1 MB as read-only memmaps.
     "large array": (
         "print(parallel_map(lambda array: array.flags.writeable, [np.zeros(200_000)]))",
         "[False]",
         "[True]",
     ),
+    # Mode "c" is copy-on-write. loky reopens the file, which lacks the change.
     "changed memmap with mode c": (
         """
         make_memmap()
@@ -202,6 +219,7 @@ KNOWN_DIFFERENCES = {
         "0",
         "1",
     ),
+    # loky loses the transposition.
     "transposed memmap": (
         """
         data = make_memmap((2, 2))
@@ -211,6 +229,7 @@ KNOWN_DIFFERENCES = {
         "[[1, 1], [0, 0]]",
         "[[1, 0], [1, 0]]",
     ),
+    # By default, loky runs the calls in the calling process.
     "no n_jobs": ("print(Parallel()([delayed(os.getpid)()]) == [os.getpid()])", "True", "False"),
     "prefer threads": (
         """
@@ -231,6 +250,7 @@ KNOWN_DIFFERENCES = {
         "PicklingError",
         "TypeError",
     ),
+    # On a cluster, a call sees what earlier calls in the same process did to a global.
     "changed global variable": (
         """
         items = []
@@ -239,6 +259,7 @@ KNOWN_DIFFERENCES = {
         "False",
         "True",
     ),
+    # Only the cluster honours the caller's warning filters.
     "filters": (
         """
         warnings.simplefilter("error")
@@ -286,7 +307,7 @@ def test_remote_cluster_rejects_writable_memmap(cluster: ProcessCluster, name: s
     assert actual.stdout == ""
     assert "InvalidArguments: calls cannot write to memmap ./out.bin" in actual.exception
     assert "mode='r'" in actual.stderr
-    assert "spawn" not in actual.stderr
+    assert "spawn" not in actual.stderr  # the generic hint for unpicklable globals does not apply
 
 
 @pytest.mark.nightly
@@ -300,10 +321,11 @@ def test_inner_max_num_threads_is_rejected(cluster: ProcessCluster) -> None:
 
 @pytest.mark.nightly
 def test_n_jobs_limits_concurrency(make_cluster: ClusterFactory) -> None:
+    """The cluster has four slots, but ``parallel_map`` sets ``n_jobs=2``."""
     program = """
         def work(i):
             os.mkdir(f"running/{i}")
-            sum(range(10_000_000))
+            sum(range(10_000_000))  # long enough for calls to overlap
             count = len(os.listdir("running"))
             os.rmdir(f"running/{i}")
             return count
@@ -320,8 +342,9 @@ def test_short_calls_are_batched_without_per_call_options(cluster: ProcessCluste
         raftctl.joblib.RaftBackend.MIN_IDEAL_BATCH_DURATION = 1e6  # every call counts as short, on any machine
         def count_tasks(values=range(12), **options):
             return len(set(parallel_map(lambda _: current_context().task_id, values, **options)))
-        # Two of these arguments exceed the threshold of the large-call warning, but no single call does.
-        print(count_tasks(bytes(600_000) for _ in range(20)) < 20, count_tasks(timeout=600))
+        # Two of these arguments exceed the 1 MB threshold of the large-call warning, but no single call does.
+        print(count_tasks(bytes(600_000) for _ in range(20)) < 20)
+        print(count_tasks(timeout=600))
         for option in ({"retries": 1}, {"limits": {"database": 2}}):
             with parallel_config(BACKEND, **option):
                 print(count_tasks(), count_tasks(batch_size=6, pre_dispatch="all"))
@@ -329,6 +352,7 @@ def test_short_calls_are_batched_without_per_call_options(cluster: ProcessCluste
     result = LOKY.run_on_cluster(cluster, program)
 
     assert result.stderr == ""
-    without_options, with_retries, with_limits = result.stdout.splitlines()
-    assert without_options == "True 12"  # batched, unless there is a timeout
+    is_batched_by_default, with_timeout, with_retries, with_limits = result.stdout.splitlines()
+    assert is_batched_by_default == "True"
+    assert with_timeout == "12"  # one task per call
     assert with_retries == with_limits == "12 2"  # one task per call, unless batch_size is set

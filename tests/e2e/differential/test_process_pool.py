@@ -1,4 +1,16 @@
-"""``RaftExecutor`` compared with ``ProcessPoolExecutor``. Cases come from its documentation and CPython's tracker."""
+"""``RaftExecutor`` compared with ``ProcessPoolExecutor``. Cases come from its documentation and CPython's tracker.
+
+Each case is a program whose ``main()`` runs in an empty directory, once with each class as ``Executor``.
+``assert_same`` requires success and equal stdout, warnings, leftover files and leaked processes, so a case needs no
+assertions. ``run_both`` returns the pool's run, then the cluster's. Besides common imports, a program has:
+
+- ``SPAWN``: the "spawn" multiprocessing context, whose workers run exit handlers, unlike forked ones.
+- ``until(value, predicate=os.path.exists)``: waits. ``submit(until, "go")`` blocks a worker until the file exists.
+- ``try_call(function, ...)``: returns the result, or the name of the exception type.
+- ``print_and_delete_parts()``: prints the sorted words of all ``part-*`` files, whose names differ between runs.
+
+``submit(int)`` is a no-op call that starts a worker.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -10,9 +22,10 @@ from tests.e2e.differential.process_pool import POOL, with_main_guard
 from tests.support.process_cluster import ProcessCluster, new_home
 from tests.support.waiting import wait_until
 
+# The main() of cases whose workers buffer output. The files are complete only if the workers exit cleanly.
 WRITE_PARTS = """
         def main():
-            with Executor(2, SPAWN, start) as pool:
+            with Executor(2, SPAWN, initializer=start) as pool:
                 list(pool.map(work, range(100)))
             print_and_delete_parts()
 """
@@ -60,7 +73,7 @@ MATCHING_CASES = {
             RESOURCE = tempfile.TemporaryDirectory(dir="."), tempfile.NamedTemporaryFile(dir=".")
 
         def main():
-            with Executor(1, SPAWN, start) as pool:
+            with Executor(1, SPAWN, initializer=start) as pool:
                 pool.submit(int).result()
             print(os.listdir())
     """,
@@ -77,7 +90,7 @@ MATCHING_CASES = {
     """,
     "thread that outlives its call": """
         def late():
-            threading.main_thread().join()
+            threading.main_thread().join()  # returns when the worker starts to exit
             Path("late").touch()
 
         def work():
@@ -110,7 +123,7 @@ MATCHING_CASES = {
         RETURNED = threading.Event()
 
         def save(_):
-            print(RETURNED.wait(6))
+            print(RETURNED.wait(6))  # times out, unless shutdown returns before this callback does
 
         def main():
             with Executor(1) as pool:
@@ -176,6 +189,7 @@ MATCHING_CASES = {
                 print(try_call(next, as_completed([future], 0)))
                 print(try_call(next, pool.map(until, ["go"], timeout=0.01)), wait([future], 0).done)
                 Path("go").touch()""",
+    # Only the SDK logs a call's SystemExit, so that is muted.
     "exceptions that are not errors": f"""{MUTE_EXIT_WARNING}
         def fail(error):
             raise error
@@ -234,6 +248,7 @@ MATCHING_CASES = {
     "cancel": """
         def main():
             with Executor(1) as pool:
+                # A process pool prefetches a few calls, which cannot be cancelled. The sixth is still pending.
                 first, *_, last = [pool.submit(until, "go") for _ in range(6)]
                 until(first, Future.running)
                 print(first.cancel(), last.cancel(), last.cancel(), try_call(last.result))
@@ -285,11 +300,13 @@ MATCHING_CASES = {
     "alarm and standard input in a call": """
         import signal
 
+        def block_until_alarm():
+            signal.setitimer(signal.ITIMER_REAL, 0.01)
+            threading.Event().wait()
+
         def work():
             signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
-            return try_call(
-                lambda: (signal.setitimer(signal.ITIMER_REAL, 0.01), threading.Event().wait())
-            ), try_call(input)
+            return try_call(block_until_alarm), try_call(input)
 
         def main():
             with Executor(1) as pool:
@@ -317,7 +334,7 @@ KNOWN_DIFFERENCES = {
         "True",
         "TypeError",
     ),
-    "crash": (
+    "crashed call is retried": (
         """
         def work():
             if not os.path.exists("crashed"):
@@ -362,7 +379,7 @@ KNOWN_DIFFERENCES = {
                 print(pool.submit(os.getcwd).result())
         """,
         "/",
-        ".",
+        ".",  # the program's directory, as the harness abbreviates it
     ),
     "exception that cannot be unpickled": (
         """
@@ -399,9 +416,11 @@ CI_CASES = (
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ProcessCluster]:
+    """The member n1 and the worker w1, with one slot each."""
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         config = home / "config.toml"
+        # Give exit handlers time to finish on a busy machine.
         config.write_text("stop_grace_ms = 60000")
         cluster.run("cluster", "up", "-n", "1", "--workers", "1", "--slots", "1", "--config", str(config))
         yield cluster
@@ -430,18 +449,19 @@ def test_known_difference(cluster: ProcessCluster, name: str) -> None:
 def test_initializer_failure_is_raised_but_not_printed(cluster: ProcessCluster) -> None:
     program = """
         def main():
-            with Executor(1, initializer=int, initargs="x") as pool:
+            with Executor(1, initializer=int, initargs=("x",)) as pool:  # int("x") raises ValueError
                 print(try_call(pool.submit(int).result))
             print(try_call(pool.submit, int))
     """
     reference, actual = POOL.run_both(cluster, with_main_guard(program))
     assert reference.stdout == actual.stdout == 2 * "BrokenProcessPool\n"
     assert reference.exception.partition(":")[0] == "ValueError"
-    assert actual.exception == ""
+    assert actual.exception == ""  # no traceback on stderr
 
 
 @pytest.mark.nightly
 def test_just_started_call_may_be_cancelled(cluster: ProcessCluster) -> None:
+    """The client learns of a call's start with a delay, during which ``cancel()`` still succeeds."""
     program = """
         def work():
             Path("started").touch()
@@ -452,7 +472,7 @@ def test_just_started_call_may_be_cancelled(cluster: ProcessCluster) -> None:
             with Executor(1) as pool:
                 pool.submit(int).result()
                 future = pool.submit(work)
-                while not os.path.exists("started"):
+                while not os.path.exists("started"):  # spin, to cancel as early as possible
                     pass
                 print(future.cancel())
                 Path("go").touch()
@@ -469,7 +489,7 @@ def test_default_executor_uses_all_slots_and_runs_destructors(
     exited = cluster.home / "exited"
     program = f"""
         class Resource:
-            def __del__(self, create=os.mkdir):
+            def __del__(self, create=os.mkdir):  # globals may be gone at interpreter exit
                 create({str(exited)!r})
 
         def work():
@@ -477,11 +497,10 @@ def test_default_executor_uses_all_slots_and_runs_destructors(
             RESOURCE = Resource()
 
         def main():
-            if Executor is not ProcessPoolExecutor:
-                with Executor() as pool:
-                    print(pool._max_workers, pool.submit(work).result())
+            with Executor() as pool:
+                print(pool._max_workers, pool.submit(work).result())
     """
-    _, actual = POOL.run_both(cluster, with_main_guard(program))
+    actual = POOL.run_on_cluster(cluster, with_main_guard(program))
     assert actual.stdout == "2 None\n"  # the member and the worker have one slot each
     wait_until(exited.exists, timeout_s=60, what="the destructor of a global variable")
 
@@ -493,12 +512,12 @@ def test_shutdown_does_not_wait_for_unreachable_node(
 ) -> None:
     program = f"""
         def main():
+            # With an initializer, shutdown asks the nodes to stop the executor's interpreters.
             with Executor(2, initializer=int) as pool:
                 list(pool.map(abs, range(9)))
-                if Executor is not ProcessPoolExecutor:
-                    assert not os.system("raftctl node {fault} w1")
+                assert os.system("raftctl node {fault} w1") == 0
     """
-    _, actual = POOL.run_both(cluster, with_main_guard(program))
+    actual = POOL.run_on_cluster(cluster, with_main_guard(program))
     cluster.run("node", repair, "w1")
     assert actual.exit_code == 0, actual.stderr
-    assert "may not have closed" not in actual.stderr
+    assert "may not have closed" not in actual.stderr  # the warning after a failed wait

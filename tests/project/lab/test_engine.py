@@ -1,4 +1,15 @@
-"""The Raft lab's Python engine, tested through the API that its front end calls."""
+"""The Raft lab's Python engine, tested through the API that its front end calls.
+
+A URL fragment describes a run: ``lesson=`` selects a lesson (default: free play with the servers S1 to S5), ``off=``
+disables Raft rules, ``at=`` is the displayed step, and ``steps=`` lists commands, where ``*N`` repeats one:
+
+- ``step`` delivers the oldest message, or advances time if none is in flight.
+- ``campaign_1``, ``submit_1``, ``read_1``, ``snapshot_1``, ``crash_1`` and ``isolate_1`` act on S1.
+- ``sever_1_2`` and ``mend_1_2`` break and restore a link. ``change_1_+6`` asks S1 to add S6.
+- ``arrive_N`` and ``drop_N`` deliver and drop the Nth message sent in the run. A broadcast is sent in server order.
+
+Each of `RULES` has a lesson of the same name that disables it. A view's ``frame`` is the state at the displayed step.
+"""
 
 import importlib
 import inspect
@@ -19,12 +30,18 @@ from tests.raftd.raft.oracle import PROPERTIES
 from tests.raftd.raft.scenario import Interpreter
 from tests.support import EFFORT
 
-# URL fragments describe a run. In this one, S1 campaigns and 16 message deliveries complete its election.
+# S1 wins an election and commits its no-op. That takes the messages 1 to 16: two round trips to four followers.
 ELECTED = "steps=campaign_1,step*16"
+# S3 receives S1's vote request (message 2), then S2's for the same term (message 6).
+SECOND_VOTE_REQUEST = "steps=campaign_1,campaign_2,arrive_2,arrive_6"
 
 
 def call(lab: Lab, name: str, argument: object = "") -> View:
-    """Call the engine as the front end does. "off" sets the disabled rules, and "go" jumps to a step."""
+    """Call the engine as the front end does.
+
+    "open" loads a fragment, "go" jumps to a step, "next" advances by one, "do" runs a command, "off" replays the run
+    with exactly the given rules disabled, and "resume" discards the student's commands to return to the lesson.
+    """
     return json.decode(lab.call(name, str(argument)), type=View)
 
 
@@ -46,6 +63,7 @@ def violated_properties(view: View) -> list[str]:
 
 @pytest.mark.parametrize("name", LESSONS)
 def test_stepped_lesson_matches_scenario_result(name: str) -> None:
+    """With all rules enabled, a lesson ends in the same state as in the Raft tests' scenario interpreter."""
     interpreter = Interpreter()
     for command in LESSONS[name].setup + LESSONS[name].commands:
         interpreter.run(command)
@@ -83,6 +101,7 @@ def test_rule_change_reports_unreplayable_step() -> None:
 
 
 def test_step_shows_patched_handler_source() -> None:
+    """Disabling a rule patches the real Raft code, here to remove the log comparison from the vote handler."""
     lab, view = play_to_end("steps=campaign_1,step")
     real = view.frame.function
     patched = call(lab, "off", "compare-logs").frame.function
@@ -101,10 +120,9 @@ def test_executed_lines_follow_the_branch_taken() -> None:
         return "\n".join(lines[number] for number in frame.executed_lines)
 
     record_vote = "state.vote = message.sender"
-    second_request = "steps=campaign_1,campaign_2,arrive_2,arrive_6"
     assert record_vote in executed_source("steps=campaign_1,step")
-    assert record_vote not in executed_source(second_request)
-    assert record_vote in executed_source(f"off=vote-once&{second_request}")
+    assert record_vote not in executed_source(SECOND_VOTE_REQUEST)
+    assert record_vote in executed_source(f"off=vote-once&{SECOND_VOTE_REQUEST}")
 
 
 @pytest.mark.parametrize("lesson", ["lesson=election", "lesson=figure-8&off=own-term"])
@@ -119,7 +137,7 @@ def test_executed_lines_follow_the_branch_taken() -> None:
 def test_resume_restores_the_rest_of_a_lesson(lesson: str, position: int, resumed: int) -> None:
     lab = Lab()
     assert not call(lab, "open", f"{lesson}&at=20").diverged
-    call(lab, "do", "read 1")
+    call(lab, "do", "read 1")  # replaces the lesson's step 21
     assert call(lab, "go", position).diverged
     assert call(lab, "resume") == call(Lab(), "open", f"{lesson}&at={resumed}")
 
@@ -144,8 +162,14 @@ def test_history_lists_previous_steps() -> None:
 
 
 def test_commit_learned_from_denied_vote_is_flagged_as_extension() -> None:
-    lab, _ = play_to_end("steps=step*17,submit_5,step*8,submit_5,campaign_1,step*16")
-    assert "not in the paper" in call(lab, "go", 41).frame.sentence
+    s5_elected = "step*17"
+    commit_entry_2 = "submit_5,step*8"
+    # Entry 3 announces that commit to everyone except S1, which campaigns before it arrives.
+    lab, view = play_to_end(f"steps={s5_elected},{commit_entry_2},submit_5,campaign_1,step*16")
+
+    # The last four steps deliver the denied votes. Only the first tells S1 a new commit index.
+    first_denial = view.length - 3
+    assert "not in the paper" in call(lab, "go", first_denial).frame.sentence
     assert "not in the paper" not in call(lab, "next").frame.sentence
 
 
@@ -180,16 +204,19 @@ def test_annotated_handlers_exist() -> None:
         ("steps=campaign_1,sever_2_1,mend_1_2,step", "grants its vote"),
         ("steps=campaign_1,crash_2,step", "because S2 is down"),
         (
-            "steps=campaign_1,campaign_2,arrive_2,arrive_6",
+            SECOND_VOTE_REQUEST,
             "S3 denies its vote because it already voted for S1",
         ),
         ("steps=submit_1", "S1 rejects the request because it is not the leader"),
+        # Messages 17 to 20 carry entry 2. Message 21 is the vote request to S1 from S2, which lacks that entry.
         (f"{ELECTED},submit_1,campaign_2,arrive_21", "its own log is more up-to-date"),
         (
             f"{ELECTED},submit_1,campaign_2,step",
             "S2 rejects the stale message because it is already in term 2",
         ),
+        # S2 misses entry 2 (message 17), then receives entry 3 (message 21).
         (f"{ELECTED},submit_1,drop_17,submit_1,arrive_21", "it has no entry 2 from term 1"),
+        # Four steps deliver the requests. The fifth and sixth deliver the replies that complete a majority.
         (f"{ELECTED},submit_1,step*5", "S1 counts 2 of 5 replicas"),
         (f"{ELECTED},submit_1,step*6", "S1 commits entry 2"),
         (f"{ELECTED},read_1,step*6", "S1 serves the read at index 1"),
@@ -204,6 +231,7 @@ def test_step_description_matches_event(fragment: str, expected: str) -> None:
 
 
 def test_new_member_restores_tables_from_snapshot() -> None:
+    """The four submissions assign t1, t2 and t3 to the workers n1, n2 and n3, and then finish t1."""
     _, view = play_to_end(f"{ELECTED},submit_1*4,step*40,snapshot_1,change_1_+6,step*70")
     new_member = view.frame.nodes[5]
     assert new_member.snapshot == 5  # the leader's no-op and four submissions
@@ -213,6 +241,7 @@ def test_new_member_restores_tables_from_snapshot() -> None:
 
 
 def test_rewind_works_after_core_halts() -> None:
+    """S5 misses a committed entry but is elected anyway. The core halts rather than overwrite that entry."""
     lab, view = play_to_end(f"off=compare-logs&{ELECTED},isolate_5,submit_1,step*7,heal,campaign_5,step*9")
     assert view.frame.stopped
     assert "Go back" in call(lab, "next").error
@@ -221,9 +250,15 @@ def test_rewind_works_after_core_halts() -> None:
 
 
 def test_leader_learns_commit_from_delayed_vote_request() -> None:
-    # Deliver messages by id. The oldest one, a vote request, arrives last.
-    arrivals = ",".join(f"arrive_{number}" for number in (28, 30, 29, 31, 34, 36, 23))
-    _, view = play_to_end(f"{ELECTED},step*2,campaign_2,campaign_3,{arrivals}")
+    steps = (
+        "step*2",  # a heartbeat tells only S2 that entry 1 is committed
+        "campaign_2,campaign_3",
+        "arrive_28,arrive_30",  # S4 votes for S3
+        "arrive_29,arrive_31",  # so does S5, and S3 wins
+        "arrive_34,arrive_36",  # S3's no-op reaches only S4, which is no majority
+        "arrive_23",  # S2's vote request finally reaches S3, with S2's commit index
+    )
+    view = final_view(",".join((ELECTED, *steps)))
 
     s3 = view.frame.nodes[2]
     assert s3.role == "leader"
@@ -251,12 +286,14 @@ def test_repeated_steps_are_compressed_and_limited(monkeypatch: pytest.MonkeyPat
         # Unknown or malformed commands.
         *("steps=voters_999", "steps=tick_99999", "steps=__init__", "steps=step%0A", "steps=crash_'"),
         # Invalid repeat counts and impossible steps.
-        *("steps=step*2001", "steps=step*", "steps=drop_1", "steps=crash_9", "steps=crash_1*2"),
-        *("steps=restart_1", "steps=snapshot_1", "steps=sever_1_1", "steps=campaign_1*99"),
+        *("steps=step*", "steps=drop_1", "steps=crash_9", "steps=crash_1*2"),
+        *("steps=restart_1", "steps=snapshot_1", "steps=sever_1_1"),
+        pytest.param("steps=campaign_1*99", id="too many messages in flight"),
+        pytest.param("steps=step*2001", id="too many steps"),
         pytest.param("&" * 100_000, id="long"),
         pytest.param("at=" + "9" * 5000, id="large"),
         pytest.param("lesson=\ud800", id="surrogate"),
-        pytest.param(ELECTED + ",submit_1,step*8" * 60, id="entries"),
+        pytest.param(ELECTED + ",submit_1,step*8" * 60, id="too many log entries"),
     ],
 )
 def test_invalid_url_is_rejected_without_state_change(fragment: str) -> None:
@@ -289,6 +326,7 @@ def test_arbitrary_url_does_not_crash(fragment: str) -> None:
 
 
 def random_call(rng: Random, view: View) -> tuple[str, object]:
+    """Return the name and argument of a random `call`. It may be invalid, for example if S6 was never added."""
     leaders = [node.id for node in view.frame.nodes if node.role == "leader"]
     node = rng.randint(1, 6)
     other = rng.randint(1, 6)

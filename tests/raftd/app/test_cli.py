@@ -1,4 +1,8 @@
-"""Tests for the ``raftd`` command's options, output and exit codes."""
+"""Tests for the ``raftd`` command's options, output and exit codes.
+
+Exit code 2 means invalid configuration, 3 an unusable data directory or identity, and 1 any other error.
+``process._serve`` runs a node once its directory is open, so tests replace it to stop at that point.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ from tests.support.certificates import write_join_file
 from tests.support.ports import free_port
 
 CLUSTER = 0xC1
-MEMBER = "n1=1@127.0.0.1:7401"
+MEMBER = "n1=1@127.0.0.1:7401"  # NAME=STORE_ID@ADDRESS
 SEGMENT_BYTES = 65536
 
 
@@ -59,7 +63,7 @@ def raftd(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -
         return Result(exc_info.value.code, captured.out, captured.err)
 
     yield run
-    logging.captureWarnings(False)
+    logging.captureWarnings(False)  # raftd enables it for the whole process
 
 
 @pytest.fixture
@@ -115,12 +119,10 @@ def test_first_start_creates_directory_and_restart_reuses_it(
 def test_capacity_is_detected_unless_configured(
     raftd: Raftd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    configs = []
+    configs: list[NodeConfig] = []
 
     async def serve(config: NodeConfig, directory: DataDirectory) -> int:
-        labels = dict(config.labels)
-        assert labels.pop("python") == PYTHON_VERSION
-        configs.append((config.slots, labels))
+        configs.append(config)
         directory.close()
         return 0
 
@@ -134,8 +136,11 @@ def test_capacity_is_detected_unless_configured(
     raftd(*node_args(tmp_path), "--slots", "0")
 
     detected, configured = configs
-    assert detected == (128, {"mem": "6492M", "gpus": "2,3"})  # 8000 MiB minus the node's overhead
-    assert configured == (0, {"mem": "2G", "gpus": "0,1"})
+    assert detected.slots == 128
+    # "mem" is the 8000 MiB minus the node's own overhead.
+    assert detected.labels == {"mem": "6492M", "gpus": "2,3", "python": PYTHON_VERSION}
+    assert configured.slots == 0
+    assert configured.labels == {"mem": "2G", "gpus": "0,1", "python": PYTHON_VERSION}
 
 
 def test_initial_members_have_identical_first_entry(tmp_path: Path) -> None:
@@ -183,6 +188,7 @@ def test_name_must_match_join_file(raftd: Raftd, tmp_path: Path) -> None:
 def test_joining_node_gets_new_store_id_and_empty_log(
     raftd: Raftd, tmp_path: Path, opened_directories: list[DataDirectory]
 ) -> None:
+    """n4 is not among the initial members in its join file, so it joins instead of bootstrapping."""
     for path in (tmp_path / "first", tmp_path / "second"):
         assert raftd(*node_args(path, "n4", address="127.0.0.1:7404")).exit_code == 0
 
@@ -234,7 +240,7 @@ def test_invalid_arguments_exit_2_without_traceback(
 
 
 def test_locked_directory_exits_3(raftd: Raftd, tmp_path: Path) -> None:
-    directory = bootstrap_directory(tmp_path)
+    directory = bootstrap_directory(tmp_path)  # holds the lock until closed
     result = raftd(*node_args(tmp_path))
     directory.close()
     assert result.exit_code == 3
@@ -243,6 +249,7 @@ def test_locked_directory_exits_3(raftd: Raftd, tmp_path: Path) -> None:
 
 def test_startup_compacts_log_up_to_snapshot(raftd: Raftd, tmp_path: Path) -> None:
     directory = bootstrap_directory(tmp_path)
+    # Fill several segments, then cover them with a snapshot. Its content is invalid, so the node will exit.
     for index in range(2, 12):
         entry = Entry(term=1, index=index, type=EntryType.NORMAL, data=bytes(40_000))
         directory.log.append(HardState(term=1, vote=0, commit=index), [entry], sync=True)
@@ -280,7 +287,8 @@ def test_foreign_directory_exits_3_and_is_left_unchanged(
     assert message in result.stderr
 
     directory = DataDirectory.open(str(tmp_path / "data"), segment_bytes=SEGMENT_BYTES)
-    assert directory.incarnation == 2, "a rejected start must not open the directory"
+    # Every open increments the incarnation. This test opened it twice, so the rejected start did not.
+    assert directory.incarnation == 2
     directory.close()
 
 
@@ -300,7 +308,9 @@ def test_version(raftd: Raftd) -> None:
     assert raftd("version").stdout == f"raftd {__version__}\n"
 
 
-@pytest.mark.parametrize(("option", "count"), [("--help", 12), ("--help-all", len(SETTINGS))])
+@pytest.mark.parametrize(
+    ("option", "count"), [("--help", cli.COMMON_SETTINGS), ("--help-all", len(SETTINGS))]
+)
 def test_help_lists_settings(raftd: Raftd, option: str, count: int) -> None:
     result = raftd("run", option)
     assert result.exit_code == 0

@@ -1,4 +1,7 @@
-"""Tests for an in-process worker and member: discovery, task execution and client RPCs."""
+"""Tests for an in-process worker and member: discovery, task execution and client RPCs.
+
+The member is n1 and the worker is w1. Each has one slot unless a test sets ``slots``.
+"""
 
 from __future__ import annotations
 
@@ -55,9 +58,11 @@ def worker_config(path: Path, join: str, name: str = "w1", **overrides: Any) -> 
 async def invite_worker(config: NodeConfig) -> JoinFile:
     """Return a worker's join file, adding a new invitation token on first use."""
     content = read(config.join_file)
-    if content.token == TOKEN:
-        async with channel_to(content.addresses[0][1]) as channel:
-            request = admin_pb2.InviteRequest(name=f"for-{config.listen.rpartition(':')[2]}", role=WORKER)
+    if content.token == TOKEN:  # still the default that ``write_join_file`` wrote
+        _, member_address = content.addresses[0]
+        _, _, port = config.listen.rpartition(":")  # makes the invitation name unique
+        async with channel_to(member_address) as channel:
+            request = admin_pb2.InviteRequest(name=f"for-{port}", role=WORKER)
             content = replace(content, token=(await AdminStub(channel).Invite(request, timeout=20)).token)
         write(config.join_file, content, replace=True)
     return content
@@ -98,11 +103,19 @@ async def wait_for_registration(stub: SchedulerStub) -> None:
     await eventually(is_registered, timeout_s=60, what="the worker to register")
 
 
+async def submit(stub: SchedulerStub, submission: pb.Submission) -> str:
+    """Submit a task and return its id."""
+    [reply] = (await stub.Submit(pb.SubmitRequest(submissions=[submission]), timeout=20)).replies
+    return reply.accepted.task_id
+
+
+def task_number(task_id: str) -> int:
+    return int(task_id.removeprefix("t"))
+
+
 async def run_task(stub: SchedulerStub, kind: str, *args: str) -> pb.Task:
     """Run a task of this kind to completion and return it."""
-    submission = pb.Submission(kind=kind, args=args)
-    response = await stub.Submit(pb.SubmitRequest(submissions=[submission]), timeout=20)
-    task_id = response.replies[0].accepted.task_id
+    task_id = await submit(stub, pb.Submission(kind=kind, args=args))
     task = pb.Task()
 
     async def has_finished() -> bool:
@@ -115,8 +128,9 @@ async def run_task(stub: SchedulerStub, kind: str, *args: str) -> pb.Task:
     return task
 
 
-async def read_output(stub: SchedulerStub, task_id: str, attempt: int) -> bytes:
-    call = stub.Logs(logs_request(task_id, attempt=attempt), timeout=20)
+async def read_output(stub: SchedulerStub, task_id: str) -> bytes:
+    """Return the output of the task's latest attempt."""
+    call = stub.Logs(logs_request(task_id, attempt=0), timeout=20)
     return await read_data(call)
 
 
@@ -129,8 +143,7 @@ async def test_worker_runs_tasks_and_is_reachable_through_member(tmp_path: Path)
 
         # Occupy one node's slot, so that the next task runs on the other node.
         blocker = pb.Submission(kind="sleep", args=["60"])
-        response = await stub.Submit(pb.SubmitRequest(submissions=[blocker]), timeout=20)
-        blocker_id = response.replies[0].accepted.task_id
+        blocker_id = await submit(stub, blocker)
 
         async def is_running() -> bool:
             task = (await stub.GetTask(pb.GetTaskRequest(task_id=blocker_id), timeout=20)).task
@@ -142,11 +155,11 @@ async def test_worker_runs_tasks_and_is_reachable_through_member(tmp_path: Path)
 
         task = await run_task(stub, "shell", "echo", "hello")
         assert {blocker_node, task.attempts[0].node} == {"n1", "w1"}
-        assert await read_output(stub, task.task_id, attempt=0) == b"hello\n"
+        assert await read_output(stub, task.task_id) == b"hello\n"
 
         # The worker redirects scheduler RPCs to the leader.
         with pytest.raises(RpcFailed) as exc_info:
-            await call_worker(server, config, "Scheduler/GetTask", pb.GetTaskRequest(task_id="t1"))
+            await call_worker(server, config, "Scheduler/GetTask", pb.GetTaskRequest(task_id=blocker_id))
         assert dict(exc_info.value.trailing)["raftd-leader"] == f"n1={member.listen}"
 
         # The member proxies RPCs that are addressed to the worker.
@@ -171,24 +184,27 @@ async def test_worker_runs_tasks_and_is_reachable_through_member(tmp_path: Path)
 async def test_idle_worker_exits_only_after_output_is_acked_and_replicated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # With an idle timeout of 1 ms, checked every 10 ms, the worker exits as soon as it may.
     monkeypatch.setattr(worker_server, "POLL_S", 0.01)
     member = bootstrap_config(tmp_path, size=1, allow=("shell",), slots=0)
     config = worker_config(tmp_path, member.listen, allow=("shell",), temporary=True, idle_timeout=1)
     async with running_member(member) as (server, stub):
         async with running_worker(config) as worker:
             await eventually(lambda: worker.node.slots_ready, timeout_s=30, what="the worker's slot")
+            # ``complete_output`` makes the worker keep the output until a reader acknowledges it.
             submission = pb.Submission(kind="shell", args=["echo", "hello"], complete_output=True)
-            await stub.Submit(pb.SubmitRequest(submissions=[submission]), timeout=20)
+            echo_id = await submit(stub, submission)
             await eventually(lambda: worker.executor.logs.unread, timeout_s=30, what="unread output")
 
             # Unread output keeps the idle worker alive.
             worker_exit = asyncio.ensure_future(worker.finished())
-            await run_task(stub, "noop")
+            noop = await run_task(stub, "noop")
             await asyncio.wait((worker_exit,), timeout=0.1)
             assert not worker_exit.done()
 
             # After the acknowledgement, it replicates the output and exits.
-            task_id = attempt = 1
+            task_id = task_number(echo_id)
+            attempt = 1
             stdout_bytes = len(b"hello\n")
             worker.executor.logs.ack(task_id, attempt, stdout_bytes, stderr_bytes=0)
             await asyncio.wait_for(worker_exit, timeout=30)
@@ -197,8 +213,8 @@ async def test_idle_worker_exits_only_after_output_is_acked_and_replicated(
         await eventually(
             lambda: "w1" not in server.member.state.nodes, timeout_s=30, what="the worker's removal"
         )
-        assert await read_output(stub, "t2", attempt=0) == b""
-        assert await read_output(stub, "t1", attempt=0) == b"hello\n"
+        assert await read_output(stub, noop.task_id) == b""
+        assert await read_output(stub, echo_id) == b"hello\n"
 
 
 async def test_one_way_partition_detaches_worker_until_healed(tmp_path: Path) -> None:
@@ -227,9 +243,10 @@ async def test_worker_fetches_and_stores_blobs_on_members(tmp_path: Path) -> Non
         channel_to(member.listen) as channel,
     ):
         await eventually(lambda: worker.node.slots_ready, timeout_s=30, what="the worker's slot")
+        # A worker may store blobs only for a task that it is running.
         blocker = pb.Submission(kind="sleep", args=["60"], require=config.labels)
-        await stub.Submit(pb.SubmitRequest(submissions=[blocker]), timeout=20)
-        await eventually(worker.executor.slots.tokens, timeout_s=30, what="t1 to start")
+        task_id = task_number(await submit(stub, blocker))
+        await eventually(worker.executor.slots.tokens, timeout_s=30, what="the task to start")
 
         # The worker fetches a blob that a client uploaded to the member.
         content = b"scene" * 10_000
@@ -242,15 +259,15 @@ async def test_worker_fetches_and_stores_blobs_on_members(tmp_path: Path) -> Non
         path = await worker.blobs.fetch(put.blob.digest)
         assert path.read_bytes() == content
 
-        # The blobs that t1 stores are cached on the worker, but only members hold replicas.
+        # The blobs that the task stores are cached on the worker, but only members hold replicas.
         output_file = tmp_path / "output"
         output_file.write_bytes(b"put by a task" * 100_000)
-        file_ref = await worker.blobs.put_file(output_file, task_id=1)
+        file_ref = await worker.blobs.put_file(output_file, task_id=task_id)
         record = find_blob(server.member.state, file_ref.digest)
         assert record is not None
         assert record.locations == ("n1",)
 
-        result_ref = await worker.blobs.put(b"result" * 200_000, task_id=1)
+        result_ref = await worker.blobs.put(b"result" * 200_000, task_id=task_id)
         record = find_blob(server.member.state, result_ref.digest)
         assert record is not None
         assert record.locations == ("n1",)
@@ -299,5 +316,6 @@ async def test_worker_needs_a_member_only_for_its_first_certificate(tmp_path: Pa
             await accept_invitation(path, replace(invitation, token="wrong"))
         await accept_invitation(path, await invite_worker(config))
 
+    # The member is down again, but the worker now has its certificate.
     await accept_invitation(path, read(config.join_file))
     assert not any(TOKEN.encode() in file.read_bytes() for file in config.data_dir.iterdir())

@@ -1,4 +1,15 @@
-"""Tests for recovering a backup from the surviving data directories of three members."""
+"""Tests for recovering a backup from the surviving data directories of three members.
+
+``KilledCluster`` writes the directories of n1, n2 and n3 (``stores[0]`` to ``stores[2]``). Its methods take node
+numbers: ``cluster.recover(1, 3)`` recovers from n1 and n3 into ``a.backup``. All three have the same log, in term 1:
+
+    1-4    bootstrap, node registration and two blob records
+    5      task t1, whose payload is a small blob in a pack
+    6      task t2, whose payload is the blob ``LARGE``
+    7-12   six noop tasks, which makes ``SUBMITTED`` tasks; only entry 12 is not known to be committed
+
+Only n1 and n2 store the blobs. Recovery is refused while a quorum of the given directories could still start.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +39,9 @@ from raftd.wire.backup_archive import check_backup
 from tests.raftd.backup.killed_cluster import DATE_MS, LARGE, MEMBERS, SEGMENT_BYTES, SUBMITTED, KilledCluster
 
 BLOCK_BYTES = 4096
+# ``cluster.corrupt`` selects a log entry by its noop task, counted from 0.
+TASK_IN_ENTRY_10 = 3
+TASK_IN_LAST_ENTRY = 5
 
 
 @pytest.fixture
@@ -63,6 +77,10 @@ def test_unrelated_file_is_not_overwritten(cluster: KilledCluster) -> None:
 def test_dry_run_matches_real_recovery(cluster: KilledCluster) -> None:
     recovery = recover([cluster.stores[2]], into=None)
     assert replace(cluster.recover(3), backup=None) == recovery
+
+
+def test_tasks_with_missing_blobs_are_reported(cluster: KilledCluster) -> None:
+    recovery = recover([cluster.stores[2]], into=None)  # n3 has no blobs
     assert recovery.tasks_without_files == ("t1", "t2")
     assert "missing inputs or results: t1, t2" in recovery.text()
 
@@ -70,8 +88,8 @@ def test_dry_run_matches_real_recovery(cluster: KilledCluster) -> None:
 def test_blobs_are_taken_from_any_intact_replica(cluster: KilledCluster) -> None:
     large = cluster.stores[0] / "blobs" / "pinned" / compute_ref(LARGE).digest
     large.write_bytes(b"x" + LARGE[1:])
-    cluster.corrupt(2, task=3)  # so that there is no majority
-    cluster.corrupt(3, task=3)
+    cluster.corrupt(2, task=TASK_IN_ENTRY_10)  # so that no intact quorum remains
+    cluster.corrupt(3, task=TASK_IN_ENTRY_10)
 
     assert cluster.recover(1, 3).tasks_without_files == ("t2",)
     assert cluster.recover(1, 2, 3).tasks_without_files == ()
@@ -85,6 +103,7 @@ def test_recovery_is_rejected_if_quorum_is_intact(cluster: KilledCluster) -> Non
 
 
 def test_copies_of_stopped_members_need_recovery(cluster: KilledCluster) -> None:
+    """``move`` stops a node cleanly and copies its directory. A node refuses to start from a copy."""
     copies = [cluster.move(number) for number in (1, 2, 3)]
     assert recover(copies, into=None).unusable.keys() == {"n1", "n2", "n3"}
 
@@ -97,6 +116,7 @@ def test_force_overrides_intact_quorum(cluster: KilledCluster) -> None:
 
 
 def test_stale_store_does_not_count_toward_quorum(cluster: KilledCluster) -> None:
+    """n3 has seen a start of n2 that n2's directory does not record, so that directory is an old copy."""
     with cluster.running(3) as directory:
         directory.starts.record(store_id=2, start=Start(incarnation=1, start_id=77))
     assert cluster.recover(2, 3).unusable.keys() == {"n2"}
@@ -119,6 +139,7 @@ def test_only_committed_removal_changes_quorum(tmp_path: Path) -> None:
     assert cluster.recover(1).lost_nodes == ("n2",)
 
     with cluster.running(1) as directory:
+        # Commit the removal, which makes n1 a quorum by itself.
         directory.log.append(HardState(term=1, vote=0, commit=directory.recovered.last_index), [], sync=True)
     with pytest.raises(StorageError, match="n1 are intact and form a quorum"):
         cluster.recover(1)
@@ -157,7 +178,7 @@ def test_copies_of_killed_members_do_not_form_quorum(cluster: KilledCluster) -> 
 
 
 def test_directories_of_different_clusters_are_rejected(cluster: KilledCluster) -> None:
-    other = KilledCluster(cluster.path / "other", "c2")
+    other = KilledCluster(cluster.path / "other", cluster_id="c2")
     with pytest.raises(WrongIdentity, match="different clusters"):
         recover([cluster.stores[0], other.stores[1]], into=None)
 
@@ -184,7 +205,7 @@ def test_directory_of_running_node_is_rejected(cluster: KilledCluster) -> None:
 
 def test_entry_corrupt_on_all_disks_requires_accept_loss(cluster: KilledCluster) -> None:
     for number in (1, 2):
-        cluster.corrupt(number, task=3)
+        cluster.corrupt(number, task=TASK_IN_ENTRY_10)
     with pytest.raises(StorageError, match=r"entry 10 ambiguous; entries 10 to 12 are lost"):
         cluster.recover(1, 2)
     assert not (cluster.path / "a.backup").exists()
@@ -202,15 +223,15 @@ def test_write_error_includes_filename(cluster: KilledCluster) -> None:
 
 
 def test_corrupt_tail_requires_accept_loss(cluster: KilledCluster) -> None:
-    cluster.corrupt(1, task=5)
+    cluster.corrupt(1, task=TASK_IN_LAST_ENTRY)
     with pytest.raises(StorageError, match="the log tail of n1 is corrupt"):
         cluster.recover(1)
     assert cluster.recover(1, accept_loss=True).counts.pending == SUBMITTED - 1
 
 
 def test_corrupt_snapshot_falls_back_to_other_log(cluster: KilledCluster) -> None:
-    cluster.corrupt(2, task=5)
-    snapshot = cluster.take_snapshot(1, index=7)
+    cluster.corrupt(2, task=TASK_IN_LAST_ENTRY)  # so that n1 and n2 are not an intact quorum
+    snapshot = cluster.take_snapshot(1, index=7)  # replaces entries 1 to 7 of n1
     intact = cluster.recover(1)
     assert intact.counts.pending == SUBMITTED
 
@@ -221,6 +242,7 @@ def test_corrupt_snapshot_falls_back_to_other_log(cluster: KilledCluster) -> Non
 
 
 def test_diverged_snapshot_is_last_resort(cluster: KilledCluster) -> None:
+    # n1's snapshot lacks t1, and n1 has recorded that its state diverged.
     cluster.take_snapshot(1, index=7, missing=1)
     directory = DataDirectory.open(str(cluster.stores[0]), segment_bytes=SEGMENT_BYTES)
     directory.log.close()
@@ -270,4 +292,4 @@ def test_unreadable_files_do_not_prevent_recovery(
     monkeypatch.setattr(RealFileSystem, "listdir", failing_listdir)
     recovery = recover([cluster.stores[1], cluster.stores[2]], into=None, accept_loss=True)
     assert recovery.counts.pending == SUBMITTED
-    assert recovery.tasks_without_files == ("t1",)
+    assert recovery.tasks_without_files == ("t1",)  # its payload was in the unreadable packs of n2

@@ -1,4 +1,13 @@
-"""Tests for salvaging and merging corrupt logs."""
+"""Tests for salvaging and merging corrupt logs.
+
+A ``Node`` has a real log on a simulated disk, which starts with the committed bootstrap entry (term 1, index 1).
+``node.log`` lists its entries as they were before any corruption. ``write`` appends or overwrites entries and persists
+``node.term`` and ``node.commit``; ``lead`` appends one entry in a new term. ``corrupt(index)`` destroys one
+``large_entry`` on disk and returns whether it found it.
+
+``merge_nodes`` salvages and merges the nodes' logs. In the result, ``lost_index`` is the entry that blocks further
+replay. ``lossless_merge(log)`` is the result that recovers exactly ``log``.
+"""
 
 from __future__ import annotations
 
@@ -6,86 +15,13 @@ import random
 from collections.abc import Sequence
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from raftd.backup.log_merge import MergedLog, merge_logs
-from raftd.backup.salvage_log import START, EntryId, SalvagedLog, salvage_log
+from raftd.backup.salvage_log import START, EntryId
 from raftd.raft.types import Configuration, Entry, HardState, Snapshot
-from raftd.storage.segment import SECTOR_BYTES
-from raftd.storage.wal import Wal
-from tests.raftd.storage.logs import BOOTSTRAP, CLUSTER_ID, STORE_ID, entry, make_log, reopen
+from tests.raftd.backup.salvage_nodes import Node, large_entry, lossless_merge, merge_nodes
+from tests.raftd.storage.logs import entry
 from tests.support import EFFORT
-from tests.verification.sim.disk import SimulatedDisk
-
-
-def large_entry(index: int, term: int) -> Entry:
-    """Return an entry whose record fills sectors that no other entry shares."""
-    return entry(index, term, b"<%d.%d>" % (term, index) * 80)
-
-
-class Node:
-    """One node with a real log on a simulated disk."""
-
-    def __init__(self, number: int) -> None:
-        self.disk = SimulatedDisk()
-        self.store_id = STORE_ID + number
-        make_log(self.disk, store_id=self.store_id)
-        self.wal: Wal = reopen(self.disk, store_id=self.store_id)[0]
-        self.log = [BOOTSTRAP]
-        self.term = 1
-        self.commit = 1
-        self.match_index: dict[int, int] = {}
-        """A leader's highest replicated index, by store id."""
-
-    @property
-    def last(self) -> tuple[int, int]:
-        return self.log[-1].term, self.log[-1].index
-
-    def write(self, *entries: Entry) -> None:
-        """Append entries, replacing any at the same indexes."""
-        if entries:
-            self.log = [*self.log[: entries[0].index - 1], *entries]
-        self.wal.append(HardState(term=self.term, vote=0, commit=self.commit), entries, sync=True)
-        self.wal.acknowledge()
-
-    def lead(self, term: int) -> None:
-        self.term = term
-        self.match_index = {}
-        self.write(large_entry(len(self.log) + 1, term))
-
-    def salvage(self) -> SalvagedLog:
-        return salvage_log(
-            self.disk, "/log", cluster_id=CLUSTER_ID, store_id=self.store_id, mark_path="/log-end"
-        )
-
-    def segments(self) -> list[str]:
-        return [f"/log/{name}" for name in self.disk.listdir("/log") if name.endswith(".wal")]
-
-    def flip_bit(self, rng: random.Random) -> None:
-        """Flip one bit of the log."""
-        path = rng.choice(self.segments())
-        self.disk.flip_bit(path, rng.randrange(8 * len(self.disk.read(path))))
-
-    def corrupt(self, index: int) -> bool:
-        """Overwrite a sector of an entry's data. Return False if it is already corrupt."""
-        data = b"".join(self.log[index - 1].data.partition(b">")[:2])  # the first "<term.index>"
-        matches = [(path, self.disk.read(path).find(data)) for path in self.segments()]
-        path, offset = max(matches, key=lambda match: match[1])
-        if offset > 0:
-            self.disk.overwrite(path, b"?" * SECTOR_BYTES, offset // SECTOR_BYTES * SECTOR_BYTES)
-        return offset > 0
-
-    def lose_last_sector(self, fill: bytes = b"\0") -> None:
-        """Fill the log's last sector with this byte. Zeros make it look unwritten."""
-        path = self.segments()[-1]
-        end = len(self.disk.read(path).rstrip(b"\0"))
-        self.disk.overwrite(path, fill * SECTOR_BYTES, (end - 1) // SECTOR_BYTES * SECTOR_BYTES)
-
-
-def lossless_merge(log: Sequence[Entry], base: EntryId = START) -> MergedLog:
-    """Return the expected result of a lossless merge."""
-    return MergedLog(base, tuple(log), lost_index=0, end_index=log[-1].index)
 
 
 def entry_ids(log: Sequence[Entry]) -> list[tuple[int, int]]:
@@ -93,13 +29,9 @@ def entry_ids(log: Sequence[Entry]) -> list[tuple[int, int]]:
     return [(item.term, item.index) for item in log]
 
 
-def merge_nodes(*nodes: Node, snapshots: Sequence[EntryId] = ()) -> MergedLog:
-    return merge_logs([node.salvage() for node in nodes], snapshots)
-
-
 @pytest.fixture
 def pair() -> tuple[Node, Node]:
-    """Two nodes with the same log."""
+    """Two nodes with the same log, over several segments: the bootstrap entry, then entries 2 to 11 of term 2."""
     nodes = Node(0), Node(1)
     for node in nodes:
         node.term = 2
@@ -113,7 +45,7 @@ def test_longer_log_of_stale_leader_loses() -> None:
     for node in (old_leader, new_leader):
         node.write(entry(index=2))
     old_leader.write(*(entry(index, term=1, data=b"old") for index in range(3, 20)))
-    new_leader.lead(2)
+    new_leader.lead(term=2)
     assert entry_ids(merge_nodes(old_leader, new_leader).entries) == [(1, 1), (1, 2), (2, 3)]
 
 
@@ -125,7 +57,7 @@ def make_figure_8(commit_index: int) -> tuple[Node, Node]:
     follower, stale_leader = Node(0), Node(1)
     for node in (follower, stale_leader):
         node.write(large_entry(index=2, term=1))
-    stale_leader.lead(2)
+    stale_leader.lead(term=2)
     follower.term = 3
     follower.commit = commit_index
     follower.write(*(large_entry(index, term=1) for index in range(3, 23)))
@@ -150,15 +82,23 @@ def test_snapshot_outranks_higher_term() -> None:
     assert merged == lossless_merge(follower.log[10:], base=snapshot)
 
 
-@pytest.mark.parametrize("is_corrupt", [False, True])
-def test_entries_after_conflict_with_commit_index_are_dropped(is_corrupt: bool) -> None:
+def make_long_conflicting_log() -> tuple[Node, Node]:
+    """Like ``make_figure_8``, but the stale leader has the longer log, which contradicts committed entries 3 and 4."""
     follower, stale_leader = make_figure_8(commit_index=4)
     for index in range(4, 30):
         stale_leader.write(large_entry(index, term=2))
-    if is_corrupt:
-        assert stale_leader.corrupt(10)
-    else:
-        stale_leader.lead(4)
+    return follower, stale_leader
+
+
+def test_entries_after_conflict_are_dropped_despite_higher_term() -> None:
+    follower, stale_leader = make_long_conflicting_log()
+    stale_leader.lead(term=4)
+    assert merge_nodes(follower, stale_leader) == lossless_merge(follower.log)
+
+
+def test_entries_after_conflict_are_dropped_despite_gap() -> None:
+    follower, stale_leader = make_long_conflicting_log()
+    assert stale_leader.corrupt(10)
     assert merge_nodes(follower, stale_leader) == lossless_merge(follower.log)
 
 
@@ -192,9 +132,10 @@ def test_corrupt_entry_is_not_filled_from_stale_leader() -> None:
 
 
 def test_overwritten_entry_does_not_hide_lower_term_entries() -> None:
+    """Entry 3 of term 3 is still on disk and has a higher term than the entries that replaced it."""
     node = Node(0)
     node.write(large_entry(index=2, term=1))
-    node.lead(3)
+    node.lead(term=3)
     node.term = 4  # the leader of term 2 was elected again
     node.write(*(large_entry(index, term=2) for index in range(3, 6)))
     node.write(large_entry(index=6, term=4))
@@ -208,12 +149,13 @@ def test_overwritten_entry_does_not_hide_lower_term_entries() -> None:
 
 
 def test_overwritten_entries_do_not_replace_lost_entries() -> None:
+    """Term 3 superseded the old leader's entries from index 3 on, so they must not fill the gap."""
     old_leader, new_leader = Node(0), Node(1)
     for node in (old_leader, new_leader):
         node.write(large_entry(index=2, term=1))
-    old_leader.lead(2)
+    old_leader.lead(term=2)
     old_leader.write(*(large_entry(index, term=2) for index in range(4, 9)))
-    new_leader.lead(3)
+    new_leader.lead(term=3)
     new_leader.write(large_entry(index=4, term=3))
 
     assert new_leader.corrupt(3)
@@ -235,7 +177,11 @@ def test_entry_corrupt_in_all_logs_truncates_merge(pair: tuple[Node, Node]) -> N
     for node in pair:
         assert node.corrupt(7)
     assert merge_nodes(*pair) == MergedLog(START, tuple(pair[0].log[:6]), lost_index=7, end_index=11)
-    # A snapshot after the corruption needs none of the entries before it.
+
+
+def test_corruption_before_snapshot_loses_nothing(pair: tuple[Node, Node]) -> None:
+    for node in pair:
+        assert node.corrupt(7)
     snapshot = EntryId(term=2, index=9)
     assert merge_nodes(*pair, snapshots=[snapshot]) == lossless_merge(pair[0].log[9:], base=snapshot)
 
@@ -273,6 +219,7 @@ def test_missing_segment_is_filled_from_other_log(pair: tuple[Node, Node]) -> No
 
 def test_entries_possibly_overwritten_by_missing_segment_are_dropped() -> None:
     node = Node(0)
+    # Each term overwrites the tail of the previous one.
     for term, first, last in ((1, 2, 6), (2, 3, 9), (3, 4, 4)):
         node.term = term
         for index in range(first, last + 1):
@@ -324,130 +271,4 @@ def test_single_bit_flip_is_repaired(pair: tuple[Node, Node]) -> None:
         assert salvaged.corruption
         assert not salvaged.is_truncated
         assert merge_logs([salvaged], snapshots=()) == lossless_merge(node.log), (path, bit)
-        node.disk.flip_bit(path, bit)
-
-
-class History:
-    """Five nodes that elect leaders and replicate logs by Raft's rules, under heavy message loss.
-
-    Attributes:
-        committed: the log up to the highest entry that a leader has committed.
-        logs: for each entry, the log up to this entry.
-    """
-
-    def __init__(self, rng: random.Random) -> None:
-        self.rng = rng
-        self.nodes = [Node(number) for number in range(5)]
-        self.committed = [BOOTSTRAP]
-        self.logs: dict[EntryId, tuple[Entry, ...]] = {EntryId(term=1, index=1): (BOOTSTRAP,)}
-        self.leaders: list[tuple[int, Node]] = []
-        for _ in range(60):
-            if rng.random() < 0.2:
-                self.elect()
-            else:
-                self.lead()
-            for node in self.nodes:
-                self.logs[EntryId(*node.last)] = tuple(node.log)
-
-    def elect(self) -> None:
-        candidate, *others = self.rng.sample(self.nodes, 3)
-        if all(node.last <= candidate.last for node in others):
-            term = max(node.term for node in self.nodes) + 1
-            for node in others:
-                node.term = term
-                node.write()
-            candidate.lead(term)
-            self.leaders.append((term, candidate))
-
-    def lead(self) -> None:
-        """Have a possibly stale leader append an entry or replicate its log to another node."""
-        leaders = [node for term, node in self.leaders if node.term == term]
-        if not leaders:
-            return
-        leader = self.rng.choice(leaders)
-        other = self.rng.choice(self.nodes)
-        if other is leader:
-            leader.write(large_entry(len(leader.log) + 1, leader.term))
-        elif other.term <= leader.term:
-            self.replicate(leader, other)
-
-    def replicate(self, leader: Node, other: Node) -> None:
-        common_length = 0
-        while (
-            common_length < min(len(leader.log), len(other.log))
-            and leader.log[common_length] == other.log[common_length]
-        ):
-            common_length += 1
-        end = self.rng.randint(common_length, len(leader.log))
-        other.term = leader.term
-        other.commit = max(other.commit, min(leader.commit, end))
-        other.write(*leader.log[common_length:end])
-
-        leader.match_index[other.store_id] = end
-        # The third-highest match index is on a majority of the five nodes.
-        quorum_index = sorted([len(leader.log), *leader.match_index.values(), 0, 0, 0, 0], reverse=True)[2]
-        if quorum_index > leader.commit and leader.log[quorum_index - 1].term == leader.term:
-            leader.commit = quorum_index
-            self.committed = max(self.committed, leader.log[:quorum_index], key=len)
-
-
-@settings(max_examples=100 * EFFORT, deadline=None)
-@given(st.integers(0, 1 << 32))
-def test_additional_log_never_loses_committed_entries(seed: int) -> None:
-    """Each leader extends a random prefix of a random log, which often produces Figure 8."""
-    rng = random.Random(seed)
-    logs = [[BOOTSTRAP]]
-    for term in range(2, 6):
-        log = rng.choice(logs)
-        log = log[: rng.randint(1, len(log))]
-        new_entries = [large_entry(len(log) + offset, term) for offset in range(1, rng.randint(2, 6))]
-        logs.append(log + new_entries)
-
-    committed = rng.choice(logs)
-    nodes = [Node(number) for number in range(3)]
-    for node in nodes:
-        node.term = 6
-        log = rng.choice([committed, *logs])
-        for item in log[1 : rng.randint(1, len(log) + 2)]:
-            if item in committed and rng.random() < 0.5:
-                node.commit = item.index
-            node.write(item)
-        if rng.random() < 0.3:
-            node.corrupt(rng.randint(1, len(node.log)))
-
-    salvaged = [node.salvage() for node in nodes]
-    merged = merge_logs(salvaged, snapshots=()).entries
-    for node_log in salvaged:
-        alone = merge_logs([node_log], snapshots=())
-        commit_index = max(item.index for item in alone.ids() & {START, *node_log.committed.values()})
-        committed_prefix = alone.entries[:commit_index]
-        assert merged[: len(committed_prefix)] == committed_prefix
-
-
-@settings(max_examples=15 * EFFORT, deadline=None)
-@given(st.integers(0, 1 << 32))
-def test_merge_recovers_best_log_of_any_minority(seed: int) -> None:
-    history = History(random.Random(seed))
-    survivors = history.rng.sample(history.nodes, 2)
-    committed_prefix = max((node.log[: node.commit] for node in survivors), key=len)
-    winner = max(
-        (node for node in survivors if node.log[: len(committed_prefix)] == committed_prefix),
-        key=lambda node: node.last,
-    )
-    assert merge_nodes(*survivors) == lossless_merge(winner.log)
-
-    # Single bit flips are repaired.
-    for node in survivors:
-        node.flip_bit(history.rng)
-    assert merge_nodes(*survivors) == lossless_merge(winner.log)
-
-    # Overwritten sectors may lose entries, but never silently.
-    for _ in range(history.rng.randint(1, 4)):
-        node = history.rng.choice(survivors)
-        node.corrupt(history.rng.randint(1, len(node.log)))
-    salvaged = [node.salvage() for node in survivors]
-    merged = merge_logs(salvaged, snapshots=())
-    if not merged.lost_index and not any(log.is_truncated for log in salvaged):
-        assert merged == lossless_merge(winner.log)
-    # Despite any corruption, the result is a log that some node once had.
-    assert merged.entries == history.logs.get(merged.last, ())
+        node.disk.flip_bit(path, bit)  # undo

@@ -20,7 +20,7 @@ BASE_FLAGS = {"data_dir": "/data"}
 def load(
     flags: dict[str, Any] | None = None, environment: dict[str, str] | None = None, file: Path | None = None
 ) -> NodeConfig:
-    """Load the config of a node whose join file sets only its name."""
+    """Load the config of a node whose join file sets only its name. Data directories default to ``/nodes/NAME``."""
     return config.load(flags or {}, environment or {}, file, {"name": "n1"}, Path("/nodes"))
 
 
@@ -47,7 +47,8 @@ def test_all_settings_have_defaults() -> None:
 
 def test_precedence_is_flag_then_environment_then_file(tmp_path: Path) -> None:
     file = write_toml(tmp_path, 'data_dir = "/file"\nslots = 1\ntick_ms = 11\nlog_level = "debug"')
-    node_config = load({"slots": 3}, {"RAFTD_SLOTS": "2", "RAFTD_TICK_MS": "22", "RAFTD_HOME": "x"}, file)
+    environment = {"RAFTD_SLOTS": "2", "RAFTD_TICK_MS": "22", "RAFTD_HOME": "not a setting, so ignored"}
+    node_config = load(flags={"slots": 3}, environment=environment, file=file)
     assert node_config.slots == 3
     assert node_config.tick_ms == 22
     assert node_config.log_level == "debug"
@@ -95,7 +96,7 @@ def test_invalid_peer_is_rejected(peer: str) -> None:
 
 
 def test_task_memory_limit_requires_linux(monkeypatch: pytest.MonkeyPatch) -> None:
-    load({"data_dir": "/d", "task_memory_bytes": 1})
+    assert load({"task_memory_bytes": 1}).task_memory_bytes == 1
     monkeypatch.setattr("sys.platform", "darwin")
     assert "requires Linux" in load_error({"task_memory_bytes": 1})
 
@@ -148,9 +149,10 @@ def test_setting_has_help_text_and_bounds(setting: config.Setting) -> None:
         ({"listen": "127.0.0.1:"}, "expected HOST:PORT"),
         ({"listen": "127.0.0.1:65536"}, "expected HOST:PORT"),
         ({"listen": "127.0.0.1:" + "9" * 5_000}, "expected HOST:PORT"),
-        ({"listen": "127.0.0.1:٣"}, "expected HOST:PORT"),
+        ({"listen": "127.0.0.1:٣"}, "expected HOST:PORT"),  # a non-ASCII digit
         ({"listen": "::1:7411"}, "expected HOST:PORT"),
         ({"listen": "a b:7411"}, "expected HOST:PORT"),
+        # A node needs two consecutive fixed ports.
         ({"listen": "127.0.0.1:0"}, "--listen = 127.0.0.1:0: a node requires two"),
         ({"listen": "127.0.0.1:65535"}, "--listen = 127.0.0.1:65535: a node requires two"),
         ({"advertise": "127.0.0.1:0"}, "--advertise = 127.0.0.1:0: a node requires two"),
@@ -182,7 +184,7 @@ def test_loopback_addresses_are_recognized(host: str) -> None:
 def test_addresses_are_split_into_host_and_port() -> None:
     assert split_address("127.0.0.1:0") == ("127.0.0.1", 0)
     assert split_address("[::1]:7411") == ("::1", 7411)
-    assert split_reachable_address("x", "example.org:1") == ("example.org", 1)
+    assert split_reachable_address("--advertise", "example.org:1") == ("example.org", 1)
 
 
 @pytest.mark.parametrize(
@@ -233,5 +235,8 @@ def test_default_slot_count_is_limited_by_memory(monkeypatch: pytest.MonkeyPatch
 def test_config_limits_match_scheduler_limits() -> None:
     assert config.MAX_LABELS == MAX_LABELS
     assert addresses.MAX_TEXT_CHARS == guards.MAX_TEXT_CHARS
+
+
+def test_slots_range_from_zero_to_scheduler_limit() -> None:
     assert load({**BASE_FLAGS, "slots": 0}).slots == 0
     assert load_error({"slots": -1}).endswith(f" to {MAX_SLOTS}")

@@ -1,4 +1,12 @@
-"""Tests for blob replication: a blob survives any minority failure, and small blobs share an RPC and an fsync."""
+"""Tests for blob replication: a blob survives any minority failure, and small blobs share an RPC and an fsync.
+
+Small blobs (up to ``SMALL_BLOB_BYTES``) are sent in batches. Medium ones (up to ``PACKED_BLOB_BYTES``) are sent
+individually but still stored in packs. Large ones get their own file.
+
+``network.pushes`` and ``network.pulls`` list the target node of each RPC. RPCs to ``partitioned`` nodes fail, and those
+to ``frozen`` nodes hang; timeouts are 60 s unless a test sets them. ``network.locations`` is where a blob really is,
+while ``directory`` is what the replicated state records.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from raftd.base.filesystem import RealFile
+from raftd.blobs.cluster import MAX_CONCURRENT_BATCHES
 from raftd.blobs.local import GROUP_BYTES
 from raftd.blobs.ref import PACKED_BLOB_BYTES, SMALL_BLOB_BYTES, NotEnoughReplicas, compute_ref
 from raftd.errors import DiskFull
@@ -18,6 +27,7 @@ from tests.support.waiting import eventually
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 MAJORITY = 3
+REMOTE_REPLICAS = MAJORITY - 1  # the storing member keeps one replica itself
 BLOBS = [b"%d" % number * 1000 for number in range(50)]
 
 all_sizes = pytest.mark.parametrize(
@@ -84,24 +94,28 @@ async def test_store_requires_strict_majority(tmp_path: Path, voter_count: int, 
     cluster = BlobCluster(tmp_path)
     cluster.directory.set_voters(*NAMES[:voter_count])
     assert len(await cluster.store(b"one")) == majority
-    cluster.network.partitioned = set(NAMES[voter_count // 2 :])
+    cluster.network.partitioned = set(NAMES[voter_count // 2 :])  # exactly half of the voters remain
     with pytest.raises(NotEnoughReplicas):
         await cluster.store(b"two")
 
 
-async def test_concurrent_small_blobs_share_rpc_and_fsync(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    synced: list[RealFile] = []
+@pytest.fixture
+def synced(monkeypatch: pytest.MonkeyPatch) -> list[RealFile]:
+    """Record every fsync of a pack file."""
+    files: list[RealFile] = []
 
     def sync(file: RealFile) -> None:
-        synced.append(file)
+        files.append(file)
 
     monkeypatch.setattr(RealFile, "sync", sync)
+    return files
+
+
+async def test_concurrent_small_blobs_share_rpc_and_fsync(tmp_path: Path, synced: list[RealFile]) -> None:
     cluster = BlobCluster(tmp_path)
 
     await asyncio.gather(*(cluster.store(blob) for blob in BLOBS))
-    assert len(cluster.network.pushes) == 2, "expected one RPC to each of two peers"
+    assert len(cluster.network.pushes) == REMOTE_REPLICAS
     assert len(synced) == MAJORITY, "expected one fsync per replica"
     assert all(len(cluster.network.locations(blob)) == MAJORITY for blob in BLOBS)
 
@@ -114,8 +128,12 @@ async def test_large_blobs_do_not_delay_small_ones(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
     cluster.network.frozen = set(NAMES[1:])
     large = [asyncio.create_task(cluster.store(bytes(SMALL_BLOB_BYTES + extra))) for extra in (1, 2, 3)]
-    await eventually(lambda: len(cluster.network.pushes) == 6, timeout_s=20, what="two pushes per blob")
-    cluster.network.frozen = set()
+    await eventually(
+        lambda: len(cluster.network.pushes) == len(large) * REMOTE_REPLICAS,
+        timeout_s=20,
+        what="two pushes per blob",
+    )
+    cluster.network.frozen = set()  # affects only new RPCs; the large pushes still hang
     assert len(await cluster.store(b"small")) == MAJORITY
     for task in large:
         task.cancel()
@@ -127,9 +145,9 @@ async def test_blobs_are_batched_while_pushes_are_in_flight(tmp_path: Path) -> N
     tasks = []
     for blob in BLOBS:
         tasks.append(asyncio.create_task(cluster.store(blob)))
-        for _ in range(5):
+        for _ in range(5):  # give this store time to start its own push, if it may
             await asyncio.sleep(0)
-    assert len(cluster.network.pushes) == 4, "expected two groups in flight, each to two peers"
+    assert len(cluster.network.pushes) == MAX_CONCURRENT_BATCHES * REMOTE_REPLICAS
     for task in tasks:
         task.cancel()
 
@@ -138,7 +156,7 @@ async def test_oversized_group_is_split(tmp_path: Path) -> None:
     cluster = BlobCluster(tmp_path)
     blobs = [bytes([number]) * (GROUP_BYTES // 4) for number in range(12)]
     await asyncio.gather(*(cluster.store(blob) for blob in blobs))
-    assert len(cluster.network.pushes) == 6  # three groups, each to two peers
+    assert len(cluster.network.pushes) == 3 * REMOTE_REPLICAS  # three groups of four blobs
 
 
 @all_sizes
@@ -148,6 +166,7 @@ async def test_unresponsive_peer_is_skipped_and_then_avoided(tmp_path: Path, dat
     cluster.network.frozen = {"n2", "n3"}
     for number in range(10):
         assert await cluster.store(data + bytes(number)) == ("n1", "n4", "n5")
+    # A node that stalled is tried last for a while, so most of the ten stores never contact n2 or n3.
     assert cluster.network.pushes.count("n2") + cluster.network.pushes.count("n3") <= 4
 
 
@@ -198,6 +217,7 @@ async def test_timeout_cancels_all_transfers(tmp_path: Path, data: bytes) -> Non
 
 @all_sizes
 async def test_store_does_not_require_quorum_of_next_voters(tmp_path: Path, data: bytes) -> None:
+    """The learner n6 will replace n1. Of the next voters (n2, n3, n6), only n2 is reachable."""
     cluster = BlobCluster(tmp_path)
     cluster.directory.set_voters("n1", "n2", "n3", n6="n1")
     await cluster.directory.propose([SetDecommissioning("n1", decommissioning=True)])
@@ -207,6 +227,7 @@ async def test_store_does_not_require_quorum_of_next_voters(tmp_path: Path, data
 
 @all_sizes
 async def test_replicate_existing_verifies_and_repairs_replicas(tmp_path: Path, data: bytes) -> None:
+    """``replicate_existing`` returns the locations, or () if the client must upload the blob."""
     cluster = BlobCluster(tmp_path)
     ref = compute_ref(data)
     assert await cluster.blobs["n1"].replicate_existing(ref) == ()
@@ -254,20 +275,18 @@ async def test_small_blob_is_readable_from_unpacked_file(tmp_path: Path) -> None
         assert await cluster.blobs[reader].read([ref.digest]) == {ref.digest: b"old"}
 
 
-async def test_medium_blobs_are_packed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    synced: list[RealFile] = []
-    monkeypatch.setattr(RealFile, "sync", lambda file: synced.append(file))  # noqa: PLW0108  # binds `file`
+async def test_medium_blobs_are_packed(tmp_path: Path, synced: list[RealFile]) -> None:
     cluster = BlobCluster(tmp_path)
     data = bytes(PACKED_BLOB_BYTES)
     locations = await cluster.store(data)
-    assert len(cluster.network.pushes) == MAJORITY - 1  # one replica is local
+    assert len(cluster.network.pushes) == REMOTE_REPLICAS
     assert len(synced) == MAJORITY
 
     for name in locations:
-        cluster.network.start(name)
+        cluster.network.start(name)  # a restart
         local = cluster.network.nodes[name]
         assert await local.load([compute_ref(data).digest]) == [(compute_ref(data), data)]
-        assert not local.disk.list()
+        assert not local.disk.list()  # no file of its own
 
 
 async def test_medium_blobs_are_sent_in_frames(tmp_path: Path) -> None:
@@ -279,8 +298,11 @@ async def test_medium_blobs_are_sent_in_frames(tmp_path: Path) -> None:
     chunks = [chunk async for chunk in local.send([blob], "n2")]
     assert len(chunks) > 1
 
-    await cluster.store(data, b"small")
-    assert len(cluster.network.pushes) == 4  # each blob is pushed separately to two peers
+
+async def test_medium_blob_is_not_batched_with_small_ones(tmp_path: Path) -> None:
+    cluster = BlobCluster(tmp_path)
+    await cluster.store(bytes(SMALL_BLOB_BYTES + 1), b"small")
+    assert len(cluster.network.pushes) == 2 * REMOTE_REPLICAS
 
 
 async def test_bulk_reads_skip_remote_medium_blobs(tmp_path: Path) -> None:

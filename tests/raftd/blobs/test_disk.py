@@ -1,14 +1,16 @@
-"""Tests for on-disk blobs: verified reads and writes, pinning across restarts, and the cache size limit."""
+"""Tests for on-disk blobs: verified reads and writes, and disk errors.
+
+``put`` stores a pinned replica in ``pinned/``, or with ``pinned=False`` an evictable copy in ``cache/``. ``path``,
+``open`` and ``read`` verify the file and count as a use. Calling ``open_store`` again simulates a restart.
+"""
 
 from __future__ import annotations
 
 import errno
 import os
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -16,10 +18,8 @@ from raftd.base.durability import sync_fd
 from raftd.blobs import disk
 from raftd.blobs.disk import (
     DISK_FULL_HINT,
-    EVICTION_GRACE_MS,
     HEADROOM_BYTES,
     BlobStat,
-    DiskBlobs,
     Upload,
 )
 from raftd.blobs.ref import FRAME_BYTES, BadDigest, BlobCorrupt, ContentMismatch, compute_ref
@@ -32,27 +32,15 @@ from raftd.errors import (
     StorageError,
     Unavailable,
 )
+from tests.raftd.blobs.disk_stores import list_files, open_store
 
 DEADLINE_S = 20
 LARGE_DATA = os.urandom(2 * FRAME_BYTES + 100)
 
 
-class FakeClock:
-    """A manually advanced millisecond clock."""
-
-    def __init__(self) -> None:
-        self.now_ms = 10**9
-
-    def __call__(self) -> int:
-        return self.now_ms
-
-
-def open_store(path: Path, **options: Any) -> DiskBlobs:
-    return DiskBlobs(path / "blobs", **options)
-
-
-def list_files(path: Path) -> set[str]:
-    return {str(file.relative_to(path / "blobs")) for file in (path / "blobs").rglob("*") if file.is_file()}
+def write_and_commit(upload: Upload, data: bytes) -> None:
+    upload.write(data)
+    upload.commit(pinned=True)
 
 
 @pytest.mark.parametrize(
@@ -114,18 +102,19 @@ def test_upload_with_wrong_digest_or_size_is_discarded(
     assert blobs.list() == []
 
 
-def write_and_commit(upload: Upload, data: bytes) -> None:
-    upload.write(data)
-    upload.commit(pinned=True)
-
-
 def test_oversized_blob_is_rejected(tmp_path: Path) -> None:
     blobs = open_store(tmp_path, max_blob_bytes=10)
     with pytest.raises(PayloadTooLarge):
         blobs.begin(size_bytes=11)
-    with pytest.raises(InvalidArguments):
-        blobs.begin(size_bytes=-1)
 
+
+def test_negative_size_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(InvalidArguments):
+        open_store(tmp_path).begin(size_bytes=-1)
+
+
+def test_upload_of_unknown_size_is_rejected_at_limit(tmp_path: Path) -> None:
+    blobs = open_store(tmp_path, max_blob_bytes=10)
     upload = blobs.begin()
     upload.write(b"12345678")
     with pytest.raises(PayloadTooLarge):
@@ -135,10 +124,13 @@ def test_oversized_blob_is_rejected(tmp_path: Path) -> None:
 
 
 def test_uploads_preserve_log_headroom_and_evict_cache(tmp_path: Path) -> None:
+    """The disk has 1 MB for blobs, plus the headroom that is reserved for the Raft log."""
+
     def free_bytes(_: Path) -> int:
         used_bytes = sum((tmp_path / "blobs" / name).stat().st_size for name in list_files(tmp_path))
         return HEADROOM_BYTES + 1_000_000 - used_bytes
 
+    # Cache a blob before a restart, which ends its eviction grace period.
     open_store(tmp_path).put(bytes(500_000), pinned=False)
     blobs = open_store(tmp_path, free_bytes=free_bytes)
     with pytest.raises(DiskFull):
@@ -158,23 +150,6 @@ def test_uploads_preserve_log_headroom_and_evict_cache(tmp_path: Path) -> None:
     blobs.put(b"x" * 1_000_000, pinned=False)  # an input extracted from a pack
     with pytest.raises(DiskFull):
         blobs.put(bytes(300_000))
-
-
-def test_path_stays_valid_after_pin_or_second_put(tmp_path: Path) -> None:
-    blobs = open_store(tmp_path)
-    digest = blobs.put(b"input", pinned=False).digest
-    path = blobs.path(digest)
-    blobs.pin(digest)
-    assert path.read_bytes() == b"input"
-
-    blobs.unpin(digest)
-    assert list_files(tmp_path) == {f"cache/{digest}"}
-
-    blobs.put(b"input")
-    assert path.read_bytes() == b"input"
-
-    blobs.delete(digest)
-    assert not list_files(tmp_path)
 
 
 def test_unfinished_uploads_are_removed_at_startup(tmp_path: Path) -> None:
@@ -201,10 +176,14 @@ def test_corrupt_replica_is_quarantined_and_never_served(tmp_path: Path) -> None
             next(frames)
         assert blobs.stat(ref.digest) is None
         assert list_files(tmp_path) == {f"quarantine/{ref.digest}"}
-        blobs.put(LARGE_DATA)
+        blobs.put(LARGE_DATA)  # restore it for the next position
 
-    path.write_bytes(LARGE_DATA[:-1])
-    for _ in range(2):
+
+def test_truncated_replica_is_not_found(tmp_path: Path) -> None:
+    blobs = open_store(tmp_path)
+    ref = blobs.put(LARGE_DATA)
+    blobs.path(ref.digest).write_bytes(LARGE_DATA[:-1])
+    for _ in range(2):  # the first call quarantines the file; the second finds none
         with pytest.raises(BlobNotFound):
             blobs.path(ref.digest)
 
@@ -262,74 +241,9 @@ def test_concurrent_puts_of_same_blob(tmp_path: Path) -> None:
         thread.join()
 
     assert refs == [compute_ref(LARGE_DATA)] * 8
+    # If an unpinned put came first, pinning left a hard link in the cache.
     assert list_files(tmp_path) - {f"cache/{refs[0].digest}"} == {f"pinned/{refs[0].digest}"}
     assert b"".join(blobs.read(refs[0].digest)) == LARGE_DATA
-
-
-def test_cache_evicts_least_recently_used_unpinned_blob(tmp_path: Path) -> None:
-    clock = FakeClock()
-    blobs = open_store(tmp_path, cache_limit_bytes=250, clock_ms=clock)
-    pinned = blobs.put(b"p" * 100)
-    reused = blobs.put(b"a" * 100, pinned=False)
-    clock.now_ms += EVICTION_GRACE_MS
-    blobs.put(b"b" * 100, pinned=False)
-    clock.now_ms += EVICTION_GRACE_MS
-
-    blobs.path(reused.digest)
-    clock.now_ms += EVICTION_GRACE_MS
-    newest = blobs.put(b"c" * 100, pinned=False)
-
-    assert {stat.ref for stat in blobs.list()} == {pinned, reused, newest}
-    assert blobs.cached_bytes == 200
-
-
-def test_recently_used_blob_is_not_evicted(tmp_path: Path) -> None:
-    clock = FakeClock()
-    blobs = open_store(tmp_path, cache_limit_bytes=50, clock_ms=clock)
-    first = blobs.put(b"a" * 100, pinned=False)
-    second = blobs.put(b"b" * 100, pinned=False)
-    assert blobs.path(first.digest).exists()
-
-    clock.now_ms += EVICTION_GRACE_MS
-    third = blobs.put(b"c" * 100, pinned=False)
-    assert [stat.ref for stat in blobs.list()] == [third]
-    assert blobs.stat(second.digest) is None
-
-
-def test_pins_and_lru_order_survive_restart(tmp_path: Path) -> None:
-    blobs = open_store(tmp_path)
-    newer = blobs.put(b"a" * 100, pinned=False)
-    pinned = blobs.pin(blobs.put(b"b" * 100, pinned=False).digest)
-    older = blobs.put(b"c" * 100, pinned=False)
-    os.utime(blobs.path(older.digest), times=(1000, 1000))
-    os.utime(blobs.path(newer.digest), times=(1001, 1001))
-
-    reopened = open_store(tmp_path, cache_limit_bytes=150)
-    assert {(stat.ref, stat.pinned) for stat in reopened.list()} == {(pinned, True), (newer, False)}
-
-    reopened.unpin(pinned.digest)
-    stat = reopened.stat(pinned.digest)
-    assert stat is None or not stat.pinned
-
-
-def test_lru_order_survives_backward_clock_jump(tmp_path: Path) -> None:
-    old = open_store(tmp_path).put(b"a" * 100, pinned=False)
-    later_s = time.time() + 7_200
-    os.utime(tmp_path / "blobs" / "cache" / old.digest, (later_s, later_s))
-    new = open_store(tmp_path).put(b"b" * 100, pinned=False)
-    assert [stat.ref for stat in open_store(tmp_path, cache_limit_bytes=150).list()] == [new]
-
-
-def test_replica_stays_pinned_after_crash_during_move(tmp_path: Path) -> None:
-    blobs = open_store(tmp_path)
-    ref = blobs.put(b"data")
-    cache = tmp_path / "blobs" / "cache" / ref.digest
-    cache.write_bytes(b"data")
-    reopened = open_store(tmp_path)
-    stat = reopened.stat(ref.digest)
-    assert stat is not None
-    assert stat.pinned
-    assert list_files(tmp_path) == {f"pinned/{ref.digest}"}
 
 
 def test_delete_removes_file_from_disk(tmp_path: Path) -> None:
@@ -385,6 +299,7 @@ def test_stat_and_list_do_not_block_on_disk(tmp_path: Path, monkeypatch: pytest.
 
     monkeypatch.setattr(disk, "sync_directory", sync)
     with ThreadPoolExecutor(2) as pool:
+        # This put hangs in the directory fsync while it holds the store's lock.
         future = pool.submit(blobs.put, b"more")
         try:
             assert sync_started.wait(DEADLINE_S)
@@ -394,26 +309,6 @@ def test_stat_and_list_do_not_block_on_disk(tmp_path: Path, monkeypatch: pytest.
         finally:
             release_sync.set()
         future.result(DEADLINE_S)
-
-
-def test_cached_bytes_accounting(tmp_path: Path) -> None:
-    blobs = open_store(tmp_path)
-    first = blobs.put(b"12345", pinned=False)
-    second = blobs.put(b"123", pinned=False)
-    blobs.put(b"123", pinned=False)
-    assert blobs.cached_bytes == 8
-
-    blobs.pin(first.digest)
-    assert blobs.cached_bytes == 3
-
-    blobs.unpin(first.digest)
-    blobs.delete(second.digest)
-    assert blobs.cached_bytes == open_store(tmp_path).cached_bytes == 5
-
-    blobs.path(first.digest).write_bytes(b"rot")
-    with pytest.raises(BlobNotFound):
-        blobs.path(first.digest)
-    assert blobs.cached_bytes == 0
 
 
 def test_unrelated_files_are_ignored(tmp_path: Path) -> None:
@@ -426,13 +321,3 @@ def test_open_fails_if_store_path_is_file(tmp_path: Path) -> None:
     (tmp_path / "blobs").write_bytes(b"x")
     with pytest.raises(StorageError):
         open_store(tmp_path)
-
-
-def test_idle_time_survives_restart(tmp_path: Path) -> None:
-    blobs = open_store(tmp_path)
-    old = blobs.put(b"old", pinned=False)
-    blobs.put(b"new", pinned=False)
-    earlier_s = time.time() - 7_200
-    for ref in (old, blobs.put(b"pinned")):
-        os.utime(blobs.path(ref.digest), (earlier_s, earlier_s))
-    assert [digest for digest, _ in open_store(tmp_path).list_idle(min_idle_ms=3_600_000)] == [old.digest]

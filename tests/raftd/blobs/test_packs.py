@@ -1,10 +1,17 @@
-"""Tests for pack files: crashes and corruption lose no other acknowledged blob, and deletion reclaims space."""
+"""Tests for pack files: crashes and corruption lose no other acknowledged blob, and deletion reclaims space.
+
+Each ``put`` appends its blobs to the active pack, starting at a new sector. A full pack gets an index file. ``compact``
+rewrites the packs that are less than half live, so tests delete a large filler blob to make a pack eligible.
+
+Calling ``open_packs`` again is a restart. ``disk.power_off()`` loses everything that was not synced, except the sectors
+that ``choose`` selects and as many directory operations as ``names`` returns.
+"""
 
 from __future__ import annotations
 
 import errno
 import random
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -22,13 +29,12 @@ from tests.support import EFFORT
 from tests.support.threads import frequent_thread_switches
 from tests.verification.sim.disk import Choose, SimulatedCrash, SimulatedDisk
 
-BIT_STEP = max(1, 41 // EFFORT)
-HEADER_BYTES = 44
+BIT_STEP = max(1, 41 // EFFORT)  # flipping every bit would be slow
+HEADER_BYTES = 44  # precedes each blob in a pack
 PACK_BYTES = 4 * SECTOR_BYTES
 
+# The blob sizes of each ``put``, both smaller and larger than a sector.
 GROUP_SIZES = [(300, 0, 90), (700,), (20,), (400, 900), (5, 6, 7), (1300,), (60,)]
-DELETED_SIZES = (300, 700, 900)
-DELETE_AFTER_GROUPS = (3, 5)
 
 
 def make_group(seed: int, sizes: Iterable[int]) -> list[bytes]:
@@ -65,11 +71,24 @@ def list_files(disk: SimulatedDisk) -> list[str]:
     return disk.listdir("/packs")
 
 
+def keep_all(count: int) -> int:
+    return count
+
+
+def keep_none(count: int) -> int:
+    return 0
+
+
 def used_bytes(disk: SimulatedDisk) -> int:
     return sum(len(disk.read(f"/packs/{name}")) for name in list_files(disk))
 
 
 # --- crashes ----------------------------------------------------------------------------------------------------------
+
+
+# After the groups at these positions, the workload deletes the blobs of these sizes and compacts.
+DELETE_AFTER_GROUPS = (3, 5)
+DELETED_SIZES = (300, 700, 900)
 
 
 def run_workload(packs: PackStore, acknowledged: list[bytes]) -> None:
@@ -107,7 +126,7 @@ def run_until_crash(step: int) -> tuple[SimulatedDisk, list[bytes]]:
 
 
 def surviving_sectors(pending: int, seed: int) -> Iterator[Choose]:
-    """Yield predicates that choose which unsynced sectors survive a crash."""
+    """Yield predicates that choose which unsynced sectors survive: none, all, each one alone, and random subsets."""
     yield lambda _: False
     yield lambda _: True
     for sector in range(pending):
@@ -117,13 +136,13 @@ def surviving_sectors(pending: int, seed: int) -> Iterator[Choose]:
         yield partial(contains, {sector for sector in range(pending) if rng.random() < 0.5})
 
 
-@pytest.mark.parametrize("surviving_names", ["none", "all"])
-def test_acknowledged_blobs_survive_crash_at_any_step(surviving_names: str) -> None:
+@pytest.mark.parametrize("surviving_names", [keep_none, keep_all])
+def test_acknowledged_blobs_survive_crash_at_any_step(surviving_names: Callable[[int], int]) -> None:
     for step in workload_steps():
-        crashed_disk, _ = run_until_crash(step)
+        crashed_disk, _ = run_until_crash(step)  # only to count the unsynced sectors
         for choose in surviving_sectors(crashed_disk.pending_sectors(), seed=step):
             disk, acknowledged = run_until_crash(step)
-            disk.power_off(choose, lambda count: count if surviving_names == "all" else 0)
+            disk.power_off(choose, names=surviving_names)
             packs = open_packs(disk)
             assert_contains(packs, acknowledged)
             recovered = [digest for digest, _ in packs.entries()]
@@ -145,7 +164,7 @@ def test_recovered_blobs_survive_power_failure() -> None:
 def test_store_is_writable_after_crash_at_any_step() -> None:
     for step in workload_steps():
         disk, acknowledged = run_until_crash(step)
-        disk.power_off(lambda sector: sector % 2 == 0, lambda count: count)
+        disk.power_off(choose=lambda sector: sector % 2 == 0, names=keep_all)
         put(open_packs(disk), b"later")
         disk.power_off()
         assert_contains(open_packs(disk), [*acknowledged, b"later"])
@@ -161,7 +180,7 @@ def test_bit_flip_loses_at_most_one_blob(with_indexes: bool) -> None:
     stored = [blob for group in GROUPS for blob in group]
     for group in GROUPS:
         put(packs, *group)
-    disk.power_off(lambda _: True, lambda count: count)
+    disk.power_off(choose=lambda _: True, names=keep_all)
     files = {f"/packs/{name}": disk.read(f"/packs/{name}") for name in list_files(disk)}
     assert len(files) >= 4, "there must be several packs"
     if not with_indexes:
@@ -214,14 +233,15 @@ def test_pack_nested_in_blob_does_not_hide_later_blobs() -> None:
     """The first blob's header is corrupt, so recovery scans its contents for the next header."""
     disk = SimulatedDisk()
     put(open_packs(disk), b"inner" * 9)
-    forged = bytearray(disk.read("/packs/0000000001.pack"))
+    inner_pack = disk.read("/packs/0000000001.pack")
+
     disk = SimulatedDisk()
-    put(open_packs(disk), bytes(forged), b"next")
-    disk.flip_bit("/packs/0000000001.pack", bit=100)
+    put(open_packs(disk), inner_pack, b"next")
+    disk.flip_bit("/packs/0000000001.pack", bit=100)  # within the first header
     packs = open_packs(disk)
     assert_contains(packs, [b"next", b"inner" * 9])
 
-    assert packs.read(digests([bytes(forged)])) == {}
+    assert packs.read(digests([inner_pack])) == {}
 
 
 # --- deletion ---------------------------------------------------------------------------------------------------------
@@ -241,6 +261,7 @@ def test_compaction_bounds_space_amplification() -> None:
         assert_contains(packs, live)
 
     live_bytes = sum(HEADER_BYTES + len(blob) for blob in live)
+    # Packs are at least half live. On top of that, allow each file a few sectors for padding and indexes.
     padding_allowance = 6 * SECTOR_BYTES * len(list_files(disk))
     assert used_bytes(disk) < 2 * live_bytes + padding_allowance
 
@@ -260,6 +281,7 @@ def test_delete_unchanged_skips_rewritten_blob() -> None:
 
 
 def test_read_survives_concurrent_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compaction moves the blob after the reader has looked up its pack, but before it opens the file."""
     disk = SimulatedDisk()
     packs = open_packs(disk)
     put(packs, b"kept", b"gone" * 99)
@@ -279,13 +301,24 @@ def test_read_survives_concurrent_compaction(monkeypatch: pytest.MonkeyPatch) ->
 # --- errors -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("failing_operation", ["create", "write", "sync", "fsync_dir"])
+@pytest.mark.parametrize(
+    ("failing_operation", "earlier_blobs"),
+    [
+        # Only the first put creates a pack and syncs the directory.
+        ("create", []),
+        ("fsync_dir", []),
+        ("write", [b"before"]),
+        ("sync", [b"before"]),
+    ],
+)
 @pytest.mark.parametrize(("code", "error_type"), [(errno.EIO, StorageError), (errno.ENOSPC, DiskFull)])
-def test_failed_write_stores_nothing(failing_operation: str, code: int, error_type: type[RaftdError]) -> None:
+def test_failed_write_stores_nothing(
+    failing_operation: str, earlier_blobs: list[bytes], code: int, error_type: type[RaftdError]
+) -> None:
     disk = SimulatedDisk()
     packs = open_packs(disk)
-    if failing_operation in ("write", "sync"):
-        put(packs, b"before")
+    for blob in earlier_blobs:
+        put(packs, blob)
 
     disk.fail_on = lambda operation, path: code if operation == failing_operation else 0
     with pytest.raises(error_type):
@@ -296,11 +329,10 @@ def test_failed_write_stores_nothing(failing_operation: str, code: int, error_ty
     put(packs, b"later")
     disk.power_off()
     packs = open_packs(disk)
-    assert_contains(
-        packs, [b"later"] if failing_operation in ("create", "fsync_dir") else [b"before", b"later"]
-    )
+    assert_contains(packs, [*earlier_blobs, b"later"])
     packs.compact()
     pack_files = [name for name in list_files(disk) if name.endswith(".pack")]
+    # At most one pack from before the failure, and one from after it.
     assert len(pack_files) <= 2, "an empty pack was left behind"
 
 
@@ -323,7 +355,7 @@ def test_unreadable_directory_raises_storage_error() -> None:
 def test_batch_needs_one_write_and_one_fsync() -> None:
     disk = SimulatedDisk()
     packs = PackStore(disk, "/packs")
-    put(packs, b"first")
+    put(packs, b"first")  # creates the pack file
     before = len(disk.trace)
     put(packs, *[b"%d" % number for number in range(100)])
     assert [operation for operation, _ in disk.trace[before:]] == ["write", "sync"]
@@ -361,20 +393,22 @@ def test_compaction_keeps_pack_until_all_blobs_are_copied() -> None:
 
 
 def test_unreadable_index_is_rebuilt_from_pack(tmp_path: Path) -> None:
+    # The first blob fills this tiny pack, so its index is written.
     put(PackStore(FaultyFileSystem(), str(tmp_path), pack_bytes=1), b"data")
     index = tmp_path / "0000000001.index"
     index.unlink()
-    index.symlink_to(index)
+    index.symlink_to(index)  # a symlink loop makes open() fail, even for root
     assert_contains(PackStore(FaultyFileSystem(), str(tmp_path)), [b"data"])
 
 
 def test_compaction_survives_concurrent_renewals_of_corrupt_blobs() -> None:
+    """``touch`` replaces index entries while compaction is dropping them as corrupt."""
     disk = SimulatedDisk()
     packs = open_packs(disk)
     blobs = [b"%d" % number for number in range(200)]
     put(packs, *blobs, bytes(20_000))
     delete_blobs(packs, [bytes(20_000)])
-    disk.overwrite("/packs/0000000001.pack", bytes(20_000), offset=0)
+    disk.overwrite("/packs/0000000001.pack", bytes(20_000), offset=0)  # corrupts all 200 blobs
 
     with frequent_thread_switches(), ThreadPoolExecutor(1) as pool:
         compaction = pool.submit(packs.compact)

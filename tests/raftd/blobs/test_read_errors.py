@@ -1,4 +1,9 @@
-"""A read error never deletes a replica. The replica stops counting until it can be verified again."""
+"""A read error never deletes a replica. The replica stops counting until it can be verified again.
+
+All file reads fail on the nodes in ``network.unreadable``. A node notices when it reads or scrubs a replica, and
+``network.start`` restarts it. Small blobs are stored in packs and large ones in their own files, so most tests run with
+both. ``stat`` returns None for a replica that does not count.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +53,7 @@ class Cluster:
             await store_replica(self.network.nodes[name], self.data)
         self.directory.set_locations(compute_ref(self.data), *locations)
 
-    async def collect_garbage(self) -> None:
+    async def scrub_and_collect(self) -> None:
         """Scrub and collect garbage on all nodes, without any grace period."""
 
         async def barrier() -> None:
@@ -58,13 +63,14 @@ class Cluster:
             collector = BlobGarbageCollector(
                 self.member(name).as_member(), barrier, grace_s=0, unrecorded_ms=0, idle_ms=0
             )
-            for _ in range(3):
+            for _ in range(3):  # one pass marks a small replica as unneeded, and a later one deletes it
                 await collector.collect()
                 await collector.delete_files()
                 await collector.restore_missing()
                 await collector.retry_unreadable()
 
     async def repair(self) -> None:
+        """Have the leader restore two readable replicas."""
         leader = self.member("n1").as_member()
         await RepairPass(leader, NAMES, target_count=2, unverified={}).run(leader.state.blobs.values())
 
@@ -82,11 +88,11 @@ async def test_blob_is_not_lost_while_all_replicas_are_unreadable(
     await cluster.store("n2", "n3")
 
     cluster.network.unreadable = {"n2", "n3"}
-    await cluster.collect_garbage()
+    await cluster.scrub_and_collect()
     if restarts:
         for name in NAMES:
             cluster.network.start(name)
-        await cluster.collect_garbage()
+        await cluster.scrub_and_collect()
     await cluster.repair()
     assert not is_lost(cluster.directory.world.state, cluster.digest)
     assert blob_health(cluster.directory.world.state, now_ms=0).unreadable_count == 1
@@ -95,7 +101,7 @@ async def test_blob_is_not_lost_while_all_replicas_are_unreadable(
             await cluster.member(name).blobs.fetch(cluster.digest)
 
     cluster.network.unreadable.clear()
-    await cluster.collect_garbage()
+    await cluster.scrub_and_collect()
     assert cluster.record.replicas.readable == ("n2", "n3")
     assert (await cluster.member("n1").blobs.fetch(cluster.digest)).read_bytes() == data
 
@@ -106,18 +112,18 @@ async def test_unreadable_replica_is_replaced_but_kept(tmp_path: Path, data: byt
     await cluster.store("n2", "n3")
 
     cluster.network.unreadable = {"n3"}
-    await cluster.collect_garbage()
+    await cluster.scrub_and_collect()
     assert list_files(tmp_path / "n3")
 
     await cluster.repair()
     assert cluster.record.replicas.readable == ("n1", "n2")
 
     cluster.network.pulls.clear()
-    await cluster.collect_garbage()
+    await cluster.scrub_and_collect()
     assert not cluster.network.pulls, "a failing disk must not refetch its replicas forever"
 
     cluster.network.unreadable.clear()
-    await cluster.collect_garbage()
+    await cluster.scrub_and_collect()
     assert set(cluster.record.replicas.readable) == set(NAMES)
 
 
@@ -129,21 +135,24 @@ async def test_blob_is_lost_if_last_unreadable_replica_is_corrupt(tmp_path: Path
     cluster.network.corrupt("n3", data)
 
     cluster.network.unreadable = {"n3"}
-    await cluster.collect_garbage()
-    assert cluster.record.locations == ("n3",)
+    await cluster.scrub_and_collect()
+    assert cluster.record.locations == ("n3",)  # n2 found its corruption; n3 cannot tell yet
 
     cluster.network.unreadable.clear()
-    await cluster.collect_garbage()
+    await cluster.scrub_and_collect()
     assert blob_health(cluster.directory.world.state, now_ms=0).lost_count == 1
     with pytest.raises(BlobNotFound):
         await cluster.member("n1").blobs.fetch(cluster.digest)
 
 
 @all_sizes
-@pytest.mark.parametrize("reader", ["n1", "n3"])
+@pytest.mark.parametrize(
+    "reader", [pytest.param("n1", id="without-replica"), pytest.param("n3", id="with-replica")]
+)
 async def test_fetch_is_retryable_if_only_the_local_disk_fails(
     tmp_path: Path, data: bytes, reader: str
 ) -> None:
+    """The reader cannot verify its local copy. It raises ``BlobUnreadable``, not ``BlobNotFound``."""
     cluster = Cluster(tmp_path, data)
     await cluster.store("n2", "n3")
     cluster.network.unreadable = {reader}
@@ -155,7 +164,7 @@ async def test_fetch_is_retryable_if_only_the_local_disk_fails(
 async def test_unrecorded_unreadable_replica_blocks_decommissioning(tmp_path: Path, data: bytes) -> None:
     cluster = Cluster(tmp_path, data)
     await cluster.store("n3")
-    cluster.directory.set_locations(compute_ref(data))
+    cluster.directory.set_locations(compute_ref(data))  # no locations: the replica on n3 is not recorded
     cluster.network.unreadable = {"n3"}
     with pytest.raises(InvalidChange, match="unreadable"):
         await Decommissioner(cluster.member("n1").as_member(), interval_s=0).check(
@@ -169,14 +178,16 @@ async def test_unreadable_replica_of_deleted_blob_is_collected(tmp_path: Path, d
     cluster = Cluster(tmp_path, data)
     await cluster.store("n3")
     cluster.network.unreadable = {"n3"}
-    await cluster.collect_garbage()
+    await cluster.scrub_and_collect()
     await cluster.directory.propose([DeleteBlobs((cluster.digest,), immediate=True)])
-    await cluster.collect_garbage()
+    await cluster.scrub_and_collect()
     assert not list_files(tmp_path)
 
 
 @all_sizes
-@pytest.mark.parametrize("reader", ["n1", "n3"])
+@pytest.mark.parametrize(
+    "reader", [pytest.param("n1", id="without-replica"), pytest.param("n3", id="with-replica")]
+)
 async def test_next_read_retries_unreadable_replica(tmp_path: Path, data: bytes, reader: str) -> None:
     cluster = Cluster(tmp_path, data)
     await cluster.store("n3")
@@ -185,7 +196,7 @@ async def test_next_read_retries_unreadable_replica(tmp_path: Path, data: bytes,
     cluster.network.unreadable = {"n3"}
     with pytest.raises(BlobUnreadable):
         await blobs.fetch(cluster.digest)
-    with pytest.raises(BlobNotFound):
+    with pytest.raises(BlobNotFound):  # the replica no longer counts toward a write quorum
         await blobs.renew_on("n3", [compute_ref(data)])
 
     cluster.network.unreadable.clear()
@@ -208,7 +219,7 @@ async def test_unreadable_last_replica_blocks_decommissioning(
         await decommissioner.check("n3", successor="", wait_s=None)
 
     cluster.network.unreadable.clear()
-    await cluster.collect_garbage()
+    await cluster.scrub_and_collect()
     assert await decommissioner.check("n3", successor="", wait_s=None) == DecommissionProgress(
         is_done=True, under_replicated_count=0
     )
@@ -216,21 +227,23 @@ async def test_unreadable_last_replica_blocks_decommissioning(
 
 
 def test_full_disk_does_not_evict_unreadable_replica(tmp_path: Path) -> None:
-    fails = False
+    is_full_and_unreadable = False
     disk = open_local_blobs(
-        tmp_path, is_unreadable=lambda: fails, free_bytes=lambda _: 0 if fails else 2**40
+        tmp_path,
+        is_unreadable=lambda: is_full_and_unreadable,
+        free_bytes=lambda _: 0 if is_full_and_unreadable else 2**40,
     ).disk
     digest = disk.put(LARGE).digest
 
     with disk.open(digest) as download:
-        fails = True
+        is_full_and_unreadable = True
         with pytest.raises(BlobUnreadable):
             download.read()
     assert disk.stat(digest) is None
     with pytest.raises(DiskFull):
         disk.put(b"more")
 
-    fails = False
+    is_full_and_unreadable = False
     assert disk.path(digest).read_bytes() == LARGE
 
 
@@ -243,7 +256,7 @@ async def test_open_error_marks_replica_unreadable(tmp_path: Path, data: bytes) 
     file.symlink_to(file)  # a symlink loop makes open() fail, even for root
 
     await local.scrub_next()
-    await local.delete([])
+    await local.delete([])  # runs pack compaction, which must keep the replica
     assert local.stat(digest) is None
 
     moved.replace(file)
@@ -267,6 +280,7 @@ async def test_scrubbing_large_blobs_respects_the_byte_rate(
     local = open_local_blobs(tmp_path)
     for _ in range(10):  # idle rounds must not accumulate credit
         await local.scrub_next()
+    # Store three corrupt blobs, so that ``bad_replica_count`` shows how many have been scrubbed.
     for byte in (b"a", b"b", b"c"):
         ref = await store_replica(local, byte * 3 * len(LARGE))
         path = local.disk.path(ref.digest)

@@ -1,25 +1,21 @@
-"""Tests for log entry encoding, including golden files from older builds."""
+"""Tests for log entry encoding, including golden files from older builds.
+
+On the wire, an entry is (header, commands), and a command is its tag followed by its fields in order.
+``golden(name, data)`` returns the bytes that a released format wrote, or ``data`` if the format is not released yet.
+"""
 
 from typing import Any, get_args
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT, release_number
 from raftd.base.reasons import Reason
 from raftd.codec.entries import (
     decode_batch,
-    decode_bootstrap,
-    decode_conf_change,
     encode_batch,
-    encode_bootstrap,
-    encode_conf_change,
-    to_core,
 )
 from raftd.errors import IncompatibleVersion
-from raftd.raft.membership import ChangeKind, MemberChange
 from raftd.scheduler.state.commands import (
     Batch,
     Cancel,
@@ -39,8 +35,6 @@ from raftd.scheduler.state.commands import (
     Header,
     Invite,
     MarkStopping,
-    MembershipChange,
-    MembershipChangeKind,
     NameBlob,
     NodeLost,
     Occupy,
@@ -66,7 +60,6 @@ from raftd.scheduler.state.commands import (
     Vacate,
     Variant,
 )
-from raftd.scheduler.state.members import Bootstrap, Member
 from raftd.scheduler.state.model import (
     AttemptOutcome,
     Condition,
@@ -86,12 +79,6 @@ from tests.raftd.codec.golden_files import golden
 TOKEN = FencingToken(epoch=2, counter=2**64 - 1)
 REF = BlobRef("ab" * 32, size_bytes=12_345)
 HEADER = Header(cluster_time_ms=1_800_000_000_000, random_u64=2**64 - 1, release=100)
-RAW_HEADER = (5, 6, FORMAT, 100)  # cluster time, random number, format, release
-# Command tags, for building entries by hand.
-SUBMIT_TAG = 2
-NODE_LOST_TAG = 7
-SET_ELIGIBILITY_TAG = 14
-UNKNOWN_TAG = 99
 SPEC = TaskSpec(
     kind="render-tile",
     args=("{}", "ünïcode", ""),
@@ -114,6 +101,7 @@ def make_submit(spec: TaskSpec, array: ArrayRange | None = None, **fields: Any) 
     return Submit(request_id="id", digest=b"", created_ms=0, spec=spec, array=array, **fields)
 
 
+# At least one sample of every command. The values are arbitrary, and often at the limits of their types.
 # The golden files of released formats contain these values, so only append to this list.
 COMMANDS: list[Command] = [
     RegisterNode(
@@ -253,37 +241,13 @@ COMMANDS: list[Command] = [
 ]
 
 
-BOOTSTRAP = Bootstrap(
-    cluster_id=2**64 - 1,
-    epoch=1,
-    members=(
-        Member("n1", store_id=1, address="127.0.0.1:7001"),
-        Member("w1", store_id=2, address="", voter=False),
-    ),
-)
-CHANGE = MembershipChange(
-    MembershipChangeKind.ADD_LEARNER,
-    store_id=7,
-    name="n7",
-    address="127.0.0.1:7007",
-    promote=True,
-    replaces=2,
-)
-
-
 @pytest.mark.parametrize("number", range(BASE_FORMAT, FORMAT + 1))
 def test_entries_of_older_builds_are_readable(number: int) -> None:
     current_encoding = encode_batch(Batch(HEADER, tuple(COMMANDS)))
     batch = decode_batch(golden(f"entry-{number}", current_encoding))
     assert batch.header.cluster_time_ms == HEADER.cluster_time_ms
     assert batch.header.format == number
-    assert list(batch.commands) == COMMANDS[: len(batch.commands)]
-    assert decode_conf_change(golden(f"change-{number}", encode_conf_change((CHANGE,)))) == (CHANGE,)
-
-
-def test_bootstrap_encoding_is_stable_across_versions() -> None:
-    """Every initial member writes this entry independently, so all must produce the same bytes."""
-    assert golden(f"bootstrap-{BASE_FORMAT}", encode_bootstrap(BOOTSTRAP)) == encode_bootstrap(BOOTSTRAP)
+    assert list(batch.commands) == COMMANDS[: len(batch.commands)]  # later samples were appended since
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
@@ -302,9 +266,20 @@ def test_every_command_has_a_sample() -> None:
     assert {type(command) for command in COMMANDS} == set(get_args(Command))
 
 
+# Parts for building entries by hand.
+RAW_HEADER = (5, 6, FORMAT, 100)  # cluster time, random number, format, release
+FUTURE_HEADER = (5, 6, FORMAT + 1, release_number("12.3.4"))
+SUBMIT_TAG = 2
+NODE_LOST_TAG = 7
+SET_ELIGIBILITY_TAG = 14
+UNKNOWN_TAG = 99
+UNKNOWN_ELIGIBILITY = 99
+RAW_NODE_LOST = (NODE_LOST_TAG, "n1", 3, (), 0)  # name, incarnation, kept attempts, last contact
+
+
 def encode_future_entry(*commands: object) -> bytes:
     """Encode an entry as a future version would."""
-    return encode(((5, 6, FORMAT + 1, release_number("12.3.4")), commands))
+    return encode((FUTURE_HEADER, commands))
 
 
 @pytest.mark.parametrize(
@@ -312,7 +287,7 @@ def encode_future_entry(*commands: object) -> bytes:
     [
         encode_future_entry(),
         encode_future_entry((UNKNOWN_TAG, "of a later version")),
-        encode_future_entry((NODE_LOST_TAG, "n1", 3, (), 0, "a later field")),
+        encode_future_entry((*RAW_NODE_LOST, "a later field")),
     ],
     ids=["no commands", "unknown command", "unknown field"],
 )
@@ -327,16 +302,15 @@ def test_newer_entry_error_reports_both_versions(data: bytes) -> None:
 
 def test_unknown_fields_are_ignored() -> None:
     """During a rolling upgrade, newer nodes write the old format with their new fields set to defaults."""
-    header = (*RAW_HEADER, 0, "a field of a later version")
-    data = encode(
-        (
-            header,
-            (
-                (NODE_LOST_TAG, "n1", 3, (), 0, False, ""),
-                (SUBMIT_TAG, "id", b"", 0, {"kind": "noop", "later": 1}),
-            ),
-        )
-    )
+    wall_ms = 0
+    header = (*RAW_HEADER, wall_ms, "a field of a later version")
+    stopped = False
+    unknown_field = ""
+    node_lost = (*RAW_NODE_LOST, stopped, unknown_field)
+    spec = {"kind": "noop", "unknown_field": 1}
+    submit = (SUBMIT_TAG, "id", b"", 0, spec)  # request id, digest, creation time, spec
+
+    data = encode((header, (node_lost, submit)))
     assert decode_batch(data).commands == (NodeLost("n1", incarnation=3), make_submit(TaskSpec("noop")))
 
 
@@ -344,7 +318,7 @@ def test_unknown_fields_are_ignored() -> None:
     ("data", "message"),
     [
         (encode((RAW_HEADER, ((UNKNOWN_TAG, "n1"),))), "a command"),
-        (encode((RAW_HEADER, ((SET_ELIGIBILITY_TAG, "n1", 99),))), "a command"),
+        (encode((RAW_HEADER, ((SET_ELIGIBILITY_TAG, "n1", UNKNOWN_ELIGIBILITY),))), "a command"),
         (b"\xff\xff\xff", "the data of this entry"),
         (b"", "the data of this entry"),
     ],
@@ -354,96 +328,3 @@ def test_invalid_entry_is_rejected(data: bytes, message: str) -> None:
     with pytest.raises(IncompatibleVersion, match=message) as exc_info:
         decode_batch(data)
     assert exc_info.value.hint
-
-
-def test_bootstrap_round_trip() -> None:
-    assert decode_bootstrap(encode_bootstrap(BOOTSTRAP)) == BOOTSTRAP
-    assert encode_bootstrap(decode_bootstrap(encode_bootstrap(BOOTSTRAP))) == encode_bootstrap(BOOTSTRAP)
-
-
-@pytest.mark.parametrize(
-    "data",
-    [b"", b"\xff", encode((FORMAT + 1, BOOTSTRAP)), encode((BASE_FORMAT, 5))],
-    ids=["empty", "garbage", "newer format", "wrong type"],
-)
-def test_newer_or_invalid_bootstrap_is_rejected(data: bytes) -> None:
-    with pytest.raises(IncompatibleVersion):
-        decode_bootstrap(data)
-
-
-CHANGES = st.builds(
-    MembershipChange,
-    kind=st.sampled_from(MembershipChangeKind),
-    store_id=st.integers(1, (1 << 64) - 1),
-    name=st.text(max_size=70),
-    address=st.text(max_size=70),
-    promote=st.booleans(),
-    replaces=st.integers(0, (1 << 64) - 1),
-)
-
-
-@pytest.mark.ci
-@given(st.lists(CHANGES, min_size=1, max_size=4, unique_by=lambda change: change.store_id).map(tuple))
-def test_membership_change_round_trip(changes: tuple[MembershipChange, ...]) -> None:
-    data = encode_conf_change(changes)
-    assert data, "an empty entry means leaving the joint configuration"
-    assert decode_conf_change(data) == changes
-
-
-@given(st.binary(max_size=80))
-def test_arbitrary_bytes_decode_to_valid_change_or_are_rejected(data: bytes) -> None:
-    try:
-        changes = decode_conf_change(data)
-    except IncompatibleVersion:
-        return
-    assert decode_conf_change(encode_conf_change(changes)) == changes
-    assert to_core(changes).changes
-
-
-def make_removal(store_id: int) -> MembershipChange:
-    return MembershipChange(MembershipChangeKind.REMOVE, store_id)
-
-
-@pytest.mark.parametrize(
-    ("changes", "message"),
-    [
-        ((), "must change at least one member"),
-        ((make_removal(0),), "must be positive"),
-        ((make_removal(1 << 64),), "can't serialize"),
-        ((make_removal(2), make_removal(2)), "duplicate node"),
-    ],
-)
-def test_invalid_membership_changes_are_not_encoded(
-    changes: tuple[MembershipChange, ...], message: str
-) -> None:
-    with pytest.raises(ValueError, match=message):
-        encode_conf_change(changes)
-
-
-def test_to_core_keeps_only_kind_and_store_id() -> None:
-    changes = (
-        MembershipChange(MembershipChangeKind.ADD_VOTER, store_id=6),
-        MembershipChange(MembershipChangeKind.REMOVE, store_id=2),
-    )
-    assert to_core(changes).changes == (
-        MemberChange(ChangeKind.ADD_VOTER, 6),
-        MemberChange(ChangeKind.REMOVE, 2),
-    )
-
-
-@pytest.mark.parametrize(
-    "data",
-    [
-        pytest.param(b"\xff\xff", id="garbage"),
-        pytest.param(b"", id="empty"),
-        pytest.param(encode((FORMAT + 1, (CHANGE,))), id="newer format"),
-        pytest.param(encode((FORMAT, ())), id="no changes"),
-        # A raw change is (kind, store id).
-        pytest.param(encode((FORMAT, ((9, 1),))), id="unknown kind"),
-        pytest.param(encode((FORMAT, ((3, 0),))), id="store id 0"),
-        pytest.param(encode((FORMAT, ((1, 1), (3, 1)))), id="duplicate store id"),
-    ],
-)
-def test_newer_or_invalid_membership_change_is_rejected(data: bytes) -> None:
-    with pytest.raises(IncompatibleVersion):
-        decode_conf_change(data)

@@ -1,4 +1,8 @@
-"""Released formats stay readable, and a newer format is used only once every node supports it."""
+"""Released formats stay readable, and a newer format is used only once every node supports it.
+
+``previous_format()`` fakes a released format, ``OLD_FORMAT``, that lacks the command ``UseFormat`` and the field
+``Cancel.by``. ``describe()`` returns the schema of the current code.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +31,7 @@ OLD_FORMAT = FORMAT - 1
 
 @previous_format()
 def test_newer_features_detects_records_fields_and_enum_values() -> None:
+    # Enums are looked up by name, so this stands for a future version of the real ``Condition``.
     class Condition(IntEnum):
         OK = 1
         LATER = 9
@@ -38,6 +43,7 @@ def test_newer_features_detects_records_fields_and_enum_values() -> None:
 
 @previous_format()
 def test_newer_features_detects_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Pretend that this version has added the setting "later". No version has the setting "unknown".
     monkeypatch.setattr("raftd.codec.released_formats._SETTING_NAMES", ("max_queue", "later"))
     changes = SetSettings((("max_queue", 5), ("later", 1), ("unknown", 1)))
     assert list(newer_features(changes, OLD_FORMAT)) == ["the setting later"]
@@ -49,6 +55,16 @@ def test_newer_command_is_not_encoded_in_old_format() -> None:
     assert encode_batch(Batch(header, (Cancel(task_id=1),)))
     with pytest.raises(ValueError, match=f"UseFormat is newer than format {OLD_FORMAT}"):
         encode_batch(Batch(header, (Cancel(task_id=1), UseFormat(FORMAT))))
+
+
+def restrict_to_format(batch: Batch, number: int) -> Batch:
+    """Drop the commands that need a newer format or would switch to one."""
+    commands = tuple(
+        command
+        for command in batch.commands
+        if not isinstance(command, UseFormat) and not any(newer_features(command, number))
+    )
+    return Batch(batch.header, commands)
 
 
 @given(seeds, lengths)
@@ -65,13 +81,7 @@ def test_state_uses_only_features_of_active_format(seed: int, length: int) -> No
         for index in range(2, length + 2):
             entry = history_generator.entry(machine.state)
             if isinstance(entry, Batch):
-                supported = tuple(
-                    command for command in entry.commands if not any(newer_features(command, number))
-                )
-                entry = Batch(
-                    entry.header,
-                    tuple(command for command in supported if not isinstance(command, UseFormat)),
-                )
+                entry = restrict_to_format(entry, number)
             apply_entry(machine, index, entry)
 
         frozen = machine.state.freeze()
@@ -101,6 +111,7 @@ def is_compatible(released: str, current: str) -> bool:
     return keeps_name and keeps_types and old_default == new_default
 
 
+# A schema lists each record's fields in order, as "name type" or "name type = default".
 SAMPLE_SCHEMA = {"A": ["one int", "two B | C = ''"], "tag of A": ["1"]}
 
 
@@ -130,6 +141,8 @@ def test_schema_is_compatible_with_released_formats(number: int) -> None:
     if "UPDATE_GOLDEN" in os.environ and not file.exists():
         SCHEMA_DIR.mkdir(exist_ok=True)
         file.write_text(json.dumps(describe(), indent=1) + "\n", encoding="utf-8")
+
+    # Only a development version may use a format whose schema is not recorded yet.
     if number == FORMAT and not file.exists():
         assert "dev" in __version__, "before a release: UPDATE_GOLDEN=1 scripts/test tests/raftd/codec"
         return

@@ -1,4 +1,8 @@
-"""Tests for snapshot encoding: round trips, bounded chunks and corruption detection."""
+"""Tests for snapshot encoding: round trips, bounded chunks and corruption detection.
+
+``encode_snapshot`` yields length-prefixed frames: the format and version, a slice with the state's head (settings,
+members), slices of records, and a final slice with the record counts.
+"""
 
 import dataclasses
 
@@ -74,6 +78,7 @@ def test_state_round_trip() -> None:
     assert state.freeze() == world.state.freeze()
     assert state.bootstrap == BOOTSTRAP
     assert state.settings.max_queue == 12_345
+    # The world numbers its requests; this one submitted the job.
     assert state.requests.get("request-1") == world.state.requests.get("request-1")
 
 
@@ -111,13 +116,13 @@ def encode_frame(value: object) -> bytes:
 
 
 def test_unknown_enum_value_is_rejected() -> None:
-    slices = list(encode_snapshot(make_busy_world().state.freeze()))
-    head_slice = msgspec.msgpack.decode(slices[1][LENGTH_PREFIX_BYTES:])
+    version, head, *rest = encode_snapshot(make_busy_world().state.freeze())
+    head_slice = msgspec.msgpack.decode(head[LENGTH_PREFIX_BYTES:])
     member, *_ = head_slice[SLICE_HEAD][HEAD_MEMBERS]
     member[MEMBER_STATUS] = 9
 
     with pytest.raises(StorageError, match="Invalid enum value 9"):
-        decode_snapshot([slices[0], encode_frame(head_slice), *slices[2:]])
+        decode_snapshot([version, encode_frame(head_slice), *rest])
 
 
 @given(st.integers(1, 400))
@@ -150,6 +155,7 @@ def test_shared_specs_are_stored_once() -> None:
     spec = TaskSpec("noop", payload=b"p" * 100_000)
     job = world.accept(submission("job", spec, ArrayRange(first_index=0, last_index=999)))
     slices = list(encode_snapshot(world.state.freeze()))
+    # A copy of the payload for each of the 1,000 tasks would take 100 MB.
     assert sum(map(len, slices)) < 250_000
     state = decode_snapshot(slices)
     assert len({id(state.tasks[task_id].spec) for task_id in job.task_ids}) == 1
@@ -166,8 +172,9 @@ def test_slice_size_is_limited() -> None:
         world.state.tasks.put(task.id, replace(task, attempts=(CRASHED,) * 20, result=bytes(4_096)))
 
     task_count = 0
-    _, *slices = encode_snapshot(world.state.freeze())
+    _version, *slices = encode_snapshot(world.state.freeze())
     for data in slices:
+        # The target is 256 KiB per slice, which a large record can overshoot.
         assert len(data) < 600_000
         task_count += len(msgspec.msgpack.decode(data[LENGTH_PREFIX_BYTES:])[SLICE_TASKS])
     assert task_count == 3 * 1_000 + 20
@@ -184,16 +191,27 @@ def test_truncated_snapshot_is_rejected(missing: int) -> None:
 
 
 def test_missing_or_extra_slice_is_rejected() -> None:
-    slices = list(encode_snapshot(make_busy_world().state.freeze()))
-    for corrupt in (slices[1:], slices[:-1], [slices[0], *slices[2:]], slices * 2, []):
+    version, head, *records, counts = encode_snapshot(make_busy_world().state.freeze())
+    without_version = [head, *records, counts]
+    without_head = [version, *records, counts]
+    without_counts = [version, head, *records]
+    repeated = [version, head, *records, counts] * 2
+    for corrupt in (without_version, without_head, without_counts, repeated, []):
         with pytest.raises(StorageError):
             decode_snapshot(corrupt)
 
 
-def test_garbage_is_rejected() -> None:
-    for data in (b"\x00\x00\x00\x02\xff\xff", b"\xff\xff\xff\xff\x00", b"\x00"):
-        with pytest.raises(StorageError):
-            decode_snapshot([data])
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param(b"\x00\x00\x00\x02\xff\xff", id="invalid frame content"),
+        pytest.param(b"\xff\xff\xff\xff\x00", id="huge frame length"),
+        pytest.param(b"\x00", id="incomplete length prefix"),
+    ],
+)
+def test_garbage_is_rejected(data: bytes) -> None:
+    with pytest.raises(StorageError):
+        decode_snapshot([data])
 
 
 def test_duplicate_task_ids_are_rejected() -> None:
@@ -216,6 +234,7 @@ def test_snapshots_of_older_builds_are_readable(number: int) -> None:
     expected.format = number
     current_encoding = b"".join(encode_snapshot(expected.freeze()))
 
+    # ``golden`` returns the recorded file, or the current encoding if the format is not released yet.
     state = decode_snapshot([golden(f"snapshot-{number}", current_encoding)])
     invariants.check(state)
     assert invariants.state_hash(state) == invariants.state_hash(expected)

@@ -1,29 +1,18 @@
-"""Process-free executor tests: reconciliation, leases, frames, records and settings."""
+"""The pure components of the attach loop: ``reconcile`` and ``Lease``.
 
-import os
-import time
+``token(n)`` is the fencing token of ``make_assignment(n)``. ``Lease.renew`` takes a heartbeat's sequence number,
+and returns that heartbeat's send time, or None if the lease was not extended.
+"""
+
 from dataclasses import dataclass
-from itertools import cycle
-from pathlib import Path
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from raftd.base.config import NodeConfig
-from raftd.base.reason_messages import describe_reason
 from raftd.executor.attach_loop import Lease, ReconcilePlan, reconcile
-from raftd.executor.config import ExecutorConfig
-from raftd.executor.supervisor import MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import StopReason
-from raftd.slot import syscalls
-from raftd.slot.frames import AttemptReport, BlobResponse, Decoder, RunRequest, encode
-from raftd.slot.resource_limits import status_reason
-from raftd.slot.syscalls import descendants_in_order
 from raftd.spec.records import FencingToken
 from tests.raftd.executor.fakes import FakeClock, make_assignment, token
-from tests.support.reasons import task_error
 
 
 @dataclass
@@ -34,7 +23,8 @@ class ReconcileCase:
     desired: tuple[Assignment, ...] = ()  # assigned by the leader
     running: tuple[FencingToken, ...] = ()
     unrecorded: tuple[FencingToken, ...] = ()  # finished, but not yet acknowledged
-    is_stale: bool = False
+    is_stale: bool = False  # whether the slot has already accepted this token or a higher one
+    # The expected plan:
     kill: tuple[FencingToken, ...] = ()
     stop: tuple[tuple[FencingToken, StopReason], ...] = ()
     start: tuple[Assignment, ...] = ()
@@ -81,14 +71,17 @@ def test_lease_starts_at_send_time_and_never_shrinks() -> None:
 
     first = lease.next_heartbeat()
     clock.now_ms += 100
+    second_sent_ms = clock.now_ms
     second = lease.next_heartbeat()
     clock.now_ms += 100
-    assert lease.renew(second) == clock.now_ms - 100
-    assert lease.deadline_ms == clock.now_ms + 900
+    assert lease.renew(second) == second_sent_ms
+    assert lease.deadline_ms == second_sent_ms + 1_000
+
+    # Reordered and duplicate renewals have no effect.
     assert lease.renew(first) is None
     assert lease.renew(second) is None
 
-    clock.now_ms += 900
+    clock.now_ms = second_sent_ms + 1_000
     assert not lease.valid
 
 
@@ -119,113 +112,3 @@ def test_renewal_slower_than_the_lease_has_no_effect() -> None:
     clock.now_ms += 1_000
     assert lease.renew(sequence) is None
     assert not lease.valid
-
-
-@given(
-    st.lists(st.builds(BlobResponse, st.text(), path=st.binary(max_size=300)), max_size=8),
-    st.lists(st.integers(1, 50), min_size=1),
-)
-def test_frame_decoding_is_independent_of_chunk_boundaries(
-    frames: list[BlobResponse], chunk_sizes: list[int]
-) -> None:
-    data = b"".join(map(encode, frames))
-    decoder = Decoder()
-    sizes = cycle(chunk_sizes)
-    decoded = []
-    while data:
-        size = next(sizes)
-        decoded += decoder.feed(data[:size])
-        data = data[size:]
-    assert decoded == frames
-
-
-def test_request_and_report_round_trip() -> None:
-    request = RunRequest(
-        task_id=3,
-        attempt=2,
-        token="1.9",
-        kind="noop",
-        args=("a",),
-        payload=b"p",
-        env={"K": "v"},
-        array_index=None,
-        deadline_ms=5,
-        inline_bytes=6,
-        result_limit_bytes=7,
-        node_limit_bytes=8,
-    )
-    report = AttemptReport(
-        token="1.9",
-        outcome="failed",
-        reason=task_error("why"),
-        result="file",
-        data=b"",
-        path=b"/some/where\xff",
-        started_at_ms=1,
-        finished_at_ms=2,
-        sigterm=True,
-    )
-    assert Decoder().feed(encode(request) + encode(report)) == [request, report]
-
-
-def test_supervisor_message_round_trip() -> None:
-    message = SupervisorMessage(
-        Op.EXITED, slot=3, serial=1 << 31, pid=4_000_000, value=-1, cause=ExitCause.EXPIRED
-    )
-    data = message.encode()
-    assert len(data) == MESSAGE_BYTES
-    decoded = decode(data)
-    for name in message.__slots__:
-        assert getattr(decoded, name) == getattr(message, name)
-
-
-def test_descendants_and_children() -> None:
-    table = {1: 0, 10: 1, 11: 10, 12: 11, 20: 1, 21: 20}  # pid -> parent pid
-    assert syscalls.descendants((10,), table) == {11, 12}
-    assert syscalls.children(1, table) == {10, 20}
-
-
-def test_process_tables_of_ps_and_proc_agree() -> None:
-    assert syscalls._table_from_ps()[os.getpid()] == os.getppid() == syscalls.process_table()[os.getpid()]
-
-
-@pytest.mark.parametrize(
-    ("status", "expected"),
-    [
-        pytest.param(0, "", id="success"),
-        pytest.param(3 << 8, "exit status 3", id="exit status in high byte"),
-        pytest.param(15, "killed by signal 15 (SIGTERM)", id="signal"),
-        pytest.param(11 | 128, "killed by signal 11 (SIGSEGV)", id="signal with core dump flag"),
-    ],
-)
-def test_status_reason(status: int, expected: str) -> None:
-    assert describe_reason(status_reason(status)) == expected
-
-
-def test_tasks_do_not_inherit_raftd_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAFTD_TOKEN", "secret")
-    monkeypatch.setenv("RAFTCTL_CLUSTER", "mine")
-    monkeypatch.setenv("COLOUR", "green")
-    env = ExecutorConfig(NodeConfig(tmp_path), store_id=2, name="n1").base_env()
-    assert env["COLOUR"] == "green"
-    assert not {"RAFTD_TOKEN", "RAFTCTL_CLUSTER"} & env.keys()
-
-
-def test_lease_clock_includes_suspend_unless_excluded(monkeypatch: pytest.MonkeyPatch) -> None:
-    awake_ms = 5_000
-    asleep_ms = 3_600_000
-    clocks = {time.CLOCK_MONOTONIC: awake_ms, time.CLOCK_BOOTTIME: awake_ms + asleep_ms}
-    monkeypatch.setattr(time, "clock_gettime_ns", lambda number: clocks[number] * 1_000_000)
-    monkeypatch.setattr(syscalls._Clock, "clock_id", syscalls._Clock.clock_id)
-    assert syscalls.includes_suspend()
-    assert syscalls.boottime_ms() == awake_ms + asleep_ms
-
-    syscalls.exclude_suspend()
-    assert not syscalls.includes_suspend()
-    assert syscalls.boottime_ms() == awake_ms
-
-
-def test_parents_are_listed_before_their_children() -> None:
-    """Processes are killed in this order, so that none sees its child die. A child can have a lower id."""
-    parent_by_pid = {1: 5, 5: 7, 7: 9, 3: 4}
-    assert descendants_in_order(roots=[9], table=parent_by_pid) == [7, 5, 1]

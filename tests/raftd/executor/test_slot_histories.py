@@ -1,4 +1,9 @@
-"""Randomized slot histories: every attempt must finish exactly once, with a justified outcome."""
+"""Randomized slot histories: every attempt must finish exactly once, with a justified outcome.
+
+``SlotWorld`` connects a real ``SlotCore`` to in-memory slot processes, and checks after each event that they agree.
+``RandomSlots`` triggers random events and records which outcomes each one justifies: a crash, for example, allows
+CRASHED for the running attempt. An attempt's task id equals its ``token.counter``.
+"""
 
 from __future__ import annotations
 
@@ -66,8 +71,8 @@ class RandomSlots(SlotWorld):
         """Trigger a random event."""
         self.rng.choice(self._events)()
 
-    def settle(self) -> None:
-        """Run until every attempt has finished."""
+    def step_towards_idle(self) -> None:
+        """Advance every slot by one step. Repeating this must finish all attempts."""
         self.renew()
         for slot in range(SLOTS):
             if slot in self._dying:
@@ -105,7 +110,7 @@ class RandomSlots(SlotWorld):
         self.advance_time(LEASE_MS)
         for slot in range(SLOTS):
             self.kill_process(slot, AttemptOutcome.LOST)
-        self.renew(lease_ms=0)
+        self.renew(lease_ms=0)  # tells the core that it has no lease
         remaining = [token.counter for token in self.core.tokens()]
         self.discarded.update(remaining)
         self.discard(*remaining)
@@ -134,7 +139,9 @@ class RandomSlots(SlotWorld):
 
     def _finish_attempt(self, slot: int, task_id: int) -> None:
         rng = self.rng
+        # After an attempt with output, the slot blocks until raftd has read the report.
         has_output = rng.random() < 0.3
+        # An attempt usually obeys a stop, but may also finish on its own first.
         if task_id in self._stopped and rng.random() < 0.7:
             self.finish(slot, outcome="stopped", has_output=has_output)
             return
@@ -202,6 +209,7 @@ class RandomSlots(SlotWorld):
             self.allowed_outcomes[task_id].add(outcome)
 
     def record_call(self, action: str, number: int) -> None:
+        """Track a request from the core. ``number`` is a task id for "stop", and a slot index otherwise."""
         match action:
             case "stop":
                 self._stopped.add(number)
@@ -231,7 +239,7 @@ def test_every_attempt_finishes_once_with_justified_outcome(seed: int, length: i
 
     rounds = 0
     while not slots.core.is_empty:
-        slots.settle()
+        slots.step_towards_idle()
         rounds += 1
         assert rounds < 1_000, f"these attempts never finish: {slots.core.running()}"
 
@@ -241,6 +249,7 @@ def test_every_attempt_finishes_once_with_justified_outcome(seed: int, length: i
         has_started = task_id in slots.started
         assert has_started == (report.started_at_ms > 0)
         allowed = slots.allowed_outcomes[task_id]
+        # Its lease may have expired in the queue, or it may have been queued behind a waiting attempt.
         if not has_started:
             allowed.add(AttemptOutcome.NOT_STARTED)
             if slots.waited:

@@ -1,4 +1,9 @@
-"""Stack dumps of running, stopped and crashed calls, on real slots."""
+"""Stack dumps of running, stopped and crashed calls, on real slots.
+
+A chunk is one task that runs several calls (items) of a ``map``. raftd requests a dump with a signal. If the task
+has started threads, a helper thread in its interpreter, the reader, writes the dump. If that times out, raftd asks
+the main thread, and finally uses faulthandler, which needs no GIL but dumps only the main thread.
+"""
 
 import ctypes
 import gc
@@ -33,7 +38,11 @@ pytestmark = pytest.mark.ci
 
 
 def make_chunk(task_id: int, bug: str, *, is_tagged: bool = True) -> Assignment:
-    """Return a chunk of items 3, 35 and 67, where item 35 has the bug."""
+    """Return a chunk of items 3, 35 and 67, where item 35 has the bug.
+
+    Item 35 prints "up" and, unless its bug ends the process, hangs. The bug "deadlock" does nothing else.
+    With ``is_tagged``, each row carries its item number.
+    """
 
     def buggy(behavior: str) -> None:
         if not behavior:
@@ -41,7 +50,7 @@ def make_chunk(task_id: int, bug: str, *, is_tagged: bool = True) -> Assignment:
 
             chunks.SLOW_CALL_S = chunks.LIMIT_S = WAIT_S  # a busy machine must not cut the chunk short
             return
-        if behavior == "reset":
+        if behavior == "reset dump signals":
             signal.signal(signal.SIGURG, signal.SIG_DFL)
             signal.signal(signal.SIGWINCH, signal.SIG_DFL)
         elif behavior == "threaded":
@@ -49,10 +58,10 @@ def make_chunk(task_id: int, bug: str, *, is_tagged: bool = True) -> Assignment:
         print("up", flush=True)
         if behavior == "segfault":
             ctypes.string_at(0)
-        elif behavior == "gc":
+        elif behavior == "abort during gc":
             gc.callbacks.append(lambda *_: os.abort())
             gc.collect()
-        elif behavior == "native thread":
+        elif behavior == "abort in native thread":
             threading.Thread(target=threading.Event().wait, daemon=True).start()  # must not be blamed
             libc = ctypes.CDLL(None)
             thread = ctypes.c_void_p()
@@ -62,7 +71,7 @@ def make_chunk(task_id: int, bug: str, *, is_tagged: bool = True) -> Assignment:
             os._exit(3)
         elif behavior == "memory":
             _ballast = b"x" * 300_000_000
-        elif behavior == "native":
+        elif behavior == "hold the GIL":
             sum(range(10**15))  # holds the GIL
         elif behavior == "breakpoint":
             breakpoint()  # noqa: T100  # under test
@@ -73,6 +82,7 @@ def make_chunk(task_id: int, bug: str, *, is_tagged: bool = True) -> Assignment:
     for index, behavior in items.items():
         tag = encode_item(index) if is_tagged else b""
         rows.append(pickle.dumps((behavior,)) + tag)
+    # A payload is (function, args, kwargs). ``run_chunk`` loads such a triple too, and calls it for each row.
     payload = cloudpickle.dumps((partial(run_chunk, lambda: (buggy, (), {}), rows), (), {}))
     return make_assignment(task_id, "python", PYTHON_VERSION, payload=payload)
 
@@ -83,17 +93,17 @@ async def start_task(harness: ExecutorHarness, task: Assignment) -> None:
     await eventually(lambda: harness.output(task.task_id), WAIT_S, "the call to start")
 
 
-@pytest.mark.parametrize("bug", ["deadlock", "native", "threaded"])
+@pytest.mark.parametrize("bug", ["deadlock", "hold the GIL", "threaded"])
 async def test_hung_call_is_located_while_running_and_after_cancel(tmp_path: Path, bug: str) -> None:
     async with ExecutorHarness(tmp_path, kinds=("python",), stop_grace_ms=1000) as harness:
         await start_task(harness, make_chunk(1, bug))
-        for _ in range(2):
+        for _ in range(2):  # the second dump must not include the first
             stacks = await harness.executor.stack(task_id=1)
             assert "item 35 " in stacks
             assert stacks.count("in buggy") == 1
             assert "run_chunk" not in stacks
             if bug == "threaded":
-                assert stacks.count("Thread 0x") == 1
+                assert stacks.count("Thread 0x") == 1  # the extra thread
         assert not harness.output(1, "stderr")
 
         harness.leader.stop(token(1), StopReason.CANCELLED)
@@ -134,11 +144,12 @@ async def test_crash_reason_includes_item_and_location(tmp_path: Path) -> None:
         report = await harness.run(make_chunk(4, "exit", is_tagged=False))
         assert " [at " in describe_reason(report.reason)
 
+        # A breakpoint cannot work in a task, so it prints a hint.
         await harness.run(make_chunk(5, "breakpoint"))
         assert b"PYTHONBREAKPOINT" in harness.output(5, "stderr")
 
 
-@pytest.mark.parametrize("bug", ["gc", "native thread"])
+@pytest.mark.parametrize("bug", ["abort during gc", "abort in native thread"])
 async def test_crash_outside_call_is_attributed_to_main_thread(tmp_path: Path, bug: str) -> None:
     async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
         report = await harness.run(make_chunk(1, bug))
@@ -147,7 +158,10 @@ async def test_crash_outside_call_is_attributed_to_main_thread(tmp_path: Path, b
 
 async def test_task_that_cannot_dump_keeps_running(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path, kinds=("python", "shell")) as harness:
-        for task in (make_chunk(1, "reset"), make_assignment(2, "shell", "sh", "-c", "echo up; sleep 600")):
+        for task in (
+            make_chunk(1, "reset dump signals"),
+            make_assignment(2, "shell", "sh", "-c", "echo up; sleep 600"),
+        ):
             await start_task(harness, task)
             with pytest.raises(InvalidRequest):
                 await harness.executor.stack(task.task_id)
@@ -162,7 +176,7 @@ async def test_crash_reason_includes_item_with_explicit_chunksize(tmp_path: Path
             os._exit(code)
 
     first_item = 300
-    rows = [(0,), (3,), (0,)]
+    rows = [(0,), (3,), (0,)]  # the second call exits
     payload = cloudpickle.dumps((EachRow(exit_if_nonzero, "exit"), (first_item, rows), {}))
     async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
         harness.leader.start(make_assignment(1, "python", PYTHON_VERSION, payload=payload))
@@ -209,16 +223,20 @@ async def test_dumps_do_not_disturb_busy_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str, count: int
 ) -> None:
     if mode == "starve the reader":
+        # The reader cannot get the GIL, so fall back without waiting for it.
         monkeypatch.setattr(stack_dumps, "_READER_TIMEOUT_S", 0)
     async with ExecutorHarness(tmp_path, kinds=("python",), stop_grace_ms=100) as harness:
         await start_task(harness, make_threaded_call(mode))
         for _ in range(count):
             stacks = await harness.executor.stack(task_id=1)
             assert "in threaded\n" in stacks
+            # Both spinning threads are listed, unless raftd had to use faulthandler.
             assert stacks.count("Thread 0x") == 2 or "Main thread only" in stacks
 
 
 async def test_fork_after_threads_exit_sees_single_thread(tmp_path: Path) -> None:
+    """Starting a thread also starts the reader. A fork must stop it, as forking with threads is unsafe."""
+
     def fork() -> None:
         def is_single_threaded() -> bool:
             return len(os.listdir("/proc/self/task")) == 1
@@ -226,6 +244,7 @@ async def test_fork_after_threads_exit_sees_single_thread(tmp_path: Path) -> Non
         for _ in range(3):
             thread = threading.Thread()
             thread.start()
+            # Wait until the kernel has removed the thread, which can be later than ``join`` returns.
             while os.path.exists(f"/proc/self/task/{thread.native_id}"):
                 os.sched_yield()
             if os.fork() == 0:

@@ -1,34 +1,31 @@
-"""Tests for the leader's handling of executors: registration, task assignment, lease renewal and node loss."""
+"""How the leader assigns tasks to executors, renews their leases and handles their loss.
+
+``MemberCluster(n)`` runs the members n1, n2, ... with store ids 1, 2, ...; w1 and w2 are not members. Leases and
+elections time out only when a test says so. A ``FakeExecutor`` has one slot by default. On ``attach``, it sends its
+Hello and heartbeat 1. It records the acknowledged heartbeats in ``renewals``, its assignments in ``started``, the
+acknowledged reports in ``recorded``, and why its stream closed in ``error``.
+"""
 
 from __future__ import annotations
 
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
 from raftd.blobs.ref import NotEnoughReplicas, compute_ref
-from raftd.errors import IncarnationLost, NameTaken, NoLeader, StaleStore, Unavailable, WrongIdentity
+from raftd.errors import IncarnationLost, NoLeader, StaleStore, Unavailable, WrongIdentity
 from raftd.leader import leadership
-from raftd.leader.attach.admission import register_command
-from raftd.scheduler.state.attach import AttachUp, AttemptLease
+from raftd.scheduler.state.attach import AttemptLease
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import AttemptOutcome, Health, TaskSpec, TaskState
-from raftd.scheduler.state.replies import Accepted
 from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
-from tests.raftd.node.cluster import Member, MemberCluster
+from tests.raftd.leader.submissions import submit_task
+from tests.raftd.node.cluster import MemberCluster
 from tests.raftd.node.executors import FakeExecutor
-from tests.raftd.node.proposals import submit
 from tests.raftd.scheduler.world import submission
 from tests.support.waiting import eventually
 
 WAIT_S = 10
-
-
-async def submit_task(member: Member, request_id: str) -> int:
-    reply = await submit(member, request_id)
-    assert isinstance(reply, Accepted)
-    return reply.first_task_id
 
 
 async def test_task_is_assigned_and_its_result_recorded() -> None:
@@ -67,6 +64,7 @@ async def test_large_result_is_stored_as_blob_before_task_finishes() -> None:
         await eventually(lambda: attempts[small].token in executor.recorded, WAIT_S, "the small result")
         assert leader.state.tasks[large].state is TaskState.RUNNING
 
+        # The store recovers, and the executor resends its unacknowledged report.
         store.error = None
         executor.finish(attempts[large], AttemptOutcome.SUCCEEDED, bytes(limit + 1))
         await eventually(lambda: attempts[large].token in executor.recorded, WAIT_S, "the large result")
@@ -75,7 +73,7 @@ async def test_large_result_is_stored_as_blob_before_task_finishes() -> None:
         assert store.blobs[ref.digest] == bytes(limit + 1)
         record = leader.state.blob(ref.digest)
         assert record is not None
-        assert record.locations == ("n1", "n2")
+        assert record.locations == ("n1", "n2")  # what the fake store always reports
         assert leader.state.tasks[small].result == bytes(limit)
         await executor.detach()
 
@@ -89,7 +87,7 @@ async def test_lease_renewal_requires_quorum() -> None:
         cluster.network.isolate(leader.store_id)
         executor.heartbeat(sequence=2)
         await eventually(lambda: leader.node.status().pending_reads, WAIT_S, "the quorum check")
-        leader.time_out()
+        leader.time_out()  # the leader steps down
         await eventually(lambda: executor.error, timeout_s=20, what="the stream to close")
         assert 2 not in executor.renewals
         assert isinstance(executor.error, NoLeader)
@@ -118,6 +116,7 @@ async def test_task_is_reassigned_after_lease_expires() -> None:
         assert task.attempts[0].token < task.attempts[1].token
         assert task.failures == 0
 
+        # The lost incarnation cannot attach again.
         stale = first.attach(leader)
         await eventually(lambda: stale.error, WAIT_S, "the rejection")
         assert type(stale.error) is IncarnationLost
@@ -136,156 +135,6 @@ async def test_task_is_reassigned_after_lease_expires() -> None:
         assert leader.state.tasks[task_id].state is TaskState.RUNNING
         await second.detach()
         await restarted.detach()
-
-
-def make_worker(store_id: int, incarnation: int = 1) -> FakeExecutor:
-    """Return an executor named w1 that keeps renewing its lease."""
-    worker = FakeExecutor("w1", store_id, incarnation=incarnation)
-    worker.hello = replace(worker.hello, role="worker")
-    worker.auto_heartbeat = True
-    return worker
-
-
-async def test_new_worker_can_reuse_name_of_stopped_worker() -> None:
-    async with MemberCluster(1) as cluster:
-        leader = await cluster.leader()
-        old = make_worker(store_id=101).attach(leader)
-        await eventually(lambda: "w1" in leader.state.nodes, WAIT_S, "registration")
-        task_id = await submit_task(leader, "a")
-        await eventually(lambda: old.started, WAIT_S, "assignment")
-        (assignment,) = old.started.values()
-
-        # The old worker stops cleanly, which frees its name.
-        old.leave()
-        old.finish(assignment, AttemptOutcome.SUCCEEDED)
-        await eventually(lambda: leader.state.tasks[task_id].state is TaskState.SUCCEEDED, WAIT_S, "success")
-        old.send(AttachUp(leaving=True, stopped=True))
-        await eventually(lambda: old.error, WAIT_S, "the stream to close")
-        assert type(old.error) is IncarnationLost
-        assert leader.state.nodes["w1"].health_status == "stopped"
-
-        new = make_worker(store_id=102).attach(leader)
-        await eventually(lambda: new.renewals, WAIT_S, "a renewal for the new worker")
-        assert leader.state.nodes["w1"].store_id == 102
-
-        # The old worker cannot take the name back.
-        restarted = make_worker(store_id=101, incarnation=2).attach(leader)
-        await eventually(lambda: restarted.error, WAIT_S, "the rejection")
-        assert type(restarted.error) is NameTaken
-        assert f"store {102:016x} (this is store {101:016x})" in restarted.error.message
-        await submit_task(leader, "b")
-        await eventually(lambda: new.started, WAIT_S, "assignment to the new worker")
-        assert new.error is None
-        assert restarted.started == {}
-        await new.detach()
-
-
-async def test_temporary_worker_cannot_reuse_names_and_leaves_no_record() -> None:
-    async with MemberCluster(1) as cluster:
-        leader = await cluster.leader()
-        permanent = make_worker(store_id=101).attach(leader)
-        permanent.send(AttachUp(leaving=True, stopped=True))
-        await eventually(lambda: permanent.error, WAIT_S, "the stream to close")
-
-        async def attach_and_stop(name: str) -> Exception | None:
-            worker = make_worker(store_id=102)
-            worker.hello = replace(worker.hello, name=name, temporary=True)
-            worker.attach(leader).send(AttachUp(leaving=True, stopped=True))
-            await eventually(lambda: worker.error, WAIT_S, "the stream to close")
-            return worker.error
-
-        assert type(await attach_and_stop("n1")) is NameTaken
-        assert type(await attach_and_stop("w1")) is NameTaken
-        assert type(await attach_and_stop("w2")) is IncarnationLost
-        assert {name: node.store_id for name, node in leader.state.nodes.items()} == {"w1": 101}
-        assert leader.sessions.since_contact_ms("w2") is None
-
-
-async def test_worker_time_limit_is_updated_on_reattach() -> None:
-    async with MemberCluster(1) as cluster:
-        leader = await cluster.leader()
-        worker = make_worker(store_id=101)
-        for remaining_ms in (7_200_000, 3_600_000):
-            worker.hello = replace(worker.hello, remaining_ms=remaining_ms)
-            worker.auto_heartbeat = False
-            worker.renewals.clear()
-            worker.attach(leader)
-            await eventually(lambda: worker.renewals, WAIT_S, "a renewal")
-            recorded_ms = leader.state.nodes["w1"].expires_at_ms - leader.state.cluster_time_ms
-            assert remaining_ms / 2 < recorded_ms <= remaining_ms
-            await worker.detach()
-
-
-async def test_leaving_worker_with_running_task_keeps_its_lease() -> None:
-    """The worker may not have killed the task yet."""
-    async with MemberCluster(1) as cluster:
-        leader = await cluster.leader()
-        worker = make_worker(store_id=101).attach(leader)
-        await eventually(lambda: "w1" in leader.state.nodes, WAIT_S, "registration")
-        await submit_task(leader, "a")
-        await eventually(lambda: worker.started, WAIT_S, "assignment")
-        worker.leave()
-        await worker.detach()
-        remaining_ms = leader.leadership.leases.ttl_ms("w1", incarnation=1)
-        assert remaining_ms is not None
-        assert remaining_ms > 0
-
-
-async def test_new_worker_can_reuse_name_only_after_lease_expires() -> None:
-    async with MemberCluster(1) as cluster:
-        leader = await cluster.leader()
-        old = make_worker(store_id=101).attach(leader)
-        await eventually(lambda: "w1" in leader.state.nodes, WAIT_S, "registration")
-        task_id = await submit_task(leader, "a")
-        await eventually(lambda: old.started, WAIT_S, "assignment")
-        (assignment,) = old.started.values()
-        await old.detach()
-        detached_ms = leader.cluster_clock.now_ms()
-
-        early = make_worker(store_id=102).attach(leader)
-        await eventually(lambda: early.error, WAIT_S, "the rejection")
-        assert type(early.error) is Unavailable, "the rejection must be retryable"
-
-        leader.clock.shift_ms += 2_000
-        leader.expire_lease("w1")
-        await eventually(
-            lambda: leader.state.nodes["w1"].health is Health.LOST, timeout_s=20, what="w1 to be lost"
-        )
-        new = make_worker(store_id=102).attach(leader)
-        await eventually(lambda: new.started, WAIT_S, "the task on the new worker")
-        lost_attempt, _ = leader.state.tasks[task_id].attempts
-        tolerance_ms = 1_000  # half of the clock shift
-        assert lost_attempt.finished_at_ms <= detached_ms + tolerance_ms, "should be the time of last contact"
-
-        # Both workers have the same incarnation number, but the old one and its attempt are fenced off.
-        stale = old.attach(leader)
-        await eventually(lambda: stale.error, WAIT_S, "the rejection")
-        assert type(stale.error) is NameTaken
-        new.finish(assignment, AttemptOutcome.SUCCEEDED, b"stale")
-        await eventually(lambda: assignment.token in new.recorded, WAIT_S, "the acknowledgement")
-        assert leader.state.tasks[task_id].state is TaskState.RUNNING
-        assert new.error is None
-        await new.detach()
-
-
-async def test_registration_race_for_one_name_has_one_winner() -> None:
-    async with MemberCluster(1) as cluster:
-        leader = await cluster.leader()
-        second = make_worker(store_id=102).attach(leader, hello_only=True)
-        await eventually(lambda: second.welcomed, WAIT_S, "the welcome")
-
-        # The first worker has sent its registration before, but it is applied only now.
-        first = make_worker(store_id=101)
-        await leader.node.propose([register_command(first.hello)], timeout=30)
-        await submit_task(leader, "a")
-        second.heartbeat(sequence=1)
-        await eventually(lambda: second.error or second.renewals, WAIT_S, "a response")
-        assert isinstance(second.error, Unavailable)
-
-        first.attach(leader)
-        await eventually(lambda: first.started, WAIT_S, "the task")
-        assert second.started == {}
-        await first.detach()
 
 
 async def test_long_attempt_survives_node_lease_expiry() -> None:
@@ -315,7 +164,7 @@ async def test_long_attempt_survives_node_lease_expiry() -> None:
         assert leader.state.tasks[short_id].state is TaskState.PENDING
         remaining_ms = leader.leadership.leases.attempt_ttl_ms(leader.state.tasks[long_id].attempts[-1])
         assert remaining_ms is not None
-        assert remaining_ms > 30_000
+        assert remaining_ms > 30_000  # most of its 60 s, even on a slow machine
 
         # With a renewal on its old stream, the node would continue the short attempt, which can start elsewhere.
         executor.heartbeat(sequence=3)
@@ -324,10 +173,10 @@ async def test_long_attempt_survives_node_lease_expiry() -> None:
         assert 3 not in executor.renewals
 
         # A new leader does not know when the lease began, and waits for its whole length.
-        leader.leadership.begin(leader.node.status().term)
+        leader.leadership.begin(leader.node.status().term)  # resets the leases, as after an election
         remaining_ms = leader.leadership.leases.attempt_ttl_ms(leader.state.tasks[long_id].attempts[-1])
         assert remaining_ms is not None
-        assert remaining_ms > 55_000
+        assert remaining_ms > 55_000  # the 60 s of the attempt, not the 50 s of the node
 
         # The node reconnects and finishes the long attempt.
         executor.attach(leader)
@@ -380,14 +229,18 @@ async def test_cancel_sends_stop_to_executor() -> None:
         await executor.detach()
 
 
-async def test_attach_is_rejected_for_wrong_store_or_on_follower() -> None:
+async def test_attach_is_rejected_for_wrong_store() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        follower = next(member for member in cluster.members if member is not leader)
         wrong_store = FakeExecutor("n1", store_id=77).attach(leader)
         await eventually(lambda: wrong_store.error, WAIT_S, "the rejection")
         assert isinstance(wrong_store.error, WrongIdentity)
 
+
+async def test_follower_rejects_attach() -> None:
+    async with MemberCluster(3) as cluster:
+        leader = await cluster.leader()
+        follower = next(member for member in cluster.members if member is not leader)
         misdirected = FakeExecutor("n1", store_id=1).attach(follower)
         await eventually(lambda: misdirected.error, WAIT_S, "the rejection")
         assert isinstance(misdirected.error, NoLeader)
@@ -396,14 +249,18 @@ async def test_attach_is_rejected_for_wrong_store_or_on_follower() -> None:
 async def test_planner_cools_down_after_fruitless_probes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    # Each task class that fits no node now costs 1 ms of cooldown, up to LEASE_CHECK_MS.
     monkeypatch.setattr(leadership, "PROBES_PER_COOLDOWN_MS", 1)
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         executor = FakeExecutor("n1", store_id=1).attach(leader)
         await eventually(lambda: "n1" in leader.state.nodes, WAIT_S, "registration")
+
+        # 100 task classes, each requiring a label that no node has.
         specs = [TaskSpec("noop", require=(("rack", str(number)),)) for number in range(100)]
         await leader.node.propose([submission(f"r{n}", spec) for n, spec in enumerate(specs)], timeout=30)
 
+        # Without a cooldown, each of these 30 entries would trigger a plan.
         loop = asyncio.get_running_loop()
         last_plan = leader.leadership.last_plan
         initial_count = last_plan.plan_count
@@ -412,8 +269,10 @@ async def test_planner_cools_down_after_fruitless_probes(
             await leader.node.propose([submission(f"more{number}", specs[0])], timeout=30)
         max_cooldown_s = leadership.LEASE_CHECK_MS / 1000
         elapsed_cooldowns = (loop.time() - start_s) / max_cooldown_s
+        # One plan per cooldown, plus one at either end of the interval.
         assert last_plan.plan_count - initial_count <= 2 + elapsed_cooldowns
 
+        # A runnable task is still assigned.
         await submit_task(leader, "a")
         await eventually(lambda: executor.started, WAIT_S, "assignment")
         await executor.detach()

@@ -1,4 +1,8 @@
-"""Tests for leases: they expire on the executor first, and a new leader restarts them in full."""
+"""Tests for leases: they expire on the executor first, and a new leader restarts them in full.
+
+When a lease expires, the leader calls ``revoke`` and proposes ``NodeLost``. Once that is applied, it calls
+``remove``, or ``mark_unreachable`` if some attempts survive on their own, longer leases.
+"""
 
 import pytest
 from hypothesis import given
@@ -14,11 +18,12 @@ N2 = ("n2", 1)
 
 
 def test_leader_lease_includes_drift_and_margin() -> None:
-    drift_ms = POLICY.lease_ms // 100
+    drift_ms = POLICY.lease_ms * POLICY.drift_permille // 1000
     assert POLICY.leader_lease_ms == POLICY.lease_ms + drift_ms + POLICY.margin_ms
 
 
 def test_drift_is_rounded_up() -> None:
+    # The exact drift is 6.001 ms.
     assert LeasePolicy(lease_ms=6_001, drift_permille=1, margin_ms=0).leader_lease_ms == 6_001 + 7
 
 
@@ -76,7 +81,7 @@ def test_revoked_incarnation_is_never_renewed() -> None:
     table = LeaseTable(POLICY, [N1], now_ms=0)
     table.revoke(N1)
     assert not table.renew(N1, received_ms=1)
-    table.grant(N1, now_ms=1)
+    table.grant(N1, now_ms=1)  # has no effect either
     assert table.deadline_ms(N1) == POLICY.leader_lease_ms
 
     restarted = ("n1", 2)
@@ -103,6 +108,7 @@ def test_name_and_incarnation_are_reusable_after_removal() -> None:
     ],
 )
 def test_attempt_lease_is_clamped_tenth_of_run_time(run_ms: int, lease_ms: int) -> None:
+    """The minimum is the node lease, and the maximum is ten minutes."""
     assert POLICY.attempt_lease_ms(run_ms) == lease_ms
 
 
@@ -123,11 +129,13 @@ def test_attempt_lease_outlives_node_lease() -> None:
     )
     first_deadline_ms = 1_000 + POLICY.with_margin_ms(10_000)
 
+    # The node lease expires first.
     now_ms = 1_000 + POLICY.leader_lease_ms + 1
     assert table.expired(now_ms) == (N1,)
     assert table.leased(N1, now_ms) == {first, second}
 
-    table.revoke(N1, (first, second))
+    # From then on, the node's deadline is that of its earliest attempt lease.
+    table.revoke(N1, survivors=(first, second))
     assert not table.renew(N1, now_ms)
     table.mark_unreachable(N1)
     assert table.deadline_ms(N1) == table.attempt_deadline_ms(N1, first) == first_deadline_ms
@@ -140,7 +148,7 @@ def test_unreachable_node_is_renewed_after_reconnecting() -> None:
     table = LeaseTable(POLICY, [N1], now_ms=0)
     lease = AttemptLease(FencingToken(epoch=1, counter=1), lease_ms=100_000)
     table.renew(N1, received_ms=1_000, attempts=(lease,))
-    table.revoke(N1, (lease.token,))
+    table.revoke(N1, survivors=(lease.token,))
     table.mark_unreachable(N1)
 
     table.grant(N1, now_ms=8_000)
@@ -159,6 +167,7 @@ def test_node_without_lease_neither_renews_nor_expires() -> None:
 
 
 def test_lease_granted_after_expiry_check_expires() -> None:
+    """``expired`` caches the earliest deadline. An empty table must not cache "never"."""
     table = LeaseTable(POLICY, [], now_ms=0)
     assert table.expired(10**6) == ()
     table.grant(N1, now_ms=10**6)
@@ -169,6 +178,7 @@ def test_lease_granted_after_expiry_check_expires() -> None:
 def test_expiry_is_independent_of_check_frequency(
     heartbeats: list[tuple[tuple[str, int], int]],
 ) -> None:
+    """``expired`` caches the earliest deadline. Compare it with a table on which it is never called."""
     polled = LeaseTable(POLICY, [N1, N2], now_ms=0)
     reference = LeaseTable(POLICY, [N1, N2], now_ms=0)
     now_ms = 0

@@ -1,4 +1,8 @@
-"""Tests for the Raft event log and its messages."""
+"""Tests for the Raft event log and its messages.
+
+Events are numbered from 1, so ``after(0)`` returns all of them. ``since_us`` is 0 while the history is complete,
+and otherwise the time of the oldest retained event. A peer without a name is shown as its hexadecimal store id.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ def make_vote_request(*, sender: int, term: int, pre_vote: bool = False) -> Requ
 class Member:
     """The Raft core and event log of n1 in a three-node cluster. Writes are durable immediately."""
 
-    def __init__(self, term: int = 4) -> None:
+    def __init__(self, term: int) -> None:
         self.events = make_event_log()
         self.sent: list[Message] = []
         self._cursor = 0
@@ -67,7 +71,7 @@ class Member:
         return self.new_events()
 
     def tick_until(self, condition: Callable[[], bool]) -> list[str]:
-        """Tick until the condition holds."""
+        """Tick until the condition holds, and return the resulting event descriptions."""
         while not condition():
             self.raw.tick()
             self._process_ready()
@@ -93,7 +97,7 @@ def test_every_event_kind_has_message_template() -> None:
 
 
 def test_granted_and_denied_votes_are_recorded() -> None:
-    member = Member()
+    member = Member(term=4)
     assert member.new_events() == ["n1 starts in term 4"]
     assert member.step(make_vote_request(sender=3, term=5, pre_vote=True)) == [
         "n1 grants n3 a pre-vote for term 5"
@@ -105,7 +109,7 @@ def test_granted_and_denied_votes_are_recorded() -> None:
 
 
 def test_election_and_step_down_are_recorded() -> None:
-    member = Member()
+    member = Member(term=4)
     member.step(make_append(sender=2, term=4))
     events = member.tick_until(lambda: bool(member.sent) and isinstance(member.sent[-1], RequestVote))
     assert events == ["n1 loses contact with leader n2", "n1 requests pre-votes for term 5"]
@@ -123,12 +127,12 @@ def test_election_and_step_down_are_recorded() -> None:
 
 
 def test_consecutive_pre_vote_events_are_deduplicated() -> None:
-    member = Member()
+    member = Member(term=4)
 
     def count_requests() -> int:
         return sum(isinstance(message, RequestVote) for message in member.sent)
 
-    events = member.tick_until(lambda: count_requests() >= 20)
+    events = member.tick_until(lambda: count_requests() >= 20)  # ten rounds to two peers
     assert events == ["n1 starts in term 4", "n1 requests pre-votes for term 5"]
 
     # After an unrelated event, the next pre-vote is recorded again.
@@ -139,9 +143,10 @@ def test_consecutive_pre_vote_events_are_deduplicated() -> None:
 
 
 def test_commits_from_past_terms_are_not_recorded() -> None:
+    """A restarted node merely replays those entries."""
     member = Member(term=4)
     for term in (1, 2, 4, 5):
-        member.events.on_new_term(term, 10 * term)
+        member.events.on_new_term(term, index=10 * term)
     assert member.new_events() == [
         "n1 starts in term 4",
         "n1 has committed entry 40, the first of term 4",
@@ -150,6 +155,7 @@ def test_commits_from_past_terms_are_not_recorded() -> None:
 
 
 def test_partition_events_name_peers_and_direction() -> None:
+    """Each call passes all currently blocked links as (sender, receiver). Only the changes are recorded."""
     events = make_event_log()
     events.on_partitions("n1", ())
     events.on_partitions(
@@ -190,6 +196,8 @@ def test_membership_changes_are_recorded() -> None:
         last_index=7,
         commit=7,
     )
+
+    # Store 7 replaces n3: it joins as a learner, and is promoted through a joint configuration.
     events.on_transition(make_transition(configuration=Configuration(voters=(1, 2, 3))))
     events.on_transition(make_transition(configuration=Configuration(voters=(1, 2, 3), learners=(7,))))
     events.on_transition(
@@ -207,7 +215,7 @@ def test_oldest_events_are_evicted() -> None:
     events = make_event_log(max_events=2)
     assert events.since_us == 0
     for term in (1, 2):
-        events.on_new_term(term, term)
+        events.on_new_term(term, index=term)
     assert events.since_us == 0, "nothing is lost yet"
 
     events.on_new_term(term=3, index=3)

@@ -1,4 +1,11 @@
-"""Tests for garbage collection of unreferenced blobs and repair of corrupt replicas."""
+"""Tests for garbage collection of unreferenced blobs and repair of corrupt replicas.
+
+Small and medium blobs are stored in pack files, and deleted after ``grace_s``. A large blob has its own file, which
+is deleted after ``idle_ms`` without use, or half of that if the blob has no record. Both are 0 by default.
+
+``cluster.directory`` holds the replicated records of where blobs should be, while ``network.locations`` returns the
+nodes that really have a replica. ``store_replica`` writes a replica without recording it.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +24,7 @@ from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, open
 
 NAMES = ("n1", "n2")
 LARGE = b"some bytes" + bytes(PACKED_BLOB_BYTES)
-MEDIUM = LARGE[:PACKED_BLOB_BYTES]
+MEDIUM = LARGE[:PACKED_BLOB_BYTES]  # the largest blob that is packed
 INTERVAL_MS = round(INTERVAL_S * 1000)
 
 any_size = pytest.mark.parametrize("data", [b"some bytes", MEDIUM, LARGE], ids=["small", "medium", "large"])
@@ -46,6 +53,7 @@ class GcCluster:
         }
 
     async def _barrier(self) -> None:
+        """Bring all members up to date. A collector awaits this between choosing replicas and deleting them."""
         await self.during_barrier()
         for member in self.members.values():
             member.state = self.directory.world.state
@@ -60,9 +68,10 @@ class GcCluster:
         """Advance cluster time until all blobs count as unused."""
         world = self.directory.world
         world.now_ms += world.state.settings.blob_retention_ms
-        world.submit()
+        world.submit()  # any entry carries the new time into the state
 
     async def run_gc(self, name: str, passes: int = 2) -> None:
+        """Scrub, delete and restore the replicas of one node."""
         for _ in range(passes):
             await self._collectors[name].collect()
             await self._collectors[name].delete_files()
@@ -93,6 +102,7 @@ async def test_unrecorded_replica_is_deleted(tmp_path: Path, data: bytes) -> Non
     cluster = GcCluster(tmp_path)
     await cluster.put(data)
     cluster.directory.set_locations(compute_ref(data), "n2", "n3")
+    # n3 must be a voter, or the blob would be under-replicated and the extra replica kept for repair.
     cluster.directory.set_voters("n1", "n2", "n3")
     await cluster.run_gc("n1")
     assert cluster.network.locations(data) == {"n2"}
@@ -109,15 +119,20 @@ async def test_new_replica_is_kept_during_grace_period(tmp_path: Path, data: byt
 @any_size
 async def test_store_and_renew_restart_grace_period(tmp_path: Path, data: bytes) -> None:
     cluster = GcCluster(tmp_path, idle_ms=2)
-    for action in ("store", "store", "renew", "renew"):
-        local = cluster.network.nodes["n2"]
-        if action == "store":
-            await store_replica(local, data)
-        else:
-            await local.renew([compute_ref(data)])
+    local = cluster.network.nodes["n2"]
+
+    async def assert_survives_one_pass() -> None:
         await cluster.run_gc("n2", passes=1)
         assert cluster.network.locations(data) == {"n2"}
-        cluster.now_ms += 1
+        cluster.now_ms += 1  # half of idle_ms: the next pass deletes the replica unless it is touched
+
+    for _ in range(2):
+        await store_replica(local, data)
+        await assert_survives_one_pass()
+    for _ in range(2):
+        await local.renew([compute_ref(data)])
+        await assert_survives_one_pass()
+
     await cluster.run_gc("n2")
     assert not cluster.network.locations(data)
 
@@ -127,6 +142,7 @@ async def test_scrubbing_does_not_reset_idle_time(tmp_path: Path) -> None:
     cluster = GcCluster(tmp_path, idle_ms=IDLE_MS)
     await store_replica(cluster.network.nodes["n2"], LARGE)
     cluster.directory.set_locations(compute_ref(LARGE), "n1", "n3")
+    # n3 must be a voter, or the blob would be under-replicated and the extra replica kept for repair.
     cluster.directory.set_voters("n1", "n2", "n3")
     for _ in range(IDLE_MS // INTERVAL_MS + 1):
         assert cluster.network.locations(LARGE) == {"n2"}
@@ -164,7 +180,7 @@ async def test_corrupt_and_missing_files_are_restored(tmp_path: Path) -> None:
     cluster = GcCluster(tmp_path)
     digest = compute_ref(LARGE).digest
     await cluster.put(LARGE)
-    (tmp_path / "n2" / "pinned" / digest).write_bytes(b"same" + LARGE[4:])
+    (tmp_path / "n2" / "pinned" / digest).write_bytes(b"same" + LARGE[4:])  # same size, one wrong byte
     await cluster.run_gc("n2", passes=1)
 
     cluster.network.nodes["n1"].disk.delete(digest)
@@ -207,12 +223,14 @@ async def test_unrecoverable_replica_is_unlisted_without_blocking_repairs(
         cluster.network.corrupt("n1", blob)
     cluster.network.corrupt("n2", data)
 
+    # n1 cannot refetch ``data`` and unlists its replica. The corrupt one on n2 is still listed.
     await cluster.run_gc("n1", passes=1)
     assert cluster.network.locations(recoverable) == {"n1", "n2"}
     assert blob_health(cluster.directory.world.state, now_ms=0) == BlobHealth(
         degraded_count=1, unreadable_count=0, lost_count=0
     )
 
+    # n2 unlists the last replica.
     await cluster.run_gc("n2", passes=1)
     assert blob_health(cluster.directory.world.state, now_ms=0) == BlobHealth(
         degraded_count=0, unreadable_count=0, lost_count=1
@@ -224,13 +242,16 @@ async def test_worker_evicts_idle_blobs_after_running_attempts_finish(tmp_path: 
     running = frozenset({FencingToken(epoch=1, counter=1)})
     local = open_local_blobs(tmp_path, clock_ms=lambda: now_ms)
     collector = WorkerGarbageCollector(local, lambda: running)
-    idle, used = (local.disk.put(data, pinned=False) for data in (LARGE, b"other"))
+    idle = local.disk.put(LARGE, pinned=False)
+    used = local.disk.put(b"other", pinned=False)
 
+    # Both blobs become idle, but the running attempt may still hold their paths.
     now_ms += IDLE_MS
     for _ in range(3):
         await collector.collect()
     assert local.stat(idle.digest) is not None
 
+    # That attempt finishes, and the next one uses only one of the blobs.
     running = frozenset({FencingToken(epoch=1, counter=2)})
     await local.path(used.digest)
     await collector.collect()

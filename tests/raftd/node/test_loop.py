@@ -1,11 +1,14 @@
-"""Tests for races within one main loop iteration: step-downs, stalls, shutdown and cancellation."""
+"""How the main loop handles requests during step-downs, shutdown, cancellation and overload.
+
+`MemberCluster(3)` runs members n1 to n3, with store ids 1 to 3, on an in-memory network and disks. Election
+timeouts, transfers and leases never expire on their own: `cluster.leader()` holds an election if needed.
+`make_register` registers a node that can run the submitted tasks.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Sequence
-from typing import Any
 
 import pytest
 
@@ -18,18 +21,17 @@ from raftd.errors import (
     TooManyUncommitted,
     Unavailable,
 )
-from raftd.node.role import STALL_MS
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.types import LostEntries
 from raftd.scheduler.state.commands import Cancel, NodeLost
-from raftd.scheduler.state.model import Health
-from raftd.scheduler.state.replies import Accepted, Effect, Rejection
+from raftd.scheduler.state.replies import Accepted, Rejection
 from tests.raftd.node.cluster import Member, MemberCluster
 from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.node.proposals import make_register, make_submit, submit
 from tests.support.waiting import eventually
 
 WAIT_S = 10
+INTERNAL_COMMAND = NodeLost("nobody", incarnation=1)  # changes nothing, since no such node exists
 
 
 def make_higher_term_message(member: Member) -> AppendEntriesReply:
@@ -65,53 +67,6 @@ async def test_proposal_racing_with_step_down_is_not_appended() -> None:
         assert leader.node.status().last_index == last_index
 
 
-async def test_stall_within_iteration_does_not_expire_leases() -> None:
-    """The process may be paused between reading the clock and checking the leases."""
-    async with MemberCluster(1) as cluster:
-        leader = await cluster.leader()
-        leader.set_lease(30_000)
-        executor = FakeExecutor("n1", store_id=1)
-        executor.auto_heartbeat = True
-        executor.attach(leader)
-        await eventually(lambda: executor.renewals, WAIT_S, "a renewal")
-
-        def stall(_index: int, _effects: Sequence[Effect]) -> None:
-            leader.clock.shift_ms += 60_000
-
-        leader.applier.on_effects(stall)
-        assert isinstance(await submit(leader, "a"), Accepted)
-        renewal_count = len(executor.renewals)
-        await eventually(lambda: len(executor.renewals) > renewal_count, WAIT_S, "another renewal")
-        assert leader.state.nodes["n1"].health is Health.UP
-        await executor.detach()
-
-
-async def test_paused_leader_steps_down_without_expiring_leases() -> None:
-    async with MemberCluster(3) as cluster:
-        old_leader = await cluster.leader()
-        old_leader.set_lease(30_000)
-        executor = FakeExecutor("w1", store_id=101)
-        executor.auto_heartbeat = True
-        executor.attach(old_leader)
-        await eventually(lambda: executor.renewals, WAIT_S, "a renewal")
-
-        # Simulate a paused process: it is partitioned, and its clock jumps.
-        cluster.network.isolate(old_leader.store_id)
-        new_leader = await cluster.leader(exclude=old_leader.store_id)
-        last_index = old_leader.node.status().last_index
-        old_leader.clock.shift_ms += 60_000
-        cluster.network.heal()
-
-        await eventually(lambda: not old_leader.node.is_leader, WAIT_S, "the old leader to step down")
-        await eventually(
-            lambda: old_leader.node.leader == new_leader.store_id, WAIT_S, "the old leader to follow"
-        )
-        assert old_leader.node.status().last_index >= last_index
-        await cluster.converge()
-        assert new_leader.state.nodes["w1"].health is Health.UP
-        await executor.detach()
-
-
 async def test_shutdown_fails_requests_waiting_for_quorum() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
@@ -125,6 +80,7 @@ async def test_shutdown_fails_requests_waiting_for_quorum() -> None:
         stopping = asyncio.create_task(leader.stop())
         write, read = await asyncio.wait_for(asyncio.gather(*requests, return_exceptions=True), timeout=30)
         await stopping
+        # The write is in the log, so a later leader might still commit it.
         assert isinstance(write, OutcomeUnknown)
         assert isinstance(read, ShuttingDown)
         with pytest.raises(ShuttingDown):
@@ -185,37 +141,6 @@ async def test_read_after_restart_waits_for_log_replay() -> None:
             assert reply.first_task_id in restarted.state.tasks
 
 
-async def test_slow_applies_yield_to_event_loop() -> None:
-    """A small entry can contain an array of 10,000 tasks. Applying twenty of them must not cause an election."""
-    async with MemberCluster(1) as cluster:
-        leader = await cluster.leader()
-        await leader.node.propose([make_register()], timeout=10)
-        for number in range(10):
-            await submit(leader, f"r{number}")
-        await leader.stop()
-
-        restarted = cluster.start(1)
-        iteration = 0
-        apply_iterations: list[int] = []
-
-        def apply_slowly(_index: int, _effects: Sequence[Effect]) -> None:
-            restarted.clock.shift_ms += 100
-            apply_iterations.append(iteration)
-
-        async def count_iterations() -> None:
-            nonlocal iteration
-            while True:
-                iteration += 1
-                await asyncio.sleep(0)
-
-        restarted.applier.on_effects(apply_slowly)
-        counter = asyncio.create_task(count_iterations())
-        await eventually(lambda: restarted.node.is_leader, timeout_s=20, what="reelection")
-        counter.cancel()
-        assert len(apply_iterations) >= 11  # the registration and ten submissions
-        assert len(set(apply_iterations)) == len(apply_iterations)
-
-
 async def test_rejected_plan_is_not_retried_immediately() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
@@ -224,6 +149,7 @@ async def test_rejected_plan_is_not_retried_immediately() -> None:
         assert isinstance(await submit(leader, "a"), Accepted)
         await eventually(lambda: executor.started, WAIT_S, "the assignment")
 
+        # Take any plan that is due, and report it as failed. Replanning now would spin while the cause persists.
         leader.leadership.plan(leader.clock.monotonic_ms())
         leader.leadership.on_settled((), Unavailable("rejected"))
         assert not leader.leadership.plan(leader.clock.monotonic_ms())
@@ -241,38 +167,11 @@ async def test_internal_command_overtakes_queued_submissions() -> None:
             flood.append(asyncio.create_task(leader.node.propose(commands, timeout=120)))
         await asyncio.sleep(0)  # now all these calls are in the queue
 
-        await leader.node.propose([NodeLost("nobody", incarnation=1)], timeout=60)
+        await leader.node.propose([INTERNAL_COMMAND], timeout=60)
         completed = sum(call.done() for call in flood)
         assert completed < len(flood) // 2, f"{completed} of {len(flood)} submissions completed first"
         await asyncio.gather(*flood)
         assert leader.node.status().term == term, "no election"
-
-
-async def test_busy_loop_is_not_mistaken_for_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The disk has finished the write, but the event loop was busy and has not processed the notification yet."""
-    async with MemberCluster(3) as cluster:
-        leader = await cluster.leader()
-        leader.disk_failover.detects_stalls = True
-        original_durable = leader.node.loop.durable
-        original_submit = leader.storage.submit
-        written = threading.Event()
-
-        def durable(number: int) -> None:
-            original_durable(number)
-            written.set()
-
-        def block_until_written(*args: Any, **kwargs: Any) -> None:
-            written.clear()
-            original_submit(*args, **kwargs)
-            leader.node.loop.wake()  # begin the next iteration before the disk has finished
-            assert written.wait(20), "the disk is slow"
-            leader.clock.shift_ms += 2 * STALL_MS
-
-        monkeypatch.setattr(leader.node.loop, "durable", durable)
-        monkeypatch.setattr(leader.storage, "submit", block_until_written)
-        await leader.node.propose([make_submit("x")], timeout=60)
-        assert not leader.raw.status().transfer_target
-        assert leader.node.is_leader
 
 
 async def test_uncommitted_quota_reserves_space_for_internal_commands() -> None:
@@ -280,13 +179,15 @@ async def test_uncommitted_quota_reserves_space_for_internal_commands() -> None:
         leader = await cluster.leader()
         quota = leader.raw.state.quota
         client_limit = quota.limit_bytes * 3 // 4
+        # Pretend that the uncommitted entries exceed the clients' share, but not the whole quota.
         used = quota.limit_bytes * 4 // 5
         quota.bytes += used
         with pytest.raises(TooManyUncommitted, match=str(client_limit)) as exc_info:
             await leader.node.propose([make_submit("one")], timeout=10)
         assert exc_info.value.retryable
 
-        (reply,) = await leader.node.propose([NodeLost("nobody", incarnation=1)], timeout=10)
+        (reply,) = await leader.node.propose([INTERNAL_COMMAND], timeout=10)
+        # The state machine replied, so the command was committed.
         assert isinstance(reply, Rejection)
         quota.bytes -= used
         await leader.node.propose([make_submit("one")], timeout=10)
@@ -319,59 +220,8 @@ async def test_node_with_lost_entries_notifies_leader_and_halts() -> None:
             ]
         )
         await eventually(lambda: victim.fatal_errors, WAIT_S, "a fatal error")
+        # Pop the error, or the cluster would fail the test when it stops.
         assert isinstance(victim.fatal_errors.pop(), LostEntries)
         [reply] = [message for message in sent if isinstance(message, AppendEntriesReply)]
         assert reply.receiver == 2
         assert reply.lost_entries
-
-
-async def test_leader_sends_heartbeats_immediately_after_stall(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The stall does not count as time. But the followers have heard nothing meanwhile, and may soon campaign."""
-    async with MemberCluster(3, tick_ms=100) as cluster:
-        leader = await cluster.leader()
-        sent: list[Message] = []
-        send = cluster.network.send
-
-        def record(messages: Sequence[Message]) -> None:
-            sent.extend(messages)
-            send(messages)
-
-        leader.raw.state.heartbeat_elapsed = -1_000  # no heartbeat is due for a long time
-        leader.clock.shift_ms += 10_000
-        monkeypatch.setattr(cluster.network, "send", record)
-        leader.node.loop.wake()
-        await asyncio.sleep(0)
-        await asyncio.sleep(0)
-        heartbeats = [message for message in sent if isinstance(message, AppendEntries) and message.heartbeat]
-        assert {message.receiver for message in heartbeats} == {1, 2, 3} - {leader.store_id}
-
-
-async def test_ticks_slept_before_heartbeat_do_not_advance_election_timer() -> None:
-    """Counting them after the heartbeat would make the follower campaign too early."""
-    tick_ms = 1_000_000  # no tick passes unless the test moves the clock
-    async with MemberCluster(3, tick_ms=tick_ms) as cluster:
-        leader = await cluster.leader()
-        follower = next(member for member in cluster.members if member is not leader)
-        await leader.node.propose([make_register(), make_submit("a")], timeout=10)
-        status = leader.node.status()
-        await eventually(lambda: follower.node.status().last_index >= status.last_index, WAIT_S, "the entry")
-
-        slept_ticks = follower.raw.quiet_ticks()
-        assert slept_ticks > 0
-        follower.clock.shift_ms += slept_ticks * tick_ms
-        # Deliver directly: any later message or wakeup would hide a miscounted sleep.
-        term = status.term
-        receiver = follower.raw.state.id
-        heartbeat = AppendEntries(
-            sender=status.id,
-            receiver=receiver,
-            term=term,
-            prev_log_index=status.last_index,
-            prev_log_term=term,
-            entries=(),
-            leader_commit=0,
-            heartbeat=True,
-        )
-        follower.node.loop.deliver([heartbeat])
-        await asyncio.sleep(0)
-        assert follower.raw.state.election_elapsed == 0

@@ -1,4 +1,12 @@
-"""Tests for connecting to members, and for detecting removal or a stale data directory."""
+"""Tests for connecting to members, and for detecting removal or a stale data directory.
+
+Node nX has store id X. A node learns of its removal from the log, or from peers that reject its messages.
+`wait_for_exit` waits until a majority of the remaining voters have rejected it. It then returns if the node applied
+its removal while running, and raises `StoreRemoved` if the removal predates startup or never reached its log.
+
+A node's incarnation increases with each start, so only a stale copy of its data directory can be behind the
+registered one.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +35,7 @@ from tests.support.waiting import eventually
 
 @pytest.fixture(autouse=True)
 def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten how long a rejected node waits for its removal entry before it trusts the rejection."""
     monkeypatch.setattr("raftd.node.membership_monitor.REJECTION_GRACE_S", 0.05)
 
 
@@ -58,7 +67,7 @@ class MonitorHarness:
         return len(self.connected_to) == count
 
     def apply_membership(self, *names: str, removed: frozenset[int] = frozenset()) -> None:
-        """Apply a membership change."""
+        """Apply log entry 1, which makes these nodes the voters and removes the store ids in `removed`."""
         stores = [int(name[1:]) for name in names]
         self.state.members = tuple(
             MemberRecord(name, store, f"h:{store}", MemberStatus.VOTER)
@@ -114,6 +123,7 @@ async def test_only_store_removed_rejection_signals_removal() -> None:
     await asyncio.sleep(0)
     assert not exit_task.done()
     harness.reject_from(2)
+    # The node never applied its removal, so the exit is not clean.
     with pytest.raises(StoreRemoved, match="n1, store 0000000000000001"):
         await asyncio.wait_for(exit_task, timeout=10)
 
@@ -182,6 +192,7 @@ async def test_removed_node_runs_until_majority_confirms() -> None:
     exit_task = asyncio.ensure_future(harness.monitor.wait_for_exit())
     for store in (2, 2, 9):
         harness.reject_from(store)
+        # Give the monitor time to wake up and, wrongly, finish.
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         assert not exit_task.done(), "repeated rejections and unknown nodes do not count"

@@ -1,26 +1,25 @@
-"""Tests for output that is retained until its client has read it (``TaskSpec.complete_output``)."""
+"""Tests for output that is retained until its client has read it (``TaskSpec.complete_output``).
 
-from collections.abc import Callable
+The client is connected inside `reading()`, reports how far it has read with `ack`, and announces its exit with
+`release`. Too much unread output blocks the program. If the client is gone, the output is truncated instead.
+`store.sync` moves finished output that no client awaits into batches, the unit of replication.
+"""
+
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
-from msgspec.structs import replace
 
-from raftd.base.reason_messages import describe_reason
-from raftd.errors import InvalidRequest, NotRunning
 from raftd.output import store as store_module
-from raftd.output.reader import OutputReader
 from raftd.output.store import AttemptOutput, OutputStore
-from raftd.scheduler.state.model import AttemptOutcome
-from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token
+from tests.raftd.output.reading import Stdout, read
 from tests.support.waiting import eventually
 
 WAIT_S = 30
-OUTPUT_LIMIT = 2048
-UNREAD_LIMIT = 20_000
-LINE = b"x" * 99 + b"\n"
+NEVER_S = 3600
+OUTPUT_LIMIT = 2048  # normal retention per stream: longer output keeps only its head and tail
+UNREAD_LIMIT = 20_000  # this many unacknowledged bytes block the program
+LINE = b"x" * 99 + b"\n"  # 100 bytes
 
 
 @dataclass
@@ -50,7 +49,7 @@ class FakeDisk:
         return sum(path.stat().st_size for path in self.directory.iterdir())
 
     def is_blocked(self, output: AttemptOutput) -> bool:
-        """Return whether the program is under backpressure. `wakeups` counts its releases."""
+        """Ask whether the program must pause, as its pipe reader does. If so, `wakeups` counts the later callback."""
         return output.pause_if_full(self._wake)
 
     def _wake(self) -> None:
@@ -60,24 +59,6 @@ class FakeDisk:
 @pytest.fixture
 def disk(tmp_path: Path) -> FakeDisk:
     return FakeDisk(tmp_path)
-
-
-class Stdout(NamedTuple):
-    data: bytes
-    missing_bytes: int
-
-
-def read(logs: OutputReader, offset: int = 0) -> Stdout:
-    """Read all available stdout from this offset."""
-    data = b""
-    missing = 0
-    while True:
-        start, chunk = logs.read("stdout", offset)
-        if start == offset and not chunk:
-            return Stdout(data, missing)
-        missing += start - offset
-        data += chunk
-        offset = start + len(chunk)
 
 
 def is_truncated(store: OutputStore, task_id: int) -> bool:
@@ -131,6 +112,7 @@ async def test_nearly_full_disk_applies_backpressure(disk: FakeDisk) -> None:
     store = disk.open_store()
     output = store.begin(task_id=1, attempt=1, complete=True)
     output.write("stdout", OUTPUT_LIMIT // 2 * b"x")
+    # On a nearly full disk, the buffer shrinks from UNREAD_LIMIT to OUTPUT_LIMIT.
     disk.free_bytes = 1000
     assert not disk.is_blocked(output), "a task needs a minimum buffer to make progress"
 
@@ -154,17 +136,20 @@ async def test_dropped_output_does_not_block_task(disk: FakeDisk) -> None:
 async def test_acknowledged_output_is_not_counted_after_restart(disk: FakeDisk) -> None:
     store = disk.open_store()
     output = store.begin(task_id=1, attempt=1, complete=True)
-    for number in range(10 * UNREAD_LIMIT // len(LINE)):
+    total_bytes = 10 * UNREAD_LIMIT  # would be dropped if all of it counted as unread
+    lag_bytes = 5_000
+    while output.length("stdout") < total_bytes:
         output.write("stdout", LINE)
-        ack(store, (number + 1) * len(LINE) - 5_000)
+        ack(store, stdout_bytes=output.length("stdout") - lag_bytes)
 
-    store = disk.open_store()
-    other = store.begin(task_id=2, attempt=1, complete=True)
+    restarted = disk.open_store()
+    # Finishing another attempt makes the store enforce its limits on unread output.
+    other = restarted.begin(task_id=2, attempt=1, complete=True)
     other.write("stdout", LINE)
     other.end()
-    data, missing = read(store.open(task_id=1, attempt=1), 10 * UNREAD_LIMIT - 5_000)
-    assert len(data) == 5_000
-    assert missing == 0
+
+    unread = read(restarted.open(task_id=1, attempt=1), offset=total_bytes - lag_bytes)
+    assert unread == Stdout(make_lines(lag_bytes), missing_bytes=0)
 
 
 async def test_absent_client_times_out(disk: FakeDisk) -> None:
@@ -212,6 +197,7 @@ async def test_released_output_is_retained_up_to_limit(disk: FakeDisk) -> None:
 async def test_connected_client_does_not_time_out(disk: FakeDisk) -> None:
     store = disk.open_store(client_timeout_s=0)
     output = store.begin(task_id=1, attempt=1, complete=True)
+    # This attempt has no reader, so it shows when the timeout has passed.
     other = store.begin(task_id=2, attempt=1, complete=True)
     output.write("stdout", make_lines(UNREAD_LIMIT))
     other.write("stdout", make_lines(UNREAD_LIMIT))
@@ -230,6 +216,7 @@ async def test_unread_output_survives_finish_and_restart(disk: FakeDisk) -> None
     await store.sync()
     assert not store.batches.newest_id, "unread output must not be replicated yet"
 
+    # Finishing another attempt triggers eviction, which must spare the unread output despite `max_bytes`.
     other = store.begin(task_id=2, attempt=1)
     other.write("stdout", LINE)
     other.end()
@@ -238,10 +225,11 @@ async def test_unread_output_survives_finish_and_restart(disk: FakeDisk) -> None
         assert read(instance.open(task_id=1, attempt=1)) == Stdout(100 * LINE, missing_bytes=0)
         assert instance.open(task_id=1, attempt=1).finished
 
+    # Once it is read, the output is truncated and batched like any other.
     ack(restarted, stdout_bytes=10_000)
     assert disk.used_bytes <= OUTPUT_LIMIT
     await restarted.sync()
-    assert restarted.batches.get((1, 1))
+    assert restarted.batches.get(output.key)
 
 
 async def test_finishing_attempt_releases_backpressure(disk: FakeDisk) -> None:
@@ -266,76 +254,15 @@ async def test_unread_output_of_finished_attempts_is_limited(
     with store.open(task_id=1, attempt=1).reading():
         for task_id in range(2, 8):
             run(task_id, UNREAD_LIMIT)
+        # Outputs without a reader may total 4 * UNREAD_LIMIT, so the oldest two of these six are truncated.
         assert [task_id for task_id in range(1, 8) if is_truncated(store, task_id)] == [2, 3]
 
+        # Their number is limited too: only tasks 7 and 8 stay buffered.
         monkeypatch.setattr(store_module, "MAX_UNREAD_OUTPUTS", 2)
-        run(8, 100)
+        run(task_id=8, size_bytes=100)
         await store.sync()
-        assert store.batches.newest_id
+        assert store.batches.newest_id, "truncated output should be batched"
         assert [task_id for task_id in (6, 7, 8) if is_truncated(store, task_id)] == [6]
-
-
-async def start_script(harness: ExecutorHarness, script: str, ready: Callable[[bytes], bool]) -> None:
-    """Run a shell script with complete output, and wait until its stdout satisfies `ready`."""
-    harness.leader.start(replace(make_assignment(1, "shell", "sh", "-c", script), complete_output=True))
-    await eventually(lambda: harness.find_running(token(1)), WAIT_S, "the task to run")
-    await eventually(lambda: ready(harness.output(1)), WAIT_S, "the program to write")
-
-
-async def consume(harness: ExecutorHarness, task_id: int) -> bytearray:
-    """Read an attempt's stdout as a client would, until the attempt finishes."""
-    logs = harness.executor.logs.open(task_id, attempt=1)
-    data = bytearray()
-    with logs.reading():
-        while True:
-            is_finished = logs.finished
-            unread = read(logs, offset=len(data))
-            data += unread.data
-            harness.executor.logs.ack(task_id, attempt=1, stdout_bytes=len(data), stderr_bytes=0)
-            if is_finished:
-                return data
-            await logs.changed()
-
-
-async def test_blocked_program_loses_no_output(tmp_path: Path) -> None:
-    async with ExecutorHarness(tmp_path, output_limit_bytes=50_000, unread_output_bytes=200_000) as harness:
-        written = tmp_path / "written"
-        script = f"head -c 4000000 /dev/zero; touch '{written}'; printf end"
-        await start_script(harness, script, lambda stdout: len(stdout) >= 200_000)
-        assert not written.exists(), "the program should block, since a pipe holds at most 1 MiB"
-        assert await consume(harness, task_id=1) == bytes(4_000_000) + b"end"
-        report = await harness.leader.wait_for_report(token(1))
-        assert report.outcome is AttemptOutcome.SUCCEEDED
-        assert len(harness.output(1)) <= 50_000
-
-        await harness.run(make_assignment(2, "shell", "echo", "next"))
-        assert harness.output(2) == b"next\n"
-
-
-async def test_signal_reaches_program_and_its_children(tmp_path: Path) -> None:
-    async with ExecutorHarness(tmp_path) as harness:
-        # The outer shell runs its trap only after the inner one exits, so both must receive the signal.
-        script = "trap 'echo interrupted; exit 7' INT; sh -c 'echo ready; exec sleep 600'"
-        await start_script(harness, script, lambda stdout: stdout == b"ready\n")
-
-        harness.executor.signal(1, "INT")
-        report = await harness.leader.wait_for_report(token(1))
-        assert report.outcome == AttemptOutcome.FAILED
-        assert describe_reason(report.reason) == "exit status 7"
-        assert harness.output(1) == b"ready\ninterrupted\n"
-
-        with pytest.raises(NotRunning, match="t1 is not running"):
-            harness.executor.signal(1, "INT")
-
-
-async def test_signal_rejects_unsupported_kind_or_signal(tmp_path: Path) -> None:
-    async with ExecutorHarness(tmp_path) as harness:
-        harness.leader.start(make_assignment(1, "sleep", "600"))
-        await eventually(lambda: harness.find_running(token(1)), WAIT_S, "the task to run")
-        with pytest.raises(InvalidRequest, match="kind is sleep"):
-            harness.executor.signal(1, "INT")
-        with pytest.raises(InvalidRequest, match="invalid signal 'KILL'"):
-            harness.executor.signal(1, "KILL")
 
 
 def begin_array_task(store: OutputStore, task_id: int, size: int, job_id: int = 1) -> AttemptOutput:
@@ -352,23 +279,21 @@ async def test_unread_finished_tasks_block_only_their_own_job(disk: FakeDisk) ->
     assert disk.is_blocked(blocked)
     assert not disk.is_blocked(begin_array_task(store, task_id=4, size=OUTPUT_LIMIT, job_id=2))
 
-    ack(store, UNREAD_LIMIT)
+    ack(store, stdout_bytes=UNREAD_LIMIT, task_id=1)
     await eventually(lambda: disk.wakeups, WAIT_S, "the task to be unblocked")
     assert not disk.is_blocked(blocked)
 
 
-@pytest.mark.parametrize("is_released", [False, True])
 async def test_absent_client_stalls_its_job_only_once(
-    disk: FakeDisk, monkeypatch: pytest.MonkeyPatch, is_released: bool
+    disk: FakeDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = disk.open_store(client_timeout_s=3600)
-    monkeypatch.setattr(store_module, "ARRAY_STALL_S", 3600 if is_released else 0.01)
+    store = disk.open_store(client_timeout_s=NEVER_S)
+    monkeypatch.setattr(store_module, "ARRAY_STALL_S", 0.01)
     first = begin_array_task(store, task_id=1, size=UNREAD_LIMIT)
-    if is_released:
-        store.release(task_id=1, attempt=1)
-    disk.is_blocked(first)  # starts the timeout
+    first.pause_if_full(lambda: None)  # the first pause starts the job's stall timeout
 
-    monkeypatch.setattr(store_module, "ARRAY_STALL_S", 3600)
+    # If the second task started a timeout of its own, it would stay blocked.
+    monkeypatch.setattr(store_module, "ARRAY_STALL_S", NEVER_S)
     second = begin_array_task(store, task_id=2, size=UNREAD_LIMIT)
     await eventually(
         lambda: not disk.is_blocked(first) and not disk.is_blocked(second),
@@ -378,20 +303,33 @@ async def test_absent_client_stalls_its_job_only_once(
     assert disk.used_bytes <= 2 * OUTPUT_LIMIT
 
 
+async def test_releasing_one_task_unblocks_its_whole_job(disk: FakeDisk) -> None:
+    store = disk.open_store()
+    first = begin_array_task(store, task_id=1, size=UNREAD_LIMIT)
+    store.release(task_id=1, attempt=1)
+    assert not disk.is_blocked(first)
+
+    second = begin_array_task(store, task_id=2, size=UNREAD_LIMIT)
+    assert not disk.is_blocked(second)
+    assert disk.used_bytes <= 2 * OUTPUT_LIMIT
+
+
 async def test_short_array_output_is_replicated_without_waiting_for_the_client(disk: FakeDisk) -> None:
     store = disk.open_store()
-    begin_array_task(store, task_id=1, size=10).end()
+    short = begin_array_task(store, task_id=1, size=10)
+    short.end()
     begin_array_task(store, task_id=2, size=2 * OUTPUT_LIMIT).end()
     await store.sync()
-    assert [output.key for output in store.batches.outputs()] == [(1, 1)]
+    assert [output.key for output in store.batches.outputs()] == [short.key]
 
 
 async def test_redirected_stream_is_not_buffered(disk: FakeDisk) -> None:
+    """The task writes stdout to a file, so the client reads only stderr."""
     store = disk.open_store()
     output = store.begin(task_id=1, attempt=1, complete=True, job_id=1, redirected={"stdout"})
     for _ in range(2):
         output.write("stdout", 1000 * LINE)
-        ack(store, stdout_bytes=0)
+        ack(store, stdout_bytes=0)  # an ack must not turn buffering on either
     assert disk.used_bytes <= OUTPUT_LIMIT
     assert not disk.is_blocked(output)
     output.write("stderr", 1000 * LINE)

@@ -1,4 +1,9 @@
-"""Tests for output replication: transfer, retention, and restarts of either node."""
+"""Tests for output replication: transfer, retention, and restarts of either node.
+
+The sender's `OutputStore` packs finished output into numbered batches, and a watermark records the last one that a
+peer has stored in its `ReplicaStore`. Opening a store again on the same directory simulates a restart. Output is
+keyed by (task id, attempt), and `read` returns (offset, data).
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -14,7 +19,7 @@ from raftd.output.store import OutputStore
 from tests.support.syncs import SyncRecorder
 
 PEER_ID = 0xB
-LIMIT = 2 * BATCH_BYTES
+LIMIT = 2 * BATCH_BYTES  # per stream; longer output is truncated in the middle
 
 
 def open_outputs(directory: Path) -> OutputStore:
@@ -74,9 +79,9 @@ async def test_output_is_replicated_once_in_large_batches(tmp_path: Path) -> Non
     replicas = open_replicas(tmp_path)
     for task_id in range(1, 301):
         write(outputs, task_id, b"%d\n" % task_id)
-    long_text = bytes(range(256)) * 8 * 4096  # long enough to be truncated
+    long_text = bytes(range(256)) * (4 * LIMIT // 256)  # long enough to be truncated
     write(outputs, task_id=301, text=long_text, stream="stderr")
-    outputs.begin(task_id=302, attempt=1).end()
+    outputs.begin(task_id=302, attempt=1).end()  # no output
 
     batches = await replicate(outputs, replicas)
     assert len(batches) == 2, "short outputs should share a batch with the head of the long one"
@@ -88,6 +93,7 @@ async def test_output_is_replicated_once_in_large_batches(tmp_path: Path) -> Non
         assert store.open(task_id=300, attempt=1).read("stdout", 0) == (0, b"300\n")
         assert read_stderr(store.open(task_id=301, attempt=1)) == original
 
+    # Nothing is sent again, even after the sender restarts.
     assert not await take_batches(open_outputs(tmp_path))
     assert Watermarks(outputs.directory).get(PEER_ID + 1) == 0, "a new peer must receive everything"
 
@@ -111,6 +117,7 @@ async def test_missing_batch_does_not_hide_the_others(tmp_path: Path) -> None:
     write(outputs, task_id=1, text=b"x" * LIMIT, stream="stderr")
     first, second = await take_batches(outputs)
     await replicas.store(first)
+    # A crash tore the write of the second batch. Batch files are named after their ids.
     (tmp_path / "replicas" / "2").write_bytes(second[:-1])
     after_restart = open_replicas(tmp_path)
     for store in (replicas, after_restart):
@@ -185,6 +192,7 @@ async def test_evicted_and_corrupt_batches_are_skipped(tmp_path: Path) -> None:
         write(outputs, task_id, b"text")
         await outputs.sync()
         batch_ids.append(outputs.batches.newest_id)
+    # The first batch was evicted; corrupt the second.
     (remaining,) = tmp_path.iterdir()
     remaining.write_bytes(b"corrupt")
     assert list(map(outputs.batches.read, batch_ids)) == [b"", b""]
@@ -193,6 +201,7 @@ async def test_evicted_and_corrupt_batches_are_skipped(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "batch",
     [
+        # A batch is a JSON line that lists [task, attempt, stream, offset, size], followed by the data.
         pytest.param(b"", id="empty"),
         pytest.param(b"[]", id="unterminated header"),
         pytest.param(b"{}\n", id="header is not a list"),
@@ -210,23 +219,37 @@ async def test_corrupt_batch_is_rejected(tmp_path: Path, batch: bytes) -> None:
 
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_handoff_never_evicts_other_output(tmp_path: Path, restarts: bool) -> None:
+    """A handoff is output from a node that is leaving. It may be older than every other replica."""
     outputs = open_outputs(tmp_path)
     replicas = open_replicas(tmp_path, max_attempts=2)
-    for task_id, is_handoff, expected in (
-        (8, False, {8}),
-        (2, True, {2, 8}),  # a handoff uses free capacity
-        (1, True, {2, 8}),  # but is dropped if the store is full
-        (9, False, {8, 9}),  # and is evicted first
-    ):
-        write(outputs, task_id, b"line\n" * (BATCH_BYTES // 4))
+
+    async def send(*, task_id: int, is_handoff: bool) -> None:
+        nonlocal replicas
+        write(outputs, task_id, b"line\n" * (BATCH_BYTES // 4))  # spans two batches
         for batch in await take_batches(outputs):
             await replicas.store(batch, is_handoff=is_handoff)
         if restarts:
             replicas = open_replicas(tmp_path, max_attempts=2)
-        assert {output.key[0] for output in replicas.outputs()} == expected
+
+    def stored_tasks() -> set[int]:
+        keys = [output.key for output in replicas.outputs()]
+        return {task_id for task_id, _attempt in keys}
+
+    await send(task_id=8, is_handoff=False)
+    assert stored_tasks() == {8}
+
+    await send(task_id=2, is_handoff=True)  # uses the free capacity
+    assert stored_tasks() == {2, 8}
+
+    await send(task_id=1, is_handoff=True)  # is dropped, because the store is full
+    assert stored_tasks() == {2, 8}
+
+    await send(task_id=9, is_handoff=False)  # evicts the handoff, although task 8 arrived earlier
+    assert stored_tasks() == {8, 9}
 
 
 async def test_new_output_is_replicated_after_all_batches_were_deleted(tmp_path: Path) -> None:
+    """A restart with no batch files must not reuse a batch id, which the peer's watermark would hide."""
     for task_id in (1, 2):
         outputs = open_outputs(tmp_path)
         write(outputs, task_id, b"text")
@@ -237,6 +260,7 @@ async def test_new_output_is_replicated_after_all_batches_were_deleted(tmp_path:
 @pytest.mark.parametrize("sizes", [(10, BATCH_BYTES + 10), (BATCH_BYTES + 10, 10)])
 async def test_longer_replica_wins_in_either_order(tmp_path: Path, sizes: tuple[int, int]) -> None:
     replicas = open_replicas(tmp_path)
+    # Two senders have different amounts of the same output.
     for size in sizes:
         outputs = open_outputs(tmp_path / str(size))
         write(outputs, task_id=1, text=b"x" * size, stream="stderr")

@@ -1,7 +1,14 @@
-"""Tests for stored task output: its head, its tail and the gap between them."""
+"""Tests for stored task output: its head, its tail and the gap between them.
+
+A stream keeps at most `LIMIT` bytes, in segment files named after task and attempt (`t1.1.stdout`). `reader.read`
+returns (offset, data), with a later offset than requested if it skipped a gap. Opening a store again on the same
+directory simulates a restart.
+"""
 
 import resource
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -26,7 +33,7 @@ def open_store(
 
 
 def read_chunks(reader: OutputReader, stream: str = "stdout", read_size: int = 100) -> dict[int, bytes]:
-    """Return a stream's stored chunks by offset."""
+    """Return a stream's contiguous runs by offset: one if it is complete, more if it has gaps."""
     chunks: dict[int, bytes] = {}
     chunk_start = offset = 0
     while True:
@@ -62,6 +69,7 @@ def test_long_output_keeps_head_and_tail(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     output = store.begin(task_id=1, attempt=1)
     text = b"".join(b"line %d\n" % number for number in range(5000)) + b"FATAL: no column price\n"
+    # Write in pieces that do not align with lines.
     for start in range(0, len(text), 777):
         output.write("stderr", text[start : start + 777])
     output.end()
@@ -74,6 +82,7 @@ def test_long_output_keeps_head_and_tail(tmp_path: Path) -> None:
         assert tail == text[tail_offset:]
         assert head.endswith(b"\n")
         assert text[tail_offset - 1 : tail_offset] == b"\n", "truncation must happen at a line boundary"
+        # Both ends get a substantial share of the limit.
         assert min(len(head), len(tail)) > LIMIT // 5
     assert sum(file_sizes(tmp_path).values()) <= LIMIT
 
@@ -86,8 +95,9 @@ def test_long_output_keeps_head_and_tail(tmp_path: Path) -> None:
 )
 def test_reads_match_written_data_at_every_offset(parts: list[bytes], data: st.DataObject) -> None:
     with tempfile.TemporaryDirectory() as directory:
-        output = open_store(Path(directory)).begin(task_id=1, attempt=1)
-        reader = output._store.open(task_id=1, attempt=1)
+        store = open_store(Path(directory))
+        output = store.begin(task_id=1, attempt=1)
+        reader = store.open(task_id=1, attempt=1)
         text = b""
         offset = 0
         for part in parts:
@@ -106,24 +116,31 @@ def test_reads_match_written_data_at_every_offset(parts: list[bytes], data: st.D
         if text:
             assert text.startswith(chunks[0])
             assert text.endswith(chunks[max(chunks)])
-        assert len(chunks) <= 2
+        assert len(chunks) <= 2  # the head and the tail
+        # Truncation deletes whole segment files, so it can begin somewhat below the limit.
         if len(text) <= LIMIT * 3 // 4:
             assert chunks == ({0: text} if text else {})
 
 
 async def test_read_without_follow_terminates_while_task_writes(tmp_path: Path) -> None:
-    async def read() -> bytes:
-        received = b""
-        async for response in read_local(store.open, logs_request("t1", attempt=1)):
-            received += b"".join(chunk.data for update in response.updates for chunk in update.chunks)
-            output.write("stdout", b"more\n")
-            output.write("stderr", b"more\n")
-        return received
-
     store = open_store(tmp_path)
     output = store.begin(task_id=1, attempt=1)
     output.write("stdout", b"one\n")
-    assert await read() == b"one\n"
+
+    received = b""
+    async for response in read_local(store.open, logs_request("t1", attempt=1)):
+        for update in response.updates:
+            received += b"".join(chunk.data for chunk in update.chunks)
+        # The task stays ahead of the reader, so a read that chased the end would never finish.
+        output.write("stdout", b"more\n")
+        output.write("stderr", b"more\n")
+    assert received == b"one\n"
+    output.end()
+
+
+def finish_with_output(store: OutputStore, *, task_id: int) -> None:
+    output = store.begin(task_id, attempt=1)
+    output.write("stdout", b"x" * 5000)  # spans several segment files
     output.end()
 
 
@@ -132,24 +149,29 @@ def test_eviction_removes_oldest_finished_output(tmp_path: Path) -> None:
     running = store.begin(task_id=9, attempt=1)
     running.write("stdout", b"still")
     for task_id in (1, 2, 3):
-        output = store.begin(task_id, attempt=1)
-        output.write("stdout", b"x" * 5000)
-        output.end()
-    reader = store.open(task_id=2, attempt=1)
+        finish_with_output(store, task_id=task_id)
+
     with pytest.raises(OutputLost):
         store.open(task_id=1, attempt=1)
     assert {name.split(".")[0] for name in file_sizes(tmp_path)} == {"t9", "t2", "t3"}
+    running.end()
 
-    for task_id in (4, 5, 6):  # attempts without output need no space, so no older output is removed
-        store.begin(task_id, attempt=1).end()
+
+def test_attempt_without_output_evicts_nothing(tmp_path: Path) -> None:
+    store = open_store(tmp_path, max_attempts=1)
+    finish_with_output(store, task_id=1)
+    store.begin(task_id=2, attempt=1).end()
+    assert store.open(task_id=1, attempt=1).read("stdout", offset=0, limit_bytes=1) == (0, b"x")
+
+
+def test_open_reader_does_not_prevent_eviction(tmp_path: Path) -> None:
+    store = open_store(tmp_path, max_attempts=1)
+    finish_with_output(store, task_id=1)
+    reader = store.open(task_id=1, attempt=1)
     assert reader.read("stdout", offset=0, limit_bytes=1) == (0, b"x")
 
-    # New output evicts t2, even though it has a reader.
-    output = store.begin(task_id=7, attempt=1)
-    output.write("stdout", b"x")
-    output.end()
+    finish_with_output(store, task_id=2)
     assert reader.read("stdout", offset=0) == (0, b"")
-    running.end()
 
 
 def test_total_output_is_limited_in_bytes(tmp_path: Path) -> None:
@@ -168,24 +190,27 @@ def test_unrelated_files_are_not_removed(tmp_path: Path) -> None:
     assert file_sizes(tmp_path) == {"foreign": 0}
 
 
+@contextmanager
+def full_disk(*, max_file_bytes: int) -> Iterator[None]:
+    """Make every write beyond this file size fail."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (max_file_bytes, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+
+
 def test_output_is_dropped_when_disk_is_full(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     store = open_store(tmp_path)
     output = store.begin(task_id=1, attempt=1)
-    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (5, limits[1]))  # simulates a full disk
-    try:
+    with full_disk(max_file_bytes=5):
         output.write("stdout", b"0123456789")
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    output.write("stdout", b"abc")  # the disk has space again
-
-    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
-    try:
+    output.write("stdout", b"abc")
+    with full_disk(max_file_bytes=0):
         for _ in range(3):
             output.write("stdout", b"lost")
         output.end()
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
 
     for reader in (store.open(task_id=1, attempt=1), open_store(tmp_path).open(task_id=1, attempt=1)):
         assert read_chunks(reader) == {0: b"01234", 10: b"abc"}

@@ -1,26 +1,29 @@
-"""Tests for durability: messages wait for the disk, and a completed write acknowledges only its own data."""
+"""Tests for durability: messages wait for the disk, and a completed write acknowledges only its own data.
 
-from typing import Any
+With `make_slow_peer` (node 1 of three voters) or `auto_persist = False`, writes queue in `peer.pending`. Each
+`persist` completes the oldest one, and releases the messages that waited for it into `peer.sent`.
+
+A `Peer` is one Raft core with a simulated disk. Its `step`, `tick`, `campaign` and `propose` return the messages it
+sent; calls on `peer.raw` send and write nothing until `process_ready`. A log is written as its entries' terms:
+`make_log(1, 1, 2)`, `peer.terms`. By default, a peer starts in its last entry's term.
+
+A `CoreCluster` connects peers, and delivers all messages after each of its `tick`, `propose` and `settle` calls.
+With empty logs, `elect` leaves the leader in term 1 with its no-op committed as entry 1. Heartbeats go out on every
+tick. The election timeout is 10 ticks for node 1, 11 for node 2, and so on.
+"""
 
 import pytest
 
-from raftd.raft.messages import AppendEntries, AppendEntriesReply, RequestVote, RequestVoteReply, TimeoutNow
+from raftd.raft.messages import AppendEntriesReply, RequestVote, RequestVoteReply
 from raftd.raft.types import NO_NODE, Configuration, HardState, InvariantViolation, Role
 from tests.raftd.raft.appends import make_append
+from tests.raftd.raft.builders import make_slow_peer
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
-from tests.raftd.raft.peer import Peer, assert_role
+from tests.raftd.raft.peer import Peer
 
 SINGLE_VOTER = Configuration((1,))
 THREE_VOTERS = Configuration((1, 2, 3))
-ELECTION_TICKS = 10  # the default election timeout, which also limits how long a write may stall
-
-
-def make_slow_peer(node: int = 1, configuration: Configuration = THREE_VOTERS, **options: Any) -> Peer:
-    """Return a peer whose writes complete only on request."""
-    peer = Peer(node, configuration, **options)
-    peer.auto_persist = False
-    return peer
 
 
 def test_vote_is_persisted_before_reply() -> None:
@@ -60,6 +63,7 @@ def test_own_vote_from_earlier_term_does_not_count() -> None:
     peer.campaign()
     assert len(peer.pending) == 2
 
+    # This completes the vote of term 1, but the node is already campaigning in term 2.
     peer.persist()
     assert peer.raw.status().role is Role.CANDIDATE
 
@@ -71,14 +75,14 @@ def test_own_vote_from_earlier_term_does_not_count() -> None:
 def test_single_voter_commits_only_durable_entries() -> None:
     peer = make_slow_peer(configuration=SINGLE_VOTER)
     peer.campaign()
-    peer.persist()
+    peer.persist()  # its own vote
     peer.propose(b"x")
     assert peer.role is Role.LEADER
     assert peer.commit == 0
 
     peer.persist()
     peer.process_ready()
-    assert peer.commit == 2
+    assert peer.commit == 2  # the no-op and x
     assert [entry.data for entry in peer.applied] == [b"", b"x"]
 
 
@@ -100,6 +104,7 @@ def test_follower_acks_append_once_durable() -> None:
 def test_duplicate_ack_waits_for_earlier_writes() -> None:
     peer = make_slow_peer()
     peer.step(make_append(sender=2, term=1, entry_terms=[1]))
+    # An empty append writes nothing, but its ack queues behind the first one.
     sent = peer.step(make_append(sender=2, term=1))
     assert sent == []
     assert [len(ready.messages_after_persist) for ready in peer.pending] == [1, 1]
@@ -109,6 +114,7 @@ def test_leader_replicates_in_parallel_with_own_write() -> None:
     cluster = CoreCluster(voters=3).elect(1)
     leader = cluster[1]
     leader.auto_persist = False
+    # Without node 3, the quorum needs the leader's own disk.
     cluster.crash(3)
     cluster.propose(1, b"x")
 
@@ -155,6 +161,7 @@ def test_heartbeat_reply_skips_disk_unless_it_acks_pending_entries() -> None:
         round=7,
         heartbeat=True,
     )
+    # Replying to this heartbeat would acknowledge entry 2, which is not durable.
     sent = peer.step(
         make_append(sender=2, term=1, prev_index=2, prev_term=1, commit=1, round=8, heartbeat=True)
     )
@@ -186,6 +193,7 @@ def test_stale_write_does_not_mark_overwritten_entries_durable() -> None:
     peer = make_slow_peer()
     peer.step(make_append(sender=2, term=1, entry_terms=[1, 1]))
     peer.step(make_append(sender=3, term=2, prev_index=1, prev_term=1, entry_terms=[2, 2]))
+    # The first write holds entries 1 and 2, but the second append has replaced entry 2.
     peer.persist()
     assert peer.raw.status().durable_index == 1
 
@@ -213,6 +221,7 @@ def test_reappended_entry_needs_its_own_write() -> None:
 
 def test_entries_overwritten_before_write_are_not_acked() -> None:
     peer = make_slow_peer()
+    # Both appends arrive before the first write begins.
     peer.raw.step(make_append(sender=2, term=1, entry_terms=[1, 1]))
     peer.raw.step(make_append(sender=3, term=2, prev_index=1, prev_term=1, entry_terms=[2]))
     peer.process_ready()
@@ -249,6 +258,7 @@ def test_crash_loses_unsynced_state() -> None:
 
 
 def test_node_is_electable_after_torn_hard_state_write() -> None:
+    """A crash left an entry of term 5 on disk, but lost the hard state of that term."""
     peer = Peer(1, SINGLE_VOTER, log=make_log(1, 5), hard_state=HardState(term=1, vote=1))
     assert peer.term == 5
     assert peer.raw.state.vote == NO_NODE
@@ -261,6 +271,7 @@ def test_node_is_electable_after_torn_hard_state_write() -> None:
 
 def test_term_recovered_from_log_is_persisted_before_reply() -> None:
     peer = make_slow_peer(log=make_log(1, 5), hard_state=HardState(term=1, vote=1))
+    # The candidate's log is older, so there is no vote to persist, only term 5.
     sent = peer.step(RequestVote(sender=2, receiver=1, term=5, last_log_index=2, last_log_term=4))
     assert sent == []
     peer.persist()
@@ -275,51 +286,6 @@ def test_committed_entry_is_never_overwritten() -> None:
     assert peer.terms == [1, 1]
 
 
-def test_leader_with_stalled_disk_steps_down() -> None:
-    cluster = CoreCluster(voters=3).elect(1)
-    cluster[1].auto_persist = False
-    cluster.propose(1, b"x")
-    # The other nodes have committed the entry. Only the leader's own unfinished write shows that its disk has failed.
-    assert cluster[1].commit == 2
-
-    cluster.tick(ELECTION_TICKS, only=[1])
-    assert cluster[1].role is Role.LEADER
-
-    cluster.tick(1, only=[1])
-    assert_role(cluster[1], Role.FOLLOWER, term=1)
-
-
-def test_leader_steps_down_if_persisting_change_commit_stalls() -> None:
-    """A leader tells the others that a change is committed only after writing this to disk.
-
-    If the write never completes, another node must become the leader to complete the change.
-    """
-    cluster = CoreCluster(voters=3).elect(1)
-    leader = cluster[1]
-    leader.auto_persist = False
-    leader.change("-1")
-    cluster.settle()
-    leader.persist()  # now the disk has the entry
-    cluster.settle()
-
-    [commit_write] = [ready for ready in leader.pending if ready.must_sync]
-    assert commit_write.entries == ()
-
-    cluster.tick(ELECTION_TICKS + 1)
-    assert leader.role is Role.FOLLOWER
-    cluster.tick(40, only=[2, 3])
-    assert cluster.leaders() == [2]
-    assert cluster[2].configuration == Configuration((2, 3))
-
-
-def test_disk_stall_check_can_be_disabled() -> None:
-    cluster = CoreCluster(voters=3, disk_stall_ticks=0).elect(1)
-    cluster[1].auto_persist = False
-    cluster.propose(1, b"x")
-    cluster.tick(40)
-    assert cluster[1].role is Role.LEADER
-
-
 def test_persisting_unknown_ready_raises() -> None:
     peer = Peer(1, THREE_VOTERS)
     with pytest.raises(ValueError, match="unknown Ready"):
@@ -329,138 +295,3 @@ def test_persisting_unknown_ready_raises() -> None:
 def test_applying_undelivered_entry_raises() -> None:
     with pytest.raises(InvariantViolation, match="exceeds delivered index"):
         Peer(1, THREE_VOTERS, log=make_log(1)).raw.applied(1)
-
-
-@pytest.mark.parametrize("pre_vote", [False, True])
-@pytest.mark.parametrize("configuration", [SINGLE_VOTER, THREE_VOTERS])
-def test_node_with_stalled_disk_does_not_campaign(configuration: Configuration, pre_vote: bool) -> None:
-    peer = make_slow_peer(configuration=configuration, pre_vote=pre_vote)
-    peer.step(make_append(sender=2, term=1, entry_terms=[1]))
-    assert peer.tick(200) == []
-    assert_role(peer, Role.FOLLOWER, term=1)
-
-    # The election timer has expired, so the node campaigns as soon as the write completes.
-    peer.persist()
-    assert peer.process_ready() == [
-        AppendEntriesReply(sender=1, receiver=2, term=1, success=True, match_index=1)
-    ]
-    peer.raw.tick()
-    assert peer.role is not Role.FOLLOWER
-
-
-def test_candidate_keeps_term_until_vote_is_durable() -> None:
-    single = make_slow_peer(configuration=SINGLE_VOTER)
-    single.tick(200)
-    assert_role(single, Role.CANDIDATE, term=1)
-    single.persist()
-    assert single.role is Role.LEADER
-
-
-def test_election_timeout_starts_once_vote_is_durable() -> None:
-    peer = make_slow_peer(pre_vote=False)
-    peer.tick(200)
-    peer.persist()
-    requests = peer.process_ready() + peer.tick(ELECTION_TICKS - 1)
-    assert [(message.receiver, message.term) for message in requests] == [(2, 1), (3, 1)]
-
-    peer.tick(1)
-    assert peer.term == 2
-
-
-def test_single_voter_is_reelected_after_disk_stall() -> None:
-    peer = make_slow_peer(configuration=SINGLE_VOTER)
-    peer.campaign()
-    peer.persist()
-    peer.process_ready()
-    peer.tick(200)
-    assert_role(peer, Role.FOLLOWER, term=1)
-
-    peer.auto_persist = True
-    peer.process_ready()
-    peer.tick(1)
-    assert_role(peer, Role.LEADER, term=2)
-
-
-def test_node_with_slow_disk_accepts_transfer() -> None:
-    peer = make_slow_peer(disk_stall_ticks=40)
-    peer.step(make_append(sender=2, term=1, entry_terms=[1]))
-    peer.tick(39)
-    assert_role(peer, Role.FOLLOWER, term=1)
-    peer.step(TimeoutNow(sender=2, receiver=1, term=1))
-    assert_role(peer, Role.CANDIDATE, term=2)
-
-
-def test_node_with_stalled_disk_ignores_transfer() -> None:
-    peer = make_slow_peer()
-    peer.step(make_append(sender=2, term=1, entry_terms=[1]))
-    peer.tick(ELECTION_TICKS)
-    peer.step(TimeoutNow(sender=2, receiver=1, term=1))
-    assert_role(peer, Role.FOLLOWER, term=1)
-
-    # The request is dropped, not deferred until the disk recovers.
-    peer.persist()
-    peer.process_ready()
-    assert_role(peer, Role.FOLLOWER, term=1)
-
-    peer.step(TimeoutNow(sender=2, receiver=1, term=1))
-    assert_role(peer, Role.CANDIDATE, term=2)
-
-
-def test_follower_replies_to_heartbeats_while_persisting_snapshot() -> None:
-    """The leader needs the follower's replies for a quorum, even while the follower's disk is slow."""
-    cluster = CoreCluster(voters=3, disk_stall_ticks=0).elect(1)
-    cluster.isolate(3)
-    cluster.propose(1, b"a", b"b")
-    cluster[1].take_snapshot()
-
-    cluster[3].auto_persist = False
-    cluster.heal()
-    cluster.tick(2)
-    assert cluster[3].pending
-
-    cluster.crash(2)
-    cluster.tick(30)
-    assert cluster.leaders() == [1]
-
-
-def test_stalled_follower_does_not_accumulate_replies() -> None:
-    cluster = CoreCluster(voters=3).elect(1)
-    cluster[3].auto_persist = False
-    cluster.propose(1, b"a")
-    cluster.propose(1, b"b")
-    cluster.tick(3)
-    pending_count = len(cluster[3].pending)
-    cluster.tick(200)
-
-    assert len(cluster[3].pending) == pending_count
-
-    # The same holds under a new leader.
-    cluster[1].raw.transfer_leadership(2)
-    cluster.tick(20)
-    assert cluster.leaders() == [2]
-    pending_count = len(cluster[3].pending)
-    cluster.tick(200)
-    assert len(cluster[3].pending) == pending_count
-
-    cluster[3].auto_persist = True
-    cluster.tick(2)
-    assert cluster.logs_agree()
-
-
-def test_retransmissions_to_stalled_follower_are_bounded() -> None:
-    cluster = CoreCluster(voters=3, max_inflight_bytes=300).elect(1)
-    cluster[3].auto_persist = False
-    cluster.propose(1, b"a" * 200)
-    cluster.tick(2)
-    cluster[1].raw.report_unreachable(3)
-    append_count = 0
-
-    def count_appends(message: object) -> bool:
-        nonlocal append_count
-        if isinstance(message, AppendEntries) and message.receiver == 3 and message.entries:
-            append_count += 1
-        return False
-
-    cluster.should_drop = count_appends
-    cluster.tick(200)
-    assert append_count < 5

@@ -1,7 +1,16 @@
-"""Tests for elections, voting and disruptive servers (Raft paper §5.2, §5.4.1; thesis §6.2, §9.6)."""
+"""Tests for elections, voting and disruptive servers (Raft paper §5.2, §5.4.1; thesis §6.2, §9.6).
+
+A `Peer` is one Raft core with a simulated disk. Its `step`, `tick`, `campaign` and `propose` return the messages it
+sent; calls on `peer.raw` send and write nothing until `process_ready`. A log is written as its entries' terms:
+`make_log(1, 1, 2)`, `peer.terms`. By default, a peer starts in its last entry's term. `make_voter` returns node 1 of
+three voters. Pre-vote is on by default.
+
+A `CoreCluster` connects peers, and delivers all messages after each of its `tick`, `propose` and `settle` calls.
+With empty logs, `elect` leaves the leader in term 1 with its no-op committed as entry 1. Heartbeats go out on every
+tick. The election timeout is 10 ticks for node 1, 11 for node 2, and so on.
+"""
 
 from random import Random
-from typing import Any
 
 import pytest
 
@@ -9,30 +18,13 @@ from raftd.raft.election import ELECTION_LASTS_TICKS
 from raftd.raft.messages import AppendEntriesReply, RequestVote, RequestVoteReply
 from raftd.raft.types import NO_NODE, Configuration, Entry, EntryType, HardState, Role
 from tests.raftd.raft.appends import make_append
+from tests.raftd.raft.builders import make_vote_request, make_voter
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer, assert_role
 
 THREE_VOTERS = Configuration((1, 2, 3))
 ELECTION_TICKS = 10  # the default election timeout
-
-
-def make_voter(*terms: int, **settings: Any) -> Peer:
-    """Return node 1 of three voters, with log entries of these terms."""
-    return Peer(1, THREE_VOTERS, log=make_log(*terms), **settings)
-
-
-def make_vote_request(
-    term: int, last_log_index: int, last_log_term: int, *, sender: int = 2, **flags: bool
-) -> RequestVote:
-    return RequestVote(
-        sender=sender,
-        receiver=1,
-        term=term,
-        last_log_index=last_log_index,
-        last_log_term=last_log_term,
-        **flags,
-    )
 
 
 @pytest.mark.parametrize(
@@ -52,7 +44,7 @@ def make_vote_request(
 def test_vote_requires_up_to_date_log(
     log: list[int], last_log_term: int, last_log_index: int, granted: bool, pre_vote: bool
 ) -> None:
-    [reply] = make_voter(*log).step(
+    [reply] = make_voter(log_terms=log).step(
         make_vote_request(
             term=3, last_log_index=last_log_index, last_log_term=last_log_term, pre_vote=pre_vote
         )
@@ -63,7 +55,7 @@ def test_vote_requires_up_to_date_log(
 
 
 def test_node_votes_once_per_term_across_restart() -> None:
-    peer = make_voter(1)
+    peer = make_voter(log_terms=[1])
 
     def assert_vote(*, candidate: int, granted: bool) -> None:
         replies = peer.step(make_vote_request(term=5, last_log_index=1, last_log_term=1, sender=candidate))
@@ -77,17 +69,6 @@ def test_node_votes_once_per_term_across_restart() -> None:
     peer.start()
     assert_vote(candidate=3, granted=False)
     assert_vote(candidate=2, granted=True)
-
-
-def test_pre_vote_does_not_change_term_or_vote() -> None:
-    peer = make_voter(1)
-    for sender in (2, 3):
-        replies = peer.step(
-            make_vote_request(term=2, last_log_index=1, last_log_term=1, sender=sender, pre_vote=True)
-        )
-        assert replies[0] == RequestVoteReply(sender=1, receiver=sender, term=2, granted=True, pre_vote=True)
-    assert peer.term == 1
-    assert peer.raw.state.vote == NO_NODE
 
 
 def test_randomized_election_timeout_covers_full_range() -> None:
@@ -111,48 +92,6 @@ def test_candidate_follows_leader_of_same_or_higher_term(term_offset: int) -> No
     peer.step(make_append(sender=2, term=1 + term_offset))
     assert_role(peer, Role.FOLLOWER, term=1 + term_offset)
     assert peer.leader == 2
-
-
-def test_pre_candidate_clears_leader_and_grants_pre_votes() -> None:
-    peer = make_voter(1)
-    peer.step(make_append(sender=3, term=1, prev_index=1, prev_term=1))
-    peer.tick(ELECTION_TICKS)
-    assert peer.role is Role.PRE_CANDIDATE
-    assert peer.leader == NO_NODE
-
-    [reply] = peer.step(make_vote_request(term=2, last_log_index=1, last_log_term=1, pre_vote=True))
-    assert isinstance(reply, RequestVoteReply)
-    assert reply.granted
-
-
-def test_isolated_node_rejoins_without_raising_term() -> None:
-    cluster = CoreCluster(voters=3).elect(1)
-    cluster.isolate(3)
-    cluster.tick(50)
-    assert cluster[3].role is Role.PRE_CANDIDATE
-
-    cluster.heal()
-    cluster.tick(3)
-    assert cluster.terms() == {1: 1, 2: 1, 3: 1}
-    assert cluster.leaders() == [1]
-    assert cluster[3].leader == 1
-
-
-def test_pre_candidate_with_short_log_does_not_raise_term() -> None:
-    cluster = CoreCluster(voters=3).elect(1)
-    cluster.isolate(3)
-    cluster.propose(1, b"x")
-    cluster.crash(1)
-    cluster.heal()
-    cluster.tick(10, only=[2])  # 2 has not heard from 1 for an election timeout, so it may vote again
-
-    cluster[3].campaign()
-    cluster.settle()
-    assert cluster.terms() == {1: 1, 2: 1, 3: 1}
-    assert cluster[3].role is Role.PRE_CANDIDATE
-
-    cluster.tick(2 * ELECTION_TICKS, only=[2])
-    assert cluster.leaders() == [2]
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
@@ -181,6 +120,7 @@ def test_transfer_vote_is_granted_despite_live_leader() -> None:
 def test_leader_without_quorum_steps_down() -> None:
     cluster = CoreCluster(voters=3).elect(1)
     cluster.isolate(1)
+    # The first quorum check still counts replies from before the partition; the second fails.
     cluster.tick(2 * ELECTION_TICKS, only=[1])
     assert cluster[1].role is Role.FOLLOWER
     assert cluster[1].term == 1
@@ -213,6 +153,7 @@ def test_learner_grants_vote() -> None:
 def test_unapplied_bootstrap_entry_blocks_campaign() -> None:
     bootstrap = Entry(term=1, index=1, type=EntryType.CONFIGURATION, data=b"members")
     peer = Peer(1, THREE_VOTERS, log=[bootstrap], hard_state=HardState(term=1, commit=1))
+    # The entry is committed but not applied, so the node cannot tell whether it is a voter.
     peer.raw.campaign()
     assert peer.raw.status().role is Role.FOLLOWER
 
@@ -238,12 +179,12 @@ def test_follower_with_higher_term_deposes_leader() -> None:
 
 
 def test_stale_vote_request_is_rejected_with_current_term() -> None:
-    [reply] = make_voter(5).step(make_vote_request(term=3, last_log_index=9, last_log_term=2))
+    [reply] = make_voter(log_terms=[5]).step(make_vote_request(term=3, last_log_index=9, last_log_term=2))
     assert reply == RequestVoteReply(sender=1, receiver=2, term=5, granted=False)
 
 
 def test_stale_append_is_rejected_with_current_term() -> None:
-    [reply] = make_voter(5).step(make_append(sender=2, term=3))
+    [reply] = make_voter(log_terms=[5]).step(make_append(sender=2, term=3))
     assert isinstance(reply, AppendEntriesReply)
     assert reply.term == 5
     assert not reply.success
@@ -256,33 +197,6 @@ def test_defeated_candidate_becomes_follower() -> None:
     assert peer.role is Role.CANDIDATE
     peer.step(RequestVoteReply(sender=3, receiver=1, term=1, granted=False))
     assert_role(peer, Role.FOLLOWER, term=1)
-
-
-def test_late_pre_votes_do_not_count_as_votes() -> None:
-    peer = Peer(1, Configuration((1, 2, 3, 4, 5)))
-    peer.campaign()
-    peer.step(
-        RequestVoteReply(sender=2, receiver=1, term=1, granted=True, pre_vote=True),
-        RequestVoteReply(sender=3, receiver=1, term=1, granted=True, pre_vote=True),
-    )
-    assert_role(peer, Role.CANDIDATE, term=1)
-    peer.step(
-        RequestVoteReply(sender=4, receiver=1, term=1, granted=True, pre_vote=True),
-        RequestVoteReply(sender=5, receiver=1, term=1, granted=True, pre_vote=True),
-    )
-    assert peer.role is Role.CANDIDATE
-
-
-def test_one_way_partitioned_follower_does_not_disrupt_cluster() -> None:
-    cluster = CoreCluster(voters=3).elect(1)
-    cluster.block_link(1, 3)
-    cluster.tick(100)
-    assert cluster.leaders() == [1]
-    assert cluster.terms() == {1: 1, 2: 1, 3: 1}
-
-    cluster.heal()
-    cluster.tick(2)
-    assert cluster[3].leader == 1
 
 
 def test_leader_that_cannot_receive_is_replaced() -> None:
@@ -318,25 +232,12 @@ def test_crashed_leader_is_replaced_within_two_timeouts() -> None:
     assert all(peer.leader == cluster.leaders()[0] for peer in cluster.peers.values() if peer.is_up)
 
 
-def test_pre_candidate_steps_down_only_if_it_grants_vote() -> None:
-    peer = make_voter(1)
-    peer.campaign()
-    peer.step(make_vote_request(term=1, last_log_index=1, last_log_term=0, sender=2))
-    # Node 1 has not voted for node 2, whose log is older.
-    assert (peer.role, peer.raw.state.vote) == (Role.PRE_CANDIDATE, NO_NODE)
-
-    # With an equally recent log, node 2 gets the vote.
-    peer = make_voter(hard_state=HardState(term=1))
-    peer.campaign()
-    peer.step(make_vote_request(term=1, last_log_index=0, last_log_term=0, sender=2))
-    assert (peer.role, peer.raw.state.vote) == (Role.FOLLOWER, 2)
-
-
 def test_unelectable_candidate_does_not_delay_election() -> None:
     """Only an append from the leader or a granted vote resets the timer (Raft paper §5.2), not a later term."""
     logs = {1: make_log(1, 1), 2: make_log(1, 1), 3: make_log(1)}
     cluster = CoreCluster(voters=3, logs=logs, pre_vote=False)
     cluster.tick(ELECTION_TICKS - 1, only=[1])
+    # Node 1 is one tick from its timeout. Node 3 keeps raising the term, but its log is too short.
     for _ in range(5):
         cluster[3].campaign()
         cluster.settle()
@@ -354,6 +255,7 @@ def test_unelectable_candidate_does_not_delay_election() -> None:
         pytest.param(make_vote_request(term=2, last_log_index=0, last_log_term=0), 1, id="denied"),
         pytest.param(
             make_vote_request(term=2, last_log_index=1, last_log_term=1, pre_vote=True),
+            # A pre-vote postpones the campaign only for as long as an election takes.
             ELECTION_LASTS_TICKS,
             id="pre-vote",
         ),
@@ -361,7 +263,7 @@ def test_unelectable_candidate_does_not_delay_election() -> None:
 )
 def test_only_granted_vote_resets_election_timer(request_vote: RequestVote, ticks_left: int) -> None:
     """A candidate needs time to win, so its voters must not campaign against it immediately (Raft paper §5.2)."""
-    peer = make_voter(1)
+    peer = make_voter(log_terms=[1])
     peer.tick(ELECTION_TICKS - 1)
     peer.step(request_vote)
     ticks = 0
@@ -371,113 +273,6 @@ def test_only_granted_vote_resets_election_timer(request_vote: RequestVote, tick
     assert ticks == ticks_left
 
 
-def test_pre_vote_for_earlier_term_does_not_count() -> None:
-    """The node that granted this pre-vote may follow a leader by now.
-
-    If late pre-votes counted, a node that is partitioned could increase the term and disrupt this leader.
-    """
-    peer = make_voter(1)
-    peer.campaign()
-    stale_reply = RequestVoteReply(sender=2, receiver=1, term=2, granted=True, pre_vote=True)
-    # Another node has won that term.
-    peer.step(make_append(sender=3, term=2, prev_index=1, prev_term=1, commit=1))
-    peer.tick(ELECTION_TICKS)
-    assert_role(peer, Role.PRE_CANDIDATE, term=2)
-
-    peer.step(stale_reply)
-    assert_role(peer, Role.PRE_CANDIDATE, term=2)
-    peer.step(RequestVoteReply(sender=2, receiver=1, term=3, granted=True, pre_vote=True))
-    assert_role(peer, Role.CANDIDATE, term=3)
-
-
-def test_deferred_pre_vote_is_granted_when_leader_exits() -> None:
-    cluster = CoreCluster(voters=5).elect(1)
-    cluster.crash(1)
-    cluster[2].raw.report_exited(1)
-    cluster.settle()
-    # The other voters still consider the leader alive.
-    assert cluster.leaders() == []
-
-    for node in (3, 4):
-        cluster[node].raw.report_exited(1)
-    cluster.settle()
-    assert cluster.leaders() == [2]
-
-
-def test_late_exit_report_does_not_start_competing_campaign() -> None:
-    cluster = CoreCluster(voters=5).elect(1)
-    cluster.crash(1)
-    for node in (3, 4):
-        cluster[node].raw.report_exited(1)
-    cluster.tick(2, only=[3])
-    assert cluster[3].role is Role.PRE_CANDIDATE
-
-    cluster[2].raw.report_exited(1)  # node 2 should have campaigned first, but gets this report too late
-    assert cluster[2].role is Role.FOLLOWER
-    cluster.settle()
-    assert cluster.leaders() == [3]
-
-
-def test_learner_stays_follower_when_only_voter_exits() -> None:
-    learner = Peer(2, Configuration((1,), learners=(2,)), log=make_log(1))
-    learner.step(make_append(sender=1, receiver=2, term=1, prev_index=1, prev_term=1, commit=1))
-    learner.raw.report_exited(1)
-    assert learner.role is Role.FOLLOWER
-    assert learner.leader == NO_NODE
-
-
-def test_heartbeat_discards_deferred_pre_vote() -> None:
-    """Node 3 has probably heard from the leader too, so node 2 must campaign instead of granting the stale request."""
-    cluster = CoreCluster(voters=5).elect(1)
-    cluster[2].step(
-        RequestVote(sender=3, receiver=2, term=2, last_log_index=1, last_log_term=1, pre_vote=True)
-    )
-    cluster.tick()
-    cluster.crash(1)
-    cluster[2].raw.report_exited(1)
-    assert cluster[2].role is Role.PRE_CANDIDATE
-
-
-def test_granting_pre_vote_postpones_own_campaign() -> None:
-    """Otherwise two candidates could split the votes, and the next election would begin after a whole timeout."""
-    cluster = CoreCluster(voters=3).elect(1)
-    cluster.crash(1)
-    cluster[3].raw.report_exited(1)
-    cluster.tick(only=[3])  # node 3 would campaign at the next tick
-    cluster[3].step(
-        RequestVote(sender=2, receiver=3, term=2, last_log_index=1, last_log_term=1, pre_vote=True)
-    )
-    cluster.tick(2, only=[3])
-
-    assert cluster[3].role is Role.FOLLOWER
-
-    cluster.tick(only=[3])
-    # Node 2 did not win in time.
-    assert cluster[3].role is not Role.FOLLOWER
-
-
-def test_next_follower_campaigns_if_first_is_behind() -> None:
-    cluster = CoreCluster(voters=5).elect(1)
-    cluster.isolate(2)
-    cluster.propose(1, b"x")
-    cluster.heal()
-    cluster.crash(1)
-    for node in (2, 3, 4, 5):
-        cluster[node].raw.report_exited(1)
-    cluster.tick(2)
-
-    assert cluster.leaders() == [3]
-
-
-def test_follower_exit_does_not_trigger_election() -> None:
-    cluster = CoreCluster(voters=3).elect(1)
-    for node in (1, 2):
-        cluster[node].raw.report_exited(3)
-    cluster.tick()
-    assert cluster.leaders() == [1]
-    assert cluster[2].leader == 1
-
-
 def test_stalled_leader_sends_heartbeats_on_next_tick() -> None:
     cluster = CoreCluster(voters=3, heartbeat_ticks=8, election_ticks=20).elect(1)
     leader, follower = cluster[1].detach(), cluster[2].detach()
@@ -485,6 +280,7 @@ def test_stalled_leader_sends_heartbeats_on_next_tick() -> None:
         continue  # until it has sent heartbeats
     assert leader.tick() == []
 
+    # The main loop calls this after a process stall, whatever the role of the node.
     leader.raw.send_heartbeats_soon()
     assert [message.receiver for message in leader.tick()] == [2, 3]
     follower.raw.send_heartbeats_soon()
@@ -498,34 +294,3 @@ def test_leader_with_quorum_always_ignores_vote_requests() -> None:
         cluster.tick(1)
         cluster[1].step(make_vote_request(cluster[1].term + 1, last_log_index=9, last_log_term=1))
         assert cluster.leaders() == [1]
-
-
-def test_commit_learned_from_pre_vote_fences_deposed_leader() -> None:
-    """Figure 8: entry 2 is from term 1 but was committed in term 3, so the leader of term 2 may conflict with it."""
-    peer = make_voter(1, 1)
-    peer.step(
-        RequestVote(
-            sender=2,
-            receiver=1,
-            term=4,
-            last_log_index=2,
-            last_log_term=1,
-            pre_vote=True,
-            commit=2,
-            commit_term=1,
-        )
-    )
-    peer.step(make_append(sender=3, term=2, prev_index=1, prev_term=1, entries=tuple(make_log(1, 2)[1:])))
-    assert peer.term == 3
-    assert peer.commit == 2
-    assert peer.terms == [1, 1]
-
-
-def test_pre_vote_is_denied_if_commit_may_be_from_later_term() -> None:
-    removed = Peer(1, Configuration((2, 3)), log=make_log(1, 1), hard_state=HardState(term=3, commit=2))
-    sent = removed.step(
-        RequestVote(sender=2, receiver=1, term=3, last_log_index=2, last_log_term=1, pre_vote=True)
-    )
-    assert sent == [
-        RequestVoteReply(sender=1, receiver=2, term=3, granted=False, pre_vote=True, commit=2, commit_term=1)
-    ]

@@ -1,11 +1,15 @@
-"""`step` never crashes, and a message that no correct node would send changes nothing."""
+"""`step` never crashes, and a message that no correct node would send changes nothing.
+
+Nodes 1 to 3 are voters and node 4 is a learner. Node 1 is under test; `peer.step` returns the messages it sent, and
+`peer.terms` lists the term of each log entry.
+"""
 
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from raftd.raft.messages import (
     AppendEntries,
@@ -37,11 +41,13 @@ OUT_OF_RANGE = (-(2**70), -1, 2**63, 2**64 - 1, 2**70)
 
 
 def make_leader() -> Peer:
+    """Return node 1, the leader of term 2, with committed entries of terms [1, 1, 2]. The test plays the others."""
     cluster = CoreCluster(voters=3, learners=[4], logs={n: make_log(1, 1) for n in (1, 2, 3)}).elect(1)
     return cluster[1].detach()
 
 
 def make_follower() -> Peer:
+    """Return node 1, which follows node 2 in term 2, with entries of terms [1, 1, 1] and commit index 2."""
     peer = Peer(
         1,
         Configuration((1, 2, 3), learners=(4,)),
@@ -109,7 +115,7 @@ def test_invalid_message_is_ignored(message: Message, role: Role) -> None:
 def test_ack_beyond_log_end_is_ignored() -> None:
     peer = make_leader()
     commit = peer.commit
-    peer.propose(b"x")
+    peer.propose(b"x")  # entry 4
     for index in (5, 100, 2**63):
         peer.step(AppendEntriesReply(sender=2, receiver=1, term=peer.term, success=True, match_index=index))
         peer.step(AppendEntriesReply(sender=3, receiver=1, term=peer.term, success=True, match_index=index))
@@ -117,6 +123,7 @@ def test_ack_beyond_log_end_is_ignored() -> None:
 
 
 def test_reply_for_future_round_confirms_no_read() -> None:
+    """A read is confirmed when a quorum echoes its heartbeat round. The leader never sent this round."""
     peer = make_leader()
     peer.raw.read_index(b"r")
     for node in (2, 3):
@@ -125,7 +132,7 @@ def test_reply_for_future_round_confirms_no_read() -> None:
                 sender=node, receiver=1, term=peer.term, success=True, round=2**40, heartbeat=True
             )
         )
-    assert len(peer.raw.state.reads) == 1
+    assert len(peer.raw.state.reads) == 1  # still pending
 
 
 def test_follower_ignores_replies() -> None:
@@ -163,12 +170,17 @@ def test_forged_message_cannot_exhaust_terms() -> None:
 
     assert observable_state(peer) == before
 
-    # A new member accepts the current term of a cluster that has had many elections.
-    peer.step(make_append(sender=2, term=too_high - 1))
-    assert peer.term == too_high - 1
+
+def test_largest_allowed_term_rise_is_accepted() -> None:
+    """A new member must accept the current term of a cluster that has had many elections."""
+    peer = make_follower()
+    highest = peer.term + MAX_TERM_RISE
+    peer.step(make_append(sender=2, term=highest))
+    assert peer.term == highest
 
 
 def test_node_at_max_term_does_not_campaign() -> None:
+    # Start just below the maximum, since one message can raise the term only by MAX_TERM_RISE.
     peer = Peer(1, Configuration((1, 2, 3)), hard_state=HardState(term=MAX_TERM - 1))
     peer.step(make_append(sender=2, term=MAX_TERM))
     assert peer.term == MAX_TERM
@@ -253,22 +265,24 @@ def test_random_messages_preserve_invariants(messages: list[Message], slow_disk:
         invariants.check(peer.raw)
 
 
-@given(order=st.permutations(range(6)), repeats=st.lists(st.integers(0, 5), max_size=6))
-def test_commit_tolerates_duplicate_and_reordered_replies(order: list[int], repeats: list[int]) -> None:
+@given(data=st.data())
+def test_commit_tolerates_duplicate_and_reordered_replies(data: st.DataObject) -> None:
     peer = make_leader()
-    start = peer.raw.status().last_index
     for _ in range(3):
-        peer.propose(b"x")
+        peer.propose(b"x")  # entries 4, 5 and 6
 
+    reply = partial(AppendEntriesReply, receiver=1, term=peer.term)
     replies = [
-        AppendEntriesReply(sender=node, receiver=1, term=peer.term, success=True, match_index=start + n)
-        for node in (2, 3)
-        for n in (1, 2, 3)
+        reply(sender=2, success=False, reject_index=3, hint_index=1, hint_term=1),  # a stale rejection
+        reply(sender=2, success=True, match_index=5),
+        reply(sender=2, success=True, match_index=6),
+        reply(sender=3, success=True, match_index=4),
+        reply(sender=3, success=True, match_index=5),
+        reply(sender=3, success=True, match_index=6),
     ]
-    replies[0] = replace(
-        replies[0], success=False, match_index=0, reject_index=start, hint_index=1, hint_term=1
-    )
+    shuffled = data.draw(st.permutations(replies))
+    duplicates = data.draw(st.lists(st.sampled_from(replies), max_size=6))
 
-    for n in [*order, *repeats]:
-        peer.step(replies[n])
-    assert peer.commit == start + 3
+    for message in [*shuffled, *duplicates]:
+        peer.step(message)
+    assert peer.commit == 6

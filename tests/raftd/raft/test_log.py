@@ -1,6 +1,11 @@
-"""Model-based tests for the log, its unstable tail and the in-flight window."""
+"""Model-based tests for the log, its unstable tail and the in-flight window.
+
+The unstable tail holds the entries that are not on disk yet; `MemoryLog` stands in for those that are. `make_log(1,
+1, 2)` returns entries 1 to 3 with these terms.
+"""
 
 from collections import deque
+from typing import NamedTuple
 
 import pytest
 from hypothesis import given, settings
@@ -25,12 +30,14 @@ class LogAgainstModel(RuleBasedStateMachine):
         self.log = Log(self.reader, commit=0, applied=0)
         self.model: list[Entry] = []
         self.disk: list[Entry] = []
+        # Writes in progress, oldest first, as (Ready number, entries).
         self.writes: deque[tuple[int, tuple[Entry, ...]]] = deque()
-        self.number = 0
-        self.serial = 0
+        self.ready_number = 0
+        self.serial = 0  # gives every entry unique data, so that an overwritten one is recognized
 
     @rule(keep=st.integers(0, 30), terms=st.lists(st.integers(1, 3), min_size=1, max_size=4))
     def append(self, keep: int, terms: list[int]) -> None:
+        # Overwrite everything after the first `keep` entries, but never a committed entry.
         keep = max(min(keep, len(self.model)), self.log.commit)
         entries: list[Entry] = []
         for term in terms:
@@ -40,15 +47,15 @@ class LogAgainstModel(RuleBasedStateMachine):
         self.model[keep:] = entries
 
     @rule()
-    def take(self) -> None:
-        self.number += 1
-        entries = self.log.unstable.take(self.number)
+    def begin_write(self) -> None:
+        self.ready_number += 1
+        entries = self.log.unstable.take(self.ready_number)
         if entries:
-            self.writes.append((self.number, entries))
+            self.writes.append((self.ready_number, entries))
 
     @precondition(lambda self: self.writes)
     @rule(count=st.integers(1, 3))
-    def complete(self, count: int) -> None:
+    def complete_writes(self, count: int) -> None:
         number = 0
         for _ in range(min(count, len(self.writes))):
             number, entries = self.writes.popleft()
@@ -114,6 +121,7 @@ def test_slice_respects_byte_limit_across_unstable_boundary(terms: list[int], da
     assert list(entries) == make_log(*terms)[low - 1 : low - 1 + len(entries)]
     assert size == sum(map(entry_bytes, entries))
     assert size <= limit or len(entries) == 1
+    # The slice is as long as possible: never empty, and one more entry would exceed the limit.
     if low < high:
         assert entries
         if len(entries) < high - low:
@@ -122,8 +130,9 @@ def test_slice_respects_byte_limit_across_unstable_boundary(terms: list[int], da
 
 @given(terms=TERMS, index=st.integers(0, 15), term=st.integers(0, 6))
 def test_conflict_hint_is_last_possible_match(terms: list[int], index: int, term: int) -> None:
+    # All (index, term) positions within both bounds. (0, 0) is the position before the first entry.
     candidates = [(i, t) for i, t in enumerate([0, *terms]) if i <= index and t <= term]
-    assert build_log(terms, len(terms) // 2).last_at_or_below(index, term) == candidates[-1]
+    assert build_log(terms, durable=len(terms) // 2).last_at_or_below(index, term) == candidates[-1]
 
 
 @given(local_terms=TERMS, leader_terms=TERMS, data=st.data())
@@ -132,12 +141,12 @@ def test_first_conflict_is_first_term_mismatch(
 ) -> None:
     start = data.draw(st.integers(0, min(len(local_terms), len(leader_terms))), label="start")
     entries = make_log(*leader_terms)[start:]
-    expected = 0
+    matching_count = 0
     for entry in entries:
         if entry.index > len(local_terms) or local_terms[entry.index - 1] != entry.term:
             break
-        expected += 1
-    assert build_log(local_terms, len(local_terms) // 2).first_conflict(entries) == expected
+        matching_count += 1
+    assert build_log(local_terms, durable=len(local_terms) // 2).first_conflict(entries) == matching_count
 
 
 @given(first=TERMS, second=TERMS)
@@ -154,7 +163,8 @@ def test_compaction_keeps_term_of_last_removed_entry() -> None:
     reader = MemoryLog(make_log(1, 1, 2, 3))
     reader.compact(3)
     log = Log(reader, commit=4, applied=3)
-    assert [log.term(i) for i in range(1, 6)] == [None, None, 2, 3, None]
+    assert {index: log.term(index) for index in range(1, 6)} == {1: None, 2: None, 3: 2, 4: 3, 5: None}
+    # The entries of term 1 are gone, so the search stops at the last compacted (index, term).
     assert log.last_at_or_below(index=9, term=1) == (3, 2)
 
 
@@ -173,23 +183,32 @@ def test_applied_index_beyond_commit_raises() -> None:
         Log(MemoryLog(make_log(1, 1)), commit=1, applied=2)
 
 
-ADD_STEPS = st.tuples(st.just("add"), st.integers(1, 50))  # send a message of this size
-FREE_STEPS = st.tuples(st.just("free"), st.integers(0, 60))  # acknowledge up to this index
+class Send(NamedTuple):
+    entry_count: int
+    size_bytes: int
 
 
-@given(st.lists(ADD_STEPS | FREE_STEPS))
-def test_inflight_window_matches_model(steps: list[tuple[str, int]]) -> None:
+class Ack(NamedTuple):
+    match_index: int
+
+
+SENDS = st.builds(Send, entry_count=st.integers(1, 3), size_bytes=st.integers(1, 50))
+ACKS = st.builds(Ack, match_index=st.integers(0, 60))
+
+
+@given(st.lists(SENDS | ACKS))
+def test_inflight_window_matches_model(steps: list[Send | Ack]) -> None:
     window = Inflights(max_count=3, max_bytes=100)
-    model: list[tuple[int, int]] = []
-    last = 0
-    for step, n in steps:
-        if step == "add" and not window.is_full():
-            last += 1 + n % 3
-            window.add(last, n)
-            model.append((last, n))
-        elif step == "free":
-            window.free_to(n)
-            model = [(index, size) for index, size in model if index > n]
+    model: list[tuple[int, int]] = []  # (last index, size) of each unacknowledged message
+    last_index = 0
+    for step in steps:
+        if isinstance(step, Ack):
+            window.free_to(step.match_index)
+            model = [(index, size) for index, size in model if index > step.match_index]
+        elif not window.is_full():
+            last_index += step.entry_count
+            window.add(last_index, step.size_bytes)
+            model.append((last_index, step.size_bytes))
         assert len(window) == len(model)
         assert window.bytes == sum(size for _, size in model)
         assert window.is_full() == (len(model) >= 3 or sum(size for _, size in model) >= 100)

@@ -1,6 +1,17 @@
 """A follower detects that its disk lost acknowledged entries, and the leader stops counting it.
 
 No message, however late, makes a node with an intact disk believe that it has lost entries.
+
+A heartbeat's `prev_index` is the last entry that the follower acknowledged, so a shorter log proves a loss.
+
+A `Peer` is one Raft core with a simulated disk. Its `step`, `tick`, `campaign` and `propose` return the messages it
+sent; calls on `peer.raw` send and write nothing until `process_ready`. A log is written as its entries' terms:
+`make_log(1, 1, 2)`, `peer.terms`. By default, a peer starts in its last entry's term.
+
+A `CoreCluster` connects peers, and delivers all messages after each of its `tick`, `propose` and `settle` calls.
+With empty logs, `elect` leaves the leader in term 1 with its no-op committed as entry 1. Heartbeats go out on every
+tick. The election timeout is 10 ticks for node 1, 11 for node 2, and so on. `detach` disconnects a peer, so that the
+test can play the other nodes.
 """
 
 from random import Random
@@ -10,13 +21,13 @@ import pytest
 from raftd.raft.messages import (
     AppendEntriesReply,
     InstallSnapshot,
-    Message,
     RequestVote,
     TimeoutNow,
 )
 from raftd.raft.progress import ProgressState
 from raftd.raft.types import Configuration, HardState, LostEntries, Role, Snapshot
 from tests.raftd.raft.appends import make_append
+from tests.raftd.raft.builders import record_deliveries
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
@@ -49,8 +60,7 @@ def test_follower_detects_loss_on_next_heartbeat(compacts: bool, new_entries: bo
     assert "the leader of term 1 expects entry 4, but the log ends at entry 2" in error.message
     assert "raftctl node replace" in error.hint
 
-    progress = cluster[1].raw.status().progress[2]
-    assert progress.node == 3
+    [progress] = [peer for peer in cluster[1].raw.status().progress if peer.node == 3]
     assert progress.state == ProgressState.LOST.value
     assert progress.match_index == 0
 
@@ -59,14 +69,14 @@ def test_loss_is_detected_after_random_history() -> None:
     detected_count = 0
     for seed in range(60):
         run = Soak(seed)
-        run.run(200)
+        run.run(steps=200)  # random requests and faults, followed by a full recovery
         cluster = run.cluster
         rng = Random(seed)
         [leader] = cluster.leaders()
         victim = cluster[rng.choice(cluster[leader].configuration.members())]
         entries = victim.disk.entries
         if victim.id == leader or not entries.held:
-            continue
+            continue  # the victim must be a follower with uncompacted entries to lose
 
         victim.crash()
         victim.disk.lose_from(rng.randint(entries.first_index, entries.last_index))
@@ -74,7 +84,7 @@ def test_loss_is_detected_after_random_history() -> None:
         cluster.tick(3)
         assert victim.raw.lost_entries is not None, f"seed {seed}: {cluster}"
         detected_count += 1
-    assert detected_count > 20
+    assert detected_count > 20, "too many seeds were skipped"
 
 
 @pytest.mark.parametrize("is_probing", [False, True])
@@ -82,19 +92,17 @@ def test_retransmissions_after_loss_are_bounded(is_probing: bool) -> None:
     cluster = make_cluster_with_loss()
     if is_probing:
         cluster[1].raw.report_unreachable(3)
-    rejections: list[Message] = []
 
-    def record_rejection(message: Message) -> bool:
-        if isinstance(message, AppendEntriesReply) and not message.success:
-            rejections.append(message)
-        return False
-
-    cluster.should_drop = record_rejection
+    delivered = record_deliveries(cluster)
     cluster.propose(1, b"x")
+    rejections = [
+        message for message in delivered if isinstance(message, AppendEntriesReply) and not message.success
+    ]
     assert 0 < len(rejections) < 5
 
 
 def make_follower_with_loss() -> Peer:
+    """Return node 1, whose log ends at entry 2, after a heartbeat has revealed that it once acknowledged entry 4."""
     peer = Peer(1, THREE_VOTERS, log=make_log(1, 1))
     [rejection] = peer.step(
         make_append(sender=2, term=1, prev_index=4, prev_term=1, commit=4, heartbeat=True)
@@ -159,16 +167,17 @@ def test_follower_with_loss_is_excluded_from_commit_quorum() -> None:
 def test_follower_with_loss_is_excluded_from_read_quorum() -> None:
     leader = make_leader_after_loss()
     leader.raw.read_index(b"r")
-    leader.process_ready()
+    leader.process_ready()  # sends heartbeat round 1 to confirm the read
     leader.step(AppendEntriesReply(sender=3, receiver=1, term=1, success=True, round=1, heartbeat=True))
     assert leader.reads == {}
 
     leader.step(AppendEntriesReply(sender=2, receiver=1, term=1, success=True, round=1, heartbeat=True))
-    assert leader.reads == {b"r": 2}
+    assert leader.reads == {b"r": 2}  # confirmed at commit index 2
 
 
 def test_follower_with_loss_is_excluded_from_check_quorum() -> None:
     leader = make_leader_after_loss()
+    # Only node 3 replies, for long enough to cover two quorum checks.
     for _ in range(2 * leader.config.election_ticks + 1):
         leader.tick()
         leader.step(AppendEntriesReply(sender=3, receiver=1, term=1, success=True, heartbeat=True))
@@ -186,21 +195,23 @@ def test_rejected_stale_heartbeat_is_not_treated_as_loss() -> None:
     assert leader.raw.state.tracker.progress[3].state is ProgressState.REPLICATE
 
 
-def test_late_rejection_is_not_treated_as_loss() -> None:
+@pytest.mark.parametrize("state", [ProgressState.REPLICATE, ProgressState.PROBE])
+def test_late_rejection_is_not_treated_as_loss(state: ProgressState) -> None:
     cluster = CoreCluster(voters=3).elect(1)
-    cluster.propose(1, b"a", b"b")
+    cluster.propose(1, b"a", b"b")  # node 3 acknowledges entries 2 and 3
     leader = cluster[1].detach()
-    for state in (ProgressState.REPLICATE, ProgressState.PROBE):
-        progress = leader.raw.state.tracker.progress[3]
-        assert progress.state is state
-        leader.step(
-            AppendEntriesReply(
-                sender=3, receiver=1, term=1, success=False, reject_index=3, hint_index=1, hint_term=1
-            )
-        )
-        assert progress.state == state
-        assert progress.match_index == 3
+    if state is ProgressState.PROBE:
         leader.raw.report_unreachable(3)
+    progress = leader.raw.state.tracker.progress[3]
+    assert progress.state is state
+
+    leader.step(
+        AppendEntriesReply(
+            sender=3, receiver=1, term=1, success=False, reject_index=3, hint_index=1, hint_term=1
+        )
+    )
+    assert progress.state is state
+    assert progress.match_index == 3
 
 
 def test_restart_with_intact_log_reports_no_loss() -> None:

@@ -1,4 +1,17 @@
-"""Replication to followers: consistency check, conflicts, probing, streaming, windows (Raft paper §5.3)."""
+"""Replication to followers: consistency check, conflicts, probing, streaming, windows (Raft paper §5.3).
+
+A leader first probes a follower with one append at a time. After an ack, it streams appends, limited by a window of
+unacknowledged ones.
+
+A `Peer` is one Raft core with a simulated disk. Its `step`, `tick`, `campaign` and `propose` return the messages it
+sent; calls on `peer.raw` send and write nothing until `process_ready`. A log is written as its entries' terms:
+`make_log(1, 1, 2)`, `peer.terms`. By default, a peer starts in its last entry's term.
+
+A `CoreCluster` connects peers, and delivers all messages after each of its `tick`, `propose` and `settle` calls.
+With empty logs, `elect` leaves the leader in term 1 with its no-op committed as entry 1. Heartbeats go out on every
+tick. The election timeout is 10 ticks for node 1, 11 for node 2, and so on. `heal` removes partitions and the
+`should_drop` filter. `detach` disconnects a peer, so that the test can play the other nodes.
+"""
 
 from functools import partial
 from typing import Any
@@ -9,18 +22,20 @@ from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.progress import ProgressState
 from raftd.raft.types import Configuration, HardState
 from tests.raftd.raft.appends import make_append
+from tests.raftd.raft.builders import record_deliveries
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 
 THREE_VOTERS = Configuration((1, 2, 3))
 
+# An append from node 2, whose term is high enough for any entry in these tests.
 leader_append = partial(make_append, sender=2, term=9)
 
 
-def make_follower(*terms: int, term: int = 2) -> Peer:
+def make_follower(*, log_terms: list[int]) -> Peer:
     """Return node 1 with log entries of these terms."""
-    return Peer(1, THREE_VOTERS, log=make_log(*terms), hard_state=HardState(term=term))
+    return Peer(1, THREE_VOTERS, log=make_log(*log_terms), hard_state=HardState(term=2))
 
 
 def reply_to(peer: Peer, message: AppendEntries) -> AppendEntriesReply:
@@ -66,7 +81,7 @@ def filter_appends(messages: list[Message], to: int | None = None) -> list[Appen
 def test_append_overwrites_only_conflicting_entries(
     message: AppendEntries, expected_terms: list[int], match: int
 ) -> None:
-    peer = make_follower(1, 2)
+    peer = make_follower(log_terms=[1, 2])
     reply = reply_to(peer, message)
     assert peer.terms == expected_terms
     assert reply.success
@@ -86,7 +101,8 @@ def test_append_overwrites_only_conflicting_entries(
 def test_mismatched_append_is_rejected_with_hint(
     prev_index: int, prev_term: int, hint_index: int, hint_term: int
 ) -> None:
-    peer = make_follower(1, 2)
+    """The hint is the follower's last entry whose index and term are at most `prev_index` and `prev_term`."""
+    peer = make_follower(log_terms=[1, 2])
     reply = reply_to(peer, leader_append(prev_index=prev_index, prev_term=prev_term, entry_terms=[9]))
     assert peer.terms == [1, 2]
     assert not reply.success
@@ -115,7 +131,8 @@ def test_mismatched_append_is_rejected_with_hint(
     ],
 )
 def test_follower_commit_is_capped_at_append_end(message: AppendEntries, commit: int) -> None:
-    peer = make_follower(1, 2)
+    """Entries beyond the append may differ from the leader's, so its commit index does not apply to them."""
+    peer = make_follower(log_terms=[1, 2])
     peer.step(message)
     assert peer.commit == commit
 
@@ -165,18 +182,14 @@ def make_streaming_leader(**settings: Any) -> Peer:
 def test_term_hints_find_common_entry_in_one_round_trip() -> None:
     cluster = CoreCluster(voters=3, logs={1: make_log(1, 2, 2, 4, 4, 4, 4), 2: make_log(1, 2, 2, *[3] * 8)})
     cluster[1].campaign()
-    probes: list[tuple[int, int]] = []
-    hints: list[tuple[int, int]] = []
-
-    def record(message: Message) -> bool:
-        if isinstance(message, AppendEntries) and message.receiver == 2 and not message.heartbeat:
-            probes.append((message.prev_log_index, message.prev_log_term))
-        if isinstance(message, AppendEntriesReply) and message.sender == 2 and not message.success:
-            hints.append((message.hint_index, message.hint_term))
-        return False
-
-    cluster.should_drop = record
+    delivered = record_deliveries(cluster)
     cluster.settle()
+
+    probes = [(append.prev_log_index, append.prev_log_term) for append in filter_appends(delivered, to=2)]
+    replies = [message for message in delivered if isinstance(message, AppendEntriesReply)]
+    hints = [
+        (reply.hint_index, reply.hint_term) for reply in replies if reply.sender == 2 and not reply.success
+    ]
     # Both lists hold (index, term). The hint lets the leader skip all its entries of term 4.
     assert probes[:2] == [(7, 4), (3, 2)]
     assert hints == [(7, 3)]
@@ -206,6 +219,7 @@ def test_heartbeat_reply_does_not_end_probing() -> None:
 def test_full_window_delays_appends_until_ack() -> None:
     peer = make_streaming_leader(max_inflight_messages=3)
     append_counts = [len(filter_appends(peer.propose(b"x"), to=2)) for _ in range(5)]
+    # Entries 2 to 4 fill the window; 5 and 6 wait.
     assert append_counts == [1, 1, 1, 0, 0]
 
     first_batch = acknowledge(peer, match_index=2)
@@ -220,14 +234,15 @@ def test_full_window_delays_appends_until_ack() -> None:
 def test_window_is_limited_in_bytes() -> None:
     peer = make_streaming_leader(max_inflight_messages=100, max_inflight_bytes=200)
     append_counts = [len(filter_appends(peer.propose(b"x" * 100), to=2)) for _ in range(4)]
+    # The second append takes the window past its limit.
     assert append_counts == [1, 1, 0, 0]
 
 
 def test_duplicate_ack_does_not_free_window() -> None:
     peer = make_streaming_leader(max_inflight_messages=2)
-    peer.propose(b"a")
+    peer.propose(b"a")  # entry 2
     peer.propose(b"b")
-    peer.propose(b"c")
+    peer.propose(b"c")  # waits for the first ack, and then fills the window again
     assert len(acknowledge(peer, match_index=2)) == 1
 
     peer.propose(b"d")
@@ -235,6 +250,7 @@ def test_duplicate_ack_does_not_free_window() -> None:
 
 
 def test_empty_append_recovers_lost_window() -> None:
+    """No ack will free a window whose appends were all lost. The rejection of an empty append reveals the loss."""
     cluster = CoreCluster(voters=3, max_inflight_messages=2).elect(1)
     cluster.isolate(3)
     for data in (b"a", b"b", b"c", b"d"):
@@ -267,6 +283,7 @@ def test_lost_probe_is_resent() -> None:
 def test_append_size_limit_allows_at_least_one_entry() -> None:
     peer = make_streaming_leader(max_message_bytes=300)
     sent = filter_appends(peer.propose(b"x" * 1000, *[b"y" * 100] * 4), to=2)
+    # Entry 2 exceeds the limit by itself. With 24 bytes of overhead each, only two small entries fit.
     assert [entry_indexes(message) for message in sent] == [[2], [3, 4], [5, 6]]
 
 
@@ -286,7 +303,7 @@ def test_unreachable_follower_is_probed() -> None:
     assert len(probe.entries) == 1
 
     peer.raw.report_unreachable(2)
-    assert peer.process_ready() == []
+    assert peer.process_ready() == []  # the first probe is still outstanding
 
 
 def test_stale_rejection_is_ignored() -> None:
@@ -313,11 +330,13 @@ def test_learner_replicates_but_does_not_count_toward_commit() -> None:
 
 
 def test_follower_behind_compacted_log_receives_no_appends() -> None:
+    """Node 3 needs entries that the leader has compacted, and there is no snapshot to send instead."""
     cluster = CoreCluster(
         voters=3, logs={n: make_log(1, 1, 1) for n in (1, 2)}, hard_states={1: HardState(term=1, commit=3)}
     )
     for log in (cluster[1].disk.entries, cluster[1].log_reader):
         log.compact(2)
+    # Restart, so that the core loads the compacted log.
     cluster.crash(1)
     cluster[1].start()
 
@@ -338,6 +357,7 @@ def test_append_starting_below_commit_index_is_accepted() -> None:
     assert peer.terms == [1, 1, 1, 1]
     assert peer.commit == 3
 
+    # This append repeats the committed entries 2 and 3, and replaces the uncommitted entry 4.
     reply = reply_to(peer, leader_append(prev_index=1, prev_term=1, entry_terms=[1, 1, 2, 2]))
     assert reply.match_index == 5
     assert peer.terms == [1, 1, 1, 2, 2]

@@ -1,4 +1,11 @@
-"""Every allowed role and replication state transition is reachable and traced."""
+"""Every allowed role and replication state transition is reachable and traced.
+
+The cases come from the core's tables ``ROLE_CHANGES`` and ``PROGRESS_CHANGES``, which map each event to the states in
+which it may occur (``before``) and the resulting state (``after``). A new event needs a trigger here.
+
+The peer is node 1, and the tests play nodes 2 and 3. It starts in term 1 with one log entry. As a candidate it is in
+term 2, and as the leader it has appended its no-op as entry 2.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -32,6 +39,7 @@ from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 
 THREE_VOTERS = Configuration((1, 2, 3))
+ELECTION_TICKS = 10  # the default election timeout
 
 
 def make_follower(**settings: Any) -> Peer:
@@ -77,7 +85,7 @@ def make_higher_term_append(peer: Peer) -> Message:
 
 
 def tick_with_replies(peer: Peer, ticks: int) -> None:
-    """Tick the leader, with replies from the other nodes before each tick."""
+    """Tick the leader while its followers reply, so that it does not step down for lack of a quorum."""
     for _ in range(ticks):
         peer.step(
             *(
@@ -88,10 +96,15 @@ def tick_with_replies(peer: Peer, ticks: int) -> None:
         peer.tick()
 
 
+def expire_election_timer(peer: Peer) -> None:
+    """Tick well past the election timeout."""
+    peer.tick(3 * ELECTION_TICKS)
+
+
 def stall_disk(peer: Peer) -> None:
     peer.auto_persist = False
     peer.propose(b"x")
-    tick_with_replies(peer, peer.config.election_ticks + 1)
+    tick_with_replies(peer, ELECTION_TICKS + 1)
 
 
 def reject_votes(peer: Peer) -> None:
@@ -113,6 +126,7 @@ def learn_commit(peer: Peer) -> None:
 
 
 def make_peer_with_change(role: Role) -> Peer:
+    """Return a pre-candidate or candidate whose only entry is an uncommitted membership change."""
     log = [Entry(term=1, index=1, type=EntryType.CONF_CHANGE, data=b"+4")]
     peer = Peer(1, THREE_VOTERS, log=log, pre_vote=role is Role.PRE_CANDIDATE)
     peer.campaign()
@@ -120,12 +134,12 @@ def make_peer_with_change(role: Role) -> Peer:
 
 
 def report_leader_exit(peer: Peer) -> None:
-    peer.step(make_append(sender=2, term=peer.term))
+    peer.step(make_append(sender=2, term=peer.term))  # node 2 becomes the known leader
     peer.raw.report_exited(2)
 
 
 ROLE_TRIGGERS: dict[Event, Callable[[Peer], object]] = {
-    Event.PRE_VOTE_STARTED: lambda peer: peer.tick(30),
+    Event.PRE_VOTE_STARTED: expire_election_timer,
     Event.WON: lambda peer: peer.step(RequestVoteReply(sender=3, receiver=1, term=peer.term, granted=True)),
     Event.LOST: reject_votes,
     Event.VOTE_GRANTED: lambda peer: peer.step(
@@ -135,13 +149,14 @@ ROLE_TRIGGERS: dict[Event, Callable[[Peer], object]] = {
     Event.HEARD_LEADER: lambda peer: peer.step(make_append(sender=2, term=peer.term)),
     Event.LEADER_EXITED: report_leader_exit,
     Event.LEARNED_CHANGE: learn_commit,
-    Event.NO_QUORUM: lambda peer: peer.tick(20),
+    Event.NO_QUORUM: lambda peer: peer.tick(2 * ELECTION_TICKS),  # no follower replies
     Event.DISK_STALLED: stall_disk,
     Event.NOT_A_VOTER: lambda peer: peer.raw.apply_configuration(Configuration((2, 3))),
 }
 
 
 def prepare_election(before: Role) -> tuple[Peer, Callable[[Peer], object]]:
+    """Return a peer in the role ``before``, and a function that makes it start a real election."""
     match before:
         case Role.FOLLOWER:
             return make_follower(), lambda peer: peer.step(TimeoutNow(sender=2, receiver=1, term=1))
@@ -149,7 +164,8 @@ def prepare_election(before: Role) -> tuple[Peer, Callable[[Peer], object]]:
             pre_vote = RequestVoteReply(sender=2, receiver=1, term=2, granted=True, pre_vote=True)
             return make_pre_candidate(), lambda peer: peer.step(pre_vote)
         case _:
-            return make_candidate(pre_vote=False), lambda peer: peer.tick(30)
+            # With pre-vote enabled, a candidate that times out would become a pre-candidate instead.
+            return make_candidate(pre_vote=False), expire_election_timer
 
 
 def prepare_transition(before: Role, event: Event) -> tuple[Peer, Callable[[Peer], object]]:
@@ -180,7 +196,7 @@ def test_role_transition_is_reachable_and_traced(before: Role, event: Event) -> 
     trace = start_trace(peer)
     trigger(peer)
     roles = [transition.role for transition in trace if transition.event is event]
-    assert roles[:1] == [ROLE_CHANGES[event].after]
+    assert roles[:1] == [ROLE_CHANGES[event].after]  # timer events may repeat
 
 
 def test_unlisted_role_transitions_raise() -> None:
@@ -193,9 +209,13 @@ def test_unlisted_role_transitions_raise() -> None:
                     role_after(role, event)
 
 
+# Replication states.
+
+
 def make_progress(state: ProgressState) -> tuple[Peer, Progress]:
     """Return a leader and its ``Progress`` of node 2, in this state. The leader has a snapshot and a compacted log."""
     peer = make_leader()
+    # Node 3's acknowledgement commits entry 2, so the snapshot covers the whole log.
     peer.step(AppendEntriesReply(sender=3, receiver=1, term=2, success=True, match_index=2))
     peer.take_snapshot()
     progress = peer.raw.state.tracker.progress[2]
@@ -247,7 +267,10 @@ def test_progress_transition_is_reachable(before: ProgressState, event: Progress
 def test_unlisted_progress_transition_raises() -> None:
     _, progress = make_progress(ProgressState.SNAPSHOT)
     with pytest.raises(InvariantViolation, match="invalid event"):
-        progress.become_snapshot(9)
+        progress.become_snapshot(9)  # a snapshot is already being sent
+
+
+# Traced events that do not change the role.
 
 
 def non_role_events(trace: list[Transition]) -> list[Event]:
@@ -273,7 +296,7 @@ def test_transfer_timeout_is_traced() -> None:
     peer = make_leader()
     trace = start_trace(peer)
     peer.raw.transfer_leadership(3)
-    tick_with_replies(peer, peer.config.election_ticks)
+    tick_with_replies(peer, ELECTION_TICKS)
     assert non_role_events(trace) == [Event.TRANSFER_STARTED, Event.TRANSFER_TIMED_OUT]
 
 
@@ -311,7 +334,7 @@ def test_snapshot_install_is_traced() -> None:
         sender=2, receiver=1, term=3, snapshot=Snapshot(index=5, term=2, configuration=Configuration((1, 2)))
     )
     trace = start_trace(peer)
-    peer.receive(snapshot, tuple(make_log(2, 2, 2, 2, 2)))
+    peer.receive(snapshot, content=tuple(make_log(2, 2, 2, 2, 2)))  # five entries of term 2
     peer.process_ready()
 
     assert non_role_events(trace) == [Event.SNAPSHOT_RECEIVED]
@@ -327,7 +350,7 @@ def test_transition_records_only_its_triggering_message() -> None:
     trace = start_trace(peer)
     append = make_higher_term_append(peer)
     peer.step(append)
-    peer.tick(30)
+    expire_election_timer(peer)
     assert [(transition.event, transition.message) for transition in trace[:2]] == [
         (Event.HIGHER_TERM, append),
         (Event.PRE_VOTE_STARTED, None),

@@ -1,4 +1,8 @@
-"""Tests for mapping errors to gRPC statuses and back."""
+"""Tests for mapping errors to gRPC statuses and back.
+
+A host is the real gRPC server of node n1 around fake services. ``host.scheduler.fail`` returns the error that the
+handlers raise. Submit reaches its handler only on the leader; Watch sends one response before it fails.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +15,13 @@ import grpc
 import pytest
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # missing from the stubs
 
-from raftd import __version__, errors
+from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc.grpc_status import DEFAULT_DEADLINE_S, MAX_CHARS, status_code
 from raftd.storage.errors import StorageFull
-from raftd.transport.channels import RemoteNode
-from raftd.transport.peer_client import Purpose, RpcFailed, wrap_rpc_error
+from raftd.transport.peer_client import RpcFailed, wrap_rpc_error
 from tests.raftd.services.servers import (
-    CLUSTER,
     Host,
     channel_to,
     make_host,
@@ -33,6 +35,7 @@ Code = grpc.StatusCode
 def remote_error_types(
     error_type: type[errors.RaftdError] = errors.RaftdError,
 ) -> Iterator[type[errors.RaftdError]]:
+    """Yield every error class that a node can send to a client."""
     if error_type in errors._REMOTE_ERRORS.values():
         yield error_type
         for subclass in error_type.__subclasses__():
@@ -140,6 +143,7 @@ async def test_unexpected_exception_is_logged_but_not_leaked(
 async def test_server_shutdown_during_rpc_logs_no_error(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    # gRPC raises this private error in a handler whose server has stopped.
     stopped: Exception = cygrpc._ServerStoppedError("Server already stopped.")
     host = make_host(tmp_path)
     handler_entered = asyncio.Event()
@@ -154,6 +158,7 @@ async def test_server_shutdown_during_rpc_logs_no_error(
         async with serving(host):
             call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest()))
             await handler_entered.wait()
+        # Leaving `serving` has stopped the server.
         with pytest.raises(grpc.aio.AioRpcError):
             await call
     # asyncio may log errors about late gRPC events from the loop of an earlier test.
@@ -198,49 +203,6 @@ async def test_handler_deadline_precedes_client_deadline(tmp_path: Path) -> None
         assert host.scheduler.remaining_s == DEFAULT_DEADLINE_S
 
 
-async def test_rpc_to_stopped_node_raises_peer_unreachable(tmp_path: Path) -> None:
-    host = make_host(tmp_path)
-    stopped_host = make_host(tmp_path, number=2)
-    async with serving(stopped_host):
-        remote = stopped_host.remote
-    with pytest.raises(errors.PeerUnreachable, match="n2"):
-        await host.peer_client.unary(remote, "/raftd.v2.Admin/NodeInfo", request=b"", timeout=10)
-    with pytest.raises(errors.PeerUnreachable, match="n2"):
-        async for _ in host.peer_client.stream(
-            remote, "/raftd.v2.Scheduler/Watch", request=b"", purpose=Purpose.LOGS, timeout=10
-        ):
-            pass
-    await host.peer_client.close()
-
-
-async def test_partition_in_either_direction_blocks_rpcs(tmp_path: Path) -> None:
-    host, peer = make_host(tmp_path), make_host(tmp_path, number=2)
-    async with serving(host, peer):
-        method = "/raftd.v2.Admin/NodeInfo"
-        await host.peer_client.unary(peer.remote, method, request=b"", timeout=10)
-        for link in (("n1", "n2"), ("n2", "n1")):
-            host.faults.set_blocked([link])
-            with pytest.raises(errors.PeerUnreachable, match="partitioned"):
-                await host.peer_client.unary(peer.remote, method, request=b"", timeout=10)
-        host.faults.heal()
-        await host.peer_client.unary(peer.remote, method, request=b"", timeout=10)
-
-
-async def test_partition_aborts_open_peer_stream(tmp_path: Path) -> None:
-    host, peer = make_host(tmp_path), make_host(tmp_path, number=2)
-    async with serving(host, peer):
-        peer.scheduler.gate.clear()
-        responses = host.peer_client.stream(
-            peer.remote, "/raftd.v2.Scheduler/Watch", request=b"", purpose=Purpose.LOGS, timeout=10
-        )
-        await anext(responses)
-        peer.faults.set_blocked([("n2", "n1")])
-        peer.scheduler.gate.set()
-        with pytest.raises(RpcFailed) as exc_info:
-            await anext(responses)
-        assert isinstance(exc_info.value.error(), errors.PeerUnreachable)
-
-
 def test_not_leader_error_carries_leader_address() -> None:
     rpc_error = RpcFailed(Code.UNAVAILABLE, "no", (("raftd-error", "not_leader"), ("raftd-leader", "n3=h:1")))
     error = rpc_error.error()
@@ -261,18 +223,6 @@ def test_plain_grpc_status_maps_to_typed_error(code: Code, error_type: type[erro
     assert type(RpcFailed(code, details="").error()) is error_type
 
 
-async def test_peer_metadata_identifies_sender_and_receiver(tmp_path: Path) -> None:
-    host = make_host(tmp_path)
-    metadata = dict(host.peer_client.metadata(RemoteNode("n2", store_id=2, address="h:1"), ("more", "x")))
-    assert metadata == {
-        "raftd-cluster": f"{CLUSTER:016x}",
-        "raftd-from": "n1",
-        "raftd-from-store": f"{1:016x}",
-        "raftd-to-store": f"{2:016x}",
-        "raftd-version": __version__,
-        "more": "x",
-    }
-
-
 def test_remote_error_code_cannot_create_local_only_error() -> None:
+    """Only the SDK raises ``NodeUnreachable``. A response must not pass for an error that the client detected."""
     assert type(errors.from_code(errors.NodeUnreachable.code, "forged")) is errors.RaftdError

@@ -1,4 +1,8 @@
-"""The gRPC server: binding, health, reflection and authentication."""
+"""The gRPC server: binding, health, reflection and authentication.
+
+A host is the real server of node n1 around fake services. ``make_host`` binds its port, and ``serving`` starts it.
+A channel with ``token=""`` is unauthenticated.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +18,14 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from raftd.errors import ConfigError
-from raftd.pb import blobs_pb2, scheduler_pb2
+from raftd.pb import scheduler_pb2
 from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.pb.admin_pb2_grpc import AdminStub
-from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc import anonymous_limits
-from tests.raftd.rpc.callers import N2, N3, peer_metadata
 from tests.raftd.services.servers import (
     channel_to,
     make_host,
-    node_channel,
     rpc_error_code,
     rpc_failure,
     rpc_status,
@@ -60,7 +61,7 @@ async def test_two_servers_do_not_share_a_port(tmp_path: Path) -> None:
 
 async def test_non_local_listen_address_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"cannot listen on 192\.0\.2\.1:1"):
-        make_host(tmp_path, listen="192.0.2.1:1")
+        make_host(tmp_path, listen="192.0.2.1:1")  # reserved for documentation (RFC 5737)
 
 
 async def test_scheduler_health_requires_known_leader(tmp_path: Path) -> None:
@@ -72,10 +73,15 @@ async def test_scheduler_health_requires_known_leader(tmp_path: Path) -> None:
             response = await stub.Check(health_pb2.HealthCheckRequest(service=service))
             return bool(response.status == status)
 
-        for leader in (0, 7, 0, 1):  # 0 means that no leader is known
+        no_leader, this_node, other_node = 0, 1, 7
+        for leader, expected in (
+            (no_leader, NOT_SERVING),
+            (other_node, SERVING),
+            (no_leader, NOT_SERVING),
+            (this_node, SERVING),
+        ):
             host.node.set_leader(leader)
-            expected = SERVING if leader else NOT_SERVING
-            for service in ("", "raftd.v2.Scheduler"):
+            for service in ("", "raftd.v2.Scheduler"):  # "" is the server as a whole
                 await eventually(
                     partial(has_status, service, expected),
                     timeout_s=10,
@@ -101,7 +107,17 @@ async def test_reflection_lists_every_service(tmp_path: Path) -> None:
         await call.done_writing()
 
 
-@pytest.mark.parametrize("header", [None, "", "Bearer", "Bearer wrong", TOKEN, f"Basic {TOKEN}"])
+@pytest.mark.parametrize(
+    "header",
+    [
+        pytest.param(None, id="no header"),
+        pytest.param("", id="empty"),
+        pytest.param("Bearer", id="no token"),
+        pytest.param("Bearer wrong", id="wrong token"),
+        pytest.param(TOKEN, id="no scheme"),
+        pytest.param(f"Basic {TOKEN}", id="wrong scheme"),
+    ],
+)
 async def test_rpc_without_valid_token_is_rejected(tmp_path: Path, header: str | None) -> None:
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
@@ -152,8 +168,9 @@ async def test_anonymous_streams_are_limited(tmp_path: Path, monkeypatch: pytest
 async def test_pending_anonymous_health_checks_are_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # One admitted check has to wait for its turn, and must count toward the limit too.
     monkeypatch.setattr(anonymous_limits, "MAX_OPEN_RPCS", anonymous_limits.MAX_CONCURRENT_CHECKS + 1)
-    monkeypatch.setattr(anonymous_limits, "REQUEST_TIMEOUT_S", 60)
+    monkeypatch.setattr(anonymous_limits, "REQUEST_TIMEOUT_S", 60)  # stalled checks stay open
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         check: Any = channel.stream_unary("/grpc.health.v1.Health/Check")
@@ -165,69 +182,17 @@ async def test_pending_anonymous_health_checks_are_limited(
 
 
 @pytest.mark.steady_time
-async def test_anonymous_request_has_size_and_time_limits(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_anonymous_request_has_size_limit(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address, token="") as channel:
         large = health_pb2.HealthCheckRequest(service="s" * anonymous_limits.MAX_REQUEST_BYTES)
         assert await rpc_error_code(health_stub(channel).Check(large)) == "payload_too_large"
 
-        monkeypatch.setattr(anonymous_limits, "REQUEST_TIMEOUT_S", 0.05)
-        stalled: Any = channel.stream_unary("/grpc.health.v1.Health/Check")()
+
+@pytest.mark.steady_time
+async def test_anonymous_request_has_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(anonymous_limits, "REQUEST_TIMEOUT_S", 0.05)
+    host = make_host(tmp_path)
+    async with serving(host), channel_to(host.address, token="") as channel:
+        stalled: Any = channel.stream_unary("/grpc.health.v1.Health/Check")()  # never sends its request
         assert await rpc_status(asyncio.wait_for(stalled, timeout=20)) is grpc.StatusCode.DEADLINE_EXCEEDED
-
-
-async def test_partition_blocks_peer_but_not_clients(tmp_path: Path) -> None:
-    host = make_host(tmp_path)
-    async with (
-        serving(host),
-        node_channel(N2, host.address) as channel,
-        node_channel(N3, host.address) as n3_channel,
-        channel_to(host.address) as client_channel,
-    ):
-        admin = AdminStub(channel)
-        await admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata())
-
-        for link in (("n2", "n1"), ("n1", "n2")):
-            host.faults.set_blocked([link])
-            code, trailing = await rpc_failure(admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata()))
-            assert code == grpc.StatusCode.UNAVAILABLE
-            assert trailing["raftd-error"] == "peer_unreachable"
-            await AdminStub(client_channel).NodeInfo(NodeInfoRequest())
-            await AdminStub(n3_channel).NodeInfo(NodeInfoRequest(), metadata=peer_metadata("n3", store_id=3))
-
-        host.faults.heal()
-        await admin.NodeInfo(NodeInfoRequest(), metadata=peer_metadata())
-
-
-async def test_rpc_executes_if_only_response_path_is_blocked(tmp_path: Path) -> None:
-    host = make_host(tmp_path)
-    host.node.set_leader(1, is_self=True)
-    async with serving(host), node_channel(N2, host.address) as channel:
-        submit = SchedulerStub(channel).Submit
-        host.faults.set_blocked([("n2", "n1")])
-        await rpc_failure(submit(scheduler_pb2.SubmitRequest(), metadata=peer_metadata()))
-        assert host.scheduler.response_count == 0
-
-        host.faults.set_blocked([("n1", "n2")])
-        await rpc_failure(submit(scheduler_pb2.SubmitRequest(), metadata=peer_metadata()))
-        assert host.scheduler.response_count == 1
-
-
-async def test_partition_aborts_upload_and_download_streams(tmp_path: Path) -> None:
-    host = make_host(tmp_path)
-    async with serving(host), node_channel(N2, host.address) as channel:
-        host.scheduler.gate.clear()
-        watch = SchedulerStub(channel).Watch(scheduler_pb2.WatchRequest(), metadata=peer_metadata())
-        assert isinstance(await watch.read(), scheduler_pb2.WatchResponse)
-        put = BlobsStub(channel).Put(metadata=peer_metadata())
-        await put.write(blobs_pb2.PutRequest())
-        await eventually(lambda: host.blobs.frame_count, timeout_s=10, what="the first frame")
-
-        host.faults.set_blocked([("n1", "n2"), ("n2", "n1")])
-        host.scheduler.gate.set()
-        assert await rpc_error_code(watch.read()) == "peer_unreachable"
-        await put.write(blobs_pb2.PutRequest())
-        assert await rpc_error_code(put.read()) == "peer_unreachable"
-        assert host.blobs.frame_count == 1

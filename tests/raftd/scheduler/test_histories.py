@@ -1,4 +1,9 @@
-"""Tests with random histories: all invariants hold after every entry, and all replicas have the same state."""
+"""Tests with random histories: all invariants hold after every entry, and all replicas have the same state.
+
+A history is a sequence of log entries. ``HistoryGenerator.entry(state)`` draws the next one: a ``Batch`` of valid,
+stale and fuzzed commands, or a membership ``Change``. The ``test_histories_cover_*`` tests check the generator itself:
+the other tests prove little unless it reaches the interesting cases.
+"""
 
 import os
 import subprocess
@@ -14,11 +19,10 @@ from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules import occupy_vacate
 from raftd.scheduler.rules.state_machine import OutOfOrder, StateMachine
 from raftd.scheduler.state.commands import Batch, OccupyNew, Purge, SetSettings
-from raftd.scheduler.state.members import MemberStatus
-from raftd.scheduler.state.model import AttemptOutcome, BlobRecord, Condition, Dependency, NodeRole, TaskState
+from raftd.scheduler.state.model import TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import MembersChanged, Rejection
-from raftd.spec.records import BlobRef, FencingToken
+from raftd.spec.records import FencingToken
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.histories import (
     Change,
@@ -30,7 +34,6 @@ from tests.raftd.scheduler.histories import (
     round_trip_entry,
     seeds,
 )
-from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support import EFFORT
 
 pytestmark = pytest.mark.timeout(600 * EFFORT)  # checking all invariants after each entry is slow
@@ -85,6 +88,7 @@ def test_task_does_not_expire_before_its_job(seed: int, length: int) -> None:
     state.format = FORMAT
     for index in range(FIRST_INDEX, FIRST_INDEX + length):
         entry = generator.entry(state)
+        # Lift the count and size limits, so that tasks are evicted only by age.
         state.change_settings(
             replace(state.settings, max_finished_tasks=10**6, max_queue_memory_bytes=1 << 30)
         )
@@ -151,6 +155,7 @@ def test_frozen_state_is_unaffected_by_later_entries(seed: int, length: int) -> 
         apply_entry(machine, index, generator.entry(machine.state))
     expected = invariants.state_hash(machine.state)
 
+    # The encoder is lazy. Apply further entries between its chunks, as a node does during a snapshot.
     frozen = machine.state.freeze()
     chunks = encode_snapshot(frozen)
     written = [next(chunks)]
@@ -176,7 +181,11 @@ def test_histories_cover_replies_and_effects() -> None:
         generator = HistoryGenerator(seed)
         for index in range(FIRST_INDEX, 100):
             result = apply_entry(machine, index, generator.entry(machine.state))
-            replies |= {getattr(reply, "code", type(reply).__name__) for reply in result.replies}
+            # Identify a rejection by its code, a change event by its kind, and anything else by its class.
+            replies |= {
+                reply.code if isinstance(reply, Rejection) else type(reply).__name__
+                for reply in result.replies
+            }
             changes |= {str(getattr(effect, "change", type(effect).__name__)) for effect in result.effects}
 
     assert replies >= {
@@ -232,7 +241,7 @@ def test_histories_cover_prefetch_transitions() -> None:
     # A transition out of PREFETCHED is written as "new task state, attempt outcome".
     missing = {
         "placed with its submission",
-        "running, -",
+        "running, no outcome",
         "pending, lost",
         "pending, retracted",
         "pending, crashed",
@@ -253,9 +262,10 @@ def test_histories_cover_prefetch_transitions() -> None:
                 old = before.get(task.id)
                 if old is not None and old.state is TaskState.PREFETCHED and task.state is not old.state:
                     outcome = task.attempts[-1].outcome
-                    outcome_name = "-" if outcome is None else outcome.name.lower()
+                    outcome_name = "no outcome" if outcome is None else outcome.name.lower()
                     missing.discard(f"{task.state.name.lower()}, {outcome_name}")
-            for command, reply in zip(getattr(entry, "commands", ()), result.replies, strict=True):
+            commands = entry.commands if isinstance(entry, Batch) else ()
+            for command, reply in zip(commands, result.replies, strict=True):
                 if isinstance(command, OccupyNew) and not isinstance(reply, Rejection):
                     missing.discard("placed with its submission")
         if not missing:
@@ -266,7 +276,7 @@ def test_histories_cover_prefetch_transitions() -> None:
 def test_histories_cover_membership_changes() -> None:
     cases: set[str] = set()
     rejection_codes: set[str] = set()
-    for seed in range(0, 60, 2):
+    for seed in range(0, 60, 2):  # only even seeds change the membership
         machine = bootstrap_machine()
         generator = HistoryGenerator(seed)
         state = machine.state
@@ -278,14 +288,16 @@ def test_histories_cover_membership_changes() -> None:
 
             rejection_codes |= {reply.code for reply in result.replies if isinstance(reply, Rejection)}
             if isinstance(entry, Change):
-                cases |= {f"is {member.status.name.lower()}" for member in state.members}
-                cases |= {"replaces" for member in state.members if member.replaces}
+                cases |= {f"member is {member.status.name.lower()}" for member in state.members}
+                cases |= {"replacement pending" for member in state.members if member.replaces}
             for effect in result.effects:
                 if isinstance(effect, MembersChanged) and effect.removed:
                     stores = frozenset(member.store_id for member in effect.removed)
-                    cases.add("removed busy" if active_tokens(state, stores) else "removed idle")
+                    cases.add(
+                        "busy member removed" if active_tokens(state, stores) else "idle member removed"
+                    )
             if any(name not in state.nodes for name in nodes):
-                cases.add("deleted")
+                cases.add("node record deleted")
             for member in state.members:
                 first_store_id = first_stores.setdefault(member.name, member.store_id)
                 if member.store_id != first_store_id:
@@ -293,14 +305,14 @@ def test_histories_cover_membership_changes() -> None:
         rejection_codes |= generator.rejection_codes
 
     assert cases == {
-        "deleted",
-        "is leaving",
-        "is learner",
-        "is voter",
+        "node record deleted",
+        "member is leaving",
+        "member is learner",
+        "member is voter",
         "name reused",
-        "removed busy",
-        "removed idle",
-        "replaces",
+        "busy member removed",
+        "idle member removed",
+        "replacement pending",
     }
     assert rejection_codes >= {
         "invalid_change",
@@ -314,173 +326,8 @@ def test_histories_cover_membership_changes() -> None:
 def test_out_of_order_entry_raises() -> None:
     machine = bootstrap_machine()
     machine.apply_noop(2)
-    for index in (1, 2, 4):
+    for index in (1, 2, 4):  # only 3 may follow
         with pytest.raises(OutOfOrder):
             machine.apply_noop(index)
     machine.apply_noop(3)
     assert machine.applied_index == 3
-
-
-def test_checker_detects_decreasing_token() -> None:
-    machine = bootstrap_machine()
-    state = machine.state
-    apply_entry(machine, 2, HistoryGenerator(seed=1).entry(state))
-    state.token_counter -= 1
-    with pytest.raises(invariants.InvariantBroken, match="TokensIncrease"):
-        invariants.check_entry(state, (), FencingToken(epoch=1, counter=0))
-
-
-def test_checker_detects_reassigned_token() -> None:
-    world = SchedulerWorld(["n1"])
-    token = world.occupy(world.submit()).token
-    with pytest.raises(invariants.InvariantBroken, match="TokensIncrease"):
-        invariants.check_entry(world.state, world.effects, last_token=token)
-
-
-def test_checker_detects_corrupt_state() -> None:
-    for invariant, corrupt in CORRUPTIONS.items():
-        world = SchedulerWorld(["n1", "n2"])
-        world.submit_array(2)
-        world.occupy(1)
-        corrupt(world.state)
-        with pytest.raises(invariants.InvariantBroken, match=invariant):
-            invariants.check(world.state)
-
-
-def _free_occupied_slot(state: State) -> None:
-    state.put_node(replace(state.nodes["n1"], executing=(None,)))
-
-
-def _run_on_two_nodes(state: State) -> None:
-    state.put_node(replace(state.nodes["n2"], executing=(1,)))
-
-
-def _prefetch_on_free_slot(state: State) -> None:
-    state.put_node(replace(state.nodes["n2"], prefetched=((2,),)))
-
-
-def _prefetch_without_attempt(state: State) -> None:
-    state.put_node(replace(state.nodes["n1"], prefetched=((2,),)))
-
-
-def _prefetch_without_slot(state: State) -> None:
-    task = state.tasks[2]
-    attempt = replace(state.tasks[1].attempts[0], token=FencingToken(epoch=1, counter=2), occupied_at_ms=0)
-    state.token_counter = 2
-    state.replace_task(task, replace(task, state=TaskState.PREFETCHED, attempts=(attempt,)))
-
-
-def _occupy_extra_slot(state: State) -> None:
-    state.put_node(replace(state.nodes["n1"], executing=(1, 1)))
-
-
-def _clear_label_index(state: State) -> None:
-    state.put_node(replace(state.nodes["n1"], labels=(("zone", "a"),)))
-    state.indexes.labelled.clear()
-
-
-def _finish_without_outcome(state: State) -> None:
-    task = state.tasks[1]
-    state.put_node(replace(state.nodes["n1"], executing=(None,)))
-    state.replace_task(task, replace(task, state=TaskState.SUCCEEDED))
-
-
-def _reuse_token(state: State) -> None:
-    task = state.tasks[1]
-    attempt = replace(task.attempts[0], outcome=AttemptOutcome.FAILED)
-    state.replace_task(task, replace(task, attempts=(attempt, replace(task.attempts[0], number=2))))
-
-
-def _miscount_job(state: State) -> None:
-    state.jobs.put(1, replace(state.jobs[1], pending=0))
-
-
-def _drop_request(state: State) -> None:
-    state.requests.evict_oldest()
-    state.requests.oldest_number -= 1
-
-
-def _add_unindexed_delay(state: State) -> None:
-    state.tasks.put(2, replace(state.tasks[2], not_before_ms=state.cluster_time_ms + 5))
-
-
-def _duplicate_address(state: State) -> None:
-    first, second, *rest = state.members
-    state.members = (first, replace(second, address=first.address), *rest)
-
-
-def _keep_removed_member(state: State) -> None:
-    state.removed_stores |= {state.members[-1].store_id}
-
-
-def _keep_removed_node_available(state: State) -> None:
-    state.members = state.members[:1] + state.members[2:]
-    state.removed_stores |= {2}
-
-
-def _demote_all_voters(state: State) -> None:
-    state.members = tuple(replace(member, status=MemberStatus.LEARNER) for member in state.members)
-
-
-def _promote_voter(state: State) -> None:
-    state.members = (replace(state.members[0], promote=True), *state.members[1:])
-
-
-def _set_wrong_role(state: State) -> None:
-    state.put_node(replace(state.nodes["n1"], role=NodeRole.LEARNER))
-
-
-def _duplicate_store(state: State) -> None:
-    state.put_node(replace(state.nodes["n2"], name="n22"))
-
-
-def _record_unknown_location(state: State) -> None:
-    state.put_blob(BlobRecord(BlobRef("ab" * 32, size_bytes=7), ("n77",)))
-
-
-def _depend_on_missing_task(state: State) -> None:
-    task = state.tasks[2]
-    state.replace_task(task, replace(task, after=(Dependency(77),)))
-
-
-def _add_dependency_while_running(state: State) -> None:
-    task = state.tasks[1]
-    state.replace_task(task, replace(task, after=(Dependency(2),)))
-
-
-def _duplicate_dependency(state: State) -> None:
-    task = state.tasks[2]
-    after = (Dependency(1), Dependency(1, condition=Condition.ANY))
-    state.tasks.put(2, replace(task, after=after))
-
-
-def _add_unindexed_dependency(state: State) -> None:
-    state.tasks.put(2, replace(state.tasks[2], after=(Dependency(1),)))
-
-
-CORRUPTIONS = {
-    "DependenciesUnmet: .* has finished": _depend_on_missing_task,
-    "DependenciesUnmet: t1 is not pending": _add_dependency_while_running,
-    "DependenciesUnmet: t2 has duplicate": _duplicate_dependency,
-    "IndexesDerived: .*dependents": _add_unindexed_dependency,
-    "MembersUnique: two members have the same address": _duplicate_address,
-    "MembersUnique: .* is a member": _keep_removed_member,
-    "MembersUnique: .* accepts tasks": _keep_removed_node_available,
-    "RolesConsistent: there is no voter": _demote_all_voters,
-    "RolesConsistent: .* awaits promotion": _promote_voter,
-    "RolesConsistent: n1 is LEARNER": _set_wrong_role,
-    "RolesConsistent: two nodes have the same store": _duplicate_store,
-    "LocationsKnown": _record_unknown_location,
-    "SlotsConsistent": _free_occupied_slot,
-    "SlotsConsistent: .*two nodes": _run_on_two_nodes,
-    "SlotsConsistent: .*prefetched on a free slot": _prefetch_on_free_slot,
-    "SlotsConsistent: .*but its record is": _prefetch_without_attempt,
-    "SlotsConsistent: prefetched": _prefetch_without_slot,
-    "SlotsConsistent: slots .*but its record is": _occupy_extra_slot,
-    "IndexesDerived: labelled": _clear_label_index,
-    "TasksConserved": _finish_without_outcome,
-    "TokensIncrease": _reuse_token,
-    "JobCountsMatch": _miscount_job,
-    "RequestsIndexed": _drop_request,
-    "IndexesDerived": _add_unindexed_delay,
-}

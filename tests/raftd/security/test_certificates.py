@@ -1,4 +1,7 @@
-"""Tests for certificates: TLS verification, subjects and renewal."""
+"""Tests for certificates: TLS verification, subjects and renewal.
+
+A ``Signer`` is the cluster's CA. Every node certificate names its store; a member's also names the cluster.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +67,7 @@ class Node:
 
 
 def handshake(client: Node, server: Node, name: str) -> tuple[CertificateSubject, CertificateSubject]:
-    """Perform an in-memory TLS handshake, and return the peer subjects that the server and the client see."""
+    """Perform an in-memory TLS handshake with the server name ``name``. Return the client and server subjects."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     client_socket = client.context(server=False).wrap_bio(to_client, to_server, server_hostname=name)
     server_socket = server.context(server=True).wrap_bio(to_server, to_client, server_side=True)
@@ -130,9 +133,15 @@ def test_old_and_new_signing_keys_interoperate_during_rotation(tmp_path: Path, n
 
 
 def combine_signers(*signers: Signer) -> Signer:
+    """Return a signer that trusts all these keys and signs with the first."""
     return Signer(
         b"".join(signer.key for signer in signers), b"".join(signer.certificate for signer in signers)
     )
+
+
+def select(*, in_log: Signer, current: Signer, received: Signer) -> Signer:
+    """Return the keys that a member uses, given those that the log names and those that a peer has sent."""
+    return select_keys(list(in_log.keys), current, received)
 
 
 def test_key_selection_follows_rotation_and_never_regresses() -> None:
@@ -140,33 +149,35 @@ def test_key_selection_follows_rotation_and_never_regresses() -> None:
     old = create_signer(CLUSTER)
     steps = [old]
     for _ in range(2):
-        new = create_signer(CLUSTER, old.certificate)
+        new = create_signer(CLUSTER, replaces=old.certificate)
         steps += [combine_signers(old, new), combine_signers(new, old), new]
         old = new
 
     for position, current in enumerate(steps):
         for earlier in steps[:position]:  # the member applies old entries, and even has their keys
-            assert select_keys(list(earlier.keys), current, earlier) == current
+            assert select(in_log=earlier, current=current, received=earlier) == current
         for later in steps[position:]:
-            assert select_keys(list(later.keys), current, later) == later
+            assert select(in_log=later, current=current, received=later) == later
+        # If the log names no keys, received keys are ignored.
         assert select_keys((), current, steps[-1]) == current
 
 
 def test_key_selection_waits_for_new_private_key() -> None:
     old = create_signer(CLUSTER)
-    new = create_signer(CLUSTER, old.certificate)
-    assert select_keys(list(combine_signers(old, new).keys), old) == old
+    new = create_signer(CLUSTER, replaces=old.certificate)
+    assert select_keys(trusted=list(combine_signers(old, new).keys), current=old) == old
 
 
 def test_key_selection_ignores_mismatched_private_key() -> None:
     old = create_signer(CLUSTER)
-    new = create_signer(CLUSTER, old.certificate)
+    new = create_signer(CLUSTER, replaces=old.certificate)
     mismatched = Signer(create_key(), new.certificate)
-    assert select_keys(list(combine_signers(old, new).keys), old, mismatched) == old
+    assert select(in_log=combine_signers(old, new), current=old, received=mismatched) == old
 
 
 def test_issuer_is_determined_by_signature() -> None:
     old, new = create_signer(CLUSTER), create_signer(CLUSTER)
+    # The certificate claims the new CA as its issuer, but is signed with the old key.
     forged = issue(Signer(old.key, new.certificate), public_key(create_key()), MEMBER, NOW)
     assert issuer_key_id(forged, new.certificate + old.certificate) == key_id(old.certificate)
     assert not issuer_key_id(forged, new.certificate)
@@ -179,6 +190,7 @@ def test_validity_period_allows_one_hour_of_clock_skew(tmp_path: Path) -> None:
     assert handshake(member, fast_clock, WORKER_NAME) == (MEMBER, WORKER)
     with pytest.raises(ssl.SSLCertVerificationError, match="not yet valid"):
         handshake(member, Node(tmp_path / "early", signer, WORKER, now=NOW + timedelta(hours=2)), WORKER_NAME)
+    # A worker's certificate lasts one day.
     with pytest.raises(ssl.SSLCertVerificationError, match="expired"):
         handshake(member, Node(tmp_path / "late", signer, WORKER, now=NOW - timedelta(days=2)), WORKER_NAME)
 
@@ -211,16 +223,18 @@ async def test_grpc_exposes_client_certificate_subject(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("subject", "lifetime"),
+    ("subject", "custom_lifetime", "lifetime"),
     [
-        pytest.param(MEMBER, timedelta(days=365), id="member default"),
-        pytest.param(WORKER, timedelta(days=1), id="worker default"),
-        pytest.param(WORKER, timedelta(seconds=20), id="custom lifetime"),
+        pytest.param(MEMBER, None, timedelta(days=365), id="member default"),
+        pytest.param(WORKER, None, timedelta(days=1), id="worker default"),
+        pytest.param(WORKER, timedelta(seconds=20), timedelta(seconds=20), id="custom lifetime"),
     ],
 )
-def test_renewal_and_expiry_thresholds(subject: CertificateSubject, lifetime: timedelta) -> None:
-    now = NOW.replace(microsecond=0)
-    custom_lifetime = lifetime if lifetime < timedelta(days=1) else None
+def test_renewal_and_expiry_thresholds(
+    subject: CertificateSubject, custom_lifetime: timedelta | None, lifetime: timedelta
+) -> None:
+    """Renewal is due after a twelfth of the lifetime, and overdue after half of it."""
+    now = NOW.replace(microsecond=0)  # certificates store whole seconds
     validity = read_validity(
         issue(create_signer(CLUSTER), public_key(create_key()), subject, now, custom_lifetime)
     )
@@ -263,7 +277,7 @@ def test_malformed_or_unsupported_public_key_is_rejected() -> None:
         )
 
     signer = create_signer(CLUSTER)
-    malformed = [b"", b"\xff", create_key()]
+    malformed = [b"", b"\xff", create_key()]  # the last is a private key
     unsupported = [
         encode_public_key(ec.generate_private_key(ec.SECP384R1())),
         encode_public_key(rsa.generate_private_key(public_exponent=65537, key_size=2048)),
@@ -275,5 +289,6 @@ def test_malformed_or_unsupported_public_key_is_rejected() -> None:
 
 def test_key_file_is_readable_only_by_owner(tmp_path: Path) -> None:
     node = Node(tmp_path / "m", create_signer(CLUSTER), MEMBER)
+    # The certificate file also contains the private key.
     assert (node.path / CERTIFICATE_FILE).stat().st_mode & 0o777 == 0o600
     assert sorted(path.name for path in node.path.iterdir()) == [CERTIFICATE_FILE, TRUSTED_FILE]

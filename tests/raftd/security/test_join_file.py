@@ -1,4 +1,7 @@
-"""Tests for join files: contents, validation and derived node settings."""
+"""Tests for join files: contents, validation and derived node settings.
+
+``prepare(cluster, addresses)`` returns one join file per address. Each lists all members as "NAME=STORE_ID@ADDRESS".
+"""
 
 from __future__ import annotations
 
@@ -39,6 +42,7 @@ def load_config(path: Path) -> NodeConfig:
 
 
 def read_invalid(path: Path, text: str) -> ConfigError:
+    """Overwrite the file with this text, and return the error that reading it raises."""
     path.write_text(text)
     with pytest.raises(ConfigError) as exc_info:
         read(path)
@@ -66,7 +70,7 @@ def test_signing_key_can_issue_certificates() -> None:
 
 
 def test_write_and_read_round_trip(tmp_path: Path) -> None:
-    original = prepare("prod", HOSTS, ["python"])[1]
+    original = prepare("prod", HOSTS, allow=["python"])[1]
     write(tmp_path / "m2.join", original)
     assert read(tmp_path / "m2.join") == original
     assert "# Member m2 of cluster prod" in (tmp_path / "m2.join").read_text()
@@ -92,7 +96,7 @@ def test_members_without_distinct_hostnames_are_numbered(addresses: tuple[str, .
         pytest.param(("m1:0",), id="port zero"),
         pytest.param(("0.0.0.0:7411",), id="wildcard host"),
         pytest.param(("m1:7411", "m1:7411"), id="duplicate"),
-        pytest.param(("m1:7411", "m1:7412"), id="adjacent ports"),
+        pytest.param(("m1:7411", "m1:7412"), id="adjacent ports"),  # a member uses two consecutive ports
     ],
 )
 def test_invalid_addresses_are_rejected(addresses: tuple[str, ...]) -> None:
@@ -127,7 +131,7 @@ def test_other_settings_override_the_join_file(file: Path, tmp_path: Path) -> No
     assert config.data_dir == tmp_path
     assert config.listen == "127.0.0.1:1"
     assert config.allow == ("shell",)
-    assert config.slots == 3
+    assert config.slots == 3  # the environment overrides the TOML file
 
 
 def test_loopback_members_listen_only_on_loopback(tmp_path: Path) -> None:
@@ -158,11 +162,12 @@ def test_overwriting_requires_replace(file: Path) -> None:
 
 def test_truncated_file_is_rejected(file: Path) -> None:
     lines = file.read_text().splitlines(keepends=True)
+    # Keep the two comment lines and the format line, which identifies it as a join file.
     for count in range(3, len(lines)):
         assert "corrupt" in read_invalid(file, "".join(lines[:count])).message
 
 
-@pytest.mark.parametrize("name", ["m9", "../m1"])
+@pytest.mark.parametrize("name", ["m9", "../m1"], ids=["not a member", "path traversal"])
 def test_edited_member_name_is_rejected(file: Path, name: str) -> None:
     text = file.read_text().replace('name = "m1"', f'name = "{name}"')
     assert "corrupt" in read_invalid(file, text).message
@@ -186,8 +191,9 @@ def test_unrelated_or_missing_file_is_rejected(file: Path, tmp_path: Path) -> No
         read(tmp_path / "missing.join")
 
 
-@pytest.mark.parametrize("number", [1, FORMAT + 1])
+@pytest.mark.parametrize("number", [1, FORMAT + 1], ids=["too old", "too new"])
 def test_unsupported_format_is_rejected(file: Path, number: int) -> None:
+    """The format is checked first, so the unknown key ``new`` is not reported as corruption."""
     file.write_text(file.read_text().replace(f"join_file = {BASE_FORMAT}", f"join_file = {number}\nnew = 1"))
     with pytest.raises(IncompatibleVersion):
         read(file)
@@ -228,4 +234,5 @@ def test_user_join_file_cannot_start_node(tmp_path: Path) -> None:
 
 def test_checksum_is_required(file: Path) -> None:
     text = file.read_text().replace(CHECKSUM_KEY, f"# {CHECKSUM_KEY}")
+    # Ignore the path, which contains the name of this test and thus the word "checksum".
     assert "checksum" in read_invalid(file, text).message.replace(str(file), "")

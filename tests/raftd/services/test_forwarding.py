@@ -1,6 +1,15 @@
 """Tests for forwarding RPCs to the leader.
 
 An RPC is forwarded at most one hop, and retried after a failure only if it had no effect.
+
+Hosts have a real server and forwarder, but no Raft: tests set each node's view of the leader by store id (1 for n1, and
+so on). In the fake ``host.scheduler``, Submit is a forwarded write, Status a forwarded read, and GetTask a local read
+behind a read barrier. These attributes apply to its handlers and to the barrier:
+
+- ``gate``: they block while this event is cleared.
+- ``fail``: returns the error that they raise, if any.
+- ``response_count``: how many have succeeded.
+- ``remaining_s``: the time that the latest one had until its deadline.
 """
 
 from __future__ import annotations
@@ -43,9 +52,26 @@ def make_hosts(path: Path) -> tuple[Host, Host, Host]:
 
 
 def elect(leader: Host, *followers: Host) -> None:
+    """Make ``leader`` serve, and announce it to ``followers``. All other hosts keep their view."""
     leader.node.set_leader(leader.local.store_id, is_self=True)
     for follower in followers:
         follower.node.set_leader(leader.local.store_id)
+
+
+def served_by(response: pb.SubmitResponse) -> str:
+    """Return the node that handled a Submit. The fake service puts its name in place of the request id."""
+    return response.replies[0].request_id
+
+
+async def wait_until_handling(host: Host) -> None:
+    """Wait until an RPC or read barrier reaches the fake service, which then records the remaining time."""
+    await eventually(lambda: host.scheduler.remaining_s, 10, f"the request to reach {host.local.name}")
+
+
+def make_forwarder(node: FakeNode, stores: FakeStores) -> Forwarder:
+    """Return a forwarder for n1, without a server."""
+    peers = PeerClient(member_node(cluster_id=1, store_id=1, name="n1"), FaultTable("n1", file=None))
+    return Forwarder(cast("Any", node), cast("Any", stores), peers)
 
 
 async def test_follower_forwards_rpc_to_leader(tmp_path: Path) -> None:
@@ -53,7 +79,7 @@ async def test_follower_forwards_rpc_to_leader(tmp_path: Path) -> None:
     async with serving(n1, n2, n3), channel_to(n2.address) as channel:
         elect(n1, n2, n3)
         call = SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30)
-        assert (await call).replies[0].request_id == "n1"
+        assert served_by(await call) == "n1"
         assert dict(await call.trailing_metadata())["raftd-leader"] == f"n1={n1.address}"
         # The deadline is forwarded with the RPC.
         assert 20 < n1.scheduler.remaining_s < 30
@@ -82,31 +108,31 @@ async def test_rpc_waits_for_leader_election(tmp_path: Path) -> None:
         n2.node.set_leader(2)  # n2 is elected, but does not serve yet
         n2.node.set_leader(0)  # no known leader
         elect(n1, n2)
-        assert (await call).replies[0].request_id == "n1"
+        assert served_by(await call) == "n1"
 
 
 async def test_new_leader_serves_waiting_rpc_locally(tmp_path: Path) -> None:
     n1, n2, _ = make_hosts(tmp_path)
     async with serving(n1, n2), channel_to(n2.address) as channel:
-        n2.node.set_leader(2)
+        n2.node.set_leader(2)  # n2 is elected, but does not serve yet
         call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
         n2.node.set_leader(2, is_self=True)
-        assert (await call).replies[0].request_id == "n2"
+        assert served_by(await call) == "n2"
 
 
 async def test_new_leader_revalidates_principal_of_waiting_rpc() -> None:
     node = FakeNode()
 
-    def check() -> None:
+    def revalidate() -> None:
         if node.is_leader:  # the revocation is applied only now
             raise errors.Unauthenticated("revoked")
 
     async def submit() -> pb.SubmitResponse:
         return pb.SubmitResponse()
 
-    client = PeerClient(member_node(cluster_id=1, store_id=1, name="n1"), FaultTable("n1", file=None))
-    forwarder = Forwarder(cast("Any", node), cast("Any", FakeStores()), client)
-    set_principal(Principal(AccessRole.SUBMITTER), check)
+    forwarder = make_forwarder(node, FakeStores())
+    set_principal(Principal(AccessRole.SUBMITTER), revalidate)
+    # The node becomes the leader while the RPC waits for one.
     asyncio.get_running_loop().call_soon(lambda: node.set_leader(1, is_self=True))
     with pytest.raises(errors.Unauthenticated):
         await forwarder.leader_or_forward(
@@ -118,7 +144,7 @@ async def test_wait_for_leader_is_bounded_by_deadline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 3_600)
-    # The real margin before the deadline is too short for a busy machine.
+    # Fake a near deadline. With a real one, the client could time out before the response on a busy machine.
     monkeypatch.setattr("raftd.services.forwarding.remaining_s", lambda _: 0.2)
     n1, _, _ = make_hosts(tmp_path)
     async with serving(n1), channel_to(n1.address) as channel:
@@ -135,8 +161,7 @@ async def test_removed_node_fails_without_waiting_for_leader() -> None:
     async def handler() -> pb.SubmitResponse:
         raise AssertionError("must not be served locally")
 
-    client = PeerClient(member_node(cluster_id=1, store_id=1, name="n1"), FaultTable("n1", file=None))
-    forwarder = Forwarder(cast("Any", NonWaitingNode()), cast("Any", FakeStores(removed=[1])), client)
+    forwarder = make_forwarder(NonWaitingNode(), FakeStores(removed=[1]))
     context = cast("Context", LocalContext(timeout_s=30))
     with pytest.raises(errors.NoLeader, match="n1 was removed"):
         await forwarder.leader_or_forward(pb.SubmitRequest(), context, handler)
@@ -149,18 +174,18 @@ async def test_write_is_retried_after_error_without_effect(tmp_path: Path, error
         elect(n1, n2)
         n1.scheduler.fail = fail_once(error)
         response = await SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30)
-        assert response.replies[0].request_id == "n1"
+        assert served_by(response) == "n1"
 
 
 async def test_write_waits_for_reachable_leader(tmp_path: Path) -> None:
     n1, n2, n3 = make_hosts(tmp_path)
     async with serving(n1, n2, n3), channel_to(n2.address) as channel:
         elect(n1, n2, n3)
-        n2.faults.set_blocked([("n2", "n1")])
+        n2.faults.set_blocked([("n2", "n1")])  # the request never reaches n1, so a retry is safe
         call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
         await asyncio.sleep(0)
         elect(n3, n2)
-        assert (await call).replies[0].request_id == "n3"
+        assert served_by(await call) == "n3"
         assert n1.scheduler.response_count == 0
 
 
@@ -176,6 +201,7 @@ async def test_write_waits_for_reachable_leader(tmp_path: Path) -> None:
 async def test_other_leader_errors_are_relayed_without_retry(
     tmp_path: Path, error: errors.RaftdError, code: Code, error_code: str
 ) -> None:
+    """The error is injected only once, so a retry would succeed."""
     n1, n2, _ = make_hosts(tmp_path)
     async with serving(n1, n2), channel_to(n2.address) as channel:
         elect(n1, n2)
@@ -189,21 +215,21 @@ async def test_lost_write_response_yields_outcome_unknown(tmp_path: Path) -> Non
     n1, n2, n3 = make_hosts(tmp_path)
     async with serving(n1, n2, n3), channel_to(n2.address) as channel:
         elect(n1, n2, n3)
-        n1.faults.set_blocked([("n1", "n2")])
+        n1.faults.set_blocked([("n1", "n2")])  # the request reaches n1, but its response is dropped
         code, trailing = await rpc_failure(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
         assert code == Code.ABORTED
         assert trailing["raftd-error"] == "outcome_unknown"
         assert n1.scheduler.response_count == 1
 
 
-@pytest.mark.parametrize("hangs", [False, True])
+@pytest.mark.parametrize("hangs", [False, True], ids=["leader exits", "leader hangs"])
 async def test_leader_failure_during_write_yields_outcome_unknown(tmp_path: Path, hangs: bool) -> None:
     n1, n2, n3 = make_hosts(tmp_path)
     async with serving(n1, n2, n3), channel_to(n2.address) as channel:
         elect(n1, n2, n3)
         n1.scheduler.gate.clear()
         call = asyncio.ensure_future(SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30))
-        await eventually(lambda: n1.scheduler.remaining_s, 10, "the RPC to reach the leader")
+        await wait_until_handling(n1)
 
         if not hangs:
             await n1.server.stop(grace_s=0)
@@ -214,14 +240,14 @@ async def test_leader_failure_during_write_yields_outcome_unknown(tmp_path: Path
         assert n3.scheduler.response_count == 0
 
 
-@pytest.mark.parametrize("hangs", [False, True])
+@pytest.mark.parametrize("hangs", [False, True], ids=["leader exits", "leader hangs"])
 async def test_leader_failure_during_read_is_retried(tmp_path: Path, hangs: bool) -> None:
     n1, n2, n3 = make_hosts(tmp_path)
     async with serving(n1, n2, n3), channel_to(n2.address) as channel:
         elect(n1, n2, n3)
         n1.scheduler.gate.clear()
         call = asyncio.ensure_future(SchedulerStub(channel).Status(pb.StatusRequest(), timeout=30))
-        await eventually(lambda: n1.scheduler.remaining_s, 10, "the RPC to reach the leader")
+        await wait_until_handling(n1)
 
         if not hangs:
             await n1.server.stop(grace_s=0)
@@ -240,7 +266,7 @@ async def test_rpc_is_forwarded_after_step_down_before_append(tmp_path: Path) ->
 
         n1.scheduler.fail = step_down
         response = await SchedulerStub(channel).Submit(pb.SubmitRequest(), timeout=30)
-        assert response.replies[0].request_id == "n2"
+        assert served_by(response) == "n2"
 
 
 # --- follower reads -----------------------------------------------------------------------------------------------
@@ -252,11 +278,11 @@ async def test_read_barrier_restarts_on_leader_change(tmp_path: Path) -> None:
         n2.node.set_leader(1)
         n2.scheduler.gate.clear()
         call = asyncio.ensure_future(SchedulerStub(channel).GetTask(pb.GetTaskRequest(), timeout=30))
-        await eventually(lambda: n2.scheduler.remaining_s, 10, "the first read barrier")
+        await wait_until_handling(n2)
 
-        n2.scheduler.remaining_s = 0.0
+        n2.scheduler.remaining_s = 0.0  # so that the next wait detects a second barrier
         n2.node.set_leader(3)
-        await eventually(lambda: n2.scheduler.remaining_s, 10, "the second read barrier")
+        await wait_until_handling(n2)
         n2.scheduler.gate.set()
         assert (await call).read.served_by == "n2"
         # The first barrier was cancelled, so only the second one responded.

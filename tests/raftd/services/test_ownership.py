@@ -1,4 +1,8 @@
-"""Submitters and attempts can access only their own tasks, both on the leader and through a follower."""
+"""Submitters and attempts can access only their own tasks, both on the leader and through a follower.
+
+``cluster`` runs real members with two slots each, led by n1. ``cluster.submit`` bypasses authorization. Tasks are
+numbered t1, t2, ... and stay pending until a test calls ``start_task``, ``write_output`` or ``finish_task``.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,9 @@ from google.protobuf.message import Message
 from raftd.base.digests import digest_of
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.scheduler.rules.request_ids import OWNER_SEPARATOR
 from raftd.scheduler.state import commands
+from raftd.scheduler.validation.submissions import MAX_REQUEST_ID_CHARS
 from raftd.security.tls import store_name
 from raftd.services.scheduler.submissions import SubmissionHandler
 from raftd.spec.arrays import ArrayRange, Parameter
@@ -58,6 +64,7 @@ async def connections_to(cluster: ThreadedCluster) -> AsyncIterator[Connect]:
 
 
 def attempt_token(cluster: ThreadedCluster, task_id: str, on: str = "") -> str:
+    """Start a task, and return the token with which its code would call the cluster on its owner's behalf."""
     return cluster.start_task(task_id, on).credentials["RAFTCTL_TOKEN"]
 
 
@@ -103,26 +110,34 @@ async def read_all(stream: AsyncIterator[Any]) -> list[Any]:
 
 async def test_owner_is_derived_from_token(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
-        # A submitter cannot claim another owner (t1 to t5).
+        # A submitter cannot claim another owner, however she submits.
         anna = connect("anna")
-        await submit(anna, owner="bob")
-        await submit(anna, owner="bob", array=pb.Array(last_index=1))
+        parent_id = (await submit(anna, owner="bob")).accepted.task_id
+        await submit(anna, owner="bob", array=pb.Array(last_index=1))  # two tasks
         await submit_graph(anna, owner="bob")
         await open_run(anna, owner="bob", request_id="run")
+        assert [task.owner for task in cluster.tasks.values()] == ["anna"] * 5
 
-        # Nor can her attempt (t6), and an operator's retry keeps the owner.
-        attempt = connect(attempt_token(cluster, "t1"))
-        await submit(attempt, owner="bob")
-        await anna.Cancel(pb.CancelRequest(ids=["t6"]))
-        assert (await retry(connect("olga"), task_id="t6")).result.requeued_count == 1
+        # Nor can her attempt.
+        attempt = connect(attempt_token(cluster, parent_id))
+        assert await attempt.WhoAmI(pb.WhoAmIRequest()) == pb.WhoAmIResponse(role="attempt", owner="anna")
+        child_id = (await submit(attempt, owner="bob")).accepted.task_id
+        assert cluster.tasks[child_id].owner == "anna"
+
+        # An operator's retry keeps the owner.
+        await anna.Cancel(pb.CancelRequest(ids=[child_id]))
+        assert (await retry(connect("olga"), task_id=child_id)).result.requeued_count == 1
+        assert cluster.tasks[child_id].owner == "anna"
 
         # Only the cluster token may choose the owner.
-        await submit(connect("olga"), owner="bob")
-        await submit(connect(cluster.token), owner="bob")
-        assert [task.owner for task in cluster.tasks.values()] == ["anna"] * 6 + ["olga", "bob"]
-        assert await attempt.WhoAmI(pb.WhoAmIRequest()) == pb.WhoAmIResponse(role="attempt", owner="anna")
+        by_operator = await submit(connect("olga"), owner="bob")
+        by_cluster_token = await submit(connect(cluster.token), owner="bob")
+        assert cluster.tasks[by_operator.accepted.task_id].owner == "olga"
+        assert cluster.tasks[by_cluster_token.accepted.task_id].owner == "bob"
 
-        # A graph cannot mix owners.
+
+async def test_graph_cannot_mix_owners(cluster: ThreadedCluster) -> None:
+    async with connections_to(cluster) as connect:
         tasks = [pb.GraphTask(submission=pb.Submission(kind="noop", owner=name)) for name in ("anna", "bob")]
         mixed = pb.SubmitGraphRequest(graph=pb.Graph(tasks=tasks))
         assert (await connect(cluster.token).SubmitGraph(mixed)).reply.error.code == "invalid_request"
@@ -137,6 +152,7 @@ async def assert_access_denied(stub: Any) -> None:
 
     assert (await retry(stub, task_id="t2")).error.code == "permission_denied"
     assert (await retry(stub, job_id="j1")).error.code == "permission_denied"
+    # An input names a task or job, and optionally one of its output files, which need not exist yet.
     for source in ("t2", "j1:model", "t1:later"):
         assert (await submit(stub, inputs=[source])).error.code == "permission_denied"
         assert (await submit_graph(stub, inputs=[source])).error.code == "permission_denied"
@@ -160,10 +176,10 @@ async def assert_access_denied(stub: Any) -> None:
 
 async def test_access_to_other_owners_tasks_is_denied(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
-        cluster.submit(owner="anna")
-        cluster.submit(array=ArrayRange(0, 0), owner="anna")
-        cluster.submit(owner="bob")
-        cluster.submit()
+        cluster.submit(owner="anna")  # t1
+        cluster.submit(array=ArrayRange(0, 0), owner="anna")  # job j1, with the single task t2
+        cluster.submit(owner="bob")  # t3
+        cluster.submit()  # t4
         cluster.write_output("t1", b"output")
         cluster.finish_task("t2", files={"model": b"weights"})
         before = cluster.tasks
@@ -172,7 +188,7 @@ async def test_access_to_other_owners_tasks_is_denied(cluster: ThreadedCluster) 
         bobs_attempt = attempt_token(cluster, "t3")
         await assert_access_denied(connect("bob"))
         await assert_access_denied(connect(bobs_attempt))
-        cluster.finish_task("t3")
+        cluster.finish_task("t3")  # frees a slot for t4
         await assert_access_denied(connect(attempt_token(cluster, "t4")))  # t4 has no owner
         assert [cluster.tasks[name] for name in ("t1", "t2")] == [before["t1"], before["t2"]]
 
@@ -187,19 +203,19 @@ async def test_access_to_other_owners_tasks_is_denied(cluster: ThreadedCluster) 
         assert (await retry(anna, job_id="j1")).error.code == "rejected"  # it succeeded
         assert (await anna.Purge(pb.PurgeRequest(ids=["j1"]))).purged_count == 1
         response = await anna.Cancel(pb.CancelRequest(ids=["t4", "t1"]))
-        assert [reply.count for reply in response.replies] == [0, 1]
+        assert [reply.count for reply in response.replies] == [0, 1]  # t4 is not hers
 
 
-async def test_ownership_check_cannot_be_bypassed_via_worker_or_purge(
+async def test_ownership_check_cannot_be_bypassed_via_worker(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with connections_to(cluster) as connect:
         cluster.start_worker("w1")
-        cluster.submit(owner="anna")
-        cluster.submit(owner="bob")
-        cluster.submit(owner="anna")
+        cluster.submit(owner="anna")  # t1
+        cluster.submit(owner="bob")  # t2
         cluster.start_task("t1", "w1")
         cluster.write_output("t1", b"output")
+        # On a busy machine, the member must not give up on reading the output from the worker.
         monkeypatch.setattr("raftd.services.scheduler.output_reads.handler.FIRST_RESPONSE_S", 30.0)
 
         # A worker does not serve these RPCs to bob's attempt.
@@ -214,15 +230,21 @@ async def test_ownership_check_cannot_be_bypassed_via_worker_or_purge(
             assert await rpc_error_code(call) == "not_leader"
         assert await read_data(connect("anna").Logs(logs_request("t1"))) == b"output"
 
-        # Purging a task does not expose its output.
-        cluster.write_output("t3", b"output")
-        cluster.finish_task("t3")
-        cluster.propose(commands.Purge((3,)))
-        purged_request = logs_request("t3", attempt=1, local_only=True)
+
+async def test_purging_task_does_not_expose_its_output(cluster: ThreadedCluster) -> None:
+    async with connections_to(cluster) as connect:
+        cluster.submit(owner="anna")
+        cluster.write_output("t1", b"output")
+        cluster.finish_task("t1")
+        cluster.propose(commands.Purge((1,)))
+
+        # Ask n1, which ran the task, for its local copy. No record of the owner is left.
+        purged_request = logs_request("t1", attempt=1, local_only=True)
         assert await read_error_code(connect("bob", "n1").Logs(purged_request)) == "task_not_found"
 
 
 async def test_guessing_next_task_id_grants_no_access(cluster: ThreadedCluster) -> None:
+    """Bob's requests race with the submission that creates anna's task. They must fail in either order."""
     async with connections_to(cluster) as connect:
         anna, bob = connect("anna"), connect("bob")
         for number in range(1, 11):
@@ -238,22 +260,26 @@ async def test_request_and_client_ids_are_scoped_to_owner(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with connections_to(cluster) as connect:
-        shared = {"request_id": "x" * 128, "client": "one", "submitter_id": "one.1"}
+        # Anna (t1) and bob (t2) use the same ids. The owner prefix must not count towards the length limit.
+        shared = {"request_id": "x" * MAX_REQUEST_ID_CHARS, "client": "one", "submitter_id": "one.1"}
         streams = [await open_run(connect(name), **shared) for name in ("anna", "bob")]
         assert cluster.start_task("t1").submitter_id != cluster.start_task("t2").submitter_id
 
+        # Bob's keepalive renews only his own client.
         renewed: list[str] = []
         monkeypatch.setattr(cluster.nodes["n1"].leadership, "renew_client", renewed.append)
         await connect("bob").KeepAlive(pb.KeepAliveRequest(client="one"))
         assert renewed == [cluster.spec("t2").client]
         assert cluster.spec("t2").client != cluster.spec("t1").client
 
+        # Each stream receives its own result, under the request id that the client chose.
         for name, stream in zip(("t1", "t2"), streams, strict=True):
             cluster.finish_task(name, inline=name.encode())
             completion = await read_completion(stream)
             assert completion.request_id == shared["request_id"]
             assert completion.inline == name.encode()
 
+        # Bob's resubmission matches his own task, whichever owner he claims.
         duplicate = await submit(connect("bob"), owner="another login", **shared)
         assert duplicate.accepted.task_id == "t2"
         assert duplicate.accepted.duplicate
@@ -261,9 +287,13 @@ async def test_request_and_client_ids_are_scoped_to_owner(
         assert task.request_id == shared["request_id"]
         assert task.client == "one"
 
-        # Embedding the scope separator does not claim another owner's request id.
-        assert (await submit(connect("bob"), request_id="anna\x1f" + "y")).accepted.task_id == "t3"
-        assert (await submit(connect("anna"), request_id="y")).accepted.task_id == "t4"
+
+async def test_forged_owner_prefix_does_not_claim_request_id(cluster: ThreadedCluster) -> None:
+    async with connections_to(cluster) as connect:
+        forged = await submit(connect("bob"), request_id=f"anna{OWNER_SEPARATOR}y")
+        genuine = await submit(connect("anna"), request_id="y")
+        assert forged.accepted.task_id == "t1"
+        assert genuine.accepted.task_id == "t2"  # not a duplicate of t1
 
 
 async def all_read_responses(stub: Any, last_index: int) -> list[Message]:
@@ -282,6 +312,7 @@ async def all_read_responses(stub: Any, last_index: int) -> list[Message]:
 
 async def test_other_owners_tasks_are_redacted(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
+        # Anna's job j1 is full of secrets. Its task t1 succeeds, t2 fails, t3 runs and t4 stays pending.
         digest = cluster.put_blob(b"input")
         cluster.submit(
             array=ArrayRange(
@@ -298,25 +329,29 @@ async def test_other_owners_tasks_are_redacted(cluster: ThreadedCluster) -> None
         cluster.finish_task("t1", blob=b"result", files={SECRET: b"file"})
         cluster.finish_task("t2", pb.TASK_STATE_FAILED, inline=SECRET.encode(), reason=SECRET, exit_status=3)
         cluster.start_task("t3")
-        cluster.submit(owner="bob")
+        cluster.submit(owner="bob")  # t5
         secrets = [SECRET, digest, *(digest_of(data) for data in (b"result", b"file"))]
 
+        # The owner, viewers and operators see all of them.
         for user in ("anna", "vera", "olga"):
             text = str(await all_read_responses(connect(user), cluster.index))
             assert all(secret in text for secret in secrets)
             assert ("redacted" in text) == (user == "anna")  # bob's task is redacted for her
 
+        # Bob and his attempt see none, not even a digest abbreviated to 12 characters.
         for user in ("bob", attempt_token(cluster, "t5")):
             responses = await all_read_responses(connect(user), cluster.index)
             assert [secret for secret in secrets if secret[:12] in str(responses)] == []
 
-        tasks = (await connect("bob").ListTasks(pb.ListTasksRequest())).tasks
-        assert tasks[1].owner == "anna"
-        assert tasks[1].title == "noop [1]"
-        assert tasks[1].redacted
-        assert tasks[-1].owner == "bob"
-        assert tasks[-1].title == "noop"
-        assert not tasks[-1].redacted
+        # He still sees the owner, kind and array index of her tasks.
+        page = await connect("bob").ListTasks(pb.ListTasksRequest())
+        listed = {task.task_id: task for task in page.tasks}
+        assert listed["t2"].owner == "anna"
+        assert listed["t2"].title == "noop [1]"
+        assert listed["t2"].redacted
+        assert listed["t5"].owner == "bob"
+        assert listed["t5"].title == "noop"
+        assert not listed["t5"].redacted
         tasks = (await connect("bob").ListTasks(pb.ListTasksRequest(owner="bob"))).tasks
         assert [task.task_id for task in tasks] == ["t5"]
 
@@ -358,6 +393,7 @@ async def test_queued_submission_is_rejected_after_revocation(cluster: ThreadedC
             await asyncio.to_thread(revoked.wait, 30)
             await check(*arguments)
 
+        # Hold her request in validation, after authentication, while her invitation is revoked.
         with patch.object(SubmissionHandler, "_check_spec", slow_check):
             submitting = asyncio.create_task(submit(connect("anna")))
             await asyncio.to_thread(waiting.wait, 30)

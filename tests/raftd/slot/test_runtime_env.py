@@ -1,4 +1,9 @@
-"""Tests for the runtime environment on real slot processes: variables, working directory and modules."""
+"""Tests for the runtime environment on real slot processes: variables, working directory and modules.
+
+A ``RuntimeEnv`` describes the submitter's process. ``with_runtime_env`` attaches it to a task as a client does:
+encrypted in the input file ``RUNTIME_ENV``, with the key in the variable ``RUNTIME_ENV_VARIABLE``. The first argument
+of ``make_assignment`` is the task id.
+"""
 
 import os
 from pathlib import Path
@@ -27,14 +32,15 @@ from raftd.tasks.runtime_env import (
     RuntimeEnv,
     own_modules,
 )
-from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import plugin_env
 from tests.raftd.slot.assignments import with_runtime_env
 
+ANY_INODE = 0  # as `cwd_inode`, skips the check that the directory is the one that the submitter saw
+WRONG_INODE = 1
 
-async def test_program_gets_merged_env_and_submitter_cwd(tmp_path: Path) -> None:
-    shared = tmp_path / "shared"
-    shared.mkdir()
+
+async def test_program_gets_merged_env_and_private_cwd(tmp_path: Path) -> None:
     node_env = {**os.environ, "BOTH": "node", "NODE": "yes"}
     runtime_env = RuntimeEnv(env={b"BOTH": b"client", b"CLIENT": b"yes"}, with_node_env=True)
     async with ExecutorHarness(tmp_path / "node", task_env=node_env) as harness:
@@ -46,18 +52,28 @@ async def test_program_gets_merged_env_and_submitter_cwd(tmp_path: Path) -> None
         assert variables == "client yes yes"
         assert directory.startswith(str(tmp_path / "node"))
 
-        # The submitter's directory is used unless its inode differs. Inode 0 skips that check.
-        for task_id, inode, is_used in ((2, 0, True), (3, shared.stat().st_ino, True), (4, 1, False)):
+
+async def test_submitter_cwd_is_used_unless_its_inode_differs(tmp_path: Path) -> None:
+    shared = tmp_path / "shared"
+    shared.mkdir()
+    async with ExecutorHarness(tmp_path / "node") as harness:
+        for task_id, inode, is_used in (
+            (1, ANY_INODE, True),
+            (2, shared.stat().st_ino, True),
+            (3, WRONG_INODE, False),
+        ):
             runtime_env = RuntimeEnv(cwd=str(shared), cwd_inode=inode, with_node_env=True)
             task = with_runtime_env(harness, make_assignment(task_id, "shell", "pwd"), runtime_env)
             report = await harness.run(task)
             assert isinstance(report.result, bytes)
             assert (report.result.decode() == f"{shared}\n") is is_used
 
-        # A required directory that is missing fails the task.
+
+async def test_missing_required_cwd_fails_task(tmp_path: Path) -> None:
+    async with ExecutorHarness(tmp_path / "node") as harness:
         for task_id, inode, reason in (
-            (5, 0, "this node cannot use the working directory /nowhere"),
-            (7, 1, "the directory /nowhere was deleted or replaced before the task started"),
+            (1, ANY_INODE, "this node cannot use the working directory /nowhere"),
+            (3, WRONG_INODE, "the directory /nowhere was deleted or replaced before the task started"),
         ):
             runtime_env = RuntimeEnv(cwd="/nowhere", cwd_inode=inode, cwd_required=True, with_node_env=True)
             task = with_runtime_env(harness, make_assignment(task_id, "shell", "pwd"), runtime_env)
@@ -88,6 +104,7 @@ async def test_function_imports_shipped_modules(tmp_path: Path) -> None:
     runtime_env = RuntimeEnv(env={b"BOTH": b"client"}, with_node_env=True)
 
     async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
+        # Before task 3, the submitter edits and reloads late.py. It announces that by changing RELOADS_VARIABLE.
         for task_id, value in ((1, 1), (2, 1), (3, 2)):
             edited = modules | {"late.py": f"VALUE = {value}".encode()}
             task = make_assignment(
@@ -104,7 +121,11 @@ async def test_function_imports_shipped_modules(tmp_path: Path) -> None:
 
 
 async def test_nested_call_ships_imported_module_version(tmp_path: Path) -> None:
-    """The module's file may have changed since the submitter imported it."""
+    """The file on disk has changed since the submitter imported it.
+
+    The task must import the submitter's version, and ``MODULE_TRACKER`` must pass that version on to any calls that the
+    task submits itself.
+    """
 
     def import_modules() -> tuple[Any, dict[str, bytes]]:
         import version  # type: ignore[import-not-found]  # shipped by the submitter
@@ -130,7 +151,7 @@ async def test_nested_call_ships_imported_module_version(tmp_path: Path) -> None
 
 async def test_undecodable_task_is_requeued(tmp_path: Path) -> None:
     """A task from a newer client may still be able to run on another node."""
-    newer_env = msgpack.encode({"env": 5, "version": "12.3.4"})
+    newer_env = msgpack.encode({"env": 5, "version": "12.3.4"})  # in this version, `env` is a mapping
     async with ExecutorHarness(tmp_path / "node", kinds=("shell", "python")) as harness:
         # The runtime environment has a newer schema.
         key, blob = cipher.encrypt(newer_env)
@@ -161,11 +182,12 @@ async def test_render_tile_rejects_runtime_env(tmp_path: Path) -> None:
         report = await harness.run(task)
         assert "accepts no environment variables" in describe_reason(report.reason)
 
-        report = await harness.run(replace(task, task_id=3, token=make_assignment(3).token, env={}))
+        # Omitting the variable that holds the key does not bypass the check.
+        report = await harness.run(replace(task, task_id=2, token=token(2), env={}))
         assert "cannot decrypt" in describe_reason(report.reason)
 
 
-async def test_runtime_env_key_is_required_and_hidden_from_program(tmp_path: Path) -> None:
+async def test_runtime_env_key_is_hidden_from_program(tmp_path: Path) -> None:
     runtime_env = RuntimeEnv(env={b"SECRET": b"tiger"}, with_node_env=True)
     async with ExecutorHarness(tmp_path / "node") as harness:
         task = with_runtime_env(
@@ -176,7 +198,10 @@ async def test_runtime_env_key_is_required_and_hidden_from_program(tmp_path: Pat
         assert report.result.startswith(b"tiger\n")
         assert RUNTIME_ENV_VARIABLE.encode() not in report.result, "the decryption key leaked"
 
-        task = make_assignment(2, "shell", "true", env={RUNTIME_ENV_VARIABLE: NOT_IN_BACKUP})
+
+async def test_task_restored_without_its_runtime_env_fails(tmp_path: Path) -> None:
+    async with ExecutorHarness(tmp_path / "node") as harness:
+        task = make_assignment(1, "shell", "true", env={RUNTIME_ENV_VARIABLE: NOT_IN_BACKUP})
         report = await harness.run(task)
         assert report.outcome is AttemptOutcome.FAILED
         assert "the runtime environment is not in the restored backup" in describe_reason(report.reason)
@@ -198,6 +223,7 @@ def test_submitter_credentials_override_attempt_credentials() -> None:
         result_limit_bytes=0,
         credentials={"RAFTCTL_ADDRESS": "own", "RAFTCTL_TOKEN": "own"},
     )
+    # The result holds only the variables to add to the submitter's, so it omits the two that the submitter has set.
     env = request.environment({b"SECRET": b"tiger", b"RAFTCTL_ADDRESS": b"other"})
     assert env.keys() == {"RAFTCTL_TOKEN", "RAFTD_TASK_ID", "RAFTD_ATTEMPT", "RAFTD_FENCING_TOKEN"}
 
@@ -214,18 +240,19 @@ def test_own_modules_ignores_catch_all_objects() -> None:
 
 
 async def test_restricted_node_runs_no_user_code_from_runtime_env(tmp_path: Path) -> None:
+    """A node that allows neither shell nor python tasks ignores pickles and LD_PRELOAD, and rejects projects."""
     marker = tmp_path / "mark"
     # A pickle that creates the marker directory when loaded.
     program = MainProgram(decimal_context=f"cos\nmkdir\n(V{marker}\ntR.".encode())
     runtime_env = RuntimeEnv(env={b"LD_PRELOAD": b"/evil.so"}, with_node_env=True, main=program)
-    kinds = {"noop": (), "test-bytes": ("1",)}
+    kinds = {"noop": (), "test-bytes": ("1",)}  # a built-in kind and a plugin kind, with their arguments
     async with ExecutorHarness(tmp_path / "node", kinds=tuple(kinds), task_env=plugin_env()) as harness:
         for task_id, (kind, args) in enumerate(kinds.items(), 1):
             task = with_runtime_env(harness, make_assignment(task_id, kind, *args), runtime_env)
             report = await harness.run(task)
             assert not marker.exists()
             assert report.outcome is AttemptOutcome.SUCCEEDED
-            assert harness.output(task_id, "stderr") == b""
+            assert harness.output(task_id, "stderr") == b""  # no loader warning about evil.so
 
         task = replace(make_assignment(3, "noop"), files={PROJECT: harness.store.add(b"")})
         report = await harness.run(task)

@@ -1,39 +1,39 @@
-"""Tests for data directories: crash-safe creation, locking, and rejection of wrong or copied directories."""
+"""Tests for data directories: crash-safe creation, locking, and rejection of wrong or corrupt directories.
+
+``init`` creates a store for node n1 (``IDENTITY``) that contains the bootstrap entry. Its *incarnation* is a durable
+counter that starts at 0 and increases with every ``open_directory``.
+
+On the simulated disk, a *step* is one write, sync or directory operation. ``kill_process`` releases locks and keeps
+unsynced changes; ``power_off`` loses them by default.
+"""
 
 from __future__ import annotations
 
 import errno
 import fcntl
-import itertools
 import json
-import os
-import shutil
 import subprocess
 import sys
-import threading
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from zlib import crc32
 
 import pytest
 
-from raftd.base.filesystem import Inode
 from raftd.errors import IncompatibleVersion, WrongIdentity
 from raftd.raft.types import HardState
-from raftd.storage.directory import DataDirectory, init_directory
+from raftd.storage.directory import DataDirectory
 from raftd.storage.errors import (
     AlreadyInitialised,
-    CopiedDirectory,
     CorruptStore,
     DataDirectoryLocked,
     NoFileLocks,
     NotInitialised,
     StorageFailed,
-    StoreTombstoned,
 )
 from raftd.storage.identity import Identity
-from raftd.storage.start_history import Start, StartHistory
+from raftd.storage.start_history import Start
+from tests.raftd.storage.directories import IDENTITY, init, open_directory
 from tests.raftd.storage.logs import (
     BOOTSTRAP,
     BOOTSTRAP_CONTENT,
@@ -45,21 +45,13 @@ from tests.raftd.storage.logs import (
     entry,
 )
 from tests.raftd.storage.memory import MemoryDirectory
+from tests.raftd.storage.survivors import (
+    all_directory_changes,
+    even_sectors,
+    half_of_directory_changes,
+    no_directory_changes,
+)
 from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
-
-IDENTITY = Identity(CLUSTER_ID, STORE_ID, "n1")
-
-
-def init(path: Path | str, fs: SimulatedDisk | None = None, identity: Identity = IDENTITY) -> None:
-    init_directory(str(path), identity, BOOTSTRAP_HARD_STATE, [BOOTSTRAP], fs=fs, segment_bytes=SEGMENT_BYTES)
-
-
-def open_directory(path: Path | str, fs: SimulatedDisk | None = None) -> DataDirectory:
-    return DataDirectory.open(str(path), fs=fs, segment_bytes=SEGMENT_BYTES)
-
-
-def even_sectors(sector: int) -> bool:
-    return sector % 2 == 0
 
 
 def test_store_content_survives_reopen(tmp_path: Path) -> None:
@@ -83,7 +75,7 @@ def test_store_content_survives_reopen(tmp_path: Path) -> None:
     assert second.incarnation == 3
     assert [item.index for item in second.recovered.entries] == list(range(1, 40))
     assert second.recovered.hard_state.commit == 39
-    assert second.log.segment_sequence > 3
+    assert second.log.segment_sequence > 3, "the entries should span several segments"
     second.log.close()
     second.close()
 
@@ -174,9 +166,9 @@ def test_init_never_overwrites_files(tmp_path: Path) -> None:
 
 
 def test_init_rejects_existing_store(tmp_path: Path) -> None:
-    init(tmp_path / "n2")
+    init(tmp_path / "data")
     with pytest.raises(AlreadyInitialised, match="node n1, store"):
-        init(tmp_path / "n2")
+        init(tmp_path / "data")
 
 
 def test_init_fails_if_path_is_a_file(tmp_path: Path) -> None:
@@ -209,115 +201,24 @@ def test_directory_of_other_node_or_cluster_is_rejected(
     with pytest.raises(WrongIdentity) as exc_info:
         DataDirectory.open(str(tmp_path / "n1"), name=name, cluster_id=cluster_id)
     assert "n1" in exc_info.value.message
-    open_directory(tmp_path / "n1").close()
-
-
-def copy_tree(path: Path) -> Path:
-    """Copy the directory to another path."""
-    shutil.copytree(path, path.with_name("copy"))
-    return path.with_name("copy")
-
-
-def copy_with_hard_links(path: Path) -> Path:
-    """Copy the directory with hard links, like some backups."""
-    shutil.copytree(path, path.with_name("copy"), copy_function=os.link)
-    return path.with_name("copy")
-
-
-def replace_with_copy(path: Path) -> Path:
-    """Replace the original with a copy, which may reuse its inode numbers."""
-    copy_tree(path)
-    shutil.rmtree(path)
-    shutil.copytree(path.with_name("copy"), path)
-    return path
-
-
-@pytest.mark.parametrize("copy", [copy_tree, copy_with_hard_links, replace_with_copy])
-@pytest.mark.parametrize("stopped", [True, False])
-def test_copied_directory_is_rejected(tmp_path: Path, copy: Callable[[Path], Path], stopped: bool) -> None:
-    init(tmp_path / "n1")
-    directory = open_directory(tmp_path / "n1")
-    directory.log.close()
-    if stopped:
-        directory.mark_stopped()
-    directory.close()
-
-    path = copy(tmp_path / "n1")
-    with pytest.raises(CopiedDirectory, match="is a copy of the data directory of node n1") as exc_info:
-        open_directory(path)
-    assert "raftctl node replace" in exc_info.value.hint
-
-
-@pytest.mark.parametrize("stopped", [True, False])
-def test_copy_restored_in_place_is_detected(tmp_path: Path, stopped: bool) -> None:
-    """As with ``cp -a copy/. n1``. The directory and its identity file keep their inodes."""
-    path = tmp_path / "n1"
-    init(path)
-    directory = open_directory(path)
-    directory.log.close()
-    if stopped:
-        directory.mark_stopped()
-    copy = copy_tree(path)
-    # Pin the inode, so that a file system without inode generations cannot reuse its number.
-    (tmp_path / "pinned").hardlink_to(path / "incarnation.json")
-    directory.close()
-
-    later = open_directory(path)
-    later.log.close()
-    later.close()
-
-    shutil.copytree(copy, path, dirs_exist_ok=True)
-    with pytest.raises(CopiedDirectory):
-        open_directory(path)
-
-
-def test_path_derived_inodes_are_not_mistaken_for_copy() -> None:
-    class PathInodeDisk(SimulatedDisk):
-        def inode(self, path: str) -> Inode:
-            return Inode(number=crc32(path.encode()), version=0)
-
-    disk = PathInodeDisk()
-    init("/n1", disk)
-    open_directory("/n1", disk).close()
-    assert open_directory("/n1", disk).incarnation == 2
-
-
-def test_renamed_directory_is_accepted(tmp_path: Path) -> None:
-    init(tmp_path / "n1")
-    open_directory(tmp_path / "n1").close()
-    open_directory((tmp_path / "n1").rename(tmp_path / "n2")).close()
+    open_directory(tmp_path / "n1").close()  # the failed attempt has released the lock
 
 
 @pytest.mark.parametrize("file", ["identity.json", "incarnation.json", "starts.json", "own-starts.json"])
 def test_bit_flip_in_metadata_file_is_detected(file: str) -> None:
     disk = SimulatedDisk()
     init("/n1", disk)
+    # Recording a peer's start creates starts.json; opening the directory writes own-starts.json.
     open_directory("/n1", disk).starts.record(store_id=2, start=Start(incarnation=5, start_id=77))
 
     for bit in range(len(disk.read(f"/n1/{file}")) * 8):
-        if disk.read(f"/n1/{file}")[bit // 8] == ord("\n"):
+        if disk.read(f"/n1/{file}")[bit // 8] == ord("\n"):  # the checksum does not cover whitespace
             continue
         disk.flip_bit(f"/n1/{file}", bit)
         disk.kill_process()
         with pytest.raises(CorruptStore, match=file):
             open_directory("/n1", disk)
         disk.flip_bit(f"/n1/{file}", bit)
-
-
-def test_foreign_incarnation_file_is_corrupt(tmp_path: Path) -> None:
-    init(tmp_path / "n1")
-    init(tmp_path / "n2", identity=Identity(CLUSTER_ID, store_id=0x99, name="n2"))
-    counter = tmp_path / "n1" / "incarnation.json"
-    counter.write_bytes((tmp_path / "n2" / "incarnation.json").read_bytes())
-    with pytest.raises(CorruptStore, match="belongs to another store"):
-        open_directory(tmp_path / "n1")
-
-
-def test_missing_incarnation_file_is_corrupt(tmp_path: Path) -> None:
-    init(tmp_path / "n1")
-    (tmp_path / "n1" / "incarnation.json").unlink()
-    with pytest.raises(CorruptStore, match="missing"):
-        open_directory(tmp_path / "n1")
 
 
 def test_unknown_format_is_rejected(tmp_path: Path) -> None:
@@ -335,10 +236,11 @@ def test_unknown_format_is_rejected(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "surviving_names",
-    [lambda _: 0, lambda count: count // 2, lambda count: count],
+    [no_directory_changes, half_of_directory_changes, all_directory_changes],
     ids=["none", "half", "all"],
 )
 def test_init_is_atomic_across_crashes(surviving_names: Callable[[int], int]) -> None:
+    """A crash at any step leaves either a complete store, or a directory that can be initialised again."""
     outcomes = set()
     finished = False
     step = 0
@@ -373,129 +275,8 @@ def test_init_is_atomic_across_crashes(surviving_names: Callable[[int], int]) ->
     assert step > 15, "too few crash points were tested"
 
 
-def test_incarnation_never_repeats_after_crash() -> None:
-    disk = SimulatedDisk()
-    init("/n1", disk)
-    incarnations: list[int] = []
-    for steps in range(90):
-        disk.crash_at = disk.step_count + steps % 30
-        try:
-            directory = open_directory("/n1", disk)
-            incarnations.append(directory.incarnation)
-            incarnations.append(directory.next_incarnation())
-        except SimulatedCrash:
-            pass
-        # Unsynced directory operations survive every second crash.
-        if steps % 2:
-            disk.power_off(choose=even_sectors, names=lambda count: count)
-        else:
-            disk.power_off(choose=even_sectors, names=lambda _: 0)
-
-    assert len(incarnations) > 20
-    assert incarnations == sorted(set(incarnations))
-
-
-@pytest.mark.parametrize("surviving_names", [0, 1, 99], ids=["none", "one", "all"])
-def test_announced_start_ids_survive_crash_during_startup(surviving_names: int) -> None:
-    disk = SimulatedDisk()
-    init("/n1", disk)
-    sent: list[Start] = []
-    for steps in itertools.count():
-        disk.crash_at = disk.step_count + steps
-        with suppress(SimulatedCrash):
-            directory = open_directory("/n1", disk)
-            sent.append(Start(directory.incarnation, directory.start_id))
-            directory.mark_stopped()
-            break
-        disk.power_off(choose=even_sectors, names=lambda count: min(count, surviving_names))
-
-        reopened = open_directory("/n1", disk)
-        assert all(start.start_id in reopened.starts.own_start_ids for start in sent)
-        sent.append(Start(reopened.incarnation, reopened.start_id))
-        disk.power_off()
-    assert steps > 15, "too few crash points were tested"
-
-
-def test_start_history_newer_than_incarnation_is_ignored() -> None:
-    """Restoring a copy that has no start history leaves the newer file in place."""
-    disk = SimulatedDisk()
-    init("/n1", disk)
-    later = open_directory("/n1", disk)
-    assert not StartHistory(disk, "/n1", incarnation=1).predates(
-        Start(incarnation=0, start_id=later.start_id)
-    )
-    assert StartHistory(disk, "/n1", incarnation=0).predates(Start(incarnation=0, start_id=later.start_id))
-
-
-def test_tombstone_persists_on_full_disk() -> None:
-    disk = SimulatedDisk()
-    init("/n1", disk)
-    directory = open_directory("/n1", disk)
-    disk.free_bytes = 0
-    directory.tombstone("two processes use this store")
-    disk.free_bytes = 0  # the first call has deleted a file, and another program has used that space
-    directory.tombstone("another peer reports the same")
-    disk.free_bytes = None
-
-    # An executor may have waited for free space until now. Its request for a new incarnation must be rejected.
-    with pytest.raises(StoreTombstoned, match="two processes use this store"):
-        directory.next_incarnation()
-
-    for crash in (disk.kill_process, disk.power_off):
-        crash()
-        with pytest.raises(CorruptStore, match="to ban a rejected store") as exc_info:
-            open_directory("/n1", disk)
-        assert "with an empty data directory" in exc_info.value.hint
-
-
-def test_incarnation_write_does_not_undo_concurrent_tombstone() -> None:
-    disk = SimulatedDisk()
-    init("/n1", disk)
-    directory = open_directory("/n1", disk)
-    tombstone_thread = threading.Thread(target=directory.tombstone, args=("two processes use this store",))
-
-    def on_disk_operation(operation: str, path: str) -> int:
-        if (operation, path) == ("rename", "/n1/incarnation.json"):
-            tombstone_thread.start()
-            # This times out, because `tombstone` waits for the lock that `next_incarnation` holds.
-            tombstone_thread.join(timeout=0.2)
-        return errno.ENOSPC if "tombstone" in path else 0
-
-    disk.fail_on = on_disk_operation
-    assert directory.next_incarnation() == 2
-    tombstone_thread.join()
-    disk.kill_process()
-    with pytest.raises(CorruptStore, match="missing"):
-        open_directory("/n1", disk)
-
-
-def test_lock_is_held_during_incarnation_write() -> None:
-    disk = SimulatedDisk()
-    init("/n1", disk)
-    old = open_directory("/n1", disk)
-
-    def on_disk_operation(operation: str, path: str) -> int:
-        if (operation, path) == ("rename", "/n1/incarnation.json"):
-            old.close()
-            with pytest.raises(DataDirectoryLocked):
-                open_directory("/n1", disk)
-        return 0
-
-    disk.fail_on = on_disk_operation
-    assert old.next_incarnation() == 2
-
-
-def test_next_incarnation_fails_after_close() -> None:
-    disk = SimulatedDisk()
-    init("/n1", disk)
-    old = open_directory("/n1", disk)
-    old.close()
-    assert open_directory("/n1", disk).incarnation == 2
-    with pytest.raises(StorageFailed, match="the directory is closed"):
-        old.next_incarnation()
-
-
 def test_memory_directory_matches_real_interface() -> None:
+    """``MemoryDirectory`` is the fake that other tests use in place of ``DataDirectory``."""
     directory = MemoryDirectory(IDENTITY, BOOTSTRAP_HARD_STATE, [BOOTSTRAP])
     assert directory.identity == IDENTITY
     assert directory.incarnation == 1
@@ -509,25 +290,6 @@ def test_memory_directory_matches_real_interface() -> None:
     assert directory.next_incarnation() == 2
     directory.log.close()
     directory.close()
-
-
-def test_latest_start_of_each_peer_is_durable() -> None:
-    disk = SimulatedDisk()
-    init("/n1", disk)
-    starts = StartHistory(disk, "/n1", incarnation=0)
-    starts.record(store_id=2, start=Start(incarnation=5, start_id=77))
-
-    disk.free_bytes = 0
-    with pytest.raises(StorageFailed):
-        starts.record(store_id=3, start=Start(incarnation=1, start_id=88))
-    disk.free_bytes = None
-    starts.record(store_id=3, start=Start(incarnation=1, start_id=88))
-
-    disk.power_off()
-    reopened = StartHistory(disk, "/n1", incarnation=0)
-    assert reopened.latest(store_id=2) == Start(incarnation=5, start_id=77)
-    assert reopened.latest(store_id=3) == Start(incarnation=1, start_id=88)
-    assert reopened.latest(store_id=4) == Start()
 
 
 def test_root_of_a_fresh_volume_counts_as_empty(tmp_path: Path) -> None:

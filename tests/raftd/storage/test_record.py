@@ -1,4 +1,8 @@
-"""Tests for WAL records: encoding, decoding, torn writes and corruption."""
+"""Tests for WAL records: encoding, decoding, torn writes and corruption.
+
+A record is padded to whole 512-byte sectors. Segments are zero-filled, so a sector that a crash left unwritten reads as
+zeros. An invalid record is *torn* if it has such a sector and only zeros follow it; anything else is *corruption*.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,11 @@ entry_lists = st.lists(
 hard_states = st.none() | st.builds(HardState, U64, st.integers(0, 2**64 - 1), U64)
 bases = st.none() | st.tuples(U64, U64)
 CHAIN = 0xDEADBEEF
-OFFSET = 1024
+"""The previous record's checksum, which seeds that of the record under test."""
+OFFSET = 2 * SECTOR_BYTES
+"""The position of the record under test in its segment."""
+UNUSED_SPACE = bytes(4 * SECTOR_BYTES)
+TWO_SECTOR_ENTRY = entry(2, data=b"d" * 600)
 
 
 def make_record(*entries: Entry) -> bytes:
@@ -41,7 +49,8 @@ def make_record(*entries: Entry) -> bytes:
     return record
 
 
-def scan(record: bytes, after: bytes = bytes(2048)) -> WalRecord | EndOfLog | TornWrite | Corruption:
+def scan(record: bytes, after: bytes = UNUSED_SPACE) -> WalRecord | EndOfLog | TornWrite | Corruption:
+    """Scan a segment that contains ``record`` at ``OFFSET``, followed by ``after``."""
     return scan_record(bytes(OFFSET) + record + after, OFFSET, number=1, chain=CHAIN)
 
 
@@ -59,17 +68,19 @@ def test_record_round_trips(
 
 
 @given(st.binary(max_size=200), st.integers(0, 10))
-def test_invalid_items_raise_value_error(body: bytes, count: int) -> None:
+def test_arbitrary_bytes_decode_or_raise_value_error(body: bytes, count: int) -> None:
     try:
         hard_state, entries, base = decode_items(body, count)
     except ValueError:
         return
+    # The bytes happened to be valid. Decoding must not have invented data.
     encoded, _ = encode_items(hard_state, entries, base)
     assert len(encoded) <= len(body)
 
 
 @given(entry_lists.filter(bool))
 def test_record_has_no_all_zero_sector(entries: list[Entry]) -> None:
+    """An all-zero sector would look unwritten."""
     record = make_record(*entries)
     sectors = [record[start : start + SECTOR_BYTES] for start in range(0, len(record), SECTOR_BYTES)]
     assert all(any(sector) for sector in sectors)
@@ -80,6 +91,7 @@ def test_zero_filled_entry_is_torn_only_if_sector_is_missing() -> None:
     sectors = [record[start : start + SECTOR_BYTES] for start in range(0, len(record), SECTOR_BYTES)]
     assert len(sectors) == 5
 
+    # A crash can leave any subset of the sectors on disk.
     for written in product((True, False), repeat=len(sectors)):
         raw = b"".join(
             sector if is_written else bytes(SECTOR_BYTES)
@@ -89,6 +101,7 @@ def test_zero_filled_entry_is_torn_only_if_sector_is_missing() -> None:
         if all(written):
             assert isinstance(result, WalRecord)
         elif any(written):
+            # `TornWrite` reports where the last written sector ends.
             last = max(number for number, is_written in enumerate(written, 1) if is_written)
             assert result == TornWrite(OFFSET + last * SECTOR_BYTES)
         else:
@@ -103,7 +116,7 @@ def test_missing_sector_before_later_data_is_corrupt() -> None:
 
 
 def test_missing_first_sector_before_later_record_is_corrupt() -> None:
-    record = make_record(entry(2, term=1, data=b"d" * 600))
+    record = make_record(TWO_SECTOR_ENTRY)
     later, _ = encode_record(
         RecordKind.ITEMS,
         *encode_items(None, [entry(3)]),
@@ -127,11 +140,18 @@ def test_bit_flip_is_never_mistaken_for_torn_write() -> None:
         assert isinstance(scan(bytes(flipped)), Corruption), bit
 
 
-@pytest.mark.parametrize("shift", [-SECTOR_BYTES, SECTOR_BYTES, 2 * SECTOR_BYTES])
-def test_record_at_wrong_offset_is_corrupt(shift: int) -> None:
-    record = make_record(entry(2, term=1, data=b"d" * 600))
-    raw = bytes(OFFSET + shift) + record + bytes(2048)
-    assert isinstance(scan_record(raw, OFFSET + min(shift, 0), number=1, chain=CHAIN), Corruption)
+@pytest.mark.parametrize(
+    ("written_at", "scanned_at"),
+    [
+        pytest.param(OFFSET - SECTOR_BYTES, OFFSET - SECTOR_BYTES, id="one sector early"),
+        pytest.param(OFFSET + SECTOR_BYTES, OFFSET, id="after a gap of one sector"),
+        pytest.param(OFFSET + 2 * SECTOR_BYTES, OFFSET, id="after a gap of two sectors"),
+    ],
+)
+def test_record_at_wrong_offset_is_corrupt(written_at: int, scanned_at: int) -> None:
+    record = make_record(TWO_SECTOR_ENTRY)  # valid only at OFFSET
+    raw = bytes(written_at) + record + UNUSED_SPACE
+    assert isinstance(scan_record(raw, scanned_at, number=1, chain=CHAIN), Corruption)
 
 
 def test_record_with_wrong_chain_or_number_is_corrupt() -> None:
@@ -141,7 +161,5 @@ def test_record_with_wrong_chain_or_number_is_corrupt() -> None:
 
 
 def test_record_exceeding_segment_is_corrupt() -> None:
-    record = make_record(entry(2, term=1, data=b"d" * 600))
-    assert isinstance(
-        scan_record(bytes(OFFSET) + record[:SECTOR_BYTES], OFFSET, number=1, chain=CHAIN), Corruption
-    )
+    record = make_record(TWO_SECTOR_ENTRY)
+    assert isinstance(scan(record[:SECTOR_BYTES], after=b""), Corruption)

@@ -1,14 +1,18 @@
-"""WAL corruption is reported with its file and offset, and never alters the recovered contents."""
+"""WAL corruption is reported with its file and offset, and never alters the recovered contents.
+
+Most tests corrupt the log that `WORKLOAD` leaves on a simulated disk: entries 1 to 11, in segments of 4096 bytes or
+more that are named SEQUENCE-FIRST_INDEX.wal. A segment consists of a header sector, one record per workload step, and
+zeros. Records are padded to whole sectors. Only the log's last record can have been torn by a crash.
+"""
 
 from __future__ import annotations
 
-import errno
-from collections.abc import Callable
+from contextlib import suppress
 
 import pytest
 
 from raftd.raft.types import Entry, HardState
-from raftd.storage.errors import CorruptStore, StorageFailed, StorageFull
+from raftd.storage.errors import CorruptStore
 from raftd.storage.replay import RecoveredLog
 from raftd.storage.segment import SECTOR_BYTES
 from tests.raftd.storage.logs import (
@@ -30,7 +34,7 @@ BIT_STEP = max(1, 29 // EFFORT)
 
 
 def make_finished_log(store_id: int = STORE_ID) -> tuple[SimulatedDisk, LogContent]:
-    """Return a log after the whole workload: four segments or more, the last one with records."""
+    """Run the whole workload. Return the disk and the log's expected content."""
     disk = SimulatedDisk()
     make_log(disk, store_id=store_id)
     wal, _ = reopen(disk, store_id=store_id)
@@ -50,7 +54,12 @@ def segments(disk: SimulatedDisk) -> list[str]:
     return [f"/log/{name}" for name in disk.listdir("/log") if name.endswith(".wal")]
 
 
-def assert_corrupt(disk: SimulatedDisk) -> CorruptStore:
+def assert_corrupt(disk: SimulatedDisk) -> None:
+    with pytest.raises(CorruptStore):
+        reopen(disk)
+
+
+def recovery_error(disk: SimulatedDisk) -> CorruptStore:
     with pytest.raises(CorruptStore) as exc_info:
         reopen(disk)
     return exc_info.value
@@ -64,47 +73,15 @@ def test_workload_spans_several_segments() -> None:
 
 @pytest.mark.ci
 def test_bit_flip_anywhere_is_detected() -> None:
-    disk, expected = make_finished_log()
-    flip_count = detected_count = 0
+    """This includes the zeros after the end of the log."""
+    disk, _ = make_finished_log()
     for path in segments(disk):
         for bit in range(0, len(disk.read(path)) * 8, BIT_STEP):
             disk.flip_bit(path, bit)
-            flip_count += 1
-            try:
-                actual = content(recover(disk))
-            except CorruptStore:
-                detected_count += 1
-            else:
-                assert actual == expected, (path, bit)
-            disk.flip_bit(path, bit)
-    assert detected_count == flip_count, "the zeros after the end of the log must be checked too"
-
-
-def test_zeroed_sector_is_corrupt_unless_in_last_record() -> None:
-    disk, expected = make_finished_log()
-    last = segments(disk)[-1]
-    last_record_at = last_record_offset(disk, last)
-    torn_count = 0
-
-    for path in segments(disk):
-        raw = disk.read(path)
-        for start in range(0, len(raw), SECTOR_BYTES):
-            sector = raw[start : start + SECTOR_BYTES]
-            if not any(sector):
-                continue
-            disk.overwrite(path, bytes(SECTOR_BYTES), start)
-            if path == last and start >= last_record_at:
-                recovered = recover(disk)
-                assert recovered.torn_tail is not None or start == last_record_at
-                assert content(recovered) == content_before_last_step()
-                torn_count += 1
-                disk.overwrite(path, raw, 0)
-            else:
-                assert_corrupt(disk)
-                disk.overwrite(path, sector, start)
-
-    assert torn_count >= 1
-    assert content(recover(disk)) == expected
+            with suppress(CorruptStore):
+                reopen(disk)
+                pytest.fail(f"flipping bit {bit} of {path} went undetected")
+            disk.flip_bit(path, bit)  # undo
 
 
 def content_before_last_step() -> LogContent:
@@ -119,12 +96,36 @@ def last_record_offset(disk: SimulatedDisk, path: str) -> int:
     return (len(disk.read(path).rstrip(b"\0")) - 1) // SECTOR_BYTES * SECTOR_BYTES
 
 
+def test_zeroed_sector_before_last_record_is_corrupt() -> None:
+    disk, expected = make_finished_log()
+    last = segments(disk)[-1]
+    for path in segments(disk):
+        raw = disk.read(path)
+        end = last_record_offset(disk, path) if path == last else len(raw)
+        for start in range(0, end, SECTOR_BYTES):
+            sector = raw[start : start + SECTOR_BYTES]
+            if any(sector):
+                disk.overwrite(path, bytes(SECTOR_BYTES), start)
+                assert_corrupt(disk)
+                disk.overwrite(path, sector, start)  # undo
+
+    assert content(recover(disk)) == expected
+
+
+def test_zeroed_last_record_looks_unwritten() -> None:
+    disk, _ = make_finished_log()
+    last = segments(disk)[-1]
+    disk.overwrite(last, bytes(SECTOR_BYTES), last_record_offset(disk, last))
+    assert content(recover(disk)) == content_before_last_step()
+
+
 def test_torn_record_in_earlier_segment_is_corrupt() -> None:
     disk, _ = make_finished_log()
     second = segments(disk)[1]
     length = len(disk.read(second))
+    # Keep only the header and the first sector of the first record, which has several.
     disk.overwrite(second, bytes(length - 2 * SECTOR_BYTES), 2 * SECTOR_BYTES)
-    error = assert_corrupt(disk)
+    error = recovery_error(disk)
     assert error.file == second
     assert error.offset == SECTOR_BYTES
     assert "incomplete record" in error.detail
@@ -132,6 +133,7 @@ def test_torn_record_in_earlier_segment_is_corrupt() -> None:
 
 def test_missing_segment_is_detected() -> None:
     intact, _ = make_finished_log()
+    # The first segment is the exception: see the next test.
     for number in range(1, len(segments(intact))):
         disk, _ = make_finished_log()
         disk.remove(segments(disk)[number])
@@ -153,7 +155,7 @@ def test_log_without_segments_is_corrupt() -> None:
     disk, _ = make_finished_log()
     for path in segments(disk):
         disk.remove(path)
-    assert "no segment" in assert_corrupt(disk).detail
+    assert "no segment" in recovery_error(disk).detail
 
 
 def test_swapped_segments_are_detected() -> None:
@@ -162,15 +164,15 @@ def test_swapped_segments_are_detected() -> None:
     first_data, second_data = disk.read(first), disk.read(second)
     disk.put(first, second_data)
     disk.put(second, first_data)
-    assert "wrong file name" in assert_corrupt(disk).detail
+    assert "wrong file name" in recovery_error(disk).detail
 
 
 def test_duplicate_segment_is_detected() -> None:
     disk, _ = make_finished_log()
     path = segments(disk)[1]
-    # Segments are named SEQUENCE-FIRST_INDEX.wal. The copy has the same sequence number.
+    # The copy's name has the same sequence number, but another first index.
     disk.put(path.replace("-0", "-1", 1), disk.read(path))
-    assert "duplicate" in assert_corrupt(disk).detail
+    assert "duplicate" in recovery_error(disk).detail
 
 
 def test_appended_segment_copy_is_detected() -> None:
@@ -178,7 +180,7 @@ def test_appended_segment_copy_is_detected() -> None:
     paths = segments(disk)
     next_index = 12  # the workload ends at entry 11
     disk.put(f"/log/{len(paths) + 1:016x}-{next_index:016x}.wal", disk.read(paths[-1]))
-    assert "wrong file name" in assert_corrupt(disk).detail
+    assert "wrong file name" in recovery_error(disk).detail
 
 
 def test_foreign_segment_error_names_both_stores() -> None:
@@ -186,7 +188,7 @@ def test_foreign_segment_error_names_both_stores() -> None:
     other, _ = make_finished_log(store_id=0x99)
     path = segments(disk)[1]
     disk.put(path, other.read(path))
-    error = assert_corrupt(disk)
+    error = recovery_error(disk)
     assert f"{0x99:016x}" in error.detail
     assert f"{STORE_ID:016x}" in error.detail
 
@@ -200,13 +202,14 @@ def test_segment_from_divergent_history_is_detected() -> None:
     other = SimulatedDisk()
     make_log(other)
     wal, _ = reopen(other)
+    # The histories differ only in the first step's vote, which is 7 in `WORKLOAD`.
     changed = ((HardState(term=2, vote=8, commit=1), ()), *WORKLOAD[1:])
     run_workload(wal, [BOOTSTRAP_CONTENT], changed)
     assert segments(other) == segments(disk)
 
     path = segments(disk)[1]
     disk.put(path, other.read(path))
-    assert "does not continue the previous one" in assert_corrupt(disk).detail
+    assert "does not continue the previous one" in recovery_error(disk).detail
 
 
 def test_truncated_segment_is_detected() -> None:
@@ -218,18 +221,25 @@ def test_truncated_segment_is_detected() -> None:
         disk.put(path, raw)
 
 
-@pytest.mark.parametrize("target", ["elsewhere in the log", "past the end"])
-def test_misdirected_write_is_detected(target: str) -> None:
+def move_last_record(disk: SimulatedDisk, path: str, *, to_offset: int) -> None:
+    offset = last_record_offset(disk, path)
+    record = disk.read(path)[offset : offset + SECTOR_BYTES]
+    disk.overwrite(path, bytes(SECTOR_BYTES), offset)
+    disk.overwrite(path, record, to_offset)
+
+
+def test_misdirected_write_over_first_record_is_detected() -> None:
     disk, _ = make_finished_log()
     last = segments(disk)[-1]
-    raw = disk.read(last)
-    end = last_record_offset(disk, last) + SECTOR_BYTES
-    record = raw[end - SECTOR_BYTES : end]
+    move_last_record(disk, last, to_offset=SECTOR_BYTES)
+    assert recovery_error(disk).file == last
 
-    # Move the last record to the wrong sector.
-    disk.overwrite(last, bytes(SECTOR_BYTES), end - SECTOR_BYTES)
-    disk.overwrite(last, record, SECTOR_BYTES if target == "elsewhere in the log" else end + SECTOR_BYTES)
-    assert assert_corrupt(disk).file == last
+
+def test_misdirected_write_past_end_of_log_is_detected() -> None:
+    disk, _ = make_finished_log()
+    last = segments(disk)[-1]
+    move_last_record(disk, last, to_offset=last_record_offset(disk, last) + 2 * SECTOR_BYTES)
+    assert recovery_error(disk).file == last
 
 
 def test_other_files_are_ignored() -> None:
@@ -243,7 +253,7 @@ def test_error_reports_file_offset_and_hint() -> None:
     disk, _ = make_finished_log()
     path = segments(disk)[0]
     disk.flip_bit(path, SECTOR_BYTES * 8 + 100)  # in the first record, which follows the header sector
-    error = assert_corrupt(disk)
+    error = recovery_error(disk)
     assert error.file == path
     assert error.offset == SECTOR_BYTES
     assert path in error.message
@@ -252,7 +262,10 @@ def test_error_reports_file_offset_and_hint() -> None:
 
 
 def forge_log(*steps: tuple[HardState | None, tuple[Entry, ...]]) -> SimulatedDisk:
-    """Create a log whose records are valid but whose history may violate Raft's invariants."""
+    """Create a log whose records are valid but whose history may violate Raft's invariants.
+
+    The log starts with entry 1, committed in term 1. Each step appends a hard state (None if unchanged) and entries.
+    """
     disk = SimulatedDisk()
     make_log(disk)
     wal, _ = reopen(disk)
@@ -286,7 +299,7 @@ def forge_log(*steps: tuple[HardState | None, tuple[Entry, ...]]) -> SimulatedDi
 def test_raft_invariant_violation_is_corrupt(
     steps: list[tuple[HardState | None, tuple[Entry, ...]]], detail: str
 ) -> None:
-    assert detail in assert_corrupt(forge_log(*steps)).detail
+    assert detail in recovery_error(forge_log(*steps)).detail
 
 
 def test_lower_term_entry_may_overwrite_uncommitted_entry() -> None:
@@ -296,77 +309,3 @@ def test_lower_term_entry_may_overwrite_uncommitted_entry() -> None:
         (HardState(term=4, vote=0, commit=1), (entry(2, term=2), entry(3, term=4))),
     )
     assert [item.term for item in recover(disk).entries] == [1, 2, 4]
-
-
-DISK_ERRORS: list[tuple[str, int]] = [("write", errno.EIO), ("sync", errno.EIO), ("write", errno.ENOSPC)]
-
-
-@pytest.mark.parametrize(("operation", "code"), DISK_ERRORS)
-def test_disk_error_stops_all_further_writes(operation: str, code: int) -> None:
-    disk = SimulatedDisk()
-    make_log(disk)
-    wal, _ = reopen(disk)
-    disk.fail_on = lambda step, _: code if step == operation else 0
-    with pytest.raises(StorageFailed) as exc_info:
-        wal.append(None, [entry(2)], sync=True)
-    assert exc_info.value.errno == code
-
-    steps = disk.step_count
-    with pytest.raises(StorageFailed):
-        wal.append(None, [entry(3)], sync=True)
-    with pytest.raises(StorageFailed):
-        wal.preallocate_step()
-    wal.close()
-    assert disk.step_count == steps
-
-
-def test_record_is_rewritten_on_startup_after_failed_fsync() -> None:
-    """After a failed fsync, the kernel treats the pages as written. They can be read, but a crash loses them."""
-    disk = SimulatedDisk()
-    make_log(disk)
-    wal, _ = reopen(disk)
-    disk.fail_on = lambda step, _: errno.EIO if step == "sync" else 0
-    with pytest.raises(StorageFailed):
-        wal.append(None, [entry(2)], sync=True)
-
-    disk.kill_process()
-    _, recovered = reopen(disk)
-    assert recovered.entries[-1] == entry(2)
-    disk.power_off()
-    assert recover(disk).entries[-1] == entry(2)
-
-
-def test_full_disk_during_preallocation_is_reported() -> None:
-    disk = SimulatedDisk()
-    make_log(disk)
-    wal, _ = reopen(disk)
-    disk.free_bytes = 1000
-    acknowledged = [BOOTSTRAP_CONTENT]
-    with pytest.raises(StorageFull) as exc_info:
-        run_workload(wal, acknowledged)
-    assert "space" in exc_info.value.hint
-    assert content(recover(disk)) == acknowledged[-1], "the log must not have changed"
-
-
-def test_rollover_needs_no_new_file_descriptor() -> None:
-    disk = SimulatedDisk()
-    make_log(disk)
-    wal, _ = reopen(disk)
-    assert wal.preallocate_step(), "the next segment must be opened early"
-    disk.fail_on = lambda step, _: errno.EMFILE if step == "create" else 0
-    for index in (2, 3):
-        wal.append(None, [entry(index, data=bytes(1500))], sync=True)
-    assert wal.segment_sequence == 2
-    assert len(recover(disk).entries) == 3
-
-
-def fail_operation(operation: str) -> Callable[[str, str], int]:
-    return lambda step, _: errno.EIO if step == operation else 0
-
-
-@pytest.mark.parametrize("operation", ["write", "sync", "fsync_dir"])
-def test_io_error_on_startup_is_not_corruption(operation: str) -> None:
-    disk, _ = make_finished_log()
-    disk.fail_on = fail_operation(operation)
-    with pytest.raises(StorageFailed):
-        reopen(disk)

@@ -1,4 +1,9 @@
-"""Tests for the storage thread: ordering, group commit, full disks and failures."""
+"""Tests for the storage thread: ordering, group commit, full disks and failures.
+
+The first argument of ``submit`` is the submission's number. Submissions that queue up are written as one group, and
+only the group's last number is reported as done. Every log starts with entry 1, so submission 1 usually carries
+entry 2. Logs on a `SimulatedDisk` have 4096-byte segments.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +58,10 @@ class GatedLog(MemoryLog):
         self.writes.append(Write(hard_state, [item.index for item in entries], sync))
         super().append(hard_state, entries, sync=sync)
 
+    def wait_for_blocked_write(self) -> None:
+        """Wait until the thread is inside ``append``, so that further submissions queue up."""
+        assert self.writing.acquire(timeout=TIMEOUT_S)
+
     def unblock(self) -> None:
         """Let all remaining writes proceed."""
         self.permits.release(1000)
@@ -64,7 +73,7 @@ class Callbacks:
     def __init__(self) -> None:
         self.done: list[int] = []
         self.failures: list[BaseException] = []
-        self.full: list[bool] = []
+        self.full: list[bool] = []  # True when the disk fills up, False when it has space again
 
 
 @contextmanager
@@ -90,9 +99,9 @@ def test_queued_submissions_are_group_committed() -> None:
     log = GatedLog()
     with start_thread(log) as (thread, callbacks):
         thread.submit(1, hard_state=None, entries=[entry(2)], must_sync=True)
-        assert log.writing.acquire(timeout=TIMEOUT_S)
+        log.wait_for_blocked_write()
 
-        # These queue up while the first write is blocked.
+        # These queue up while the first write is blocked. Submission 4 overwrites entry 3 in a new term.
         thread.submit(2, hard_state=HardState(term=2, vote=0, commit=1), entries=[entry(3)], must_sync=True)
         thread.submit(3, hard_state=None, entries=(), must_sync=False)
         thread.submit(
@@ -103,7 +112,7 @@ def test_queued_submissions_are_group_committed() -> None:
         )
         assert thread.queue_depth == 4
 
-        log.permits.release(2)
+        log.unblock()
         wait_until(lambda: len(callbacks.done) == 2, TIMEOUT_S, "two groups")
         assert callbacks.done == [1, 4]
         assert log.writes == [
@@ -111,14 +120,14 @@ def test_queued_submissions_are_group_committed() -> None:
             Write(hard_state=HardState(term=2, vote=0, commit=2), indexes=[3, 3, 4], sync=True),
         ]
         assert thread.queue_depth == 0
-        assert sum(thread.fsyncs_s.counts) == 2
+        assert sum(thread.fsyncs_s.counts) == 2, "one fsync per group"
         assert thread.fsync_max_s >= thread.fsync_last_s > 0
 
 
 def test_group_is_synced_only_when_required() -> None:
     log = GatedLog()
     with start_thread(log) as (thread, callbacks):
-        log.permits.release(2)
+        log.unblock()
         thread.submit(1, hard_state=HardState(term=1, vote=0, commit=1), entries=(), must_sync=False)
         wait_until(lambda: callbacks.done == [1], TIMEOUT_S, "the first write")
         thread.submit(2, hard_state=None, entries=[entry(2)], must_sync=False)
@@ -134,15 +143,21 @@ def test_close_drains_queue() -> None:
         for number in range(1, 101):
             thread.submit(number, hard_state=None, entries=[entry(number + 1)], must_sync=True)
         thread.submit(101, hard_state=HardState(term=1, vote=0, commit=50), entries=(), must_sync=False)
+        thread.close()
     assert callbacks.done[-1] == 101
-    assert callbacks.done == sorted(set(callbacks.done))
+    assert callbacks.done == sorted(set(callbacks.done)), "the numbers must strictly increase"
 
     disk.power_off()
     _, recovered = reopen(disk)
     assert len(recovered.entries) == 101
     assert recovered.hard_state.commit == 50
-    with pytest.raises(RuntimeError):
-        thread.submit(102, hard_state=None, entries=(), must_sync=False)
+
+
+def test_submit_after_close_raises() -> None:
+    with start_thread(MemoryLog(BOOTSTRAP_HARD_STATE, [BOOTSTRAP])) as (thread, _):
+        thread.close()
+        with pytest.raises(RuntimeError):
+            thread.submit(1, hard_state=None, entries=(), must_sync=False)
 
 
 @pytest.mark.parametrize("operation", ["write", "sync"])
@@ -157,6 +172,8 @@ def test_failed_write_is_never_reported_as_done(operation: str) -> None:
         disk.fail_on = lambda step, _: errno.EIO if step == operation else 0
         thread.submit(2, hard_state=None, entries=[entry(3)], must_sync=True)
         wait_until(lambda: callbacks.failures, TIMEOUT_S, "the failure")
+
+        # The failure is final, even if the disk recovers.
         disk.fail_on = None
         thread.submit(3, hard_state=None, entries=[entry(4)], must_sync=True)
 
@@ -180,6 +197,7 @@ def test_deferred_commit_index_is_flushed_when_idle() -> None:
 
 def test_invariant_violation_is_reported_as_failure() -> None:
     with start_thread(MemoryLog(BOOTSTRAP_HARD_STATE, [BOOTSTRAP])) as (thread, callbacks):
+        # The log ends at entry 1, so entry 5 would leave a gap.
         thread.submit(1, hard_state=None, entries=[entry(5)], must_sync=True)
         wait_until(lambda: callbacks.failures, TIMEOUT_S, "the failure")
     assert callbacks.done == []
@@ -261,6 +279,7 @@ def test_full_disk_writes_prefix_that_fits() -> None:
     wal, _ = reopen(disk)
     disk.free_bytes = 0
     callbacks = Callbacks()
+    # The thread starts only after the submissions, so that it first tries them as one group.
     thread = StorageThread(
         wal, callbacks.done.append, callbacks.failures.append, on_full=callbacks.full.append
     )
@@ -300,11 +319,12 @@ def test_compaction_overtakes_write_blocked_on_full_disk() -> None:
         )
         thread.submit(17, hard_state=None, entries=[entry(18)], must_sync=True)
 
-        def all_written() -> bool:
+        def compact_and_check_done() -> bool:
+            # Compacting what is written frees space, though the request is queued behind the blocked writes.
             thread.compact(callbacks.done[-1])
             return callbacks.done[-1] == 17
 
-        wait_until(all_written, TIMEOUT_S, "the rest is written")
+        wait_until(compact_and_check_done, TIMEOUT_S, "the rest is written")
 
     assert not callbacks.failures
     disk.power_off()
@@ -314,7 +334,7 @@ def test_compaction_overtakes_write_blocked_on_full_disk() -> None:
 
 
 class FakeSnapshotWriter:
-    """A snapshot file that records when it is published."""
+    """A snapshot at entry 9 that records its publication among the log's writes."""
 
     def __init__(self, log: GatedLog) -> None:
         self._log = log
@@ -328,7 +348,7 @@ def test_snapshot_is_installed_in_order_in_separate_group() -> None:
     log = GatedLog()
     with start_thread(log) as (thread, callbacks):
         thread.submit(1, hard_state=None, entries=[entry(2)], must_sync=True)
-        assert log.writing.acquire(timeout=TIMEOUT_S)
+        log.wait_for_blocked_write()
         thread.submit(2, hard_state=None, entries=[entry(3)], must_sync=True)
         thread.submit(
             3,
@@ -346,6 +366,7 @@ def test_snapshot_is_installed_in_order_in_separate_group() -> None:
 
     assert [write.indexes for write in log.writes] == [[2], [3], [SNAPSHOT_MARKER], [10], [11, 12]]
     recovered = log.recovered()
+    # The compaction ran last, and moved the base from the snapshot to entry 10.
     assert (recovered.base_index, recovered.base_term) == (10, 2)
     assert recovered.entries == [entry(11, term=2), entry(12, term=2)]
 
@@ -354,7 +375,7 @@ def test_close_times_out_on_hung_disk() -> None:
     log = GatedLog()
     with start_thread(log) as (thread, _):
         thread.submit(1, hard_state=None, entries=[entry(2)], must_sync=True)
-        assert log.writing.acquire(timeout=TIMEOUT_S)
+        log.wait_for_blocked_write()
         assert not thread.close(timeout_s=0.05)
         log.unblock()
         assert thread.close(timeout_s=TIMEOUT_S)

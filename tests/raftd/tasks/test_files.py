@@ -1,7 +1,13 @@
-"""Tests for task input and output files: names, directory archives and glob patterns."""
+"""Tests for task input and output files: names, directory archives and glob patterns.
+
+A name that ends in "/" is a directory, which travels as a tar archive; "./" is the task directory itself.
+The names "-" (stdin) and "blob:..." (a pinned blob) are reserved and are not files.
+
+Some tests take the slot's role and call the private methods of ``TaskFiles``. Before a task runs, ``_write_to`` copies
+its inputs and ``_record_baseline`` notes their state. Afterwards, ``_add_matching`` collects files in ``_outputs``.
+"""
 
 import os
-import shutil
 import tarfile
 from pathlib import Path
 
@@ -35,6 +41,12 @@ def create_files(directory: Path, *names: str) -> Path:
     return directory
 
 
+def make_task_files(slot: LocalSlot, files: dict[str, Path]) -> TaskFiles:
+    """Return ``TaskFiles`` with these inputs."""
+    digests = {name: slot.put(path.read_bytes()) for name, path in files.items()}
+    return TaskContext(slot._link, task_id="t1", attempt=1, fencing_token="1.1", files=digests).files
+
+
 @pytest.mark.parametrize("name", ["a", "a b/ü.csv", "data/", "./", "..a", "x" * 255])
 def test_relative_names_are_accepted(name: str) -> None:
     assert check_name(name) == name
@@ -54,7 +66,7 @@ def test_relative_names_are_accepted(name: str) -> None:
         "-",
         "blob:12",
         "x" * 256,
-        "\udcff",
+        "\udcff",  # not valid UTF-8
         "a\0b",
     ],
 )
@@ -74,6 +86,7 @@ def test_directory_round_trip(tmp_path: Path) -> None:
     (source / "run.sh").chmod(0o755)
     (source / "empty").mkdir()
     (source / "link").symlink_to("a b.txt")
+    # These three cannot be archived and are skipped.
     (source / "loop").symlink_to(".")
     (source / "lost").symlink_to("nothing")
     os.mkfifo(source / "pipe")
@@ -92,6 +105,7 @@ def test_directory_round_trip(tmp_path: Path) -> None:
     assert os.access(target / "run.sh", os.X_OK)
     assert not (target / "a b.txt").stat().st_mode & 0o111
 
+    # An identical second archive shows that modes and mtimes were preserved too.
     pack(list_files(target), tmp_path / "again")
     assert (tmp_path / "again").read_bytes() == (tmp_path / "archive").read_bytes()
 
@@ -146,6 +160,10 @@ def test_unpack_rejects_garbage(tmp_path: Path) -> None:
     ],
 )
 def test_unpack_rejects_unsafe_symlinks(tmp_path: Path, links: dict[str, str]) -> None:
+    """A link must point directly to a file in the archive (f or d/f), by a relative path without "..".
+
+    ``links`` maps link names to targets. The last link is the unsafe one.
+    """
     with tarfile.open(tmp_path / "archive", "w") as tar:
         for name, text in links.items():
             link = tarfile.TarInfo(name)
@@ -161,11 +179,13 @@ def test_unpack_rejects_unsafe_symlinks(tmp_path: Path, links: dict[str, str]) -
 
 
 def test_symlink_is_skipped_if_its_target_is_skipped(tmp_path: Path) -> None:
+    """Otherwise the link could point to one of the user's own files."""
     source = create_files(tmp_path / "source", "secret")
     (source / "link").symlink_to("secret")
     pack(list_files(tmp_path / "source"), tmp_path / "archive")
+    destinations = {"link": tmp_path / "link"}  # "secret" has no destination, so it is skipped
     with (tmp_path / "archive").open("rb") as file:
-        unpack_to(file, {"link": tmp_path / "link"}.get, "archive")
+        unpack_to(file, resolve=destinations.get, title="archive")
     assert not (tmp_path / "link").is_symlink()
 
 
@@ -173,9 +193,11 @@ def test_input_file_is_not_written_through_symlink(tmp_path: Path) -> None:
     source = create_files(tmp_path / "source", "a", "b")
     (source / "link").symlink_to("a")
     pack(list_files(source), tmp_path / "archive")
+    # The archive creates link -> a. The second input must replace that link, not overwrite a.
     inputs = {"./": tmp_path / "archive", "link": source / "b"}
     make_task_files(LocalSlot(tmp_path / "slot"), inputs)._write_to(tmp_path / "task")
-    assert [(tmp_path / "task" / name).read_text() for name in ("a", "link")] == ["a", "b"]
+    assert (tmp_path / "task/a").read_text() == "a"
+    assert (tmp_path / "task/link").read_text() == "b"
 
 
 def test_archive_is_independent_of_directory_mtimes(tmp_path: Path) -> None:
@@ -183,17 +205,11 @@ def test_archive_is_independent_of_directory_mtimes(tmp_path: Path) -> None:
     for time_s in (1, 2):
         for directory in (source, source / "deep"):
             os.utime(directory, (time_s, time_s))
-        pack(archive_entries(source, "source/"), tmp_path / str(time_s), "source/")
+        pack(archive_entries(source, "source/"), tmp_path / str(time_s), root="source/")
     assert (tmp_path / "1").read_bytes() == (tmp_path / "2").read_bytes()
 
 
-def make_task_files(slot: LocalSlot, files: dict[str, Path]) -> TaskFiles:
-    """Return ``TaskFiles`` with these inputs."""
-    digests = {name: slot.put(path.read_bytes()) for name, path in files.items()}
-    return TaskContext(slot._link, task_id="t1", attempt=1, fencing_token="1.1", files=digests).files
-
-
-def test_inputs_are_executable_copies(tmp_path: Path) -> None:
+def test_inputs_are_written_under_their_names_unless_reserved(tmp_path: Path) -> None:
     source = create_files(tmp_path / "source", "one", "two")
     pack(list_files(source), tmp_path / "archive")
     archive, file = tmp_path / "archive", source / "one"
@@ -205,9 +221,18 @@ def test_inputs_are_executable_copies(tmp_path: Path) -> None:
     task_dir = tmp_path / "task"
     files._write_to(task_dir)
     assert sorted(list_files(task_dir)) == ["a dir/run.sh", "data/one", "data/two", "one", "two"]
-    assert os.access(task_dir / "a dir/run.sh", os.X_OK)
-    (task_dir / "a dir/run.sh").write_text("changed")
-    assert files["a dir/run.sh"].read_text() == "one"
+
+
+def test_inputs_are_executable_copies(tmp_path: Path) -> None:
+    (tmp_path / "script").write_text("original")
+    files = make_task_files(LocalSlot(tmp_path / "slot"), {"run.sh": tmp_path / "script"})
+
+    files._write_to(tmp_path / "task")
+
+    copy = tmp_path / "task/run.sh"
+    assert os.access(copy, os.X_OK)
+    copy.write_text("changed")
+    assert files["run.sh"].read_text() == "original"
 
 
 def test_python_tasks_read_inputs_and_return_outputs(tmp_path: Path) -> None:
@@ -216,11 +241,11 @@ def test_python_tasks_read_inputs_and_return_outputs(tmp_path: Path) -> None:
         """Count the lines of all input files."""
         Path("counts").mkdir()
         for name, path in ctx.files.items():
-            inputs = list_files(path).values() or [path]
+            inputs = list(list_files(path).values()) if path.is_dir() else [path]
             lines = sum(len(file.read_text().splitlines()) for file in inputs)
             Path("counts", name).write_text(str(lines))
         ctx.files.add("counts")
-        ctx.files.add(Path("counts", "a.csv").absolute(), "sums/a.txt")
+        ctx.files.add(Path("counts", "a.csv").absolute(), name="sums/a.txt")
         return " ".join(ctx.files)
 
     source = create_files(tmp_path / "source", "one", "two")
@@ -243,7 +268,7 @@ def test_named_pipe_is_rejected_as_output(tmp_path: Path) -> None:
 
 
 def test_many_outputs_are_packed_into_one_archive(tmp_path: Path) -> None:
-    names = [f"frame_{number:03}" for number in range(101)]
+    names = [f"frame_{number:03}" for number in range(101)]  # up to 100 are stored individually
     task_dir = create_files(tmp_path / "task", *names, "parts/a")
     slot = LocalSlot(tmp_path / "slot")
     files = make_task_files(slot, {})
@@ -257,37 +282,55 @@ def test_many_outputs_are_packed_into_one_archive(tmp_path: Path) -> None:
     assert sorted(list_files(tmp_path / "copy")) == ["empty", *names, "parts/a"]
 
 
-def test_only_created_or_modified_files_are_returned(tmp_path: Path) -> None:
-    names = ("results/old.csv", "results/same.csv", "results/changed.csv", "old/a", "model", "unchanged")
-    source = create_files(tmp_path / "source", *names)
+def collect_outputs(tmp_path: Path, pattern: str) -> list[str]:
+    """Simulate a task that modifies some inputs and creates new files. Return the outputs that match the pattern."""
+    untouched = ("results/old.csv", "old/a", "unchanged")
+    overwritten = ("results/same.csv", "results/changed.csv", "model")
+    source = create_files(tmp_path / "source", *untouched, *overwritten)
     (source / "empty").mkdir()
-    for name in names:
+    for name in (*untouched, *overwritten):
         os.utime(source / name, (OLD_MTIME, OLD_MTIME))  # the whole test can run within one clock tick
     pack(list_files(source), tmp_path / "archive")
+
     task_dir = tmp_path / "task"
+    inputs = {"./": tmp_path / "archive", "model": source / "model"}
+    files = make_task_files(LocalSlot(tmp_path / "slot"), inputs)
+    files._write_to(task_dir)
+    files._record_baseline([pattern], task_dir)
 
-    def outputs(*patterns: str) -> list[str]:
-        files = make_task_files(
-            LocalSlot(tmp_path / "slot"), {"./": tmp_path / "archive", "model": source / "model"}
-        )
-        shutil.rmtree(task_dir, ignore_errors=True)
-        files._write_to(task_dir)
-        files._record_baseline(patterns, task_dir)
-        create_files(task_dir, "results/new.csv", "results/same.csv", "new/b")  # same.csv keeps its content
-        (task_dir / "results/changed.csv").write_text("changed")
-        (task_dir / "model").write_text("MODEL")  # same size as before
-        files._add_matching(patterns, task_dir)
-        return sorted(files._outputs)
+    # The task runs.
+    create_files(task_dir, "results/new.csv", "new/b")
+    create_files(task_dir, "results/same.csv")  # same content as before
+    (task_dir / "results/changed.csv").write_text("changed")
+    (task_dir / "model").write_text("MODEL")  # same size as before
 
-    written = ["results/changed.csv", "results/new.csv", "results/same.csv"]
-    assert outputs("results/*.csv") == outputs("results") == outputs("results/**") == written
-    assert outputs("*") == ["model", "new/", *written]
+    files._add_matching([pattern], task_dir)
+    return sorted(files._outputs)
 
-    # A pattern that matches only unmodified inputs fails the attempt.
-    for unchanged in ("old", "old/*", "unchanged", "empty"):
-        with pytest.raises(AttemptFailed, match="did not create or modify") as exc_info:
-            outputs(unchanged)
-        assert repr(unchanged) in str(exc_info.value)
+
+WRITTEN_RESULTS = ["results/changed.csv", "results/new.csv", "results/same.csv"]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "expected"),
+    [
+        ("results/*.csv", WRITTEN_RESULTS),
+        ("results", WRITTEN_RESULTS),
+        ("results/**", WRITTEN_RESULTS),
+        ("*", ["model", "new/", *WRITTEN_RESULTS]),  # a new directory is returned whole
+    ],
+)
+def test_only_created_or_modified_files_are_returned(
+    tmp_path: Path, pattern: str, expected: list[str]
+) -> None:
+    assert collect_outputs(tmp_path, pattern) == expected
+
+
+@pytest.mark.parametrize("pattern", ["old", "old/*", "unchanged", "empty"])
+def test_pattern_matching_only_unmodified_inputs_fails_attempt(tmp_path: Path, pattern: str) -> None:
+    with pytest.raises(AttemptFailed, match="did not create or modify") as exc_info:
+        collect_outputs(tmp_path, pattern)
+    assert repr(pattern) in str(exc_info.value)
 
 
 def test_outputs_are_found_by_name_and_pattern(tmp_path: Path) -> None:

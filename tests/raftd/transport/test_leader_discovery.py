@@ -1,4 +1,9 @@
-"""Tests for leader discovery and member failover on workers, which have no log."""
+"""Tests for leader discovery and member failover on workers, which have no log.
+
+A worker watches one member at a time, which reports the leader and the membership. It tries the members stored by its
+previous run in random order, then the seed addresses from its join file. ``leader()`` is the last reported leader, as
+(name, address); ``leader_known`` is false while that leader is in doubt.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +23,8 @@ from tests.support.waiting import eventually
 
 TIMEOUT_S = 20
 REMOVED_STORE = 9
+"""Every report lists this store as removed."""
+DEAD_ADDRESS = "h:9"
 
 pytestmark = pytest.mark.steady_time
 
@@ -29,7 +36,7 @@ C = Member("c", store_id=3, address="h:3")
 class FakeMembers:
     """Members with scripted reports. Only those in `up` respond."""
 
-    def __init__(self, *up: Member) -> None:
+    def __init__(self, *, up: Sequence[Member]) -> None:
         self.up = {member.address: member for member in up}
         self.queues: dict[str, asyncio.Queue[MemberReport | None]] = {}
         self.latest: dict[str, MemberReport] = {}
@@ -59,6 +66,7 @@ class FakeMembers:
     def report(
         self, member: Member, leader: Member | None, term: int = 0, members: tuple[Member, ...] = (A, B, C)
     ) -> None:
+        """Send a report from ``member``, which the worker must be watching."""
         leader_info = None if leader is None else (leader.name, leader.address)
         report = MemberReport(member.name, leader_info, term, members, frozenset({REMOVED_STORE}))
         self.latest[member.address] = report
@@ -67,7 +75,7 @@ class FakeMembers:
     def kill(self, member: Member) -> None:
         del self.up[member.address]
         if member.address in self.queues:
-            self.queues[member.address].put_nowait(None)
+            self.queues[member.address].put_nowait(None)  # closes the stream
 
 
 class DiscoveryHarness:
@@ -77,13 +85,19 @@ class DiscoveryHarness:
         self, fake_members: FakeMembers, *, seeds: tuple[str, ...] = (), stored: Sequence[Member] = ()
     ) -> None:
         self.members = fake_members
+        self.disk_full = False
         self.persisted: list[tuple[Member, ...]] = []
         self.discovery = LeaderDiscovery(
             fake_members.reports,
             get_seeds=lambda: seeds,
             members=stored,
-            persist=lambda members: self.persisted.append(tuple(members)),
+            persist=self._persist,
         )
+
+    def _persist(self, members: Sequence[Member]) -> None:
+        if self.disk_full:
+            raise StorageError("disk full")
+        self.persisted.append(tuple(members))
 
     async def wait_for_watch(self, *candidates: Member, other_than: str = "") -> Member:
         """Wait until the worker watches exactly one member, which must be in ``candidates``, and return it."""
@@ -117,12 +131,14 @@ async def running_discovery(harness: DiscoveryHarness) -> AsyncIterator[Discover
 
 @pytest.fixture
 def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the discovery timeout very short."""
+    """Make the worker give up quickly on a member that reports no usable leader."""
     monkeypatch.setattr(leader_discovery, "NO_LEADER_TIMEOUT_S", 0.05)
 
 
-async def test_members_discovered_from_seeds_are_persisted() -> None:
-    async with running_discovery(DiscoveryHarness(FakeMembers(B), seeds=("h:9", B.address))) as harness:
+async def test_leader_and_members_are_discovered_from_seeds() -> None:
+    async with running_discovery(
+        DiscoveryHarness(FakeMembers(up=[B]), seeds=(DEAD_ADDRESS, B.address))
+    ) as harness:
         await harness.wait_for_watch(B)
         harness.members.report(B, leader=A, term=3)
         await harness.wait_for_leader(A)
@@ -133,6 +149,13 @@ async def test_members_discovered_from_seeds_are_persisted() -> None:
         assert harness.discovery.name_of(C.store_id) == "c"
         assert harness.discovery.is_removed(REMOVED_STORE)
         assert not harness.discovery.is_removed(A.store_id)
+
+
+async def test_discovered_members_are_persisted_once() -> None:
+    async with running_discovery(DiscoveryHarness(FakeMembers(up=[B]), seeds=(B.address,))) as harness:
+        await harness.wait_for_watch(B)
+        harness.members.report(B, leader=A, term=3, members=(A, B, C))
+        await harness.wait_for_leader(A)
         assert harness.persisted == [(A, B, C)]
 
         # Members that are already stored are not stored again.
@@ -143,7 +166,7 @@ async def test_members_discovered_from_seeds_are_persisted() -> None:
 
 async def test_stored_members_are_used_if_seeds_are_down() -> None:
     async with running_discovery(
-        DiscoveryHarness(FakeMembers(C), seeds=(A.address,), stored=(A, C))
+        DiscoveryHarness(FakeMembers(up=[C]), seeds=(A.address,), stored=(A, C))
     ) as harness:
         await harness.wait_for_watch(C)
         harness.members.report(C, leader=B, term=7)
@@ -151,7 +174,7 @@ async def test_stored_members_are_used_if_seeds_are_down() -> None:
 
 
 async def test_leader_change_arrives_on_existing_stream() -> None:
-    async with running_discovery(DiscoveryHarness(FakeMembers(A, B, C), stored=(A, B, C))) as harness:
+    async with running_discovery(DiscoveryHarness(FakeMembers(up=[A, B, C]), stored=(A, B, C))) as harness:
         source = await harness.wait_for_watch(A, B, C)
         harness.members.report(source, leader=A, term=3)
         await harness.wait_for_leader(A)
@@ -168,7 +191,7 @@ async def test_leader_change_arrives_on_existing_stream() -> None:
 
 
 async def test_leader_from_older_term_is_ignored(short_timeout: None) -> None:
-    async with running_discovery(DiscoveryHarness(FakeMembers(A, B, C), stored=(A, B, C))) as harness:
+    async with running_discovery(DiscoveryHarness(FakeMembers(up=[A, B, C]), stored=(A, B, C))) as harness:
         first = await harness.wait_for_watch(A, B, C)
         harness.members.report(first, leader=B, term=5)
         await harness.wait_for_leader(B)
@@ -176,7 +199,7 @@ async def test_leader_from_older_term_is_ignored(short_timeout: None) -> None:
         harness.members.kill(first)
         second = await harness.wait_for_watch(A, B, C, other_than=first.name)
         harness.members.report(second, leader=C, term=4)
-        # The second member reports an older leader, perhaps because it is partitioned. So a third member is asked.
+        # The second member reports an older leader, perhaps because it is partitioned. So the worker moves on.
         third = await harness.wait_for_watch(A, B, C, other_than=second.name)
         assert harness.discovery.leader() == ("b", B.address)
         harness.members.report(third, leader=C, term=6)
@@ -184,7 +207,8 @@ async def test_leader_from_older_term_is_ignored(short_timeout: None) -> None:
 
 
 async def test_switches_member_if_reported_leader_fails(short_timeout: None) -> None:
-    async with running_discovery(DiscoveryHarness(FakeMembers(A, B), stored=(A, B, C))) as harness:
+    """The watched member and its leader may both be on the wrong side of a partition."""
+    async with running_discovery(DiscoveryHarness(FakeMembers(up=[A, B]), stored=(A, B, C))) as harness:
         first = await harness.wait_for_watch(A, B)
         harness.members.report(first, leader=C, term=5)
         await harness.wait_for_leader(C)
@@ -194,16 +218,30 @@ async def test_switches_member_if_reported_leader_fails(short_timeout: None) -> 
         harness.members.report(second, leader=C, term=5)
         await eventually(lambda: harness.discovery.leader_known, TIMEOUT_S, "the second report")
 
-        # C does not respond, but then it renews the worker's lease, so it still leads. The failure of A does not
-        # matter: A is not the leader.
+
+async def test_success_confirms_leader_after_failure() -> None:
+    async with running_discovery(DiscoveryHarness(FakeMembers(up=[B]), stored=(A, B, C))) as harness:
+        await harness.wait_for_watch(B)
+        harness.members.report(B, leader=C, term=5)
+        await harness.wait_for_leader(C)
+
         harness.discovery.report_failure(("c", C.address))
         harness.discovery.report_success(("c", C.address))
+        assert harness.discovery.leader_known
+
+
+async def test_failure_of_non_leader_is_ignored() -> None:
+    async with running_discovery(DiscoveryHarness(FakeMembers(up=[B]), stored=(A, B, C))) as harness:
+        await harness.wait_for_watch(B)
+        harness.members.report(B, leader=C, term=5)
+        await harness.wait_for_leader(C)
+
         harness.discovery.report_failure(("a", A.address))
         assert harness.discovery.leader_known
 
 
 async def test_switches_member_if_no_leader_is_reported(short_timeout: None) -> None:
-    async with running_discovery(DiscoveryHarness(FakeMembers(A, B), stored=(A, B, C))) as harness:
+    async with running_discovery(DiscoveryHarness(FakeMembers(up=[A, B]), stored=(A, B, C))) as harness:
         first = await harness.wait_for_watch(A, B)
         harness.members.report(first, leader=None)
         second = await harness.wait_for_watch(A, B, other_than=first.name)
@@ -212,12 +250,13 @@ async def test_switches_member_if_no_leader_is_reported(short_timeout: None) -> 
 
 
 async def test_failover_follows_membership_changes() -> None:
-    async with running_discovery(DiscoveryHarness(FakeMembers(A), stored=(A, B))) as harness:
+    async with running_discovery(DiscoveryHarness(FakeMembers(up=[A]), stored=(A, B))) as harness:
         await harness.wait_for_watch(A)
         harness.members.report(A, leader=A, term=3, members=(A, C))
         await harness.wait_for_leader(A)
         assert list(harness.discovery.voters()) == ["a", "c"]
 
+        # C has replaced B, so the worker must fail over to C without trying B.
         harness.members.up[C.address] = C
         harness.members.dialed.clear()
         harness.members.kill(A)
@@ -226,18 +265,10 @@ async def test_failover_follows_membership_changes() -> None:
 
 
 async def test_persistence_failure_does_not_stop_discovery() -> None:
-    class FullDiskHarness(DiscoveryHarness):
-        def __init__(self) -> None:
-            super().__init__(FakeMembers(A))
-            self.discovery = LeaderDiscovery(
-                self.members.reports, get_seeds=lambda: [A.address], members=(), persist=self._fail_to_persist
-            )
-
-        def _fail_to_persist(self, _: Sequence[Member]) -> None:
-            raise StorageError("disk full")
-
-    async with running_discovery(FullDiskHarness()) as harness:
+    harness = DiscoveryHarness(FakeMembers(up=[A]), seeds=(A.address,))
+    harness.disk_full = True
+    async with running_discovery(harness):
         await harness.wait_for_watch(A)
         harness.members.report(A, leader=A, term=1)
         await harness.wait_for_leader(A)
-        assert harness.discovery.remote("b") is not None
+        assert harness.discovery.remote("b") is not None, "the reported members must be kept in memory"

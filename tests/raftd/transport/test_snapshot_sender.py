@@ -1,4 +1,9 @@
-"""Snapshot transfers over a real connection are all-or-nothing."""
+"""Snapshot transfers over a real connection are all-or-nothing.
+
+Node n1 sends n2 an announcement and then the data, one chunk for each of `BLOCKS`. The receiver records every announced
+transfer in ``receiver.snapshots``. Tests inject faults through ``receiver.on_chunk``, which is called with the chunk's
+number before each chunk is stored, and with `FINISH` before the snapshot is installed.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +19,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.codec import raft_messages as codec
-from raftd.codec.state_digest import StateDigest
 from raftd.errors import (
     DiskFull,
-    NotLeader,
     PeerUnreachable,
     RaftdError,
     ShuttingDown,
@@ -30,14 +33,12 @@ from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.raft.messages import InstallSnapshot
 from raftd.raft.types import Configuration, Snapshot
 from raftd.transport.channels import RemoteNode
-from raftd.transport.member_client import GrpcMemberClient
 from raftd.transport.peer_client import PeerClient
 from raftd.transport.raft_sender import peer_header
 from raftd.transport.snapshot_sender import CHUNK_BYTES, SnapshotSender
 from raftd.wire.stream import StatusTracker
 from tests.raftd.services.servers import rpc_error_code
 from tests.raftd.transport.streams import (
-    READ_INDEX,
     Receiver,
     Sender,
     TcpProxy,
@@ -50,10 +51,11 @@ from tests.support.waiting import eventually
 TIMEOUT_S = 10
 SENDER_STORE = 1
 RECEIVER_STORE = 2
-UNKNOWN_STORE = 3
 
 BLOCKS = [bytes([number]) * 70_000 for number in range(12)]
 DATA = b"".join(BLOCKS)
+LAST_CHUNK = len(BLOCKS) - 1
+FINISH = LAST_CHUNK + 1
 SNAPSHOT = Snapshot(
     index=9,
     term=3,
@@ -61,15 +63,6 @@ SNAPSHOT = Snapshot(
     size_bytes=len(DATA),
 )
 ANNOUNCEMENT = InstallSnapshot(SENDER_STORE, RECEIVER_STORE, term=5, snapshot=SNAPSHOT)
-
-
-async def stream_blocks(
-    hook_at: int | None = None, hook: Callable[[], None] = lambda: None
-) -> AsyncIterator[bytes]:
-    for number, block in enumerate(BLOCKS):
-        if number == hook_at:
-            hook()
-        yield block
 
 
 async def stream_chunks(parts: Sequence[bytes]) -> AsyncIterator[bytes]:
@@ -98,12 +91,16 @@ class SnapshotLink:
         self.snapshots = SnapshotSender(
             self.peer_client, incarnation=lambda: 1, resolve_node=self.remote, **timeouts
         )
-        self.member_client = GrpcMemberClient(self.peer_client, self.remote)
 
     def remote(self, store_id: int) -> RemoteNode | None:
         return self.receiver.remote if store_id == RECEIVER_STORE else None
 
+    def pause_receiver(self) -> None:
+        """Block the current transfer at the receiver, as a hung disk would."""
+        self.receiver.snapshots[-1].gate.clear()
+
     async def send_and_fail(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> RaftdError:
+        """Attempt a transfer that must fail, and return its error."""
         try:
             await self.snapshots.send(announcement, chunks)
         except RaftdError as error:
@@ -119,6 +116,7 @@ async def snapshot_link(
     receiver: dict[str, Any] | None = None,
     **timeouts: float,
 ) -> AsyncIterator[SnapshotLink]:
+    """Connect n1 to n2. ``sender`` and ``receiver`` are keyword arguments for `Sender` and `Receiver`."""
     link = SnapshotLink(path, sender or {}, receiver or {}, timeouts)
     async with connected(link.sender, link.receiver):
         try:
@@ -129,7 +127,7 @@ async def snapshot_link(
 
 async def test_snapshot_arrives_intact(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path) as link:
-        await link.snapshots.send(ANNOUNCEMENT, stream_blocks())
+        await link.snapshots.send(ANNOUNCEMENT, stream_chunks(BLOCKS))
         (incoming,) = link.receiver.snapshots
         assert incoming.announcement == ANNOUNCEMENT
         assert incoming.data == DATA
@@ -154,11 +152,11 @@ class FaultInjector:
         assert self.sending is not None
         self.sending.cancel()
         # The receiver notices this a moment later. Block it until then, so that it cannot accept the whole snapshot.
-        self.link.receiver.snapshots[-1].gate.clear()
+        self.link.pause_receiver()
 
     def stop_receiver(self) -> None:
         self._stopped = asyncio.ensure_future(self.link.receiver.stop())
-        self.link.receiver.snapshots[-1].gate.clear()
+        self.link.pause_receiver()
 
     def fill_disk(self) -> None:
         raise StorageError("disk full")
@@ -170,38 +168,34 @@ class FaultInjector:
             await self.link.receiver.start()
 
 
-EXPECTED_ERRORS: dict[Callable[[FaultInjector], None], type[BaseException]] = {
-    FaultInjector.cancel_sender: asyncio.CancelledError,
-    FaultInjector.fill_disk: StorageError,
-}
-
-
-@pytest.mark.parametrize("fault_at", [0, 1, 6, len(BLOCKS) - 1, len(BLOCKS)])
+@pytest.mark.parametrize("fault_at", [0, 1, 6, LAST_CHUNK, FINISH])
 @pytest.mark.parametrize(
-    "inject",
+    ("inject", "expected_error"),
     [
-        FaultInjector.block_requests,
-        FaultInjector.block_responses,
-        FaultInjector.cancel_sender,
-        FaultInjector.stop_receiver,
-        FaultInjector.fill_disk,
+        (FaultInjector.block_requests, PeerUnreachable),
+        (FaultInjector.block_responses, PeerUnreachable),
+        (FaultInjector.cancel_sender, asyncio.CancelledError),
+        (FaultInjector.stop_receiver, PeerUnreachable),
+        (FaultInjector.fill_disk, StorageError),
     ],
 )
 async def test_transfer_can_be_retried_after_fault_at_any_chunk(
-    tmp_path: Path, inject: Callable[[FaultInjector], None], fault_at: int
+    tmp_path: Path,
+    inject: Callable[[FaultInjector], None],
+    expected_error: type[BaseException],
+    fault_at: int,
 ) -> None:
-    """The last interruption comes after all bytes have arrived, so that only the response is lost."""
     async with snapshot_link(tmp_path) as link:
         injector = FaultInjector(link)
         link.receiver.on_chunk = lambda number: inject(injector) if number == fault_at else None
 
-        injector.sending = asyncio.ensure_future(link.snapshots.send(ANNOUNCEMENT, stream_blocks()))
+        injector.sending = asyncio.ensure_future(link.snapshots.send(ANNOUNCEMENT, stream_chunks(BLOCKS)))
         (failure,) = await asyncio.gather(injector.sending, return_exceptions=True)
         (incoming,) = link.receiver.snapshots
         await eventually(lambda: incoming.aborted or incoming.finished, TIMEOUT_S, "the transfer to stop")
         link.receiver.on_chunk = lambda _: None
 
-        assert isinstance(failure, EXPECTED_ERRORS.get(inject, PeerUnreachable))
+        assert isinstance(failure, expected_error)
         # If only the response was lost, the receiver has the whole snapshot. Sending it again changes nothing.
         if incoming.finished:
             assert incoming.data == DATA
@@ -212,18 +206,19 @@ async def test_transfer_can_be_retried_after_fault_at_any_chunk(
         )
 
         await injector.undo()
-        await link.snapshots.send(ANNOUNCEMENT, stream_blocks())
+        await link.snapshots.send(ANNOUNCEMENT, stream_chunks(BLOCKS))
         assert link.receiver.snapshots[-1].finished
         assert link.receiver.snapshots[-1].data == DATA
 
 
-@pytest.mark.parametrize("fault_at", [0, len(BLOCKS) - 1])
+@pytest.mark.parametrize("fault_at", [0, LAST_CHUNK])
 @pytest.mark.steady_time
 async def test_stalled_transfer_is_retried_on_new_connection(tmp_path: Path, fault_at: int) -> None:
     async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as link:
         proxy = TcpProxy()
         await link.receiver.route_through(proxy)
         try:
+            # The proxy silently stops forwarding on the open connection, but still serves new ones.
             link.receiver.on_chunk = lambda number: proxy.blackhole() if number == fault_at else None
             blocks = BLOCKS + [bytes(100_000)] * 200  # more than the connection can buffer
             announcement = make_announcement(sum(map(len, blocks)))
@@ -231,7 +226,7 @@ async def test_stalled_transfer_is_retried_on_new_connection(tmp_path: Path, fau
             assert isinstance(failure, PeerUnreachable)
 
             link.receiver.on_chunk = lambda _: None
-            await link.snapshots.send(ANNOUNCEMENT, stream_blocks())
+            await link.snapshots.send(ANNOUNCEMENT, stream_chunks(BLOCKS))
             assert link.receiver.snapshots[-1].finished
             assert proxy.connections_count == 2
         finally:
@@ -243,43 +238,20 @@ async def test_sender_times_out_without_final_response(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as link:
 
         def block_at_finish(number: int) -> None:
-            if number == len(BLOCKS):
-                link.receiver.snapshots[0].gate.clear()
+            if number == FINISH:
+                link.pause_receiver()
 
         link.receiver.on_chunk = block_at_finish
-        failure = await link.send_and_fail(ANNOUNCEMENT, stream_blocks())
+        failure = await link.send_and_fail(ANNOUNCEMENT, stream_chunks(BLOCKS))
         assert isinstance(failure, PeerUnreachable)
         await eventually(lambda: link.receiver.snapshots[0].aborted, TIMEOUT_S, "the transfer to abort")
-
-
-@pytest.mark.steady_time
-async def test_receiver_times_out_idle_sender(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with snapshot_link(tmp_path) as link:
-        await link.receiver.stop()
-        monkeypatch.setattr("raftd.services.consensus.IDLE_TIMEOUT_S", 0.3)
-        await link.receiver.start()
-        remote = link.receiver.remote
-
-        async with channel_between(link.sender, link.receiver) as channel:
-            # The sender goes idle before the announcement, after it, or after the first chunk.
-            for count in (0, 1, 2):
-                call = ConsensusStub(channel).InstallSnapshot(metadata=link.peer_client.metadata(remote))
-                header = peer_header(link.sender.local, incarnation=1)
-                first = pb.SnapshotChunk(
-                    header=header, announcement=codec.INSTALL_SNAPSHOT.to_message(ANNOUNCEMENT)
-                )
-                for chunk in [first, ALL_CHUNKS[0]][:count]:
-                    await call.write(chunk)
-                assert await rpc_error_code(call) == "deadline_exceeded"
-        assert len(link.receiver.snapshots) == 2  # one per announcement
-        assert all(incoming.aborted for incoming in link.receiver.snapshots)
 
 
 @pytest.mark.parametrize("error", [ShuttingDown("shutting down"), DiskFull("disk full")])
 async def test_rejection_keeps_its_error_type(tmp_path: Path, error: RaftdError) -> None:
     async with snapshot_link(tmp_path) as link:
         link.receiver.begin_error = error
-        failure = await link.send_and_fail(ANNOUNCEMENT, stream_blocks())
+        failure = await link.send_and_fail(ANNOUNCEMENT, stream_chunks(BLOCKS))
         assert type(failure) is type(error)
         assert not link.receiver.snapshots
 
@@ -291,7 +263,7 @@ async def test_snapshot_failing_final_validation_is_rejected(tmp_path: Path) -> 
             link.receiver.snapshots[0].corruption = StorageError("a block is corrupt")
 
         link.receiver.on_chunk = corrupt
-        failure = await link.send_and_fail(ANNOUNCEMENT, stream_blocks())
+        failure = await link.send_and_fail(ANNOUNCEMENT, stream_chunks(BLOCKS))
         assert isinstance(failure, StorageError)
         assert "a block is corrupt" in failure.message
         assert link.receiver.snapshots[0].aborted
@@ -308,10 +280,12 @@ async def test_large_blocks_are_split_into_chunks(tmp_path: Path) -> None:
 async def test_source_error_aborts_transfer(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path) as link:
 
-        def fail() -> None:
-            raise WrongIdentity("corrupt")
+        async def failing_source() -> AsyncIterator[bytes]:
+            for block in BLOCKS[:5]:
+                yield block
+            raise WrongIdentity("an arbitrary error that must reach the caller")
 
-        failure = await link.send_and_fail(ANNOUNCEMENT, stream_blocks(hook_at=5, hook=fail))
+        failure = await link.send_and_fail(ANNOUNCEMENT, failing_source())
         assert isinstance(failure, WrongIdentity)
         await eventually(
             lambda: all(incoming.aborted for incoming in link.receiver.snapshots),
@@ -333,7 +307,7 @@ async def test_stalled_receiver_bounds_memory_and_does_not_block_raft(
             yield bytes(250_000)
 
     async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as link:
-        link.receiver.on_chunk = lambda _: link.receiver.snapshots[0].gate.clear()
+        link.receiver.on_chunk = lambda _: link.pause_receiver()
         sending = asyncio.ensure_future(
             link.send_and_fail(make_announcement(size_bytes=1 << 40), stream_forever())
         )
@@ -345,6 +319,8 @@ async def test_stalled_receiver_bounds_memory_and_does_not_block_raft(
 
         link.sender.network.send([vote(term=1)])
         await eventually(lambda: link.receiver.terms == [1], TIMEOUT_S, "the Raft message")
+
+        # The sender gives up after its stall timeout.
         assert isinstance(await sending, PeerUnreachable)
         assert sent_bytes < 32 * 1024 * 1024, "the amount of data in transit must be bounded"
         await eventually(lambda: link.receiver.snapshots[0].aborted, TIMEOUT_S, "the transfer to abort")
@@ -364,7 +340,7 @@ async def test_snapshot_with_wrong_identity_is_rejected(
     tmp_path: Path, sender: dict[str, Any], receiver: dict[str, Any], error: type[RaftdError]
 ) -> None:
     async with snapshot_link(tmp_path, sender=sender, receiver=receiver) as link:
-        failure = await link.send_and_fail(ANNOUNCEMENT, stream_blocks())
+        failure = await link.send_and_fail(ANNOUNCEMENT, stream_chunks(BLOCKS))
         assert isinstance(failure, error)
         assert not link.receiver.snapshots
 
@@ -376,9 +352,29 @@ async def test_failed_write_does_not_mask_rejection(tmp_path: Path, error: Raftd
     async with snapshot_link(tmp_path) as link:
         link.receiver.begin_error = error
         for _ in range(100):
-            failure = await link.send_and_fail(ANNOUNCEMENT, stream_blocks())
+            failure = await link.send_and_fail(ANNOUNCEMENT, stream_chunks(BLOCKS))
             assert type(failure) is type(error)
             assert failure.message == error.message
+
+
+async def transfer_error(
+    link: SnapshotLink, announcement: pb.InstallSnapshot | None, chunks: list[pb.SnapshotChunk]
+) -> str:
+    """Send raw chunks, and return the message of the resulting error."""
+    remote = link.receiver.remote
+    async with channel_between(link.sender, link.receiver) as channel:
+        call = ConsensusStub(channel).InstallSnapshot(metadata=link.peer_client.metadata(remote))
+        header = peer_header(link.sender.local, incarnation=1)
+        tracker = StatusTracker(call)
+        try:
+            await call.write(pb.SnapshotChunk(header=header, announcement=announcement))
+            for chunk in chunks:
+                await call.write(chunk)
+            await call.done_writing()
+            await call
+        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            return (await tracker.status()).details() or ""
+    raise AssertionError("the snapshot was installed")
 
 
 def make_chunk(offset: int, data: bytes, checksum: int | None = None) -> pb.SnapshotChunk:
@@ -412,66 +408,46 @@ async def test_invalid_chunk_sequence_is_rejected(
         assert link.receiver.snapshots[0].aborted
 
 
-async def test_missing_or_invalid_announcement_is_rejected(tmp_path: Path) -> None:
+async def test_missing_announcement_is_rejected(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path) as link:
         assert "has no announcement" in await transfer_error(link, announcement=None, chunks=[])
-
-        invalid = pb.Snapshot(configuration=pb.Configuration(voters=[1, 2], learners=[2]))
-        assert "both voter and learner" in await transfer_error(
-            link, pb.InstallSnapshot(snapshot=invalid), []
-        )
-
-        foreign = replace(ANNOUNCEMENT, sender=9)
-        assert "as store 0000000000000009" in await transfer_error(
-            link, codec.INSTALL_SNAPSHOT.to_message(foreign), []
-        )
         assert not link.receiver.snapshots
 
 
-async def transfer_error(
-    link: SnapshotLink, announcement: pb.InstallSnapshot | None, chunks: list[pb.SnapshotChunk]
-) -> str:
-    """Send raw chunks, and return the message of the resulting error."""
-    remote = link.receiver.remote
-    async with channel_between(link.sender, link.receiver) as channel:
-        call = ConsensusStub(channel).InstallSnapshot(metadata=link.peer_client.metadata(remote))
-        header = peer_header(link.sender.local, incarnation=1)
-        tracker = StatusTracker(call)
-        try:
-            await call.write(pb.SnapshotChunk(header=header, announcement=announcement))
+async def test_announcement_with_invalid_configuration_is_rejected(tmp_path: Path) -> None:
+    configuration = pb.Configuration(voters=[1, 2], learners=[2])
+    announcement = pb.InstallSnapshot(snapshot=pb.Snapshot(configuration=configuration))
+    async with snapshot_link(tmp_path) as link:
+        assert "both voter and learner" in await transfer_error(link, announcement, chunks=[])
+        assert not link.receiver.snapshots
+
+
+async def test_announcement_with_forged_sender_is_rejected(tmp_path: Path) -> None:
+    announcement = codec.INSTALL_SNAPSHOT.to_message(replace(ANNOUNCEMENT, sender=9))
+    async with snapshot_link(tmp_path) as link:
+        assert "as store 0000000000000009" in await transfer_error(link, announcement, chunks=[])
+        assert not link.receiver.snapshots
+
+
+@pytest.mark.steady_time
+async def test_receiver_times_out_idle_sender(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftd.services.consensus.IDLE_TIMEOUT_S", 0.3)
+    async with snapshot_link(tmp_path) as link, channel_between(link.sender, link.receiver) as channel:
+        metadata = link.peer_client.metadata(link.receiver.remote)
+        announcement = pb.SnapshotChunk(
+            header=peer_header(link.sender.local, incarnation=1),
+            announcement=codec.INSTALL_SNAPSHOT.to_message(ANNOUNCEMENT),
+        )
+
+        async def send_then_idle(*chunks: pb.SnapshotChunk) -> object:
+            call = ConsensusStub(channel).InstallSnapshot(metadata=metadata)
             for chunk in chunks:
                 await call.write(chunk)
-            await call.done_writing()
-            await call
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            return (await tracker.status()).details() or ""
-    raise AssertionError("the snapshot was installed")
+            return await rpc_error_code(call)
 
+        assert await send_then_idle() == "deadline_exceeded"
+        assert await send_then_idle(announcement) == "deadline_exceeded"
+        assert await send_then_idle(announcement, ALL_CHUNKS[0]) == "deadline_exceeded"
 
-async def test_read_index_rpc(tmp_path: Path) -> None:
-    async with snapshot_link(tmp_path) as link:
-        assert await link.member_client.read_index(RECEIVER_STORE, timeout_s=30.0) == READ_INDEX
-        with pytest.raises(PeerUnreachable):
-            await link.member_client.read_index(UNKNOWN_STORE, timeout_s=30.0)
-
-        # The fake receiver raises NotLeader if the timeout exceeds 100 s.
-        with pytest.raises(NotLeader):
-            await link.member_client.read_index(RECEIVER_STORE, timeout_s=500.0)
-
-        link.sender.faults.set_blocked([("n1", "n2")])
-        with pytest.raises(PeerUnreachable):
-            await link.member_client.read_index(RECEIVER_STORE, timeout_s=30.0)
-
-
-async def test_exchange_digest_rpc(tmp_path: Path) -> None:
-    async with snapshot_link(tmp_path) as link:
-        digest = await link.member_client.exchange_digest(
-            RECEIVER_STORE, StateDigest(index=7, version="1", digest=b"of n1"), timeout_s=30.0
-        )
-        assert digest == StateDigest(index=8, version="1", digest=b"of n2")
-        with pytest.raises(PeerUnreachable):
-            await link.member_client.exchange_digest(UNKNOWN_STORE, StateDigest(), timeout_s=30.0)
-
-        link.sender.faults.set_blocked([("n1", "n2")])
-        with pytest.raises(PeerUnreachable):
-            await link.member_client.exchange_digest(RECEIVER_STORE, StateDigest(), timeout_s=30.0)
+        assert len(link.receiver.snapshots) == 2  # one per announcement
+        assert all(incoming.aborted for incoming in link.receiver.snapshots)

@@ -1,4 +1,9 @@
-"""Checker tests: register histories with known verdicts, and a comparison with the brute-force oracle."""
+"""Checker tests: register histories with known verdicts, and a comparison with the brute-force oracle.
+
+``check_history`` returns None for a linearizable history, and otherwise a counterexample. ``check_histories`` checks
+one history per key and returns only the failures. ``is_linearizable`` is the oracle. The Hypothesis tests use task
+histories: ``linearizable`` draws valid ones, and ``mutated`` alters one operation, which may make them invalid.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +55,7 @@ class Register:
 
 
 RegisterOperation = Operation[Write | Get, int]
+NEVER_WRITTEN = 1_000_000
 
 
 def write(value: int, invoked: int, returned: int | None) -> RegisterOperation:
@@ -171,7 +177,7 @@ def test_counterexample_identifies_offending_operation() -> None:
 
     assert isinstance(result, Counterexample)
     assert result.operation == stale_read
-    assert result.states == (1,)
+    assert result.states == (1,)  # the values that the register could have held
     assert result.concurrent == (pending_write,)
     assert result.before == (completed_write,)
     assert "[2, 3] r: Get() -> 0" in str(result)
@@ -184,10 +190,15 @@ def test_inconsistent_operation_is_rejected() -> None:
         Operation("r", Get(), response=None, invoked=0, returned=1)
 
 
+def expensive_history(write_count: int) -> list[RegisterOperation]:
+    """Return concurrent writes and a read that none explains, so that the search must try all their combinations."""
+    writes = [write(value, invoked=0, returned=100) for value in range(write_count)]
+    return [*writes, get(NEVER_WRITTEN, invoked=1, returned=2)]
+
+
 def test_search_over_limit_raises() -> None:
-    history = [write(value, invoked=0, returned=100) for value in range(12)]
     with pytest.raises(TooManyConfigurations, match="over 50"):
-        check_history([*history, get(99, invoked=1, returned=2)], Register(), limit=50)
+        check_history(expensive_history(write_count=12), Register(), limit=50)
 
 
 @given(linearizable(max_size=14))
@@ -198,45 +209,51 @@ def test_linearizable_history_is_accepted(history: History) -> None:
 @settings(max_examples=400 * EFFORT)
 @given(mutated())
 def test_checker_agrees_with_brute_force(history: History) -> None:
-    assert (check_history(history, SPECIFICATION) is None) is is_linearizable(history, SPECIFICATION)
+    accepted = check_history(history, SPECIFICATION) is None
+    assert accepted == is_linearizable(history, SPECIFICATION)
+
+
+def random_valid_history(rng: Random) -> list[RegisterOperation]:
+    """Return a sequential run, with each operation widened in time so that it overlaps its neighbours."""
+    operations = []
+    value = 0
+    for number in range(250):
+        takes_effect_at = number * 10
+        invoked = takes_effect_at - rng.randrange(50)
+        returned = takes_effect_at + rng.randrange(50)
+        if rng.random() < 0.3:
+            value = number
+            is_acknowledged = rng.random() > 0.1
+            operations.append(write(value, invoked, returned if is_acknowledged else None))
+        else:
+            operations.append(get(value, invoked, returned))
+    return operations
 
 
 def test_large_history_is_checked_per_object() -> None:
-    """Forty registers with concurrent clients: a tenth of the writes have no response, and one read is invalid."""
     rng = Random(5)
-    history: dict[int, list[RegisterOperation]] = {key: [] for key in range(40)}
-    for operations in history.values():
-        value = 0
-        for number in range(250):
-            point = number * 10
-            invoked = point - rng.randrange(50)
-            returned = point + rng.randrange(50)
-            if rng.random() < 0.3:
-                value = number
-                operations.append(
-                    write(value, invoked=invoked, returned=returned if rng.random() > 0.1 else None)
-                )
-            else:
-                operations.append(get(value, invoked, returned))
-    invalid = get(1_000_000, invoked=700, returned=701)
-    history[7].append(invalid)
+    histories = {key: random_valid_history(rng) for key in range(40)}
+    invalid_key = 7
+    invalid_read = get(NEVER_WRITTEN, invoked=700, returned=701)
+    histories[invalid_key].append(invalid_read)
 
-    result = check_histories(history, lambda _: Register())
-    assert list(result) == [7]
-    assert isinstance(result[7], Counterexample)
-    assert result[7].operation is invalid
+    failures = check_histories(histories, lambda _: Register())
+
+    assert list(failures) == [invalid_key]
+    failure = failures[invalid_key]
+    assert isinstance(failure, Counterexample)
+    assert failure.operation is invalid_read
 
 
 def test_inconclusive_search_does_not_affect_other_objects() -> None:
-    too_concurrent = [
-        *(write(value, invoked=0, returned=100) for value in range(20)),
-        get(99, invoked=1, returned=2),
-    ]
-    result = check_histories(
-        {1: too_concurrent, 2: [get(0, invoked=0, returned=1)], 3: [get(1, invoked=0, returned=1)]},
-        lambda _: Register(),
-        limit=50,
-    )
-    assert isinstance(result[1], TooManyConfigurations)
-    assert isinstance(result[3], Counterexample)
-    assert list(result) == [1, 3]
+    histories = {
+        "expensive": expensive_history(write_count=20),
+        "valid": [get(0, invoked=0, returned=1)],
+        "invalid": [get(NEVER_WRITTEN, invoked=0, returned=1)],
+    }
+
+    failures = check_histories(histories, lambda _: Register(), limit=50)
+
+    assert list(failures) == ["expensive", "invalid"]
+    assert isinstance(failures["expensive"], TooManyConfigurations)
+    assert isinstance(failures["invalid"], Counterexample)

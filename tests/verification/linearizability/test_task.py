@@ -1,4 +1,15 @@
-"""Hand-written single-task histories: invalid ones must be rejected, and unusual but valid ones accepted."""
+"""Hand-written single-task histories: invalid ones must be rejected, and unusual but valid ones accepted.
+
+A history is valid if each operation can take effect at some instant between its invocation and its return, in an order
+that the task lifecycle allows. Only these times matter, not the order in the list.
+
+- A client operation with ``at=N`` lasts from N to N + 1. By default, the submission lasts from 0 to 1.
+- The cluster's own operations (`occupied`, `vacated`, `expired`) are invisible to clients, so they may take effect at
+  any time. Only the responses to client operations pin them down.
+- All submissions share one request id. ``fresh=False`` means that the cluster recognized a duplicate.
+- A PENDING task with an unfinished attempt is *prefetched*: it is assigned to a slot that is still busy.
+- Each attempt must have a higher fencing token than the previous one: TOKEN_1 < TOKEN_2 < TOKEN_3.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +47,7 @@ TOKEN_1 = FencingToken(epoch=1, counter=4)
 TOKEN_2 = FencingToken(epoch=1, counter=9)
 TOKEN_3 = FencingToken(epoch=2, counter=1)
 END = 1_000
-"""Time of the final read, which observes every attempt's start and finish."""
+"""A time after all client operations."""
 
 TaskHistory = list[TaskOperation]
 
@@ -66,17 +77,30 @@ def vacated(
     token: FencingToken = TOKEN_1,
     until: int = END,
 ) -> TaskOperation:
-    """Return an operation that finishes an attempt."""
+    """Finish an attempt, by default successfully. ``next_state`` is the task's resulting state, or None if unknown."""
     return op(Vacate(token, outcome, next_state), Done(), invoked=0, returned=until)
 
 
-def cancelled(at: int) -> TaskOperation:
-    """Return the cancellation of a queued task."""
-    return op(Cancel(), CancelRecorded(CANCELLED), invoked=at, returned=at + 1)
+def prefetch_may_start() -> TaskOperation:
+    """Return the start of the prefetched first attempt, which may be recorded at any time or never."""
+    return unacknowledged(StartPrefetched(TOKEN_1), invoked=0)
+
+
+def expired() -> TaskOperation:
+    """Return a queue timeout. It applies only if no attempt has followed the submission or the latest retry."""
+    return op(Expire(), Done(), invoked=0, returned=END)
+
+
+def cancel(*, at: int, reported_state: TaskState | None) -> TaskOperation:
+    """Return an acknowledged cancellation, with the task state in its response (None if a whole job was cancelled).
+
+    A queued task is CANCELLED immediately. A task with an attempt keeps its state until that attempt finishes.
+    """
+    return op(Cancel(), CancelRecorded(reported_state), invoked=at, returned=at + 1)
 
 
 def retried(request_id: str = "r1", *, at: int) -> TaskOperation:
-    """Return an acknowledged retry."""
+    """Return an acknowledged retry. Each request id requeues a failed or cancelled task at most once."""
     return op(Retry(request_id), Done(), invoked=at, returned=at + 1)
 
 
@@ -86,13 +110,24 @@ def observed(state: TaskState, *attempts: Attempt, at: int, until: int | None = 
 
 
 def attempt(outcome: AttemptOutcome = AttemptOutcome.RUNNING, token: FencingToken = TOKEN_1) -> Attempt:
-    """Return an attempt as it appears in a read response."""
+    """Return an attempt as it appears in a read response; by default the first one, still unfinished."""
     return Attempt(token, outcome)
 
 
 SUCCESSFUL_ATTEMPT = attempt(AttemptOutcome.SUCCEEDED)
-FAILED_ONCE = (submitted(), occupied(), vacated(FAILED, LOST), observed(FAILED, attempt(LOST), at=2))
-CANCELLED_AFTER_RETRY = (submitted(), cancelled(at=2), retried(at=4), cancelled(at=6))
+# Shared beginnings. The task has failed by time 3, or has been cancelled for the second time by time 7.
+FAILED_ONCE = (
+    submitted(),
+    occupied(),
+    vacated(next_state=FAILED, outcome=LOST),
+    observed(FAILED, attempt(LOST), at=2),
+)
+CANCELLED_AFTER_RETRY = (
+    submitted(),
+    cancel(at=2, reported_state=CANCELLED),
+    retried(at=4),
+    cancel(at=6, reported_state=CANCELLED),
+)
 
 VALID: dict[str, TaskHistory] = {
     "submitted, run, read": [
@@ -121,7 +156,10 @@ VALID: dict[str, TaskHistory] = {
         op(Read(), NotFound(), invoked=0, returned=5),
         submitted(invoked=0, returned=9),
     ],
-    "different request with same id": [submitted(), op(Submit("other"), Conflict(), invoked=2, returned=3)],
+    "different request with same id": [
+        submitted(),
+        op(Submit(content="other"), Conflict(), invoked=2, returned=3),
+    ],
     "rejected submission has no effect": [
         op(Submit(), Rejected(), invoked=0, returned=1),
         op(Read(), NotFound(), invoked=2, returned=3),
@@ -136,7 +174,7 @@ VALID: dict[str, TaskHistory] = {
     "lost and run again": [
         submitted(),
         occupied(),
-        vacated(PENDING, LOST),
+        vacated(next_state=PENDING, outcome=LOST),
         observed(PENDING, attempt(LOST), at=4),
         occupied(TOKEN_3),
         observed(RUNNING, attempt(LOST), attempt(token=TOKEN_3), at=6),
@@ -144,21 +182,21 @@ VALID: dict[str, TaskHistory] = {
     ],
     "cancelled in the queue": [
         submitted(),
-        op(Cancel(), CancelRecorded(CANCELLED), invoked=2, returned=3),
+        cancel(at=2, reported_state=CANCELLED),
         observed(CANCELLED, at=4),
     ],
     "success wins race with cancel": [
         submitted(),
         occupied(),
-        op(Cancel(), CancelRecorded(RUNNING), invoked=2, returned=3),
+        cancel(at=2, reported_state=RUNNING),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=9),
     ],
     "node lost while cancelling": [
         submitted(),
         occupied(),
-        op(Cancel(), CancelRecorded(RUNNING), invoked=2, returned=3),
-        vacated(CANCELLED, LOST),
+        cancel(at=2, reported_state=RUNNING),
+        vacated(next_state=CANCELLED, outcome=LOST),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
     "cancelled in queue after unobserved attempt loss": [
@@ -166,14 +204,14 @@ VALID: dict[str, TaskHistory] = {
         occupied(),
         vacated(next_state=None, outcome=LOST),
         observed(RUNNING, attempt(), at=3),
-        op(Cancel(), CancelRecorded(CANCELLED), invoked=5, returned=6),
+        cancel(at=5, reported_state=CANCELLED),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
     "cancelled while running, vacate unobserved": [
         submitted(),
         occupied(),
         vacated(next_state=None, outcome=LOST),
-        op(Cancel(), CancelRecorded(RUNNING), invoked=2, returned=3),
+        cancel(at=2, reported_state=RUNNING),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
     "unacknowledged cancel took effect late": [
@@ -181,7 +219,7 @@ VALID: dict[str, TaskHistory] = {
         unacknowledged(Cancel(), invoked=2),
         occupied(),
         observed(RUNNING, attempt(), at=10),
-        vacated(CANCELLED, AttemptOutcome.CANCELLED),
+        vacated(next_state=CANCELLED, outcome=AttemptOutcome.CANCELLED),
         observed(CANCELLED, attempt(AttemptOutcome.CANCELLED), at=12),
     ],
     "unacknowledged cancel never took effect": [
@@ -195,7 +233,7 @@ VALID: dict[str, TaskHistory] = {
         submitted(),
         occupied(),
         observed(PENDING, attempt(), at=3),
-        unacknowledged(StartPrefetched(TOKEN_1), invoked=0),
+        prefetch_may_start(),
         observed(RUNNING, attempt(), at=5),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=7),
@@ -203,7 +241,7 @@ VALID: dict[str, TaskHistory] = {
     "prefetched attempt finishes before start is recorded": [
         submitted(),
         occupied(),
-        unacknowledged(StartPrefetched(TOKEN_1), invoked=0),
+        prefetch_may_start(),
         observed(PENDING, attempt(), at=3),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=5),
@@ -212,16 +250,16 @@ VALID: dict[str, TaskHistory] = {
         submitted(),
         occupied(),
         observed(PENDING, attempt(), at=2),
-        op(Cancel(), CancelRecorded(PENDING), invoked=4, returned=5),
-        vacated(CANCELLED, LOST),
+        cancel(at=4, reported_state=PENDING),
+        vacated(next_state=CANCELLED, outcome=LOST),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
     "job cancellation": [
         submitted(),
-        op(Cancel(), CancelRecorded(None), invoked=2, returned=3),
+        cancel(at=2, reported_state=None),
         observed(CANCELLED, at=4),
     ],
-    "queue timeout": [submitted(), op(Expire(), Done(), invoked=0, returned=END), observed(FAILED, at=9)],
+    "queue timeout": [submitted(), expired(), observed(FAILED, at=9)],
     "retried task keeps its attempts and succeeds": [
         *FAILED_ONCE,
         retried(at=4),
@@ -229,19 +267,20 @@ VALID: dict[str, TaskHistory] = {
         occupied(TOKEN_2),
         vacated(token=TOKEN_2),
     ],
+    # If the request still applied, losing the second attempt would cancel the task instead of requeuing it.
     "retry clears the cancellation request": [
         submitted(),
         occupied(),
-        op(Cancel(), CancelRecorded(RUNNING), invoked=2, returned=3),
-        vacated(CANCELLED, LOST),
+        cancel(at=2, reported_state=RUNNING),
+        vacated(next_state=CANCELLED, outcome=LOST),
         retried(at=4),
         occupied(TOKEN_2),
-        vacated(PENDING, LOST, TOKEN_2),
+        vacated(next_state=PENDING, outcome=LOST, token=TOKEN_2),
     ],
     "retry restarts the queue timeout": [
         *FAILED_ONCE,
         retried(at=4),
-        op(Expire(), Done(), invoked=0, returned=END),
+        expired(),
     ],
     "resent retry has no effect": [*CANCELLED_AFTER_RETRY, retried(at=8), observed(CANCELLED, at=10)],
     "new request id requeues again": [
@@ -252,16 +291,18 @@ VALID: dict[str, TaskHistory] = {
     "rejected retry does not consume its id": [
         submitted(),
         op(Retry("r1"), Rejected(), invoked=2, returned=3),
-        cancelled(at=4),
+        cancel(at=4, reported_state=CANCELLED),
         retried(at=6),
         observed(PENDING, at=8),
     ],
+    # The retry was sent before the cancel, but takes effect after it.
     "unacknowledged retry took effect late": [
         submitted(),
         unacknowledged(Retry("r1"), invoked=2),
-        cancelled(at=4),
+        cancel(at=4, reported_state=CANCELLED),
         observed(PENDING, at=6),
     ],
+    # One cancel precedes the retry, and the other follows it.
     "two unacknowledged cancels both took effect": [
         submitted(),
         unacknowledged(Cancel(), invoked=2),
@@ -270,6 +311,13 @@ VALID: dict[str, TaskHistory] = {
         observed(CANCELLED, at=6),
     ],
 }
+
+
+@pytest.mark.parametrize("name", VALID)
+def test_valid_history_is_accepted(name: str) -> None:
+    assert is_linearizable(VALID[name], SPECIFICATION), "the brute-force check must agree"
+    assert check_history(VALID[name], SPECIFICATION) is None
+
 
 INVALID: dict[str, TaskHistory] = {
     "stale read after a newer one": [
@@ -300,7 +348,7 @@ INVALID: dict[str, TaskHistory] = {
     ],
     "different request with same id is accepted": [
         submitted(),
-        op(Submit("other"), Accepted(ID, fresh=False), invoked=2, returned=3),
+        op(Submit(content="other"), Accepted(ID, fresh=False), invoked=2, returned=3),
     ],
     "runs without submission": [occupied(), observed(RUNNING, attempt(), at=2)],
     "runs again after success": [
@@ -314,7 +362,7 @@ INVALID: dict[str, TaskHistory] = {
     "running attempt reverts to prefetched": [
         submitted(),
         occupied(),
-        unacknowledged(StartPrefetched(TOKEN_1), invoked=0),
+        prefetch_may_start(),
         observed(RUNNING, attempt(), at=2),
         observed(PENDING, attempt(), at=4),
     ],
@@ -328,8 +376,8 @@ INVALID: dict[str, TaskHistory] = {
         submitted(),
         occupied(),
         observed(PENDING, attempt(), at=2),
-        op(Cancel(), CancelRecorded(PENDING), invoked=4, returned=5),
-        vacated(PENDING, LOST),
+        cancel(at=4, reported_state=PENDING),
+        vacated(next_state=PENDING, outcome=LOST),
         observed(PENDING, attempt(LOST), at=9),
     ],
     "two different outcomes": [
@@ -342,7 +390,7 @@ INVALID: dict[str, TaskHistory] = {
     "lower token after a higher one": [
         submitted(),
         occupied(TOKEN_2),
-        vacated(PENDING, LOST, TOKEN_2),
+        vacated(next_state=PENDING, outcome=LOST, token=TOKEN_2),
         occupied(TOKEN_1),
     ],
     "two attempts at the same time": [submitted(), occupied(TOKEN_1), occupied(TOKEN_2)],
@@ -350,14 +398,14 @@ INVALID: dict[str, TaskHistory] = {
         submitted(),
         occupied(TOKEN_1),
         occupied(TOKEN_2),
-        vacated(PENDING, LOST, TOKEN_1),
+        vacated(next_state=PENDING, outcome=LOST, token=TOKEN_1),
         observed(RUNNING, attempt(), attempt(token=TOKEN_2), at=3),
     ],
     "vacate with wrong token": [submitted(), occupied(TOKEN_2), vacated(token=TOKEN_1)],
-    "attempt finishes twice": [submitted(), occupied(), vacated(PENDING, LOST), vacated()],
+    "attempt finishes twice": [submitted(), occupied(), vacated(next_state=PENDING, outcome=LOST), vacated()],
     "succeeds after cancel in queue": [
         submitted(),
-        op(Cancel(), CancelRecorded(CANCELLED), invoked=2, returned=3),
+        cancel(at=2, reported_state=CANCELLED),
         occupied(),
         vacated(),
         observed(SUCCEEDED, SUCCESSFUL_ATTEMPT, at=9),
@@ -365,8 +413,8 @@ INVALID: dict[str, TaskHistory] = {
     "requeued after cancel while running": [
         submitted(),
         occupied(),
-        op(Cancel(), CancelRecorded(RUNNING), invoked=2, returned=3),
-        vacated(PENDING, LOST),
+        cancel(at=2, reported_state=RUNNING),
+        vacated(next_state=PENDING, outcome=LOST),
         observed(PENDING, attempt(LOST), at=9),
     ],
     "cancelled without a request, after a lost attempt": [
@@ -375,34 +423,42 @@ INVALID: dict[str, TaskHistory] = {
         vacated(next_state=None, outcome=LOST),
         observed(CANCELLED, attempt(LOST), at=9),
     ],
-    "cancelled without a request": [submitted(), occupied(), vacated(CANCELLED, AttemptOutcome.CANCELLED)],
+    "cancelled without a request": [
+        submitted(),
+        occupied(),
+        vacated(next_state=CANCELLED, outcome=AttemptOutcome.CANCELLED),
+    ],
     "cancelled before the request": [
         submitted(),
         observed(CANCELLED, at=2),
-        op(Cancel(), CancelRecorded(CANCELLED), invoked=5, returned=6),
+        cancel(at=5, reported_state=CANCELLED),
     ],
     "cancel reports a running task before it runs": [
         submitted(),
-        op(Cancel(), CancelRecorded(RUNNING), invoked=2, returned=3),
+        cancel(at=2, reported_state=RUNNING),
         observed(PENDING, at=4),
         occupied(),
     ],
     "attempt disappears from the record": [
         submitted(),
         occupied(),
-        vacated(PENDING, LOST),
+        vacated(next_state=PENDING, outcome=LOST),
         observed(PENDING, attempt(LOST), at=4),
         occupied(TOKEN_2),
         observed(RUNNING, attempt(token=TOKEN_2), at=8),
     ],
-    "succeeds although its only attempt was lost": [submitted(), occupied(), vacated(SUCCEEDED, LOST)],
+    "succeeds although its only attempt was lost": [
+        submitted(),
+        occupied(),
+        vacated(next_state=SUCCEEDED, outcome=LOST),
+    ],
     "read showed an attempt that never started": [submitted(), observed(RUNNING, attempt(), at=5)],
     "queue timeout after first start": [
         submitted(),
         occupied(),
-        vacated(PENDING, LOST),
+        vacated(next_state=PENDING, outcome=LOST),
         observed(PENDING, attempt(LOST), at=2),
-        op(Expire(), Done(), invoked=0, returned=END),
+        expired(),
     ],
     "requeued without a retry": [*FAILED_ONCE, observed(PENDING, attempt(LOST), at=4)],
     "acknowledged retry is lost": [*FAILED_ONCE, retried(at=4), observed(FAILED, attempt(LOST), at=6)],
@@ -412,12 +468,6 @@ INVALID: dict[str, TaskHistory] = {
     "two retries requeue after one failure": [*FAILED_ONCE, retried(at=4), retried("r2", at=4)],
     "resent retry requeues again": [*CANCELLED_AFTER_RETRY, retried(at=8), observed(PENDING, at=10)],
 }
-
-
-@pytest.mark.parametrize("name", VALID)
-def test_valid_history_is_accepted(name: str) -> None:
-    assert is_linearizable(VALID[name], SPECIFICATION), "the brute-force check must agree"
-    assert check_history(VALID[name], SPECIFICATION) is None
 
 
 @pytest.mark.parametrize("name", INVALID)

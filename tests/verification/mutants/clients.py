@@ -26,7 +26,7 @@ MUTANTS = (
         "graph tasks refer to each other only by key",
         (Edit("raftctl/client/reads/dependencies.py", "if name in self._keys_by_name:", "if False:"),),
         checks=(TESTS,),
-        tests=("tests/raftctl/commands/submit/test_option_schema.py",),
+        tests=("tests/raftctl/client/test_graph_errors.py",),
     ),
     Mutant(
         "drop the condition of a graph edge",
@@ -66,7 +66,7 @@ MUTANTS = (
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/raftd/leader/attach/test_sessions.py",),
+        tests=("tests/raftd/leader/attach/test_reports.py",),
     ),
     Mutant(
         "give a rejected call a new request id",
@@ -79,14 +79,17 @@ MUTANTS = (
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/raftctl/client/calls/test_core.py",),
+        tests=(
+            "tests/raftctl/client/calls/test_core.py",
+            "tests/raftctl/client/calls/test_core_interleavings.py",
+        ),
     ),
     Mutant(
         "ignore a renewal for slots that have outlived a lease",
         "while the node has a lease, the supervisor kills no slot because of an earlier one",
         (Edit("raftd/executor/supervisor.py", "slot.lease_expired = False", "pass"),),
         checks=(TESTS,),
-        tests=("tests/raftd/executor/test_supervisor.py",),
+        tests=("tests/raftd/executor/test_supervisor_steps.py",),
     ),
     Mutant(
         "capture the backup state before the read barrier",

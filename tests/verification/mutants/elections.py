@@ -9,7 +9,11 @@ STATE = "raftd/raft/raft_state.py"
 CORE = "raftd/raft/core.py"
 LEADER = "raftd/raft/leader.py"
 DEFAULT_CHECKS = (SIMULATOR, SOAK, TESTS)
-ELECTION_TESTS = ("tests/raftd/raft/test_elections.py",)
+ELECTION_TESTS = (
+    "tests/raftd/raft/test_elections.py",
+    "tests/raftd/raft/test_pre_vote.py",
+    "tests/raftd/raft/test_leader_exit.py",
+)
 
 MUTANTS = (
     Mutant(
@@ -194,7 +198,13 @@ MUTANTS = (
             ),
         ),
         checks=DEFAULT_CHECKS,
-        tests=("tests/raftd/raft/test_durability.py", "tests/raftd/raft/test_elections.py"),
+        tests=(
+            "tests/raftd/raft/test_durability.py",
+            "tests/raftd/raft/test_disk_stalls.py",
+            "tests/raftd/raft/test_elections.py",
+            "tests/raftd/raft/test_pre_vote.py",
+            "tests/raftd/raft/test_leader_exit.py",
+        ),
     ),
     Mutant(
         "campaign with a stalled disk",
@@ -207,7 +217,10 @@ MUTANTS = (
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/raftd/raft/test_durability.py",),
+        tests=(
+            "tests/raftd/raft/test_durability.py",
+            "tests/raftd/raft/test_disk_stalls.py",
+        ),
     ),
     Mutant(
         "restart with a lower term than the log after a torn write",
@@ -216,7 +229,10 @@ MUTANTS = (
         # This needs a crash that persists a new entry but loses the new term, which a unit test provides. It is rare in
         # the soak test, and impossible in the simulator, whose WAL writes both in one record.
         checks=(TESTS,),
-        tests=("tests/raftd/raft/test_durability.py",),
+        tests=(
+            "tests/raftd/raft/test_durability.py",
+            "tests/raftd/raft/test_disk_stalls.py",
+        ),
     ),
     Mutant(
         "send a term that is not durable",

@@ -15,8 +15,17 @@ TRANSFER = "raftd/raft/leader.py"
 FOLLOWER = "raftd/raft/follower.py"
 LOG = "raftd/raft/log.py"
 DEFAULT_CHECKS = (SIMULATOR, SOAK, TESTS)
-RECONFIGURATION_TESTS = ("tests/raftd/raft/test_reconfiguration.py", "tests/raftd/raft/test_membership.py")
-SNAPSHOT_TESTS = ("tests/raftd/raft/test_snapshots.py",)
+RECONFIGURATION_TESTS = (
+    "tests/raftd/raft/test_reconfiguration.py",
+    "tests/raftd/raft/test_change_commit.py",
+    "tests/raftd/raft/test_removed_nodes.py",
+    "tests/raftd/raft/test_joint_consensus.py",
+    "tests/raftd/raft/test_membership.py",
+)
+SNAPSHOT_TESTS = (
+    "tests/raftd/raft/test_snapshots.py",
+    "tests/raftd/raft/test_snapshot_install.py",
+)
 
 _MAY_CHANGE = """    return (
         state.has_committed_in_term()

@@ -18,12 +18,19 @@ DEFAULT_CHECKS = (SIMULATOR, TESTS)
 LOOP_TESTS = (
     "tests/raftd/node/test_log_writer.py",
     "tests/raftd/node/test_loop.py",
+    "tests/raftd/node/test_loop_stalls.py",
     "tests/raftd/node/test_raft_node.py",
 )
 CODEC_TESTS = ("tests/raftd/codec/test_snapshot.py", "tests/raftd/scheduler/test_histories.py")
-SLOT_TESTS = ("tests/raftd/executor/test_slot_core.py",)
+SLOT_TESTS = (
+    "tests/raftd/executor/test_slot_core.py",
+    "tests/raftd/executor/test_slot_core_stopping.py",
+)
 BOOT_TESTS = ("tests/raftd/node/test_startup.py",)
-CHANGE_TESTS = ("tests/raftd/node/test_reconfiguration.py",)
+CHANGE_TESTS = (
+    "tests/raftd/node/test_compaction.py",
+    "tests/raftd/node/test_reconfiguration.py",
+)
 
 MUTANTS = (
     Mutant(
@@ -110,14 +117,14 @@ MUTANTS = (
             ),
         ),
         checks=DEFAULT_CHECKS,
-        tests=("tests/raftd/node/test_components.py",),
+        tests=("tests/raftd/node/test_read_tracker.py",),
     ),
     Mutant(
         "serve before its own no-op is applied",
         "a leader serves clients after it has applied an entry of its own term",
         (Edit("raftd/node/role.py", "            and applied_term == term\n", ""),),
         checks=DEFAULT_CHECKS,
-        tests=("tests/raftd/node/test_components.py",),
+        tests=("tests/raftd/node/test_leader_tracking.py",),
     ),
     Mutant(
         "mistake another leader's entry for a local proposal",
@@ -128,7 +135,7 @@ MUTANTS = (
             ),
         ),
         checks=DEFAULT_CHECKS,
-        tests=("tests/raftd/node/test_components.py",),
+        tests=("tests/raftd/node/test_proposal_tracker.py",),
     ),
     Mutant(
         "renew executor leases without a quorum",
@@ -163,7 +170,11 @@ MUTANTS = (
         "heartbeats may have been waiting while the leader's event loop was blocked",
         (Edit(LEASES, "        self._stalls_ms += max(0, stall_ms)\n", ""),),
         checks=DEFAULT_CHECKS,
-        tests=("tests/raftd/leader/test_leases.py", "tests/raftd/node/test_loop.py"),
+        tests=(
+            "tests/raftd/leader/test_leases.py",
+            "tests/raftd/node/test_loop.py",
+            "tests/raftd/node/test_loop_stalls.py",
+        ),
         focus="isolated leaders",
     ),
     Mutant(
@@ -261,7 +272,7 @@ MUTANTS = (
             ),
         ),
         checks=DEFAULT_CHECKS,
-        tests=("tests/raftd/node/test_components.py",),
+        tests=("tests/raftd/node/test_cluster_clock.py",),
     ),
     Mutant(
         "rewind the cluster clock to a stale entry",
@@ -272,7 +283,7 @@ MUTANTS = (
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/raftd/node/test_components.py",),
+        tests=("tests/raftd/node/test_cluster_clock.py",),
     ),
     Mutant(
         "restart a finished attempt",
@@ -456,7 +467,10 @@ MUTANTS = (
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/raftd/node/test_reconfiguration.py",),
+        tests=(
+            "tests/raftd/node/test_compaction.py",
+            "tests/raftd/node/test_reconfiguration.py",
+        ),
     ),
     Mutant(
         "keep running on a stale copy of a data directory",
@@ -483,7 +497,7 @@ MUTANTS = (
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/raftd/transport/test_raft_sender.py",),
+        tests=("tests/raftd/transport/test_stream_admission.py",),
     ),
     Mutant(
         "keep sending to the initial members",

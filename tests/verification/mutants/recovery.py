@@ -10,14 +10,14 @@ BOOTSTRAP_CHECK = "raftd/app/bootstrap_check.py"
 LOG_MERGE = "raftd/backup/log_merge.py"
 RECOVER = "raftd/backup/recover.py"
 PEER_TESTS = "tests/raftd/transport/test_duplicate_stores.py"
-DIRECTORY_TESTS = "tests/raftd/storage/test_directory.py"
+DIRECTORY_TESTS = ("tests/raftd/storage/test_incarnations.py", "tests/raftd/storage/test_copied_directory.py")
 BOOTSTRAP_TESTS = "tests/raftd/app/test_bootstrap_check.py"
-LOG_MERGE_TESTS = "tests/raftd/backup/test_salvage.py"
+LOG_MERGE_TESTS = ("tests/raftd/backup/test_salvage.py", "tests/raftd/backup/test_salvage_properties.py")
 RECOVER_TESTS = "tests/raftd/backup/test_recover.py"
 
 
-def _make_mutant(name: str, breaks: str, edit: Edit, tests: str) -> Mutant:
-    return Mutant(name, breaks, (edit,), checks=(TESTS,), tests=(tests,))
+def _make_mutant(name: str, breaks: str, edit: Edit, *tests: str) -> Mutant:
+    return Mutant(name, breaks, (edit,), checks=(TESTS,), tests=tests)
 
 
 MUTANTS = (
@@ -55,19 +55,19 @@ MUTANTS = (
             "        self._write(STARTS_FILE,",
             "        self._incarnations, self._start_ids = incarnations, start_ids\n        self._write(STARTS_FILE,",
         ),
-        DIRECTORY_TESTS,
+        *DIRECTORY_TESTS,
     ),
     _make_mutant(
         "persist only the latest local start id",
         "a store can echo any of its past start ids",
         Edit(START_HISTORY, "starts=self.own_start_ids)", "starts={start_id: self.own_start_ids[start_id]})"),
-        DIRECTORY_TESTS,
+        *DIRECTORY_TESTS,
     ),
     _make_mutant(
         "ignore the inode of the incarnation file",
         "a copy that was written over its original is rejected",
         Edit("raftd/storage/identity.py", " and not is_restored:", ":"),
-        DIRECTORY_TESTS,
+        *DIRECTORY_TESTS,
     ),
     _make_mutant(
         "skip members that are discovered during the bootstrap check",
@@ -85,13 +85,13 @@ MUTANTS = (
         "recover the log with the highest term",
         "recovery keeps every entry that any disk records as committed",
         Edit(LOG_MERGE, " if graph.is_viable(log.last)", ""),
-        LOG_MERGE_TESTS,
+        *LOG_MERGE_TESTS,
     ),
     _make_mutant(
         "recover entries that follow a conflicting one",
         "a log is ignored from its first conflict with a committed entry",
         Edit(LOG_MERGE, "self._first_conflict.setdefault(key.term, key.index)", "pass"),
-        LOG_MERGE_TESTS,
+        *LOG_MERGE_TESTS,
     ),
     _make_mutant(
         "count learners in the recovery quorum check",

@@ -182,7 +182,10 @@ MUTANTS = (
         "a follower that is writing a snapshot still counts as active",
         (Edit(FOLLOWER, "min(prev, log.durable_index) if message.heartbeat else log.commit", "log.commit"),),
         checks=(TESTS,),
-        tests=("tests/raftd/raft/test_durability.py",),
+        tests=(
+            "tests/raftd/raft/test_durability.py",
+            "tests/raftd/raft/test_disk_stalls.py",
+        ),
     ),
     Mutant(
         "report replaced entries as durable",

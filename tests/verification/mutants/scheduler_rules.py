@@ -14,14 +14,23 @@ SLOTS = "raftd/scheduler/state/node_slots.py"
 CREATION = "raftd/scheduler/rules/task_creation.py"
 SUBMISSION = "raftd/scheduler/rules/submission.py"
 DEFAULT_CHECKS = (SIMULATOR, TESTS)
-DEPENDENCY_TESTS = ("tests/raftd/scheduler/rules/test_dependencies.py",)
+DEPENDENCY_TESTS = (
+    "tests/raftd/scheduler/rules/test_dependencies.py",
+    "tests/raftd/scheduler/rules/test_dependency_validation.py",
+)
 NODE_TESTS = (
     "tests/raftd/scheduler/rules/test_node_operations.py",
     "tests/raftd/scheduler/planning/test_placement.py",
 )
 PURGE_TESTS = ("tests/raftd/scheduler/rules/test_purge.py",)
-QUEUE_TESTS = ("tests/raftd/scheduler/planning/test_queue.py",)
-PREFETCH_TESTS = ("tests/raftd/scheduler/rules/test_prefetch.py",)
+QUEUE_TESTS = (
+    "tests/raftd/scheduler/planning/test_queue.py",
+    "tests/raftd/scheduler/planning/test_queue_timeouts.py",
+)
+PREFETCH_TESTS = (
+    "tests/raftd/scheduler/rules/test_prefetch.py",
+    "tests/raftd/scheduler/rules/test_occupy_new.py",
+)
 RETRY_TESTS = ("tests/raftd/scheduler/rules/test_retries.py",)
 SLOT_TESTS = ("tests/raftd/scheduler/rules/test_multi_slot.py",)
 WAITING_TESTS = ("tests/raftd/scheduler/rules/test_nested_waits.py",)
@@ -59,7 +68,10 @@ DEPENDENCIES_AND_QUEUE = (
         "a reason's size is bounded",
         (Edit(ATTEMPTS, "    reason = reason and reason.truncated()\n", ""),),
         checks=(TESTS,),
-        tests=("tests/raftd/scheduler/rules/test_occupy_vacate.py",),
+        tests=(
+            "tests/raftd/scheduler/rules/test_occupy_vacate.py",
+            "tests/raftd/scheduler/rules/test_attempt_reports.py",
+        ),
     ),
     Mutant(
         "require success of every dependency",
@@ -360,7 +372,10 @@ RESOURCE_REQUESTS = (
         "applying Occupy checks the concurrency limits, whatever the leader has planned",
         (Edit(ATTEMPTS, "limit.headroom <= 0:", "limit.headroom < 0:"),),
         checks=(TESTS,),
-        tests=("tests/raftd/scheduler/planning/test_resource_requests.py",),
+        tests=(
+            "tests/raftd/scheduler/planning/test_resource_requests.py",
+            "tests/raftd/scheduler/planning/test_named_limits.py",
+        ),
     ),
     Mutant(
         "exceed the job limit by one",
@@ -411,21 +426,30 @@ RESOURCE_REQUESTS = (
             ),
         ),
         checks=DEFAULT_CHECKS,
-        tests=("tests/raftd/scheduler/planning/test_resource_requests.py",),
+        tests=(
+            "tests/raftd/scheduler/planning/test_resource_requests.py",
+            "tests/raftd/scheduler/planning/test_named_limits.py",
+        ),
     ),
     Mutant(
         "retain the last run of a cancelled schedule",
         "only an active schedule exempts a run from expiry",
         (Edit("raftd/scheduler/state/expiry.py", "is None or task.state.terminal else", "is None else"),),
         checks=(TESTS,),
-        tests=("tests/raftd/leader/test_due_schedules.py",),
+        tests=(
+            "tests/raftd/leader/test_due_schedules.py",
+            "tests/raftd/leader/test_schedule_lifecycle.py",
+        ),
     ),
     Mutant(
         "count a batch of tasks as one user of a limit",
         "a concurrency limit exists as long as any task uses it",
         (Edit(INDEXES, "task.spec.resources, count)", "task.spec.resources, 1)"),),
         checks=(TESTS,),
-        tests=("tests/raftd/scheduler/planning/test_resource_requests.py",),
+        tests=(
+            "tests/raftd/scheduler/planning/test_resource_requests.py",
+            "tests/raftd/scheduler/planning/test_named_limits.py",
+        ),
     ),
 )
 

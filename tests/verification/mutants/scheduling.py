@@ -11,11 +11,15 @@ REQUESTS = "raftd/scheduler/rules/request_ids.py"
 REGISTRATION = "raftd/scheduler/rules/nodes.py"
 UPSTREAM_FILES = "raftd/scheduler/rules/upstream_files.py"
 DEFAULT_CHECKS = (SIMULATOR, TESTS)
-ATTEMPT_TESTS = ("tests/raftd/scheduler/rules/test_occupy_vacate.py",)
+ATTEMPT_TESTS = (
+    "tests/raftd/scheduler/rules/test_occupy_vacate.py",
+    "tests/raftd/scheduler/rules/test_attempt_reports.py",
+)
 MEMBER_TESTS = ("tests/raftd/scheduler/rules/test_membership.py", "tests/raftd/scheduler/rules/test_nodes.py")
 NODE_TESTS = ("tests/raftd/scheduler/rules/test_nodes.py",)
 SUBMISSION_TESTS = (
     "tests/raftd/scheduler/rules/test_submission.py",
+    "tests/raftd/scheduler/rules/test_deduplication.py",
     "tests/raftd/scheduler/rules/test_retention.py",
 )
 
@@ -177,7 +181,10 @@ MUTANTS = (
             ),
         ),
         checks=DEFAULT_CHECKS,
-        tests=("tests/raftd/scheduler/rules/test_occupy_vacate.py",),
+        tests=(
+            "tests/raftd/scheduler/rules/test_occupy_vacate.py",
+            "tests/raftd/scheduler/rules/test_attempt_reports.py",
+        ),
     ),
     Mutant(
         "do not record removed stores",

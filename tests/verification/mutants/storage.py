@@ -12,11 +12,17 @@ DEFAULT_CHECKS = (SIMULATOR, TESTS)
 CRASH_TESTS = (
     "tests/raftd/storage/test_wal_crash.py",
     "tests/raftd/storage/test_wal_corruption.py",
+    "tests/raftd/storage/test_wal_disk_errors.py",
     "tests/raftd/storage/test_directory.py",
+    "tests/raftd/storage/test_copied_directory.py",
+    "tests/raftd/storage/test_incarnations.py",
 )
 SNAPSHOT_TESTS = (
     "tests/raftd/storage/test_compaction.py",
     "tests/raftd/storage/test_compaction_guards.py",
+    "tests/raftd/storage/test_snapshot_files.py",
+    "tests/raftd/storage/test_snapshot_install.py",
+    "tests/raftd/storage/test_real_file_system.py",
     "tests/raftd/storage/test_compaction_histories.py",
 )
 
@@ -38,7 +44,7 @@ MUTANTS = (
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/raftd/backup/test_salvage.py",),
+        tests=("tests/raftd/backup/test_salvage.py", "tests/raftd/backup/test_salvage_properties.py"),
     ),
     Mutant(
         "start with a log that lost acknowledged records",

@@ -1,4 +1,11 @@
-"""Audit tests: a small valid run passes, and every type of violation is reported."""
+"""Audit tests: a small valid run passes, and every type of violation is reported.
+
+The audit cross-checks three accounts of a run: what clients sent and saw, the cluster's final task records, and the
+ledger, a file in which tasks log their own start, heartbeats ("beat") and end. Its line order is the order of events.
+
+Most tests introduce one defect into `RecordedRun`. In messages, "b[0]" is the first task of request "b", and "1.4" is
+a fencing token.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +25,7 @@ from tests.verification.workload.history import AttemptView, Event, History, Tas
 pytestmark = pytest.mark.ci
 
 LOST, SUCCEEDED, FAILED = AttemptOutcome.LOST, AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED
+# The default parameters of a submission: one task, with no injected failures, retries, timeout or dependencies.
 PARAMS = {
     "count": 1,
     "content": "x",
@@ -31,12 +39,18 @@ PARAMS = {
     "after": [],
 }
 SECOND_NS = 1_000_000_000
-T2_END = "end t2 1 1.2 4 8"
+
+
+def ledger_line(event: str, task_id: str, *, attempt: int = 1, token: str, time_ns: int, pid: int) -> str:
+    return f"{event} {task_id} {attempt} {token} {time_ns} {pid}"
+
+
+T2_END = ledger_line("end", "t2", token="1.2", time_ns=4, pid=8)
 """The ledger line in `RecordedRun` at which t2 finishes."""
 
 
 def make_attempt(
-    counter: int, outcome: AttemptOutcome = SUCCEEDED, *, number: int = 1, node: str = "n1"
+    *, counter: int, outcome: AttemptOutcome = SUCCEEDED, number: int = 1, node: str = "n1"
 ) -> AttemptView:
     """Return an attempt with token 1.COUNTER that starts at second COUNTER and lasts half a second."""
     at_ms = counter * 1000
@@ -53,23 +67,23 @@ def make_attempt(
 
 
 def make_task(
-    number: int,
+    task_id: str,
     request_id: str,
     *attempts: AttemptView,
     position: int = 0,
     state: TaskState = TaskState.SUCCEEDED,
     dependency: str = "",
 ) -> TaskView:
-    """Return the record of task tNUMBER. ``dependency`` names the task that caused its cancellation."""
+    """Return a task's final record. ``dependency`` names the task that caused its cancellation."""
     code = ReasonCode.DEPENDENCY_CANCELLED if dependency else None
     return TaskView(
-        f"t{number}",
+        task_id,
         request_id,
         position,
         state,
         attempts,
         reason="",
-        changed_index=10 * number,
+        changed_index=10 * int(task_id.removeprefix("t")),
         reason_code=code,
         dependency=dependency,
     )
@@ -79,30 +93,40 @@ def make_task(
 class RecordedRun:
     """A valid run with six tasks from five requests.
 
-    t1 was lost with its node and rerun. t4 was cancelled while pending. t5 depends on the job containing t2 and t3, and
-    on t4 with any outcome. t6 was cancelled along with t4.
+    request  task    tokens    what happened
+    a        t1      1.1, 1.4  was lost when n1 was killed, then succeeded on n2
+    b        t2, t3  1.2, 1.3  succeeded; they form job j1
+    c        t4                was cancelled by a client while pending
+    d        t5      1.5       succeeded; needed j1 to succeed ("ok") and t4 to finish ("any")
+    e        t6                was cancelled, because it needed t4 to succeed
     """
 
     final_tasks: list[TaskView] = field(
         default_factory=lambda: [
-            make_task(1, "a", make_attempt(1, LOST), make_attempt(4, number=2, node="n2")),
-            make_task(2, "b", make_attempt(2)),
-            make_task(3, "b", make_attempt(3), position=1),
-            make_task(4, "c", state=TaskState.CANCELLED),
-            make_task(5, "d", make_attempt(5)),
-            make_task(6, "e", state=TaskState.CANCELLED, dependency="t4"),
+            make_task(
+                "t1", "a", make_attempt(counter=1, outcome=LOST), make_attempt(counter=4, number=2, node="n2")
+            ),
+            make_task("t2", "b", make_attempt(counter=2)),
+            make_task("t3", "b", make_attempt(counter=3), position=1),
+            make_task("t4", "c", state=TaskState.CANCELLED),
+            make_task("t5", "d", make_attempt(counter=5)),
+            make_task("t6", "e", state=TaskState.CANCELLED, dependency="t4"),
         ]
     )
-    # EVENT TASK ATTEMPT TOKEN NANOSECONDS PID
     ledger_lines: list[str] = field(
         default_factory=lambda: [
-            "start t1 1 1.1 1 7", "beat t1 1 1.1 2 7",
-            "start t2 1 1.2 3 8", "end t2 1 1.2 4 8",
-            "start t3 1 1.3 5 8", "end t3 1 1.3 6 8",
-            "start t1 2 1.4 7 9", "end t1 2 1.4 8 9",
-            "start t5 1 1.5 9 9", "end t5 1 1.5 9 9",
+            ledger_line("start", "t1", token="1.1", time_ns=1, pid=7),
+            ledger_line("beat", "t1", token="1.1", time_ns=2, pid=7),
+            ledger_line("start", "t2", token="1.2", time_ns=3, pid=8),
+            ledger_line("end", "t2", token="1.2", time_ns=4, pid=8),
+            ledger_line("start", "t3", token="1.3", time_ns=5, pid=8),
+            ledger_line("end", "t3", token="1.3", time_ns=6, pid=8),
+            ledger_line("start", "t1", attempt=2, token="1.4", time_ns=7, pid=9),
+            ledger_line("end", "t1", attempt=2, token="1.4", time_ns=8, pid=9),
+            ledger_line("start", "t5", token="1.5", time_ns=9, pid=9),
+            ledger_line("end", "t5", token="1.5", time_ns=9, pid=9),
         ]
-    )  # fmt: skip
+    )
     # (request id, acknowledged task ids, parameters)
     submits: list[tuple[str, tuple[str, ...], dict[str, Any]]] = field(
         default_factory=lambda: [
@@ -117,6 +141,7 @@ class RecordedRun:
     retries: list[str] = field(default_factory=list)
     faulty_nodes: list[str] = field(default_factory=lambda: ["n1"])
     fault_at_s: int = 0
+    # Each task returns "TASK ATTEMPT TOKEN", which identifies the attempt that produced the result.
     results: dict[str, str] = field(
         default_factory=lambda: {"t1": "t1 2 1.4", "t2": "t2 1 1.2", "t3": "t3 1 1.3", "t5": "t5 1 1.5"}
     )
@@ -152,7 +177,7 @@ class RecordedRun:
 
         for request_id, task_ids, params in self.submits:
             job_id = "j1" if params["count"] > 1 else ""
-            response = {"task_ids": task_ids, "job_id": job_id, "fresh": True}
+            response = {"task_ids": list(task_ids), "job_id": job_id, "fresh": True}
             add("c1", history.SUBMIT, request_id, params=params, response=response)
         for task_id in self.cancels:
             add("c2", history.CANCEL, task_id, response={"state": "cancelled"})
@@ -183,6 +208,7 @@ def test_valid_run_has_no_violations() -> None:
 
 def test_fault_within_lease_explains_lost_attempt() -> None:
     # The lost attempt's finish time, 1.5 s, is the last contact with its node, so it precedes the fault.
+    # The audit accepts a fault up to one lease (6 s) after that time.
     assert RecordedRun(fault_at_s=2).violations() == []
 
 
@@ -199,14 +225,15 @@ def test_history_file_round_trips(tmp_path: Path) -> None:
             tasks=event.tasks,
         )
 
-    assert [dataclasses.asdict(event) for event in load(recorder.path)] == [
-        dataclasses.asdict(dataclasses.replace(event, response=tuples_to_lists(event.response)))
-        for event in recorder.events
-    ]
+    loaded = [dataclasses.asdict(event) for event in load(recorder.path)]
+    assert loaded == [dataclasses.asdict(event) for event in recorder.events]
 
 
-def tuples_to_lists(response: Any) -> Any:
-    return {key: list(value) if isinstance(value, tuple) else value for key, value in response.items()}
+def replace_params(run: RecordedRun, request_id: str, **overrides: Any) -> None:
+    """Change the parameters with which a request was submitted."""
+    for position, (submitted_id, task_ids, params) in enumerate(run.submits):
+        if submitted_id == request_id:
+            run.submits[position] = (request_id, task_ids, params | overrides)
 
 
 def replace_task(run: RecordedRun, task_id: str, /, **overrides: Any) -> None:
@@ -214,28 +241,32 @@ def replace_task(run: RecordedRun, task_id: str, /, **overrides: Any) -> None:
     run.final_tasks[position] = dataclasses.replace(run.final_tasks[position], **overrides)
 
 
-def rerun_task(run: RecordedRun, number: int) -> None:
+def rerun_task(run: RecordedRun, task_id: str) -> None:
     """Requeue a cancelled task, and let it succeed after all others."""
-    task_id = f"t{number}"
     last_index, _, _ = run.watch_events[-1]
     index = last_index + 1
-    run.final_tasks[number - 1] = make_task(
-        number, run.final_tasks[number - 1].request_id, make_attempt(index)
-    )
-    run.ledger_lines += [f"{event} {task_id} 1 1.{index} 9 9" for event in ("start", "end")]
-    run.results[task_id] = f"{task_id} 1 1.{index}"
     run.watch_events += [(index, task_id, change) for change in ("requeued", "running", "succeeded")]
+
+    # The new log index exceeds all token counters so far, so it also serves as the next counter.
+    attempt = make_attempt(counter=index)
+    token = f"1.{index}"
+    replace_task(
+        run, task_id, state=TaskState.SUCCEEDED, attempts=(attempt,), reason_code=None, dependency=""
+    )
+    for event in ("start", "end"):
+        run.ledger_lines.append(ledger_line(event, task_id, token=token, time_ns=9, pid=9))
+    run.results[task_id] = f"{task_id} 1 {token}"
 
 
 def retry_t4(run: RecordedRun) -> None:
     run.retries += ["t4", "t4"]  # one request, sent twice
-    rerun_task(run, number=4)
+    rerun_task(run, "t4")
 
 
 def test_retry_that_reruns_cancelled_dependent_is_valid() -> None:
     run = RecordedRun()
     retry_t4(run)
-    rerun_task(run, number=6)
+    rerun_task(run, "t6")
     assert run.violations() == []
 
 
@@ -248,8 +279,12 @@ def assert_violation(run: RecordedRun, expected: str) -> None:
     ("extra_task", "expected"),
     [
         pytest.param(RecordedRun().final_tasks[0], "recorded twice: t1", id="duplicate task"),
-        pytest.param(make_task(5, "a", make_attempt(5)), "recorded twice: a[0]", id="duplicate request"),
-        pytest.param(make_task(5, "z", make_attempt(5)), "not acknowledged: z", id="unacknowledged request"),
+        pytest.param(
+            make_task("t5", "a", make_attempt(counter=5)), "recorded twice: a[0]", id="duplicate request"
+        ),
+        pytest.param(
+            make_task("t5", "z", make_attempt(counter=5)), "not acknowledged: z", id="unacknowledged request"
+        ),
     ],
 )
 def test_extra_task_is_reported(extra_task: TaskView, expected: str) -> None:
@@ -260,7 +295,7 @@ def test_extra_task_is_reported(extra_task: TaskView, expected: str) -> None:
 
 def test_lost_task_is_reported() -> None:
     run = RecordedRun()
-    del run.final_tasks[1]
+    run.final_tasks = [task for task in run.final_tasks if task.task_id != "t2"]
     assert_violation(run, "lost: b[0] was acknowledged as t2, the record has None")
 
 
@@ -269,9 +304,15 @@ def test_lost_task_is_reported() -> None:
     [
         ({"task_id": "t9"}, "the record has t9"),
         ({"state": TaskState.RUNNING}, "unfinished: t2 of b is running"),
-        ({"attempts": (make_attempt(2, FAILED),), "state": TaskState.FAILED}, "no failure in the ledger"),
-        ({"attempts": (make_attempt(2), make_attempt(5, number=2))}, "ran again after it had succeeded: t2"),
-        ({"attempts": (make_attempt(2, number=2),)}, "its number should be 1"),
+        (
+            {"attempts": (make_attempt(counter=2, outcome=FAILED),), "state": TaskState.FAILED},
+            "no failure in the ledger",
+        ),
+        (
+            {"attempts": (make_attempt(counter=2), make_attempt(counter=5, number=2))},
+            "ran again after it had succeeded: t2",
+        ),
+        ({"attempts": (make_attempt(counter=2, number=2),)}, "its number should be 1"),
     ],
 )
 def test_wrong_task_record_is_reported(overrides: dict[str, Any], expected: str) -> None:
@@ -283,14 +324,24 @@ def test_wrong_task_record_is_reported(overrides: dict[str, Any], expected: str)
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("beat t1 1 1.1 9 7", "attempts of t1 overlap by 0 ms: 1.1 and 1.4"),
-        ("beat t2 1 1.2 9 8", "continued after finishing: t2"),
-        ("start t1 3 1.2 9 9", "tokens of t1 decreased: 1.4, then 1.2"),
-        ("start t8 1 1.8 9 9", "not recorded: t8"),
-        ("start t3 2 1.8 9 9", "not recorded: attempt 2 of t3, 1.8"),
+        (
+            ledger_line("beat", "t1", token="1.1", time_ns=9, pid=7),
+            "attempts of t1 overlap by 0 ms: 1.1 and 1.4",
+        ),
+        (ledger_line("beat", "t2", token="1.2", time_ns=9, pid=8), "continued after finishing: t2"),
+        (
+            ledger_line("start", "t1", attempt=3, token="1.2", time_ns=9, pid=9),
+            "tokens of t1 decreased: 1.4, then 1.2",
+        ),
+        (ledger_line("start", "t8", token="1.8", time_ns=9, pid=9), "not recorded: t8"),
+        (
+            ledger_line("start", "t3", attempt=2, token="1.8", time_ns=9, pid=9),
+            "not recorded: attempt 2 of t3, 1.8",
+        ),
     ],
 )
 def test_unexpected_ledger_line_is_reported(line: str, expected: str) -> None:
+    """The line is appended after all recorded attempts have finished."""
     run = RecordedRun()
     run.ledger_lines.append(line)
     assert_violation(run, expected)
@@ -298,8 +349,11 @@ def test_unexpected_ledger_line_is_reported(line: str, expected: str) -> None:
 
 @pytest.mark.parametrize("ledger_event", ["start", "beat"])
 def test_attempt_in_second_process_is_reported(ledger_event: str) -> None:
+    """The attempt started in process 8."""
     run = RecordedRun()
-    run.ledger_lines.insert(run.ledger_lines.index(T2_END), f"{ledger_event} t2 1 1.2 3 9")
+    run.ledger_lines.insert(
+        run.ledger_lines.index(T2_END), ledger_line(ledger_event, "t2", token="1.2", time_ns=3, pid=9)
+    )
     assert_violation(run, "one attempt ran twice: t2 1.2")
 
 
@@ -307,6 +361,7 @@ def test_attempt_in_second_process_is_reported(ledger_event: str) -> None:
     "run", [RecordedRun(fault_at_s=8), RecordedRun(faulty_nodes=[])], ids=["later fault", "no fault"]
 )
 def test_attempt_lost_on_healthy_node_is_reported(run: RecordedRun) -> None:
+    """A fault at 8 s is more than one lease (6 s) after the last contact at 1.5 s, so it explains nothing."""
     assert_violation(run, "on n1 lost (): its node had no fault")
 
 
@@ -318,16 +373,16 @@ def test_success_missing_from_ledger_is_reported() -> None:
 
 def test_failure_with_retries_left_is_reported() -> None:
     run = RecordedRun()
-    run.submits[1] = ("b", ("t2", "t3"), {**PARAMS, "count": 2, "retries": 3})
-    replace_task(run, "t2", attempts=(make_attempt(2, FAILED),), state=TaskState.FAILED)
+    replace_params(run, "b", retries=3)
+    replace_task(run, "t2", attempts=(make_attempt(counter=2, outcome=FAILED),), state=TaskState.FAILED)
     assert_violation(run, "failed with retries left: t2")
 
 
 @pytest.mark.parametrize("timeout_ms", [0, 501], ids=["no timeout", "longer timeout"])
 def test_premature_timeout_is_reported(timeout_ms: int) -> None:
     run = RecordedRun()
-    run.submits[1] = ("b", ("t2", "t3"), {**PARAMS, "count": 2, "run_timeout_ms": timeout_ms})
-    replace_task(run, "t2", attempts=(make_attempt(2, AttemptOutcome.TIMED_OUT),))
+    replace_params(run, "b", run_timeout_ms=timeout_ms)
+    replace_task(run, "t2", attempts=(make_attempt(counter=2, outcome=AttemptOutcome.TIMED_OUT),))
     assert_violation(run, "timed_out (): it lasted 500 ms")
 
 
@@ -368,7 +423,7 @@ def test_dropped_watch_event_is_reported() -> None:
 
 def test_start_before_dependency_finishes_is_reported() -> None:
     run = RecordedRun()
-    t5_start = "start t5 1 1.5 9 9"
+    t5_start = ledger_line("start", "t5", token="1.5", time_ns=9, pid=9)
     run.ledger_lines.remove(t5_start)
     run.ledger_lines.insert(run.ledger_lines.index(T2_END), t5_start)
     assert_violation(run, "early start: t5 depends on j1, but ran before t2 finished")
@@ -376,13 +431,14 @@ def test_start_before_dependency_finishes_is_reported() -> None:
 
 def test_running_event_before_dependency_finishes_is_reported() -> None:
     run = RecordedRun()
-    run.watch_events.insert(10, (8, "t5", "running"))  # before t3 succeeds
+    before_j1_finishes = run.watch_events.index((9, "t2", "succeeded"))
+    run.watch_events.insert(before_j1_finishes, (8, "t5", "running"))
     assert_violation(run, "early running event: t5 depends on j1, but started before t3 finished")
 
 
 def test_success_despite_failed_dependency_is_reported() -> None:
     run = RecordedRun()
-    run.submits[3] = ("d", ("t5",), {**PARAMS, "after": [["t4", "ok"]]})
+    replace_params(run, "d", after=[["t4", "ok"]])
     assert_violation(run, "not cancelled: t5 is succeeded, though t4 did not succeed")
 
 
@@ -395,13 +451,14 @@ def test_cancellation_by_successful_dependency_is_reported() -> None:
 @pytest.mark.parametrize("task_id", ["t1", "t9"], ids=["same task id", "different task id"])
 def test_request_accepted_twice_is_not_linearizable(task_id: str) -> None:
     run = RecordedRun()
+    # Every submission in the run is acknowledged as new, but this one should have been a duplicate.
     run.submits.append(("a", (task_id,), PARAMS))
     assert_violation(run, "not linearizable: a[0]")
 
 
 def test_requeue_without_retry_is_not_linearizable() -> None:
     run = RecordedRun()
-    rerun_task(run, number=4)
+    rerun_task(run, "t4")
     assert_violation(run, "not linearizable: c[0]")
 
 
@@ -411,12 +468,14 @@ def test_retry_of_successful_task_is_not_linearizable() -> None:
 
 def test_resent_retry_that_requeues_twice_is_reported() -> None:
     run = RecordedRun()
+    # One requeue here and one in `retry_t4`, although there is only one retry request.
     run.watch_events += [(13, "t4", "requeued"), (14, "t4", "cancelled")]
     retry_t4(run)
     assert_violation(run, "too many requeues of t4: 2")
 
 
 def test_retry_that_skips_dependent_is_reported() -> None:
+    """Retrying t4 must also requeue t6, which was cancelled because of it."""
     run = RecordedRun()
     retry_t4(run)
     assert_violation(run, "cancelled although its dependencies succeeded: t6")

@@ -1,4 +1,11 @@
-"""Progress audit tests: a small valid run passes, and every type of violation is reported."""
+"""Progress audit tests: a small valid run passes, and every type of violation is reported.
+
+The audit compares the final task records with what the cluster reported along the way: a job's progress counts, and
+explanations of why a task is waiting. Each report must be accurate as of its Raft log index. The audit also reads the
+ledger, a file in which tasks log their own execution; its line order is the order of events.
+
+Each test introduces one defect into `RecordedRun`.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +18,6 @@ import pytest
 from raftctl.client import models
 from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
 from tests.verification.workload import ledger
-from tests.verification.workload.job import WIDTH, build_diamonds
 from tests.verification.workload.progress_audit import (
     ExplanationSample,
     ProgressSample,
@@ -77,11 +83,15 @@ def make_progress(index: int, succeeded: int, running: int = 0) -> ProgressSampl
     )
 
 
-def make_explanation(number: int, index: int, state: TaskState, **waits: str) -> ExplanationSample:
-    """Return an explanation of task tNUMBER at a log index. ``waits`` maps its unmet dependencies to their states."""
+def make_explanation(task_id: str, index: int, state: TaskState, **waits: str) -> ExplanationSample:
+    """Return an explanation of a task at a log index. ``waits`` maps its unmet dependencies to their states."""
     blocker = next(iter(waits), "a slot")
-    summary = f"t{number} is waiting for {blocker}"
-    return ExplanationSample(f"t{number}", index, state, summary, tuple(waits.items()), len(waits))
+    summary = f"{task_id} is waiting for {blocker}"
+    return ExplanationSample(task_id, index, state, summary, tuple(waits.items()), len(waits))
+
+
+WAITING_FOR_BOTH = make_explanation("t3", index=9, state=PENDING, t1="running", t2="pending")
+WAITING_FOR_T2 = make_explanation("t3", index=15, state=PENDING, t2="running")
 
 
 @dataclass
@@ -101,24 +111,30 @@ class RecordedRun:
     )
     explanations: list[ExplanationSample] = field(
         default_factory=lambda: [
-            make_explanation(3, index=9, state=PENDING, t1="running", t2="pending"),
-            make_explanation(3, index=15, state=PENDING, t2="running"),
-            make_explanation(3, index=25, state=RUNNING),
-            make_explanation(3, index=30, state=SUCCEEDED),
-            make_explanation(1, index=3, state=PENDING),
+            WAITING_FOR_BOTH,
+            WAITING_FOR_T2,
+            make_explanation("t3", index=25, state=RUNNING),
+            make_explanation("t3", index=30, state=SUCCEEDED),
+            make_explanation("t1", index=3, state=PENDING),
         ]
     )
     # EVENT TASK ATTEMPT TOKEN NANOSECONDS PID
     ledger_lines: list[str] = field(
         default_factory=lambda: [
-            f"{kind} t{number} 1 1.{number} 1 7" for number in (1, 2, 3) for kind in ("start", "end")
+            "start t1 1 1.1 1 7",
+            "end t1 1 1.1 1 7",
+            "start t2 1 1.2 1 7",
+            "end t2 1 1.2 1 7",
+            "start t3 1 1.3 1 7",
+            "end t3 1 1.3 1 7",
         ]
     )
 
     def violations(self) -> list[str]:
         """Return the violations that the checks find."""
         edges = {"t3": ("t1", "t2")}
-        violations = audit_progress({"j1": 3}, self.tasks, edges, self.progress, self.explanations)
+        job_sizes = {"j1": 3}
+        violations = audit_progress(job_sizes, self.tasks, edges, self.progress, self.explanations)
         return violations + audit_executions(self.tasks, edges, ledger.parse("\n".join(self.ledger_lines)))
 
 
@@ -145,92 +161,94 @@ def test_failed_task_is_reported() -> None:
 
 def test_inconsistent_total_is_reported() -> None:
     run = RecordedRun()
-    run.progress[1] = dataclasses.replace(run.progress[1], pending=1)
+    run.progress = [dataclasses.replace(make_progress(index=10, succeeded=1), pending=1)]
     assert_violation(run, "the counts add up to 2")
 
 
-@pytest.mark.parametrize(
-    ("position", "sample", "expected"),
-    [
-        pytest.param(4, make_progress(index=20, succeeded=2), "the counts decreased", id="regresses"),
-        pytest.param(1, make_progress(index=9, succeeded=1), "0 had succeeded by then", id="ahead"),
-        pytest.param(3, make_progress(index=20, succeeded=1), "2 had succeeded by then", id="behind"),
-    ],
-)
-def test_inaccurate_progress_is_reported(position: int, sample: ProgressSample, expected: str) -> None:
-    run = RecordedRun()
-    run.progress.insert(position, sample)
-    assert_violation(run, expected)
+def test_decreasing_progress_is_reported() -> None:
+    samples = [make_progress(index=30, succeeded=3), make_progress(index=20, succeeded=2)]
+    assert_violation(RecordedRun(progress=samples), "the counts decreased")
+
+
+def test_premature_progress_is_reported() -> None:
+    sample = make_progress(index=9, succeeded=1)  # t1 finishes at 10
+    assert_violation(RecordedRun(progress=[sample]), "0 had succeeded by then")
+
+
+def test_stale_progress_is_reported() -> None:
+    sample = make_progress(index=20, succeeded=1)  # t2 has just finished too
+    assert_violation(RecordedRun(progress=[sample]), "2 had succeeded by then")
 
 
 @pytest.mark.parametrize(
-    ("position", "overrides", "expected"),
+    ("accurate", "overrides", "expected"),
     [
         pytest.param(
-            0, {"waits_for": (("t1", "running"),)}, "t3 also waits for ['t2']", id="dependency omitted"
+            WAITING_FOR_BOTH,
+            {"waits_for": (("t1", "running"),)},
+            "t3 also waits for ['t2']",
+            id="dependency omitted",
         ),
         pytest.param(
-            1,
+            WAITING_FOR_T2,
             {"waits_for": (("t1", "running"), ("t2", "running"))},
             "t3 no longer waits for ['t1']",
             id="met dependency listed",
         ),
         pytest.param(
-            1,
+            WAITING_FOR_T2,
             {"waits_for": (("t2", "succeeded"),)},
             "t3 waits for finished tasks",
             id="finished dependency listed",
         ),
         pytest.param(
-            1,
+            WAITING_FOR_T2,
             {"summary": "t3 is about to start"},
             "unmet dependencies that the summary omits",
             id="wrong summary",
         ),
-        pytest.param(3, {"index": 29}, "t3 finished at 30", id="finished too early"),
+        pytest.param(
+            make_explanation("t3", index=30, state=SUCCEEDED),
+            {"index": 29},
+            "t3 finished at 30",
+            id="finished too early",
+        ),
     ],
 )
-def test_inaccurate_explanation_is_reported(position: int, overrides: dict[str, Any], expected: str) -> None:
-    run = RecordedRun()
-    run.explanations[position] = dataclasses.replace(run.explanations[position], **overrides)
+def test_inaccurate_explanation_is_reported(
+    accurate: ExplanationSample, overrides: dict[str, Any], expected: str
+) -> None:
+    run = RecordedRun(explanations=[dataclasses.replace(accurate, **overrides)])
     assert_violation(run, expected)
 
 
 def test_stale_explanation_is_reported() -> None:
     run = RecordedRun()
-    run.explanations.append(make_explanation(3, index=31, state=RUNNING))
+    run.explanations.append(make_explanation("t3", index=31, state=RUNNING))
     assert_violation(run, "t3 finished at 30, but the explanation has another state")
 
 
 def test_start_before_dependency_finishes_is_reported() -> None:
     run = RecordedRun()
-    t3_start = run.ledger_lines.pop(4)
-    run.ledger_lines.insert(3, t3_start)  # before the end of t2
+    t3_start = "start t3 1 1.3 1 7"
+    run.ledger_lines.remove(t3_start)
+    run.ledger_lines.insert(run.ledger_lines.index("end t2 1 1.2 1 7"), t3_start)
     assert_violation(run, "t3 ran before ['t2'] had finished")
 
 
 def test_incomplete_attempt_is_reported() -> None:
     run = RecordedRun()
-    run.ledger_lines.pop()
+    run.ledger_lines.remove("end t3 1 1.3 1 7")
     assert_violation(run, "t3 did not complete its last attempt")
 
 
 def test_unrecorded_attempt_is_reported() -> None:
     run = RecordedRun()
-    run.ledger_lines.append("start t3 2 1.9 1 7")
+    run.ledger_lines.append("start t3 2 1.9 1 7")  # the record of t3 has no second attempt
     assert_violation(run, "t3 ran, but is not recorded")
 
 
 def test_overlapping_attempts_are_reported() -> None:
     run = RecordedRun()
-    run.ledger_lines.insert(-1, "start t3 2 1.9 1 7")
+    run.ledger_lines.insert(run.ledger_lines.index("end t3 1 1.3 1 7"), "start t3 2 1.9 1 7")
     assert_violation(run, "attempts of t3 overlap")
-
-
-def test_build_diamonds_connects_consecutive_layers() -> None:
-    after = build_diamonds(1_000)
-    assert len(after) == 1_000
-    assert after[:2] == [(), (0,)]
-    assert after[WIDTH + 1] == tuple(range(1, WIDTH + 1))
-    assert after[WIDTH + 2] == (WIDTH + 1,)
-    assert after[999] == tuple(range(999 - WIDTH, 999))

@@ -1,4 +1,12 @@
-"""Tests for fair share scheduling of slots and GPUs."""
+"""Tests for fair share scheduling of slots and GPUs.
+
+A free slot goes to the owner with the fewest slots, and a free GPU to the owner with the fewest GPUs. A blocked task
+that this would starve is *pinned*: it goes first in later plans.
+
+``make_cluster`` defaults to one node with 4 slots; every node has 8 GiB and 2 GPUs. In ``resources``, ``mem`` is in
+GiB, and ``db=N`` is a named limit that N tasks may use concurrently. ``place`` starts the tasks that fit, ``vacate``
+finishes one, and ``running`` returns task ids in submission order.
+"""
 
 from __future__ import annotations
 
@@ -25,19 +33,27 @@ def submit(
     kind: str = "sleep",
     slots: int = 1,
     resources: Resources | None = None,
-) -> None:
+) -> range:
+    """Submit ``count`` identical tasks, and return their ids."""
     spec = TaskSpec(kind, owner=owner, slots=slots, resources=resources)
-    world.accept(submission(world.new_request_id(), spec, ArrayRange(first_index=1, last_index=count)))
+    array = ArrayRange(first_index=1, last_index=count)
+    return world.accept(submission(world.new_request_id(), spec, array)).task_ids
 
 
 def slots_by_owner(world: SchedulerWorld) -> dict[str, int]:
     return Counter(world.task(task_id).spec.owner for task_id in world.executing().values())
 
 
+def first_assigned(world: SchedulerWorld, task_ids: list[int]) -> int:
+    """Return the task that was assigned a slot first. Fencing tokens increase with every assignment."""
+    return min(task_ids, key=lambda task_id: world.attempt(task_id).token)
+
+
 def finish_oldest(leader: Leader) -> None:
+    """Finish the longest-running task and refill its slot. Its run time is too long to enable prefetching."""
     world = leader.world
     world.advance(1_000)
-    leader.vacate(min(running(world), key=lambda task_id: world.attempt(task_id).token), run_ms=1_000)
+    leader.vacate(first_assigned(world, running(world)), run_ms=1_000)
     leader.place()
 
 
@@ -52,10 +68,27 @@ def test_two_owners_converge_to_equal_shares(requested: Resources | None) -> Non
     submit(world, "ben", count=20, resources=requested)
 
     # Each freed slot goes to ben until he has half of the 12.
-    for finished in range(1, 20):
+    for ben_slots in range(1, 7):
         finish_oldest(leader)
-        assert slots_by_owner(world) == {"anna": 12 - min(finished, 6), "ben": min(finished, 6)}
-    assert "2 owners" in explain_task(world, task_id=30).waits[1]
+        assert slots_by_owner(world) == {"anna": 12 - ben_slots, "ben": ben_slots}
+
+    # The shares stay equal while every slot turns over.
+    for _ in range(13):
+        finish_oldest(leader)
+        assert slots_by_owner(world) == {"anna": 6, "ben": 6}
+
+
+@pytest.mark.parametrize(
+    "requested", [pytest.param(None, id="slots only"), pytest.param(resources(mem=1), id="memory")]
+)
+def test_explanation_mentions_competing_owners(requested: Resources | None) -> None:
+    world = make_cluster()
+    *_, queued = submit(world, "anna", count=9, resources=requested)
+    submit(world, "ben", count=9, resources=requested)
+    world.place()
+
+    _, fair_share_wait, *_ = explain_task(world, queued).waits
+    assert "2 owners" in fair_share_wait
 
 
 def test_share_counts_slots_and_priority_applies_per_owner() -> None:
@@ -129,10 +162,14 @@ def test_owner_with_many_slots_still_gets_contended_resource(
     submit(world, "ben", count=9, resources=ben_request)
     leader.place()
 
+    # Ben has exhausted the resource. Anna gets more slots than he has, so he would win it again every time.
     submit(world, "anna", count=3)
+    # An owner gets one pin per resource. It must not be wasted on a task that can never run.
     too_many_gpus = Resources(anna_request.memory_mib, milli_gpus=3_000, limits=anna_request.limits)
     world.submit(owner="anna", resources=too_many_gpus)
     leader.place()
+
+    # This task is pinned. The urgent one inherits the pin, because it overtakes it with the same request.
     world.submit(owner="anna", resources=anna_request)
     leader.place()
     urgent = world.submit(owner="anna", resources=anna_request, priority=1)
@@ -144,6 +181,7 @@ def test_owner_with_many_slots_still_gets_contended_resource(
         leader.place()
     assert urgent in running(world)
 
+    # Anna has had her turn, so the resource returns to ben.
     leader.vacate(urgent, run_ms=0)
     leader.place()
     assert "ben" in slots_by_owner(world)
@@ -158,6 +196,7 @@ def test_owner_with_many_slots_still_gets_contended_resource(
     ],
 )
 def test_contended_resource_is_split_evenly_despite_free_slots(requested: Resources) -> None:
+    """Each request is for half of the resource, so two tasks run at a time."""
     world = make_cluster(slots=8)
     leader = Leader(world)
     submit(world, "anna", count=4, resources=requested)
@@ -169,6 +208,7 @@ def test_contended_resource_is_split_evenly_despite_free_slots(requested: Resour
 
 
 def test_resource_request_does_not_increase_slot_share() -> None:
+    """Anna's memory task waits only for a slot, so it is not pinned, and ben gets the next two slots."""
     world = make_cluster()
     leader = Leader(world)
     submit(world, "anna", count=3)
@@ -182,6 +222,7 @@ def test_resource_request_does_not_increase_slot_share() -> None:
 
 
 def test_gpu_fair_share_does_not_starve_older_task() -> None:
+    """The owners' GPU tasks could alternate on the second slot forever, overtaking anna's older task."""
     world = make_cluster(slots=2)
     leader = Leader(world)
     submit(world, "anna", count=1)
@@ -200,9 +241,10 @@ def test_slots_held_for_large_task_are_unavailable_to_other_owners() -> None:
     world = make_cluster(slots=6)
     leader = Leader(world)
     submit(world, "anna", count=3)
-    large = world.submit(owner="anna", slots=4)
+    large = world.submit(owner="anna", slots=4)  # the three free slots are held for it
     leader.place()
 
+    # Ben gets none of them, either at submission or from a later plan.
     assert place_in_batch(leader, submission("new", TaskSpec("noop", owner="ben"))) == []
     submit(world, "ben", count=9)
     leader.place()
@@ -218,6 +260,7 @@ def test_slots_held_for_large_task_are_unavailable_to_other_owners() -> None:
 
 
 def test_new_task_does_not_overtake_another_owner() -> None:
+    """``place_in_batch`` is the fast path that places a task in the log entry that submits it."""
     world = make_cluster(slots=1)
     leader = Leader(world)
     submit(world, "ben", count=1)
@@ -226,9 +269,9 @@ def test_new_task_does_not_overtake_another_owner() -> None:
 
 def test_waiting_parents_do_not_count_toward_share() -> None:
     world = make_cluster(slots=2)
-    submit(world, "anna", count=2)
+    parents = submit(world, "anna", count=2)
     world.place()
-    world.wait(1, 2)
+    world.wait(*parents)  # they block on their children, and lend out their slots
     submit(world, "ben", count=3)
     child = world.submit(owner="anna")
     world.place()
@@ -255,7 +298,7 @@ def test_prefetching_does_not_starve_late_owner(kind: str, requested: Resources 
     shares = []
     for _ in range(28):
         short = [task_id for task_id in running(world) if world.task(task_id).spec.kind == "noop"]
-        leader.vacate(min(short, key=lambda task_id: world.attempt(task_id).token))
+        leader.vacate(first_assigned(world, short))
         leader.place()
         shares.append(slots_by_owner(world)["ben"])
 

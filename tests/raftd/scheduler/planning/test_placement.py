@@ -1,4 +1,11 @@
-"""Tests for label constraints, multi-slot tasks, both placement policies and draining nodes."""
+"""Tests for node selection: labels, placement policies, multi-slot tasks and draining nodes.
+
+By default, a node has one slot, tasks are of kind "noop", and placement spreads them: the least loaded node wins, with
+ties broken by name. ``plan`` returns the leader's next commands, and ``place`` also applies them. ``occupy`` starts a
+task by hand (by default on slot 0 of n1), and ``vacate`` finishes it.
+"""
+
+from itertools import groupby
 
 import pytest
 from hypothesis import given, settings
@@ -50,7 +57,7 @@ def test_task_runs_only_on_nodes_with_required_labels() -> None:
     assert (zone_c, "n1") in [(task_id, node) for task_id, node, _ in placements(world.plan())]
 
 
-def test_tasks_with_unknown_labels_do_not_block_others() -> None:
+def test_tasks_that_fit_no_node_do_not_block_others() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     world.submit(require=(("gpu", "a100"),), priority=9)
     world.submit(slots=3, priority=8)
@@ -77,7 +84,8 @@ def test_binpack_fills_one_node_before_next() -> None:
     for _ in range(5):
         world.submit()
     nodes = planned_nodes(world.plan())
-    assert nodes[0] == nodes[1] != nodes[2] == nodes[3] != nodes[4]
+    consecutive_placements = [len(list(group)) for _, group in groupby(nodes)]
+    assert consecutive_placements == [2, 2, 1]
 
 
 def test_binpack_includes_commands_in_flight() -> None:
@@ -96,7 +104,7 @@ def test_binpack_counts_tasks_of_all_kinds() -> None:
     world = SchedulerWorld(["n1", "n2", "n3"], slots=4, settings=BINPACK)
     world.occupy(world.submit(), "n2")
     world.submit("sleep")
-    world.submit("noop", require=())
+    world.submit("noop")
     assert {node for _, node, _ in placements(world.plan())} == {"n2"}
 
 
@@ -122,20 +130,20 @@ def test_multi_slot_task_runs_on_one_node() -> None:
 
 def test_slots_are_held_back_for_multi_slot_task() -> None:
     world = SchedulerWorld(["n1", "n2"], slots=2)
-    first = [world.submit() for _ in range(4)]
+    first_on_n1, first_on_n2, second_on_n1, _ = (world.submit() for _ in range(4))
     world.place()
     big = world.submit(slots=2)
     small = [world.submit() for _ in range(6)]
 
-    world.vacate(first[0])
+    world.vacate(first_on_n1)
     assert placements(world.plan()) == []
 
-    world.vacate(first[1])
+    world.vacate(first_on_n2)
     # n1's free slot is held back for the big task. A small task can still use n2's.
     assert planned_tasks(world.plan()) == [small[0]]
 
     world.place()
-    world.vacate(first[2])
+    world.vacate(second_on_n1)
     assert planned_tasks(world.plan()) == [big]
 
 
@@ -153,13 +161,18 @@ def test_no_slots_are_held_back_on_unsuitable_node() -> None:
     world.register("n2", slots=4, kinds=("sleep",))
     world.register("n3", slots=4)
     world.set_eligibility("n3", Eligibility.CORDONED)
-    world.submit(slots=3)
+    world.submit(slots=3)  # n1 is too small, n2 does not offer its kind, and n3 is cordoned
 
     small = [world.submit(), world.submit()]
     assert planned_tasks(world.plan()) == small
 
-    observations = Observations(disconnected=frozenset({"n1"}))
+
+def test_disconnected_node_gets_neither_small_nor_multi_slot_tasks() -> None:
+    world = SchedulerWorld(["n1"], slots=2)
+    world.submit()
     world.submit(slots=2)
+
+    observations = Observations(disconnected=frozenset({"n1"}))
     assert not placements(plan(PlanningView(world.state, InFlight()), observations, world.now_ms))
 
 
@@ -196,7 +209,7 @@ def test_whole_node_task_does_not_starve(nodes: int, slots: int, backlog: int, p
 def test_tasks_on_draining_node_move_at_deadline() -> None:
     world = SchedulerWorld(["n1", "n2"], slots=2)
     task_id = world.submit(slots=2)
-    world.occupy(task_id, "n1", 0, 1)
+    world.occupy(task_id, "n1", 0, 1)  # slots 0 and 1
     deadline_ms = world.now_ms + 5_000
     world.set_eligibility("n1", Eligibility.DRAINING, deadline_ms)
     assert next_wakeup_ms(world.state, world.now_ms) == deadline_ms
@@ -210,6 +223,7 @@ def test_tasks_on_draining_node_move_at_deadline() -> None:
     token = world.attempt(task_id).token
     assert commands == (MarkStopping(task_id, attempt=1, token=token, reason=StopReason.DRAINED),)
 
+    # The stop is not proposed again, either while in flight or once applied.
     in_flight.add(commands)
     assert world.plan(in_flight) == ()
     world.apply(*commands)
@@ -234,8 +248,8 @@ def test_drain_does_not_stop_attempt_twice() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    world.cancel(task_id)
-    world.set_eligibility("n1", Eligibility.DRAINING, world.now_ms)
+    world.cancel(task_id)  # the attempt is already stopping
+    world.set_eligibility("n1", Eligibility.DRAINING, deadline_ms=world.now_ms)
     assert world.plan() == ()
 
     world.vacate(task_id, AttemptOutcome.CANCELLED)
@@ -246,7 +260,7 @@ def test_drained_node_stays_drained() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
-    world.set_eligibility("n1", Eligibility.DRAINING, world.now_ms + 5_000)
+    world.set_eligibility("n1", Eligibility.DRAINING, deadline_ms=world.now_ms + 5_000)
     world.vacate(task_id)
     assert next_wakeup_ms(world.state, world.now_ms) is None
 

@@ -1,4 +1,12 @@
-"""Tests for the planner's prefetch and retraction decisions."""
+"""Tests for when the planner prefetches a task (queues it on a busy slot), and when it retracts one.
+
+Only kinds that are known to be short are prefetched; ``leader.train(kind, run_ms)`` provides that knowledge. After a
+direct change to ``world``, ``leader.learn`` notifies the planner. ``leader.plan`` leaves its commands in flight, and
+``leader.place`` applies them.
+
+The defaults are one node n1 with one slot, a prefetch depth of 4, and tasks of kind "noop". ``world.on_slot`` lists
+the task that runs on a node's slot 0, followed by those prefetched behind it.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +19,13 @@ from raftd.scheduler.planning.prefetch import (
     OVERDUE_MS,
     RunTimeEstimator,
 )
-from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, OccupyNew
+from raftd.scheduler.state.commands import Command, MarkStopping, Occupy
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility, StopReason, TaskSpec, TaskState
-from raftd.spec.arrays import ArrayRange
-from tests.raftd.scheduler.planning.leader import SHORT_RUN_MS, BatchPlacement, make_leader, place_in_batch
+from tests.raftd.scheduler.planning.leader import SHORT_RUN_MS, make_leader
 from tests.raftd.scheduler.world import SchedulerWorld, submission
+
+MAX_WAIT_MS = MAX_WAIT_US // 1_000
+LONG_RUN_MS = 500  # above MAX_WAIT_MS
 
 
 def prefetches(commands: tuple[Command, ...]) -> list[tuple[int, str, int]]:
@@ -50,27 +60,28 @@ def test_short_tasks_are_prefetched_up_to_prefetch_depth() -> None:
 def test_expected_wait_limits_prefetching() -> None:
     world, leader = make_leader(prefetch_depth=100)
     # Each task takes 40% of the maximum wait, so only two fit behind the running one.
-    leader.train("noop", MAX_WAIT_US * 2 // 5 // 1_000)
+    leader.train("noop", round(0.4 * MAX_WAIT_MS))
     tasks = [world.submit() for _ in range(6)]
     leader.place()
     assert world.on_slot() == tasks[:3]
 
 
-def test_no_prefetch_of_or_behind_long_tasks() -> None:
+@pytest.mark.parametrize(
+    ("running_kind", "queued_kind"),
+    [
+        pytest.param("sleep", "noop", id="short behind long"),
+        pytest.param("noop", "sleep", id="long behind short"),
+    ],
+)
+def test_no_prefetch_of_or_behind_long_tasks(running_kind: str, queued_kind: str) -> None:
     world, leader = make_leader()
-    leader.train("sleep", 500)
+    leader.train("sleep", LONG_RUN_MS)
     leader.train("noop", SHORT_RUN_MS)
 
-    first = world.submit("sleep")
-    world.submit("noop")
+    running = world.submit(running_kind)
+    world.submit(queued_kind)
     leader.place()
-    assert world.on_slot() == [first]
-
-    leader.vacate(first, run_ms=500)
-    leader.place()
-    world.submit("sleep")
-    leader.place()
-    assert len(world.on_slot()) == 1
+    assert world.on_slot() == [running]
 
 
 def test_run_time_estimate_rises_fast_and_falls_slowly() -> None:
@@ -85,12 +96,13 @@ def test_run_time_estimate_rises_fast_and_falls_slowly() -> None:
         estimator.observe(world.task(task_id))
 
     def is_short() -> bool:
-        return estimator.estimate_us("noop") is not None
+        return estimator.estimate_us("noop") is not None  # None above MAX_WAIT_MS
 
     for _ in range(2):
         observe(run_ms=1)
         assert is_short()
 
+    # One long run makes the kind count as long, and two short runs do not undo that.
     for run_ms in (1_600, 1, 1):
         observe(run_ms=run_ms)
         assert not is_short()
@@ -105,7 +117,7 @@ def test_incomplete_attempts_do_not_affect_estimate() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     for outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.CRASHED, AttemptOutcome.LOST):
-        world.advance(100_000)
+        world.advance(100_000)  # past the previous attempt's backoff
         world.occupy(task_id)
         world.vacate(task_id, outcome, started_at_ms=world.now_ms - 1)
         estimator.observe(world.task(task_id))
@@ -165,6 +177,7 @@ def test_dropped_prefetch_is_proposed_again() -> None:
     leader.train("noop", SHORT_RUN_MS)
     tasks = [world.submit() for _ in range(3)]
     first = leader.plan()
+    # The proposal is dropped instead of applied, and the node is rescanned.
     leader.in_flight.remove(first)
     leader.prefetcher.mark_dirty("n1")
 
@@ -192,6 +205,7 @@ def test_prefetching_does_not_starve_task_that_needs_free_slot() -> None:
 
 
 def test_previously_started_task_is_not_prefetched() -> None:
+    """Node loss is not charged to prefetched tasks, so one that kills nodes would never reach its crash limit."""
     world, leader = make_leader()
     leader.train("noop", SHORT_RUN_MS)
     crashed, head = world.submit(retries=3), world.submit()
@@ -205,6 +219,7 @@ def test_previously_started_task_is_not_prefetched() -> None:
 
 def test_prefetched_task_is_retracted_when_another_slot_is_idle() -> None:
     world, leader = make_leader("n1", "n2", prefetch_depth=8)
+    # A task moves only if it would wait over 10 ms. Here `second` would wait about 9 ms, and `third` 18 ms.
     leader.train("noop", 9)
     head, second, third = (world.submit() for _ in range(3))
     world.occupy(head, "n1")
@@ -213,6 +228,7 @@ def test_prefetched_task_is_retracted_when_another_slot_is_idle() -> None:
 
     assert leader.retractions() == [third]
 
+    # An idle slot on a disconnected node does not count.
     leader.disconnected = frozenset({"n2"})
     assert leader.retractions() == []
 
@@ -269,7 +285,7 @@ def test_cordon_retracts_prefetched_tasks() -> None:
     attempt = world.attempt(second)
     stop = MarkStopping(second, attempt.number, attempt.token, StopReason.RETRACTED)
     assert leader.plan() == (stop,)
-    assert leader.retractions() == []
+    assert leader.retractions() == []  # the regular plan retracts it, so the straggler check does not
 
 
 def test_prefetch_respects_required_labels() -> None:
@@ -280,8 +296,7 @@ def test_prefetch_respects_required_labels() -> None:
     heads = [world.submit() for _ in range(2)]
     leader.place()
 
-    spec = TaskSpec("noop", require=(("gpu", "yes"),))
-    gpu_tasks = [world.accept(submission(f"gpu {n}", spec)).first_task_id for n in range(2)]
+    gpu_tasks = [world.submit(require=(("gpu", "yes"),)) for _ in range(2)]
     leader.place()
     assert world.on_slot("n1") == [heads[0]]
     assert world.on_slot("n2") == [heads[1], *gpu_tasks]
@@ -293,6 +308,7 @@ def test_no_prefetch_on_held_back_node() -> None:
     first = [world.submit() for _ in range(2)]
     leader.place()
 
+    # The node is held back for this task. Prefetching the later ones would keep its slots busy.
     wide = world.submit("noop", slots=2)
     later = [world.submit() for _ in range(2)]
     leader.place()
@@ -303,58 +319,6 @@ def test_no_prefetch_on_held_back_node() -> None:
         leader.place()
     assert world.executing() == {("n1", 0): wide, ("n1", 1): wide}
     assert world.queue() == later
-
-
-def test_new_tasks_are_placed_in_their_submission_entry() -> None:
-    _, leader = make_leader("n1", "n2", slots=2)
-    single = submission("a", TaskSpec("noop"))
-    array = submission("b", TaskSpec("render-tile"), ArrayRange(first_index=5, last_index=9))
-    assert place_in_batch(leader, single, array) == [
-        BatchPlacement(position=0, offset=0, node="n1", slot=0),
-        BatchPlacement(position=1, offset=0, node="n2", slot=0),
-        BatchPlacement(position=1, offset=1, node="n1", slot=1),
-        BatchPlacement(position=1, offset=2, node="n2", slot=1),
-    ]
-    # In-flight commands now claim all slots.
-    assert place_in_batch(leader, submission("c", TaskSpec("noop"))) == []
-
-
-def test_new_tasks_are_placed_in_priority_order() -> None:
-    _, leader = make_leader()
-    low = submission("a", TaskSpec("noop"))
-    high = submission("b", TaskSpec("noop", priority=1))
-    assert place_in_batch(leader, low, high) == [BatchPlacement(position=1, offset=0, node="n1", slot=0)]
-
-
-def test_new_tasks_are_not_placed_before_older_ones() -> None:
-    world, leader = make_leader("n1", "n2")
-    older = world.submit()
-    batch = (submission("a", TaskSpec("noop")), submission("b", TaskSpec("sleep", ("1",))))
-    assert place_in_batch(leader, *batch) == []
-    leader.in_flight.add((Occupy(older, "n1", incarnation=1, slot=0),))
-    assert place_in_batch(leader, *batch) == [BatchPlacement(position=0, offset=0, node="n2", slot=0)]
-
-
-@pytest.mark.parametrize(
-    "spec",
-    [
-        pytest.param(TaskSpec("noop", delay_ms=5), id="delayed"),
-        pytest.param(TaskSpec("noop", slots=5), id="too many slots"),
-        pytest.param(TaskSpec("unheard-of"), id="unknown kind"),
-    ],
-)
-def test_new_tasks_that_must_wait_are_not_placed(spec: TaskSpec) -> None:
-    _, leader = make_leader("n1", slots=4)
-    assert place_in_batch(leader, submission("a", spec)) == []
-
-
-def test_removing_in_flight_occupy_new_releases_slot() -> None:
-    _, leader = make_leader()
-    command = OccupyNew(position=0, offset=0, node="n1", incarnation=1, slot=0)
-    leader.in_flight.add((command,))
-    assert leader.in_flight.slots == {"n1": {0}}
-    leader.in_flight.remove((command,))
-    assert leader.in_flight == InFlight()
 
 
 def test_all_tasks_finish_with_full_prefetch_queues() -> None:

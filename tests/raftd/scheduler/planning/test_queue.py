@@ -1,32 +1,24 @@
-"""Tests for the queue: order, ageing, delays and queue timeouts."""
+"""Tests for the queue: priorities, ageing and delays.
+
+The node has one slot. ``world.queue`` lists pending tasks in placement order, with delayed ones last. ``occupy`` starts
+a task, ``vacate`` finishes it, and ``run`` does both. The state sees time pass only when an entry is applied, so some
+tests follow ``advance`` with an empty ``apply``.
+"""
 
 import pytest
 
-from raftd.base.reasons import Reason, ReasonCode
-from raftd.scheduler.planning.planner import InFlight, next_wakeup_ms
+from raftd.scheduler.planning.planner import next_wakeup_ms
 from raftd.scheduler.state.commands import (
-    Expire,
-    MarkStopping,
-    NodeLost,
     Occupy,
     SetPriority,
     SetSettings,
-    Vacate,
 )
-from raftd.scheduler.state.model import AttemptOutcome, Dependency, StopReason, TaskSpec, TaskState
-from raftd.scheduler.state.replies import Affected, Expired, Rejection, TaskChange, TaskChanged
+from raftd.scheduler.state.model import AttemptOutcome, Dependency, TaskSpec, TaskState
+from raftd.scheduler.state.replies import Affected, Rejection
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.limits import MAX_ATTEMPT_HISTORY, MAX_TIME_MS
+from raftd.spec.limits import MAX_TIME_MS
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
-
-
-def submit_with_timeout(
-    world: SchedulerWorld, queue_timeout_ms: int = 1_000, delay_ms: int = 0, retries: int = 0
-) -> int:
-    """Submit a task with this queue timeout, and return its id."""
-    spec = TaskSpec("noop", queue_timeout_ms=queue_timeout_ms, delay_ms=delay_ms, retries=retries)
-    return world.accept(submission(world.new_request_id(), spec)).first_task_id
 
 
 def test_queue_is_ordered_by_priority_then_submission() -> None:
@@ -44,10 +36,23 @@ def test_set_priority_reorders_queue() -> None:
     reply = world.propose(SetPriority(priority=-5, task_id=first))
     assert reply == Affected(count=1, state=TaskState.PENDING)
     assert world.queue() == [third, second, first]
-    assert world.task(third).changed_index < world.task(first).changed_index == world.state.applied_index
 
-    # Repeating the command is harmless.
-    reply = world.propose(SetPriority(priority=5, task_id=third))
+
+def test_set_priority_marks_only_its_task_as_changed() -> None:
+    world = SchedulerWorld(["n1"])
+    changed, other = world.submit(), world.submit()
+    world.propose(SetPriority(priority=5, task_id=changed))
+
+    assert world.task(changed).changed_index == world.state.applied_index
+    assert world.task(other).changed_index < world.state.applied_index
+
+
+def test_set_priority_can_be_repeated() -> None:
+    world = SchedulerWorld(["n1"])
+    command = SetPriority(priority=5, task_id=world.submit())
+    world.propose(command)
+
+    reply = world.propose(command)
     assert reply == Affected(count=1, state=TaskState.PENDING)
 
 
@@ -55,7 +60,7 @@ def test_delayed_and_waiting_tasks_keep_their_new_priority() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     waiting = world.submit_after(Dependency(first)).first_task_id
-    delayed = submit_with_timeout(world, delay_ms=1_000)
+    delayed = world.accept(submission("delayed", TaskSpec("noop", delay_ms=1_000))).first_task_id
     for task_id in (waiting, delayed):
         world.propose(SetPriority(priority=9, task_id=task_id))
     later = world.submit(priority=8)
@@ -96,22 +101,32 @@ def test_job_priority_applies_to_unfinished_tasks() -> None:
     assert world.queue() == [pending, single]
 
 
-def test_set_priority_rejects_invalid_requests() -> None:
+def test_set_priority_rejects_finished_task_and_job() -> None:
     world = SchedulerWorld(["n1"])
-    finished = world.submit()
+    task_id = world.submit()
     job = world.submit_array(count=1)
-    world.run(finished)
-    world.cancel_job(1)
-    for command, code in (
-        (SetPriority(priority=1, task_id=finished), "rejected"),
-        (SetPriority(priority=1, job_id=job.job_id), "rejected"),
-        (SetPriority(priority=1, task_id=99), "task_not_found"),
-        (SetPriority(priority=1, job_id=99), "job_not_found"),
-        (SetPriority(priority=1), "invalid_request"),
-        (SetPriority(priority=1, task_id=finished, job_id=job.job_id), "invalid_request"),
-        (SetPriority(2**31, task_id=finished), "invalid_request"),
-    ):
-        assert world.expect_rejection(command) == code
+    assert job.job_id is not None
+    world.run(task_id)
+    world.cancel_job(job.job_id)
+
+    assert world.expect_rejection(SetPriority(priority=1, task_id=task_id)) == "rejected"
+    assert world.expect_rejection(SetPriority(priority=1, job_id=job.job_id)) == "rejected"
+
+
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        pytest.param(SetPriority(priority=1, task_id=99), "task_not_found", id="unknown task"),
+        pytest.param(SetPriority(priority=1, job_id=99), "job_not_found", id="unknown job"),
+        pytest.param(SetPriority(priority=1), "invalid_request", id="no target"),
+        pytest.param(SetPriority(priority=1, task_id=1, job_id=1), "invalid_request", id="two targets"),
+        pytest.param(SetPriority(priority=2**31, task_id=1), "invalid_request", id="beyond int32"),
+    ],
+)
+def test_set_priority_rejects_invalid_requests(command: SetPriority, code: str) -> None:
+    world = SchedulerWorld(["n1"])
+    world.submit_array(count=1)  # job 1 with task 1
+    assert world.expect_rejection(command) == code
 
 
 def test_one_priority_step_equals_ageing_ms_of_waiting() -> None:
@@ -128,6 +143,7 @@ def test_one_priority_step_equals_ageing_ms_of_waiting() -> None:
 
 
 def test_ageing_prevents_starvation() -> None:
+    """A task that is 10 priority steps higher arrives every second. The 11th is too young to go first."""
     world = SchedulerWorld(["n1"], settings=Settings(ageing_ms=1_000))
     low_priority = world.submit(priority=-5)
     for _ in range(11):
@@ -138,9 +154,7 @@ def test_ageing_prevents_starvation() -> None:
         if running == low_priority:
             return
         world.vacate(running)
-    assert world.task(low_priority).state is not TaskState.PENDING, (
-        "11 s of ageing outweigh 10 priority steps"
-    )
+    pytest.fail("the low-priority task never started")
 
 
 def test_without_ageing_priority_is_strict() -> None:
@@ -160,6 +174,7 @@ def test_changing_ageing_reorders_queue() -> None:
     other_kind = world.submit("sleep", priority=2)
     assert world.queue() == [other_kind, young, old]
 
+    # The old task's 5 s of waiting are now worth five priority steps.
     world.propose(SetSettings((("ageing_ms", 1_000),)))
     assert world.queue() == [old, other_kind, young]
     later = world.submit(priority=9)
@@ -196,159 +211,15 @@ def test_delay_starts_at_submission() -> None:
     assert world.executing() == {("n1", 0): job.first_task_id}
 
 
-def test_task_fails_after_queue_timeout() -> None:
-    world = SchedulerWorld(["n1"])
-    running = world.submit()
-    world.occupy(running)
-    task_id = submit_with_timeout(world)
-    assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + 1_000
-
-    world.advance(999)
-    assert world.plan() == ()
-    assert world.expect_rejection(Expire(task_id)) == "rejected"
-
-    world.advance(1)
-    assert world.plan() == (Expire(task_id),)
-
-    reply = world.propose(Expire(task_id))
-    assert reply == Expired(task_id)
-
-    task = world.task(task_id)
-    assert task.state is TaskState.FAILED
-    assert task.finished_at_ms == world.now_ms
-    assert task.reason == Reason.of(ReasonCode.QUEUE_TIMEOUT, timeout_ms=1_000)
-    assert [change.change for change in world.last_effects(TaskChanged)] == [TaskChange.FAILED]
-    assert world.plan() == ()
-    assert next_wakeup_ms(world.state, world.now_ms) is None
-
-
-def test_queue_timeout_starts_after_delay() -> None:
-    world = SchedulerWorld(["n1"])
-    task_id = submit_with_timeout(world, delay_ms=500)
-    world.advance(1_499)
-    assert world.expect_rejection(Expire(task_id)) == "rejected"
-
-    world.advance(1)
-    reply = world.propose(Expire(task_id))
-    assert reply == Expired(task_id)
-
-
-def test_task_is_either_placed_or_expired() -> None:
-    world = SchedulerWorld(["n1", "n2"])
-    late = submit_with_timeout(world)
-    world.advance(1_000)
-    assert world.plan() == (Expire(late),)
-
-    placing = InFlight()
-    placing.add([Occupy(late, "n1", incarnation=1, slot=0)])
-    assert world.plan(placing) == ()
-
-    expiring = InFlight()
-    expiring.add([Expire(late)])
-    assert world.plan(expiring) == ()
-    expiring.remove([Expire(late)])
-    assert world.plan(expiring) == (Expire(late),)
-
-
-def test_queue_timeout_does_not_apply_after_first_start() -> None:
-    world = SchedulerWorld(["n1"])
-    task_id = submit_with_timeout(world, retries=1)
-    world.run(task_id, AttemptOutcome.FAILED)
-    world.advance(100_000)
-    world.apply()
-
-    assert world.queue() == [task_id]
-    assert world.expect_rejection(Expire(task_id)) == "rejected"
-    assert Expire(task_id) not in world.plan()
-
-
-def test_attempts_evicted_from_history_count_as_starts() -> None:
-    world = SchedulerWorld(["n1"])
-    head = world.submit()
-    task_id = submit_with_timeout(world, retries=9)
-    world.run(task_id, AttemptOutcome.FAILED)
-    world.occupy(head)
-    world.advance(100_000)
-
-    for _ in range(MAX_ATTEMPT_HISTORY):
-        world.prefetch(task_id)
-        attempt = world.attempt(task_id)
-        world.propose(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.RETRACTED))
-    assert [attempt.occupied_at_ms for attempt in world.task(task_id).attempts] == [0] * MAX_ATTEMPT_HISTORY
-    assert world.expect_rejection(Expire(task_id)) == "rejected"
-
-
-def test_retracted_prefetch_does_not_count_as_start() -> None:
-    world = SchedulerWorld(["n1"])
-    head = world.submit()
-    task_id = submit_with_timeout(world)
-    world.occupy(head)
-    world.advance(900)
-    world.prefetch(task_id)
-    world.advance(100)
-
-    assert world.expect_rejection(Expire(task_id)) == "rejected"
-
-    attempt = world.attempt(task_id)
-    world.propose(MarkStopping(task_id, attempt.number, attempt.token, StopReason.RETRACTED))
-    world.propose(Vacate(task_id, attempt.number, attempt.token, AttemptOutcome.RETRACTED))
-    assert world.task(task_id).state is TaskState.PENDING
-    reply = world.propose(Expire(task_id))
-    assert reply == Expired(task_id)
-
-
-def test_prefetch_on_lost_node_does_not_count_as_start() -> None:
-    world = SchedulerWorld(["n1"])
-    head = world.submit()
-    task_id = submit_with_timeout(world)
-    world.occupy(head)
-    world.prefetch(task_id)
-    world.advance(1_000)
-    world.propose(NodeLost("n1", incarnation=1))
-
-    reply = world.propose(Expire(task_id))
-    assert reply == Expired(task_id)
-
-
-def test_expired_task_counts_as_job_failure() -> None:
-    world = SchedulerWorld(["n1"])
-    spec = TaskSpec("noop", queue_timeout_ms=1_000)
-    job = world.accept(submission("job", spec, ArrayRange(first_index=0, last_index=2, max_failures=1)))
-    world.advance(1_000)
-    world.propose(Expire(job.first_task_id))
-
-    states = [world.task(task_id).state for task_id in job.task_ids]
-    assert states == [TaskState.FAILED, TaskState.CANCELLED, TaskState.CANCELLED]
-    assert world.state.jobs[1].failed == 1
-    assert world.state.jobs[1].cancelled == 2
-
-
-@pytest.mark.parametrize(
-    ("task_id", "code"),
-    [(1, "rejected"), (2, "rejected"), (3, "rejected"), (77, "task_not_found")],
-    ids=["no timeout", "running", "cancelled", "unknown"],
-)
-def test_only_pending_tasks_with_queue_timeout_expire(task_id: int, code: str) -> None:
-    world = SchedulerWorld(["n1"])
-    world.submit()
-    submit_with_timeout(world)
-    submit_with_timeout(world)
-    world.occupy(2)
-    world.cancel(3)
-    world.advance(10_000)
-
-    assert world.expect_rejection(Expire(task_id)) == code
-
-
 def test_prefetched_tasks_count_as_pending() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=3))
     job = world.submit_array(count=3)
     world.occupy(job.task_ids[0])
     world.prefetch(job.task_ids[1])
 
-    record = world.state.jobs[1]
+    [record] = world.state.jobs.values()
     assert record.pending == 2
     assert record.running == 1
 
-    world.submit()
+    world.submit()  # the third pending task fills the queue
     assert world.expect_rejection(submission("more", TaskSpec("noop"))) == "queue_full"

@@ -1,15 +1,19 @@
-"""Tests for scheduling tasks that request memory, GPUs or named limits, and for reserving capacity for them."""
+"""Tests for scheduling tasks that request memory, GPUs or named limits, and for holding capacity for them.
+
+``make_cluster`` defaults to one node n1 with 4 slots; every node has 8 GiB and the GPUs "0" and "1". In ``resources``,
+``mem`` is in GiB, and other keywords such as ``db=N`` are named limits that N tasks may use concurrently. A request of
+None needs only a slot. ``place`` starts the tasks that fit, and ``vacate`` finishes one.
+
+To prevent starvation, a plan *holds* free capacity for the first blocked task per resource type.
+"""
 
 from __future__ import annotations
 
 import pytest
 
 from raftd.scheduler.planning.planner import InFlight
-from raftd.scheduler.rules import limits
-from raftd.scheduler.state.commands import GraphTask, NodeLost, Occupy
+from raftd.scheduler.state.commands import NodeLost, Occupy
 from raftd.scheduler.state.model import TaskSpec, TaskState
-from raftd.scheduler.state.replies import Rejection
-from raftd.spec.arrays import ArrayRange
 from raftd.spec.resources import Resources, new_resources
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.planning.costs import apply_unchecked
@@ -18,7 +22,6 @@ from tests.raftd.scheduler.planning.resources import LABELS, make_cluster, resou
 from tests.raftd.scheduler.reads.explanations import explain_task, reasons
 from tests.raftd.scheduler.world import (
     SchedulerWorld,
-    graph,
     registration,
     submission,
 )
@@ -42,7 +45,7 @@ def test_gpu_allocation_is_best_fit() -> None:
     world.vacate(whole)
     world.vacate(quarter)
     world.place()
-    assert world.attempt(second_half).gpus == ("0",)
+    assert world.attempt(second_half).gpus == ("0",)  # shares with `half`, so GPU 1 stays free
 
 
 @pytest.mark.parametrize(
@@ -66,10 +69,11 @@ def test_resources_are_never_allocated_twice(requested: Resources) -> None:
     # The second Occupy is stale: the first task already holds the resources.
     world.apply(*commands, Occupy(second, "n1", incarnation=1, slot=1))
     assert running(world) == [first]
+    # Nor can it be prefetched, because resources could not be checked when it starts.
     assert world.expect_rejection(Occupy(second, "n1", incarnation=1, slot=0, prefetch=True)) == "rejected"
 
     world.vacate(first)
-    # An applied command does not count again.
+    # The first Occupy is still listed as in flight, but it was applied, so it no longer claims the resources.
     assert len(world.plan(in_flight)) == 1
 
 
@@ -91,7 +95,7 @@ def test_oversized_task_does_not_block_others(requested: Resources) -> None:
 def test_lowering_capacity_affects_only_new_tasks() -> None:
     world = make_cluster()
     (first,) = submit_and_place(world, resources(mem=6, gpus=2))
-    world.set_labels("n1", ("gpus", "1"), ("mem", "2G"))
+    world.set_labels("n1", ("gpus", "1"), ("mem", "2G"))  # only the GPU named "1" remains
     memory, gpu, limited = submit_and_place(world, resources(mem=1), resources(gpus=1), resources(db=1))
     assert running(world) == [first, limited]
 
@@ -101,7 +105,9 @@ def test_lowering_capacity_affects_only_new_tasks() -> None:
     assert world.attempt(gpu).gpus == ("1",)
 
 
-@pytest.mark.parametrize("other_owner", ["", "ben"])
+@pytest.mark.parametrize(
+    "other_owner", [pytest.param("", id="same owner"), pytest.param("ben", id="other owner")]
+)
 @pytest.mark.parametrize(
     ("slots", "large", "small"),
     [
@@ -125,11 +131,13 @@ def test_small_tasks_do_not_starve_large_task(
     slots: int, large: Resources | None, small: list[Resources | None], other_owner: str
 ) -> None:
     world = make_cluster(nodes=2)
+    # Submit about one small task for each of the 8 slots.
     for requested in small * (8 // len(small)):
         world.submit(resources=requested, owner=other_owner)
     world.place()
 
     task_id = world.submit(slots=slots, resources=large)
+    # Each finished small task is replaced, so capacity never frees up unless it is held.
     for _ in range(20):
         oldest = world.task(running(world)[0])
         world.submit(resources=oldest.spec.resources, owner=other_owner)
@@ -142,10 +150,12 @@ def test_small_tasks_do_not_starve_large_task(
 
 def test_one_slot_is_held_back_for_waiting_gpu_tasks() -> None:
     world = make_cluster(slots=8)
+    # Two GPU tasks start. Two wait with different requests, but only the first of them gets a hold.
     gpu_requests = [resources(gpus=1)] * 3 + [resources(mem=1, gpus=1)]
     plain_requests = [None] * 9
     first, _, third, *_ = submit_and_place(world, *gpu_requests, *plain_requests)
     assert world.free() == {"n1": 1}
+    # A task that is being submitted cannot take the held slot either.
     assert place_in_batch(Leader(world), submission("new", TaskSpec("sleep"))) == []
 
     world.vacate(first)
@@ -164,20 +174,25 @@ def test_prefetching_does_not_starve_gpu_task() -> None:
     world = make_cluster(nodes=2, slots=2, settings=Settings(prefetch_depth=2))
     leader = Leader(world)
     leader.train("noop", SHORT_RUN_MS)
-    world.occupy(world.submit("sleep", resources=resources(gpus=2)))
+
+    # Use up the plan's only GPU hold: a task waits for all three GPUs of n1, two of which stay busy.
+    world.occupy(world.submit("sleep", resources=resources(gpus=2)), "n1")
     world.set_labels("n1", ("gpus", "0,1,2"))
-    world.submit("sleep", resources=resources(gpus=3))  # GPUs are held only for this task
+    world.submit("sleep", resources=resources(gpus=3))
+
+    # Short tasks fill the slots of n2.
     for _ in range(3):
         world.submit()
     leader.place()
 
+    # Without a hold, this task gets a slot on n2 only if the planner stops prefetching there.
     task_id = world.submit("sleep", resources=resources(gpus=2))
     for _ in range(6):
         world.submit()
         leader.place()
         if task_id in running(world):
             return
-        leader.vacate(world.on_slot("n2")[0])
+        leader.vacate(world.on_slot("n2")[0])  # the task running on slot 0
     raise AssertionError(explain_task(world, task_id))
 
 
@@ -193,6 +208,7 @@ def test_prefetching_does_not_starve_gpu_task() -> None:
 def test_no_capacity_is_held_for_task_blocked_by_waiting_parent(
     parent: Resources, large: Resources, child: Resources
 ) -> None:
+    """A hold would deadlock: the large task waits for the parent, the parent for its child, the child for the hold."""
     world = make_cluster()
     parent_id, large_id, child_id = submit_and_place(world, parent, large, child)
     assert running(world) == [parent_id]
@@ -206,15 +222,15 @@ def test_no_capacity_is_held_for_task_blocked_by_waiting_parent(
 
 def test_explanation_names_missing_resources_and_their_users() -> None:
     world = make_cluster()
-    world.register("n2")
-    *_, task_id = submit_and_place(
+    world.register("n2")  # without memory or GPUs
+    memory_user, gpu_user, task_id = submit_and_place(
         world, resources(mem=6), resources(gpus=0.5, db=1), resources(mem=4, gpus=2, db=1)
     )
     assert reasons(explain_task(world, task_id)) == {
         "n1": (
-            "memory is used by t1: 2G free, 4G requested",
-            "GPUs are used by t2: 1.5 free, 2 requested",
-            "the limit db=1 is used by t2",
+            f"memory is used by t{memory_user}: 2G free, 4G requested",
+            f"GPUs are used by t{gpu_user}: 1.5 free, 2 requested",
+            f"the limit db=1 is used by t{gpu_user}",
         ),
         "n2": ("offers no memory", "has no GPUs"),
     }
@@ -223,114 +239,32 @@ def test_explanation_names_missing_resources_and_their_users() -> None:
 def test_task_on_unreachable_node_holds_limit_until_lease_expires() -> None:
     world = make_cluster(nodes=2)
     first, second = submit_and_place(world, resources(db=1), resources(db=1))
+    # The node becomes unreachable, but the attempt's own lease is still valid.
     world.propose(NodeLost("n1", incarnation=1, kept=(world.attempt(first).token,)))
     assert world.plan() == ()
 
+    # That lease expires too, and the task restarts on n2.
     world.lose_node("n1")
     world.place()
     assert running(world) == [first]
     assert world.task(second).state is TaskState.PENDING
 
 
-def test_conflicting_limit_value_is_rejected_while_in_use() -> None:
-    world = make_cluster(settings=Settings(array_window=2))
-    limit_1 = TaskSpec("noop", resources=resources(db=1))
-    limit_2 = TaskSpec("noop", resources=resources(db=2))
-    assert world.expect_rejection(graph("g", GraphTask(limit_1), GraphTask(limit_2))) == "invalid_request"
-
-    for name, array in (
-        ("small", ArrayRange(first_index=0, last_index=1)),
-        ("large", ArrayRange(first_index=0, last_index=4)),
-    ):
-        job = world.accept(submission(name, limit_1, array))
-        world.cancel_job(job.job_id or 0)
-    world.accept(submission("other", limit_2, ArrayRange(first_index=0, last_index=2)))
-
-    # While tasks with db=2 remain, db=1 can be neither submitted nor retried.
-    while world.queue():
-        for command in (
-            submission("r", limit_1),
-            graph("r", GraphTask(limit_1)),
-        ):
-            assert world.expect_rejection(command) == "invalid_request"
-        assert [world.retry_job(job_id).skipped_count for job_id in (1, 2)] == [2, 5]
-        world.run(world.queue()[0])
-    retry = world.retry_job(2)
-    assert retry.requeued_count == 5
-
-
-def test_named_limit_lasts_until_array_finishes() -> None:
-    world = make_cluster()
-    world.accept(
-        submission(
-            "array", TaskSpec("noop", resources=resources(db=1)), ArrayRange(first_index=0, last_index=4)
-        )
-    )
-    other = submission("other", TaskSpec("noop", resources=resources(db=2)))
-    while world.queue():
-        assert world.expect_rejection(other) == "invalid_request"
-        world.run(world.queue()[0])
-    world.accept(other)
-
-
-def limited(owner: str, *names: str) -> TaskSpec:
-    """Return a spec that uses each of these named limits, with the value 1."""
-    return TaskSpec("noop", owner=owner, resources=resources(**dict.fromkeys(names, 1)))
-
-
-def test_owner_may_use_only_quarter_of_limit_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "MAX_LIMIT_NAMES", 8)
-    world = make_cluster()
-    assert world.expect_rejection(graph("g", *[GraphTask(limited("sam", name)) for name in "abc"]))
-
-    old = world.accept(submission("old", limited("sam", "c"))).first_task_id
-    world.cancel(old)
-    world.accept(submission("own", limited("sam", "a", "b"), ArrayRange(first_index=0, last_index=2)))
-    world.accept(submission("anna", limited("anna", "c", "d")))
-
-    for command in (
-        submission("r", limited("sam", "e")),
-        submission("r", limited("sam", "d")),  # joining anna's limit counts toward sam's quota too
-    ):
-        assert world.expect_rejection(command) == "invalid_request"
-    retry = world.retry(old)
-    assert retry.skipped_count == 1
-
-    # A name that sam already uses is accepted. Cancelling his tasks frees the quota.
-    known = world.accept(submission("known", limited("sam", "a"))).first_task_id
-    world.cancel(known)
-    world.cancel_job(1)
-    retry = world.retry(old)
-    assert retry.requeued_count == 1
-
-
-def test_limit_rejection_names_task_and_owner(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "MAX_LIMIT_NAMES", 4)
-    world = make_cluster()
-    for owner in ("sam", "bob", "eve", "ada"):
-        world.accept(submission(owner, limited(owner, owner)))
-
-    too_many = world.propose(submission("r", limited("anna", "new")))
-    conflict = world.propose(submission("r", TaskSpec("noop", owner="anna", resources=resources(sam=2))))
-    assert isinstance(too_many, Rejection)
-    assert isinstance(conflict, Rejection)
-    assert "t4 of ada" in too_many.message
-    assert "t1 of sam" in conflict.message
-
-    # An existing name with the same value is still accepted.
-    world.accept(submission("r", limited("anna", "sam")))
-
-
 def test_plan_does_not_scan_all_nodes_per_task_class() -> None:
-    costs = []
-    for nodes in (1, 50):
+    # Each task is a class of its own, with a different owner and size. None fits in a node's 8 GiB.
+    oversized = [
+        TaskSpec("noop", resources=Resources(memory_mib=memory_mib), owner=f"owner-{memory_mib}")
+        for memory_mib in range(9_000, 39_000, 100)
+    ]
+
+    def planning_cost(*, nodes: int) -> int:
         world = SchedulerWorld()
         apply_unchecked(world, *[registration(f"n{n + 10}", labels=LABELS) for n in range(nodes)])
-        specs = [TaskSpec("noop", resources=Resources(9_000 + 99 * n), owner=str(n)) for n in range(300)]
-        apply_unchecked(world, *[submission(spec.owner, spec) for spec in specs])
-        costs.append(count_calls(world.plan))
-    one_node_cost, many_nodes_cost = costs
-    assert many_nodes_cost < 1.5 * one_node_cost
+        apply_unchecked(world, *[submission(spec.owner, spec) for spec in oversized])
+        return count_calls(world.plan)
+
+    one_node_cost = planning_cost(nodes=1)
+    assert planning_cost(nodes=50) < 1.5 * one_node_cost
 
 
 @pytest.mark.parametrize(
@@ -344,6 +278,10 @@ def test_plan_does_not_scan_all_nodes_per_task_class() -> None:
 def test_slot_prefers_same_gpu_when_all_are_free(
     slots: int, gpus: float, slot: int, expected_gpu: str
 ) -> None:
+    """A task gets the GPU that it would get if equal tasks filled the earlier slots.
+
+    A slot thus tends to keep its GPU, and can reuse its warm interpreter.
+    """
     world = make_cluster()
     task_id = world.submit(resources=resources(gpus=gpus), slots=slots)
     world.occupy(task_id, "n1", *range(slot, slot + slots))
@@ -351,12 +289,13 @@ def test_slot_prefers_same_gpu_when_all_are_free(
 
 
 def test_memory_request_is_stored_exactly_and_reserved_rounded() -> None:
+    """The three requests would fit in 8192 MiB, but each is rounded up to 2816 MiB, so only two do."""
     world = make_cluster()
     task_ids = [
         world.submit(resources=new_resources(mem, gpus=0, limits={})) for mem in ("2600M", "2700M", "2750M")
     ]
     assert world.task(task_ids[0]).spec.resources == Resources(memory_mib=2600)
-    assert len(world.state.indexes.queue) == 1
+    assert len(world.state.indexes.queue) == 1  # equal reservations share one task class
 
     world.place()
     assert running(world) == task_ids[:2]

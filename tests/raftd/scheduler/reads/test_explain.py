@@ -1,9 +1,15 @@
-"""Tests for explaining why a task is not running."""
+"""Tests for explaining why a task is not running.
 
+Tasks are numbered t1, t2, ... in submission order, and jobs j1, j2, ... By default, a node has one slot, tasks are of
+kind "noop", and ``occupy`` starts a task on n1. In a node's verdict, ``fits`` means that it could run the task once it
+has free capacity, and ``available`` that it could run it now.
+"""
+
+import pytest
 from msgspec.structs import replace
 
 from raftd.scheduler.reads.explain import explain
-from raftd.scheduler.state.commands import NodeLost, SetEligibility
+from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import (
     AttemptOutcome,
     Condition,
@@ -25,6 +31,7 @@ def test_explain_task_on_unreachable_node() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.occupy(task_id)
+    # The node is unreachable, but keeps the attempt until that attempt's lease expires.
     world.propose(NodeLost("n1", incarnation=1, kept=(world.attempt(task_id).token,)))
     explanation = explain(world.state, world.task(task_id), world.now_ms, lease_remaining_ms=8_001)
     assert explanation.code == "node_unreachable"
@@ -38,7 +45,7 @@ def test_explain_task_on_unreachable_node() -> None:
 def test_explain_follows_task_from_running_to_succeeded() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     task_id = world.submit(slots=2)
-    world.occupy(task_id, "n1", 0, 1)
+    world.occupy(task_id, "n1", 0, 1)  # slots 0 and 1
     assert explain_task(world, task_id).summary == "t1 is running on n1, slots 0, 1, attempt 1"
 
     world.stop(task_id, StopReason.DRAINED)
@@ -51,7 +58,7 @@ def test_explain_follows_task_from_running_to_succeeded() -> None:
 def test_explain_failed_task() -> None:
     world = SchedulerWorld(["n1"])
     failed = world.submit()
-    world.run(failed, AttemptOutcome.FAILED)
+    world.run(failed, AttemptOutcome.FAILED)  # the harness reports the error "boom"
     assert explain_task(world, failed).summary == "t1 has failed: boom"
 
 
@@ -82,7 +89,8 @@ def test_dependencies_are_listed_with_their_states() -> None:
 def test_job_dependency_shows_unfinished_count() -> None:
     world = SchedulerWorld(["n1"])
     job = world.submit_array(count=3)
-    waiting = submit_after(world, Dependency(job.job_id or 0, job=True))
+    assert job.job_id is not None
+    waiting = submit_after(world, Dependency(job.job_id, job=True))
     world.run(job.first_task_id)
     assert explain_task(world, waiting).waits == ("all tasks of j1 to succeed (2 unfinished)",)
 
@@ -109,7 +117,7 @@ def test_all_unmet_requirements_are_listed_per_node() -> None:
     world.occupy(world.submit(), "n7")
     task_id = world.submit(require=(("gpu", "a100"),), slots=2)
 
-    explanation = explain_task(world, task_id, "n5")
+    explanation = explain(world.state, world.task(task_id), world.now_ms, disconnected=frozenset({"n5"}))
     assert reasons(explanation) == {
         "n1": (
             "does not offer tasks of kind noop",
@@ -124,19 +132,19 @@ def test_all_unmet_requirements_are_listed_per_node() -> None:
     }
     assert [verdict.node for verdict in explanation.nodes if verdict.fits] == ["n7"]
     assert not [verdict for verdict in explanation.nodes if verdict.available]
-    assert explanation.summary == "t2 is waiting for 2 slots on one node to become free"
+    assert explanation.summary == f"t{task_id} is waiting for 2 slots on one node to become free"
 
 
 def test_queue_position_counts_only_competing_tasks() -> None:
     world = SchedulerWorld(["n1"])
     world.register("n2", kinds=("other",))
     world.occupy(world.submit())
-    world.submit("other")
-    world.submit(slots=7)
+    world.submit("other")  # runs only on n2
+    world.submit(slots=7)  # fits no node
     world.submit(priority=5)
     world.submit("sleep")
     task_id = world.submit()
-    world.submit()
+    world.submit()  # behind it in the queue
 
     explanation = explain_task(world, task_id)
     assert explanation.ahead == 2  # the high-priority task and the sleep task
@@ -162,6 +170,7 @@ def test_explain_held_back_slots() -> None:
     }
     assert reasons(explain_task(world, big)) == {"n1": ("1 of 2 slots free, 2 requested",)}
 
+    # The reservation does not apply to a task with a higher priority.
     urgent = world.submit(priority=9)
     assert explain_task(world, urgent).nodes[0].available
 
@@ -212,31 +221,50 @@ def test_queue_position_is_not_part_of_cause() -> None:
     assert second.shortages == ("a slot",)
 
 
-def test_maintenance_is_blamed_only_for_tasks_that_fit_on_node() -> None:
+def test_drain_is_blamed_only_for_tasks_that_fit_on_node() -> None:
     world = SchedulerWorld(["n1"], slots=1)
-    tasks = [world.task(world.submit(slots=slots)) for slots in (1, 2)]
+    fitting, oversized = world.submit(), world.submit(slots=2)
+    world.set_eligibility("n1", Eligibility.DRAINING)
 
-    def codes(*outdated: str) -> list[str]:
-        nodes = frozenset(outdated)
-        return [
-            explain(world.state, task, world.now_ms, nodes, restart_required=lambda name: name in nodes).code
-            for task in tasks
-        ]
+    assert explain_task(world, fitting).code == "node_draining"
+    assert explain_task(world, oversized).code == "no_suitable_node"
 
-    assert codes("n1") == ["restart_required", "no_suitable_node"]
-    world.apply(SetEligibility("n1", Eligibility.DRAINING))
-    assert codes("n1") == ["restart_required", "no_suitable_node"]
-    assert codes() == ["node_draining", "no_suitable_node"]
+
+@pytest.mark.parametrize("eligibility", [Eligibility.READY, Eligibility.DRAINING])
+def test_required_restart_is_blamed_only_for_tasks_that_fit_on_node(eligibility: Eligibility) -> None:
+    world = SchedulerWorld(["n1"], slots=1)
+    fitting, oversized = world.submit(), world.submit(slots=2)
+    world.set_eligibility("n1", eligibility)
+
+    def code(task_id: int) -> str:
+        # The leader also lists a node that needs a restart as disconnected.
+        return explain(
+            world.state,
+            world.task(task_id),
+            world.now_ms,
+            disconnected=frozenset({"n1"}),
+            restart_required=lambda name: name == "n1",
+        ).code
+
+    assert code(fitting) == "restart_required"
+    assert code(oversized) == "no_suitable_node"
 
 
 def test_unhealthy_node_is_blamed_only_for_tasks_that_fit_on_it() -> None:
     world = SchedulerWorld(["n1"], slots=1)
     running, pending, oversized = world.submit(), world.submit(), world.submit(slots=2)
     world.occupy(running)
-    codes = [
-        explain(
-            world.state, world.task(task_id), world.now_ms, frozenset({"n1"}), health_error=lambda _: "EIO"
+
+    def code(task_id: int) -> str:
+        # The leader also lists an unhealthy node as disconnected.
+        return explain(
+            world.state,
+            world.task(task_id),
+            world.now_ms,
+            disconnected=frozenset({"n1"}),
+            health_error=lambda _: "EIO",
         ).code
-        for task_id in (running, pending, oversized)
-    ]
-    assert codes == ["node_unhealthy", "no_healthy_node", "no_suitable_node"]
+
+    assert code(running) == "node_unhealthy"
+    assert code(pending) == "no_healthy_node"
+    assert code(oversized) == "no_suitable_node"

@@ -1,8 +1,17 @@
-"""Tests for ``--after JOB:each``, ``--after :failed``, and retries that requeue cancelled dependents."""
+"""Tests for ``--after JOB:each``, ``--after :failed``, and retries that requeue cancelled dependents.
+
+With ``each``, every task of an array depends on its *partner*: the task with the same index in the upstream array.
+``SAMPLES`` is an array of three tasks with the indexes 0 to 2 and the parameter ``sample`` = a, b, c.
+
+A ``Pipeline`` has one node with three slots. ``add`` submits a task or array and returns its first task id; task ids
+and job ids each count from 1. ``succeed`` runs tasks that output the file "out", and ``sources`` maps a task's input
+files to the tasks that produced them.
+"""
 
 from __future__ import annotations
 
 from random import Random
+from typing import NamedTuple
 
 import pytest
 from msgspec.structs import replace
@@ -26,32 +35,51 @@ def world() -> Pipeline:
     return Pipeline()
 
 
+def add_samples(
+    world: Pipeline, *after: Dependency, max_running: int = 0, inputs: tuple[str, ...] = ()
+) -> range:
+    """Submit ``SAMPLES``, and return the task ids for a, b and c."""
+    array = replace(SAMPLES, max_running=max_running)
+    return world.accept(world.command(*after, array=array, inputs=inputs)).task_ids
+
+
 def test_task_depends_on_and_gets_files_from_its_partner_only(world: Pipeline) -> None:
-    world.add(array=SAMPLES)  # j1: t1 to t3
-    world.succeed(3)
-    world.fail(1)
-    world.add(each(job_id=1), array=SAMPLES, inputs=("j1:out",))  # j2: t4 to t6
+    upstream_a, upstream_b, upstream_c = add_samples(world)
+    world.succeed(upstream_c)
+    world.fail(upstream_a)
+    dependent_a, dependent_b, dependent_c = add_samples(world, each(job_id=1), inputs=("j1:out",))
 
-    assert world.queue() == [2, 6]
-    assert world.cancelled() == [4]
-    assert world.sources(6) == {"out": 3}
+    assert world.queue() == [upstream_b, dependent_c]
+    assert world.cancelled() == [dependent_a]
+    assert world.sources(dependent_c) == {"out": upstream_c}
 
-    retry = world.retry(1)
-    assert retry.requeued_count == 2  # t1 and its partner t4
-    world.succeed(2, 1)
-    assert world.sources(5) == {"out": 2}
-    assert world.sources(4) == {"out": 1}
+    world.succeed(upstream_b)
+    assert world.sources(dependent_b) == {"out": upstream_b}
+
+
+def test_retry_requeues_cancelled_partner(world: Pipeline) -> None:
+    upstream, *_ = add_samples(world)
+    world.fail(upstream)
+    dependent, *_ = add_samples(world, each(job_id=1), inputs=("j1:out",))
+
+    retry = world.retry(upstream)
+    assert retry.requeued_count == 2
+
+    world.succeed(upstream)
+    assert world.sources(dependent) == {"out": upstream}
 
 
 def test_task_waiting_for_partner_does_not_count_toward_max_running(world: Pipeline) -> None:
-    world.add_stages(1)
-    world.add(each(job_id=1), array=replace(SAMPLES, max_running=1))
-    world.succeed(2, 3)
+    upstream_a, upstream_b, upstream_c = add_samples(world)
+    _, dependent_b, _ = add_samples(world, each(job_id=1), max_running=1)  # job 2
+    world.succeed(upstream_b, upstream_c)
     world.place()
 
-    assert sorted(world.executing().values()) == [1, 5]
+    # The dependent for a waits for its partner, and the one for c waits for the limit.
+    assert sorted(world.executing().values()) == [upstream_a, dependent_b]
+    # The limit is stored on the job, not as a named limit in its tasks' resource requests.
     assert world.state.jobs[2].max_running == 1
-    assert world.task(5).spec.resources is None
+    assert world.task(dependent_b).spec.resources is None
 
 
 @pytest.mark.parametrize(
@@ -90,17 +118,21 @@ def test_task_waiting_for_partner_does_not_count_toward_max_running(world: Pipel
 )
 def test_mismatched_arrays_are_rejected(array: ArrayRange | None, after: Dependency, message: str) -> None:
     world = Pipeline(Settings(array_window=4))
-    world.add_stages(1)
+    add_samples(world)  # j1 with t1 to t3
     assert message in world.rejection_message(world.command(after, array=array))
-    world.add(each(job_id=1), array=ArrayRange.each({"other": list("xyz")}))
+
+
+def test_arrays_with_different_parameter_names_pair_by_index(world: Pipeline) -> None:
+    upstream, *_ = add_samples(world)
+    dependent = world.add(each(job_id=1), array=ArrayRange.each({"other": list("xyz")}))
+    assert world.task(dependent).after == (Dependency(upstream),)
 
 
 def test_zipped_array_pairs_with_plain_array(world: Pipeline) -> None:
-    world.add(
-        array=ArrayRange.each({"sample": list("abc"), "reads": list("xyz")}, zipped=("sample", "reads"))
-    )
-    first = world.add(each(job_id=1), array=SAMPLES)
-    assert world.task(first + 2).after == (Dependency(3),)
+    zipped = ArrayRange.each({"sample": list("abc"), "reads": list("xyz")}, zipped=("sample", "reads"))
+    *_, upstream_c = world.accept(world.command(array=zipped)).task_ids
+    *_, dependent_c = add_samples(world, each(job_id=1))
+    assert world.task(dependent_c).after == (Dependency(upstream_c),)
 
 
 def test_rejection_does_not_leak_parameters_of_other_owner(world: Pipeline) -> None:
@@ -112,30 +144,38 @@ def test_rejection_does_not_leak_parameters_of_other_owner(world: Pipeline) -> N
     }
     assert "t1 of ada" in message
 
-    # An array without parameters may still pair with ada's.
+
+def test_array_without_parameters_pairs_with_array_of_other_owner(world: Pipeline) -> None:
+    upstream = world.add(array=ArrayRange.each({"key": ["secret"]}), owner="ada")
     task_id = world.add(each(job_id=1), array=ArrayRange(first_index=0, last_index=0), owner="bob")
-    assert world.task(task_id).after == (Dependency(1),)
+    assert world.task(task_id).after == (Dependency(upstream),)
 
 
 def test_failure_handler_runs_only_on_failure_and_is_not_requeued(world: Pipeline) -> None:
-    world.add_stages(1)
-    # t4 to t6 handle the failure of t1 to t3, and t7 that of the whole job.
-    for task_id in (1, 2, 3):
-        world.add(
+    def add_handler(task_id: int) -> int:
+        # The redundant ANY must not weaken FAILED when the two are merged.
+        return world.add(
             Dependency(task_id, condition=Condition.FAILED), Dependency(task_id, condition=Condition.ANY)
         )
-    world.add(whole_job(1, Condition.FAILED))
 
-    world.succeed(1)
-    world.fail(2)
-    world.cancel(3)
-    assert world.queue() == [5, 6, 7]
-    assert world.cancelled() == [3, 4]
-    assert [world.retry(task_id).requeued_count for task_id in (2, 3)] == [1, 1]
+    succeeded, failed, cancelled = add_samples(world)
+    handler_of = {task_id: add_handler(task_id) for task_id in (succeeded, failed, cancelled)}
+    job_handler = world.add(whole_job(job_id=1, condition=Condition.FAILED))
+
+    world.succeed(succeeded)
+    world.fail(failed)
+    world.cancel(cancelled)
+    assert world.queue() == [handler_of[failed], handler_of[cancelled], job_handler]
+    assert world.cancelled() == [cancelled, handler_of[succeeded]]
+
+    for task_id in (failed, cancelled):
+        retry = world.retry(task_id)
+        assert retry.requeued_count == 1  # only the task itself
 
 
 def test_task_cannot_require_both_success_and_failure(world: Pipeline) -> None:
     upstream = world.add()
+    # Using a task's files as inputs implies that it must succeed.
     command = world.command(Dependency(upstream, condition=Condition.FAILED), inputs=(f"t{upstream}",))
     assert "both" in world.rejection_message(command)
 
@@ -146,19 +186,23 @@ def test_graph_task_cannot_require_both_success_and_failure(world: Pipeline) -> 
     assert "both" in world.rejection_message(command)
 
 
-def add_random_stages(world: Pipeline, rng: Random) -> dict[str, list[tuple[int, bool]]]:
-    """Submit four jobs. Return, by job name, each upstream job's id and whether it is paired element-wise."""
-    world.add(array=SAMPLES, name="1")
-    upstream: dict[str, list[tuple[int, bool]]] = {"1": []}
-    for job_id in range(2, 5):
-        earlier = rng.sample(range(1, job_id), min(job_id - 1, rng.choice((1, 2))))
-        upstream[str(job_id)] = [(upstream_id, rng.random() < 0.7) for upstream_id in earlier]
-        after = [
-            each(upstream_id) if is_paired else whole_job(upstream_id)
-            for upstream_id, is_paired in upstream[str(job_id)]
-        ]
-        array = replace(SAMPLES, max_running=rng.choice((0, 1)))
-        world.add(*after, array=array, name=str(job_id), inputs=(f"j{earlier[0]}:out",))
+class Upstream(NamedTuple):
+    """A dependency on a job: on the partner task if ``is_paired``, otherwise on all its tasks."""
+
+    job_id: int
+    is_paired: bool
+
+
+def add_random_stages(world: Pipeline, rng: Random) -> dict[int, list[Upstream]]:
+    """Submit job 1, and three jobs that each depend on one or two earlier ones. Return the dependencies by job id."""
+    add_samples(world)
+    upstream: dict[int, list[Upstream]] = {1: []}
+    for job_id in (2, 3, 4):
+        dependency_count = min(job_id - 1, rng.choice((1, 2)))
+        earlier = rng.sample(range(1, job_id), dependency_count)
+        upstream[job_id] = [Upstream(upstream_id, is_paired=rng.random() < 0.7) for upstream_id in earlier]
+        after = [each(job.job_id) if job.is_paired else whole_job(job.job_id) for job in upstream[job_id]]
+        add_samples(world, *after, max_running=rng.choice((0, 1)), inputs=(f"j{earlier[0]}:out",))
 
     return upstream
 
@@ -169,8 +213,9 @@ def test_steps_succeed_once_and_in_order_under_random_failures(seed: int) -> Non
     world = Pipeline()
     upstream = add_random_stages(world, rng)
 
-    done: set[tuple[int, int | None]] = set()
+    done: set[tuple[int, int | None]] = set()  # (job id, array index) of the succeeded tasks
     failed: list[int] = []
+    # Each round either retries a failed task or runs a queued one, which may fail.
     while world.queue() or failed:
         queue = world.queue()
         if failed and (not queue or rng.random() < 0.3):
@@ -178,10 +223,12 @@ def test_steps_succeed_once_and_in_order_under_random_failures(seed: int) -> Non
             continue
 
         task = world.task(rng.choice(queue))
-        for job_id, is_paired in upstream[task.spec.name]:
-            indexes = [task.array_index] if is_paired else range(3)
+        assert task.job_id is not None
+        # A task is queued only after all its upstream tasks have succeeded.
+        for job_id, is_paired in upstream[task.job_id]:
+            indexes = [task.array_index] if is_paired else range(SAMPLES.size)
             assert {(job_id, index) for index in indexes} <= done
-        step = int(task.spec.name), task.array_index
+        step = task.job_id, task.array_index
         assert step not in done
 
         if rng.random() < 0.3:
@@ -192,4 +239,4 @@ def test_steps_succeed_once_and_in_order_under_random_failures(seed: int) -> Non
             done.add(step)
 
     assert len(done) == len(upstream) * SAMPLES.size
-    invariants.check(State.thaw(world.state.freeze()))
+    invariants.check(State.thaw(world.state.freeze()))  # the state also survives a snapshot round trip

@@ -1,4 +1,8 @@
-"""Tests for cancellation and timeouts: the request is recorded immediately, but frees no slot until Vacate."""
+"""Tests for cancellation and timeouts: the request is recorded immediately, but frees no slot until Vacate.
+
+By default, a node has one slot. ``occupy`` starts a task (on n1 unless stated), ``vacate`` finishes it (successfully
+unless stated), and ``run`` does both. ``effects`` and ``last_effects`` cover only the last applied entry.
+"""
 
 import pytest
 
@@ -32,10 +36,11 @@ def test_pending_task_is_cancelled_immediately() -> None:
 def test_delayed_task_is_cancelled_immediately() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
-    world.run(task_id, AttemptOutcome.FAILED)
+    world.run(task_id, AttemptOutcome.FAILED)  # the task now waits out its retry backoff
     reply = world.cancel(task_id)
     assert reply == Affected(count=1, state=TaskState.CANCELLED)
 
+    # An empty entry after the backoff would requeue the task if it were still delayed.
     world.advance(10**6)
     world.apply()
     assert world.queue() == []
@@ -43,7 +48,7 @@ def test_delayed_task_is_cancelled_immediately() -> None:
 
 def test_cancelled_task_holds_slot_until_attempt_finishes() -> None:
     world = SchedulerWorld(["n1"])
-    task_id = world.submit(retries=5)
+    task_id = world.submit(retries=5)  # retries do not apply to a cancelled task
     token = world.occupy(task_id).token
 
     reply = world.cancel(task_id)
@@ -162,12 +167,14 @@ def test_cancel_takes_precedence_over_timeout() -> None:
 def test_only_current_attempt_can_be_stopped() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
-    world.occupy(task_id)
-    stale = MarkStopping(
-        task_id, attempt=1, token=FencingToken(epoch=1, counter=9), reason=StopReason.TIMED_OUT
-    )
+    token = world.occupy(task_id).token
+    wrong_token = FencingToken(token.epoch, token.counter + 1)
+    stale = MarkStopping(task_id, attempt=1, token=wrong_token, reason=StopReason.TIMED_OUT)
     assert world.expect_rejection(stale) == "stale_token"
 
+
+def test_unknown_task_cannot_be_stopped() -> None:
+    world = SchedulerWorld(["n1"])
     unknown = MarkStopping(
         task_id=77, attempt=1, token=FencingToken(epoch=1, counter=1), reason=StopReason.TIMED_OUT
     )
@@ -183,7 +190,7 @@ def test_cancelling_job_cancels_pending_tasks_and_stops_running_ones() -> None:
     world.occupy(second, "n2")
 
     reply = world.cancel_job(job.job_id)
-    assert reply == Affected(count=4, state=None)
+    assert reply == Affected(count=4, state=None)  # one running and three pending tasks
     assert world.queue() == []
 
     record = world.state.jobs[job.job_id]
@@ -192,12 +199,20 @@ def test_cancelling_job_cancels_pending_tasks_and_stops_running_ones() -> None:
     assert record.cancelled == 3
     assert record.stopping
 
+    # A stopping task counts as cancelled even if its attempt fails.
     world.vacate(second, AttemptOutcome.FAILED)
     record = world.state.jobs[job.job_id]
     assert record.running == 0
     assert record.cancelled == 4
     assert record.finished_at_ms == world.now_ms
     assert [change.change for change in world.last_effects(JobChanged)] == [JobChange.FINISHED]
+
+
+def test_cancelling_job_again_is_noop() -> None:
+    world = SchedulerWorld(["n1"])
+    job = world.submit_array(count=2)
+    assert job.job_id is not None
+    world.cancel_job(job.job_id)
 
     reply = world.cancel_job(job.job_id)
     assert reply == Affected(count=0, state=None)
@@ -237,7 +252,7 @@ def test_node_loss_can_trigger_max_failures() -> None:
     world = SchedulerWorld(["n1"], slots=2)
     job = world.submit_array(count=3, max_failures=1)
     crashing, neighbour, waiting = job.task_ids
-    # Four node restarts leave the task one crash short of the crash limit.
+    # Four node restarts leave the task one crash short of the default crash limit of five.
     for incarnation in range(2, 6):
         world.occupy(crashing)
         world.register("n1", incarnation, slots=2)
@@ -264,8 +279,18 @@ def test_principal_is_recorded_only_for_direct_cancellation() -> None:
     assert describe_reason(world.task(first).reason) == "cancelled by anna"
 
 
-@pytest.mark.parametrize("was_killed", [False, True])
-def test_cancel_reason_includes_reported_item(was_killed: bool) -> None:
+@pytest.mark.parametrize(
+    ("was_killed", "expected_text"),
+    [
+        pytest.param(False, "", id="exited in time"),
+        pytest.param(True, "killed", id="killed after grace period"),
+    ],
+)
+def test_cancel_reason_includes_reported_item(was_killed: bool, expected_text: str) -> None:
+    """The node's report adds where the task was interrupted (``item``), but cannot change who cancelled it.
+
+    The report's text is kept only if the task had to be killed.
+    """
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     token = world.occupy(task_id).token
@@ -283,5 +308,4 @@ def test_cancel_reason_includes_reported_item(was_killed: bool) -> None:
         )
     )
 
-    text = "killed" if was_killed else ""
-    assert world.task(task_id).reason == Reason.of(ReasonCode.CANCELLED, text, by="anna", item=7)
+    assert world.task(task_id).reason == Reason.of(ReasonCode.CANCELLED, expected_text, by="anna", item=7)

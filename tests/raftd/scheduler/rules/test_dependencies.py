@@ -1,37 +1,24 @@
-"""Tests for task dependencies: dependents wait until they are released or cancelled."""
+"""Tests for task dependencies: dependents wait until they are released or cancelled.
+
+``submit_after`` submits one dependent task, or an array of ``count``. ``world.queue`` omits tasks that still wait, and
+``task.after`` lists a task's unmet dependencies. ``run`` runs one attempt, successfully unless stated.
+``ok`` and ``job_ok`` wait for success; ``finished`` and ``job_finished`` accept any outcome.
+"""
 
 import pytest
 
 from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import Reason, ReasonCode
-from raftd.scheduler.rules import dependencies
 from raftd.scheduler.state.commands import Cancel, Expire, Occupy
-from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import JobChanged, Rejection, TaskChange, TaskChanged
-from raftd.spec.arrays import ArrayRange
 from raftd.spec.settings import Settings
+from tests.raftd.scheduler.rules.dependency_conditions import finished, job_finished, job_ok, ok
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 
-def ok(target: int) -> Dependency:
-    return Dependency(target)
-
-
-def finished(target: int) -> Dependency:
-    return Dependency(target, condition=Condition.ANY)
-
-
-def job_ok(target: int | None) -> Dependency:
-    assert target is not None
-    return Dependency(target, job=True)
-
-
-def job_finished(target: int | None) -> Dependency:
-    assert target is not None
-    return Dependency(target, job=True, condition=Condition.ANY)
-
-
 def changes(world: SchedulerWorld) -> list[tuple[int, str]]:
+    """Return the (task id, change) events of the last applied entry."""
     return [(effect.task.id, effect.change) for effect in world.last_effects(TaskChanged)]
 
 
@@ -166,7 +153,7 @@ def test_failed_job_cancels_dependent() -> None:
     after_ok = world.submit_after(job_ok(job.job_id))
     after_any = world.submit_after(job_finished(job.job_id))
     world.run(job.task_ids[0], AttemptOutcome.FAILED)
-    assert world.task(after_ok.first_task_id).state is TaskState.PENDING
+    assert world.task(after_ok.first_task_id).state is TaskState.PENDING  # the job has not finished yet
 
     world.run(job.task_ids[1])
     dependent = world.task(after_ok.first_task_id)
@@ -181,7 +168,8 @@ def test_finished_job_dependency_is_resolved_at_submission() -> None:
     world = SchedulerWorld(["n1"])
     succeeded, unsuccessful = world.submit_array(count=1), world.submit_array(count=1)
     world.run(succeeded.first_task_id)
-    world.cancel_job(unsuccessful.job_id or 0)
+    assert unsuccessful.job_id is not None
+    world.cancel_job(unsuccessful.job_id)
 
     def initial_state(dependency: Dependency) -> TaskState:
         task_id = world.submit_after(dependency).first_task_id
@@ -199,7 +187,8 @@ def test_job_cancelled_by_dependency_releases_its_dependents() -> None:
     last = world.submit_after(job_finished(middle.job_id)).first_task_id
     world.cancel(first)
 
-    assert world.state.jobs[middle.job_id or 0].cancelled == 3
+    assert middle.job_id is not None
+    assert world.state.jobs[middle.job_id].cancelled == 3
     assert world.queue() == [last]
 
 
@@ -207,7 +196,8 @@ def test_stopping_job_cancels_its_waiting_tasks() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     job = world.submit_after(finished(first), count=3)
-    world.cancel_job(job.job_id or 0)
+    assert job.job_id is not None
+    world.cancel_job(job.job_id)
     assert {world.task(task_id).state for task_id in job.task_ids} == {TaskState.CANCELLED}
     assert not world.state.indexes.dependents
 
@@ -236,97 +226,13 @@ def test_node_loss_cascades_to_dependents() -> None:
     assert world.task(second).state is TaskState.CANCELLED
 
 
-@pytest.mark.parametrize(
-    ("after", "code"),
-    [
-        pytest.param((ok(77),), "task_not_found", id="unknown task"),
-        pytest.param((job_ok(77),), "job_not_found", id="unknown job"),
-        # The ids of the new task and its job do not exist yet, so a task cannot depend on itself.
-        pytest.param((ok(2),), "task_not_found", id="itself"),
-        pytest.param((job_ok(1),), "job_not_found", id="own job"),
-        pytest.param((ok(1), finished(1), ok(1), ok(1)), "invalid_request", id="too many"),
-    ],
-)
-def test_missing_and_too_many_dependencies_are_rejected(after: tuple[Dependency, ...], code: str) -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_dependencies=3))
-    world.submit()
-    assert world.expect_rejection(submission("a", TaskSpec("noop"), after=after)) == code
-    assert (
-        world.expect_rejection(
-            submission("a", TaskSpec("noop"), ArrayRange(first_index=0, last_index=3), after)
-        )
-        == code
-    )
-
-
-def test_dependency_on_evicted_task_is_rejected() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
-    first = world.submit()
-    world.cancel(first)
-    assert world.expect_rejection(submission("a", TaskSpec("noop"), after=(ok(first),))) == "task_not_found"
-
-
-def test_duplicate_dependencies_merge_to_strictest() -> None:
-    world = SchedulerWorld(["n1"])
-    first = world.submit()
-    second = world.submit_after(finished(first), ok(first), finished(first)).first_task_id
-    assert world.task(second).after == (ok(first),)
-
-
-def test_array_over_edge_limit_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dependencies, "MAX_EDGES", 5)
-    world = SchedulerWorld(["n1"])
-    after = (ok(world.submit()), ok(world.submit()))
-    assert (
-        world.expect_rejection(
-            submission("a", TaskSpec("noop"), ArrayRange(first_index=0, last_index=2), after)
-        )
-        == "invalid_request"
-    )
-    assert world.submit_after(*after, count=2).count == 2
-
-
-def test_waiting_tasks_count_toward_max_queue() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_queue=4))
-    after = (ok(world.submit()),)
-    for _ in range(3):
-        world.submit_after(*after)
-    assert world.expect_rejection(submission("a", TaskSpec("noop"), after=after)) == "queue_full"
-
-
-def test_unmet_dependencies_may_outnumber_max_queue() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_queue=12))
-    targets = tuple(ok(world.submit()) for _ in range(10))
-    for expected in (10, 20):
-        world.accept(submission(f"r{expected}", TaskSpec("noop"), after=targets))
-        assert len(world.state.indexes.dependents) == expected
-
-
-def test_unmet_dependencies_are_limited() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_queue=2))
-    first = world.submit()
-    many = tuple(
-        Dependency(first) for _ in range(dependencies._UNMET_PER_TASK * world.state.settings.max_queue + 1)
-    )
-    assert world.expect_rejection(submission("b", TaskSpec("noop"), after=many)) == "queue_full"
-
-
-def test_request_digest_includes_dependencies() -> None:
-    world = SchedulerWorld(["n1"])
-    first = world.submit()
-    world.accept(submission("a", TaskSpec("noop"), after=(ok(first),)))
-    assert world.accept(submission("a", TaskSpec("noop"), after=(ok(first),))).duplicate
-    for after in ((), (finished(first),), (job_ok(first),)):
-        assert world.expect_rejection(submission("a", TaskSpec("noop"), after=after)) == "request_id_conflict"
-
-
 def test_queue_timeout_starts_at_release() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
     spec = TaskSpec("noop", delay_ms=1_000, queue_timeout_ms=500)
     late = world.accept(submission("late", spec, after=(ok(first),))).first_task_id
-    world.advance(5_000)
-    world.apply()
+    world.advance(5_000)  # well past the delay and the queue timeout
+    world.apply()  # an empty entry advances the cluster time
 
     assert world.expect_rejection(Expire(late)) == "rejected"
 
@@ -361,6 +267,7 @@ def test_dependents_are_released_in_id_order() -> None:
 
 
 def test_array_tasks_share_one_dependency_tuple() -> None:
+    """Sharing keeps the memory use of large arrays low."""
     world = SchedulerWorld(["n1"])
     first, second = world.submit(), world.submit()
     job = world.submit_after(ok(first), ok(second), count=50)

@@ -1,4 +1,9 @@
-"""Tests for task graphs (DAGs)."""
+"""Tests for task graphs (DAGs).
+
+``graph(request_id, *tasks)`` submits its tasks as one job named "graph". They refer to each other by position, counted
+from 0. Task ids and job ids each count from 1, so a test's first graph is job 1. ``world.queue`` omits tasks that still
+wait for dependencies, and ``run`` runs a task, successfully unless stated.
+"""
 
 import re
 from itertools import pairwise
@@ -20,7 +25,10 @@ NOOP = TaskSpec("noop")
 
 
 def after(*positions: int, spec: TaskSpec = NOOP, others: tuple[Dependency, ...] = ()) -> GraphTask:
-    """Return a graph task that depends on the tasks at these positions."""
+    """Return a graph task that depends on the tasks at these positions, and on ``others`` outside the graph.
+
+    ``after()`` is a task without dependencies.
+    """
     return GraphTask(spec, tuple(GraphEdge(position) for position in positions), others)
 
 
@@ -33,11 +41,11 @@ def rejection_message(world: SchedulerWorld, command: SubmitGraph) -> str:
     return reply.message
 
 
-def test_diamond_runs_in_order_as_one_job() -> None:
+def test_graph_is_stored_as_one_job() -> None:
     world = SchedulerWorld(["n1"])
     unrelated = world.submit()
     reply = world.accept(graph("d", *DIAMOND))
-    assert reply == Accepted(first_task_id=2, count=4, job_id=1)
+    assert reply == Accepted(first_task_id=unrelated + 1, count=4, job_id=1)
 
     job = world.state.jobs[1]
     assert job.name == "graph"
@@ -45,12 +53,18 @@ def test_diamond_runs_in_order_as_one_job() -> None:
     assert job.total == 4
     assert job.pending == 4
 
-    top, left, right, bottom = reply.task_ids
+    _, left, right, bottom = reply.task_ids
     assert world.task(bottom).after == (Dependency(left), Dependency(right))
     assert {world.task(task_id).job_id for task_id in reply.task_ids} == {1}
     assert {world.task(task_id).array_index for task_id in reply.task_ids} == {None}
 
+
+def test_diamond_runs_in_dependency_order() -> None:
+    world = SchedulerWorld(["n1"])
+    unrelated = world.submit()
+    top, left, right, bottom = world.accept(graph("d", *DIAMOND)).task_ids
     assert world.queue() == [unrelated, top]
+
     world.run(top)
     assert world.queue() == [unrelated, left, right]
 
@@ -78,16 +92,15 @@ def test_failure_cancels_only_dependents() -> None:
         after(1),
         after(),
     )
-    ids = world.accept(graph("d", *tasks)).task_ids
-    world.run(ids[0], AttemptOutcome.FAILED)
-    assert [world.task(task_id).state for task_id in ids] == [
-        TaskState.FAILED,
-        TaskState.CANCELLED,
-        TaskState.PENDING,
-        TaskState.CANCELLED,
-        TaskState.PENDING,
-    ]
-    assert world.queue() == [ids[2], ids[4]]
+    root, child, cleanup, grandchild, independent = world.accept(graph("d", *tasks)).task_ids
+
+    world.run(root, AttemptOutcome.FAILED)
+    assert world.task(root).state is TaskState.FAILED
+    assert world.task(child).state is TaskState.CANCELLED
+    assert world.task(grandchild).state is TaskState.CANCELLED
+    assert world.task(cleanup).state is TaskState.PENDING
+    assert world.task(independent).state is TaskState.PENDING
+    assert world.queue() == [cleanup, independent]
 
     job = world.state.jobs[1]
     assert job.failed == 1
@@ -109,31 +122,45 @@ def test_graph_is_stopped_by_max_failures() -> None:
 def test_cancelling_graph_cancels_all_its_tasks() -> None:
     world = SchedulerWorld(["n1"])
     job = world.accept(graph("e", *DIAMOND))
-    world.cancel_job(job.job_id or 0)
+    assert job.job_id is not None
+    world.cancel_job(job.job_id)
     assert {world.task(task_id).state for task_id in job.task_ids} == {TaskState.CANCELLED}
     assert not world.state.indexes.dependents
 
 
-def test_graphs_and_other_tasks_can_depend_on_each_other() -> None:
+def test_graph_waits_for_outside_task() -> None:
     world = SchedulerWorld(["n1"])
-    gate, failed = world.submit(), world.submit()
-    world.run(failed, AttemptOutcome.FAILED)
-    others = (Dependency(gate),)
-    ids = world.accept(
-        graph("d", after(others=others), after(0), after(others=(Dependency(failed),)), after(2))
-    ).task_ids
-    assert [world.task(task_id).state for task_id in ids] == [
-        TaskState.PENDING,
-        TaskState.PENDING,
-        TaskState.CANCELLED,
-        TaskState.CANCELLED,
-    ]
+    outside = world.submit()
+    root, child = world.accept(graph("d", after(others=(Dependency(outside),)), after(0))).task_ids
+    assert world.task(root).state is TaskState.PENDING
+    assert world.task(child).state is TaskState.PENDING
+    assert world.queue() == [outside]
 
-    last = world.submit_after(Dependency(1, job=True, condition=Condition.ANY)).first_task_id
-    assert world.queue() == [gate]
-    for task_id in (gate, ids[0], ids[1]):
-        world.run(task_id)
-    assert world.queue() == [last]
+    world.run(outside)
+    assert world.queue() == [root]
+
+
+def test_failed_outside_task_cancels_only_its_branch() -> None:
+    world = SchedulerWorld(["n1"])
+    failed = world.submit()
+    world.run(failed, AttemptOutcome.FAILED)
+
+    tasks = (after(others=(Dependency(failed),)), after(0), after())
+    child, grandchild, independent = world.accept(graph("d", *tasks)).task_ids
+    assert world.task(child).state is TaskState.CANCELLED
+    assert world.task(grandchild).state is TaskState.CANCELLED
+    assert world.queue() == [independent]
+
+
+def test_outside_task_waits_for_graph_to_finish() -> None:
+    world = SchedulerWorld(["n1"])
+    cancelled, remaining = world.accept(graph("d", after(), after())).task_ids
+    world.cancel(cancelled)
+    outside = world.submit_after(Dependency(1, job=True, condition=Condition.ANY)).first_task_id
+    assert world.queue() == [remaining]
+
+    world.run(remaining)
+    assert world.queue() == [outside]
 
 
 def test_graph_submission_is_deduplicated_by_request_id() -> None:
@@ -142,6 +169,7 @@ def test_graph_submission_is_deduplicated_by_request_id() -> None:
     assert world.accept(graph("d", *DIAMOND)) == Accepted(
         first.first_task_id, count=4, job_id=1, duplicate=True
     )
+    # Other tasks, edges or options make it a different request.
     assert world.expect_rejection(graph("d", *DIAMOND[:3])) == "request_id_conflict"
     assert world.expect_rejection(graph("d", *DIAMOND[:3], after(1))) == "request_id_conflict"
     assert world.expect_rejection(graph("d", *DIAMOND, max_failures=1)) == "request_id_conflict"
@@ -179,6 +207,7 @@ def test_long_cycle_is_truncated_in_message() -> None:
 @pytest.mark.parametrize(
     ("tasks", "code", "expected"),
     [
+        # The test allows five tasks per graph and three dependencies per task. `expected` is a regex.
         pytest.param((), "invalid_request", "1 to 5", id="empty"),
         pytest.param((after(),) * 6, "invalid_request", "1 to 5", id="too many tasks"),
         pytest.param(
@@ -203,7 +232,7 @@ def test_long_cycle_is_truncated_in_message() -> None:
         pytest.param(
             (after(), after(0, 0, 0, 0)),
             "invalid_request",
-            "task 1 .* has 4 dependencies .limit: 3",
+            r"task 1 .* has 4 dependencies \(limit: 3",
             id="too many dependencies",
         ),
         pytest.param(
@@ -234,29 +263,41 @@ def test_graph_can_be_resubmitted_after_queue_full() -> None:
 
 def test_graph_over_edge_limit_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dependencies, "MAX_EDGES", 3)
+    # The diamond has four edges.
     assert SchedulerWorld(["n1"]).expect_rejection(graph("d", *DIAMOND)) == "invalid_request"
 
 
-def test_upstream_inputs_count_toward_dependency_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+def make_task_with_inputs(world: SchedulerWorld, *, count: int) -> GraphTask:
+    """Submit ``count`` tasks, and return a graph task that implicitly depends on them by using their files."""
+    upstream_ids = [world.submit() for _ in range(count)]
+    return GraphTask(TaskSpec("noop", inputs=tuple(f"t{task_id}" for task_id in upstream_ids)))
+
+
+def test_upstream_inputs_count_toward_max_dependencies() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_dependencies=2))
-    inputs = tuple(f"t{world.submit()}" for _ in range(3))
-    two_inputs = TaskSpec("noop", inputs=inputs[:2])
-    three_inputs = TaskSpec("noop", inputs=inputs)
-    assert "the task has 3 dependencies (limit: 2)" in rejection_message(
-        world, graph("a", after(spec=three_inputs))
-    )
+    task = make_task_with_inputs(world, count=3)
+    assert "the task has 3 dependencies (limit: 2)" in rejection_message(world, graph("a", task))
 
+
+def test_upstream_inputs_count_toward_edge_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dependencies, "MAX_EDGES", 3)
-    assert "4 dependencies in total" in rejection_message(
-        world, graph("b", after(spec=two_inputs), after(spec=two_inputs))
-    )
-    world.accept(graph("c", after(spec=two_inputs)))
+    world = SchedulerWorld(["n1"], settings=Settings(max_dependencies=2))
+    task = make_task_with_inputs(world, count=2)
+
+    assert "4 dependencies in total" in rejection_message(world, graph("twice", task, task))
+    world.accept(graph("once", task))
 
 
-def test_graph_needs_request_id_and_valid_max_failures() -> None:
+@pytest.mark.parametrize(
+    "request_id", [pytest.param("", id="empty"), pytest.param("x" * 129, id="over 128 characters")]
+)
+def test_graph_needs_valid_request_id(request_id: str) -> None:
     world = SchedulerWorld(["n1"])
-    for request_id in ("", "x" * 129):
-        assert world.expect_rejection(graph(request_id, after())) == "invalid_request"
+    assert world.expect_rejection(graph(request_id, after())) == "invalid_request"
+
+
+def test_huge_max_failures_is_rejected() -> None:
+    world = SchedulerWorld(["n1"])
     assert world.expect_rejection(graph("d", after(), max_failures=2**63)) == "invalid_request"
 
 
@@ -293,10 +334,10 @@ def test_long_chains_and_wide_fans_are_fast() -> None:
     """Guards against recursing over a chain, and against scanning all dependencies whenever a task finishes."""
     settings = Settings(max_queue=50_000)
     world = SchedulerWorld(["n1"], settings=settings)
-    machine = world.machine
+    # In the chain, each task depends on the previous one. In the fan, the last depends on all others.
     chain = world.accept(graph("chain", after(), *(after(position) for position in range(3_000))))
     fan = world.accept(graph("fan", *(after() for _ in range(1_000)), after(*range(1_000))))
-    assert machine.state.indexes.count(TaskState.PENDING) == chain.count + fan.count
+    assert world.state.indexes.count(TaskState.PENDING) == chain.count + fan.count
 
     world.cancel(chain.first_task_id)
     assert world.state.jobs[1].cancelled == chain.count

@@ -1,4 +1,9 @@
-"""Tests for membership changes: names, stores and addresses are unique, and removed stores cannot rejoin."""
+"""Tests for membership changes: names, stores and addresses are unique, and removed stores cannot rejoin.
+
+A member belongs to the Raft configuration; a node has registered to run tasks; a store is a data directory.
+Every cluster starts with the voters n1 to n5, but only those passed to ``MembershipWorld`` are registered as nodes.
+By default nK has store id K and the address 127.0.0.1:700K. ``learner()`` and ``voter()`` refer to the newcomer n6.
+"""
 
 import pytest
 from msgspec.structs import replace
@@ -122,6 +127,7 @@ def test_replaced_voter_is_removed_after_joint_configuration() -> None:
     cluster = MembershipWorld()
     cluster.change(learner(replaces=2), learners=frozenset({6}))
 
+    # Enter the joint configuration, in which the outgoing voters still count.
     after = INITIAL_VOTERS - {2} | {6}
     changed = cluster.change(voter(), removal(store_id=2), voters=after, outgoing=INITIAL_VOTERS)
     assert not changed.removed
@@ -129,6 +135,7 @@ def test_replaced_voter_is_removed_after_joint_configuration() -> None:
     # It still votes in the previous configuration.
     assert cluster.world.state.members[1].voter
 
+    # An empty change leaves the joint configuration.
     changed = cluster.change(voters=after)
     assert [member.name for member in changed.removed] == ["n2"]
     assert "n2" not in cluster.status
@@ -176,6 +183,7 @@ def test_name_is_reusable_after_node_record_is_deleted() -> None:
     cluster.change(removal(store_id=2), voters=INITIAL_VOTERS - {2})
     newcomer = learner(store_id=7, name="n2", address="127.0.0.1:7002")
 
+    # The removed member's node record holds the name until the node is lost.
     rejection = validate_changes(cluster.world.state, (newcomer,))
     assert rejection is not None
     assert rejection.code == "name_taken"
@@ -238,6 +246,7 @@ def test_node_of_removed_store_is_drained_under_any_name() -> None:
 
 
 def test_member_takes_over_name_once_worker_is_lost() -> None:
+    """A worker on store 99 is already called n6 when store 6 joins under that name."""
     cluster = MembershipWorld()
     world = cluster.world
     world.propose(replace(registration("n6"), store_id=99))
@@ -252,11 +261,12 @@ def test_member_takes_over_name_once_worker_is_lost() -> None:
     world.lose_node("n6")
     assert isinstance(world.propose(registration("n6")), Registered)
     assert world.state.nodes["n6"].store_id == 6
-    assert locations(world) == ()
+    assert locations(world) == ()  # the blob was on the worker's store
     assert world.expect_rejection(replace(registration("n6", incarnation=2), store_id=99)) == "wrong_identity"
 
 
 def test_store_registers_under_new_name_once_old_node_is_lost() -> None:
+    """Store 6 runs as the worker n9, and then joins as the member n6."""
     cluster = MembershipWorld()
     world = cluster.world
     world.propose(replace(registration("n9"), store_id=6))
@@ -316,6 +326,7 @@ def test_member_owns_configured_and_registered_address() -> None:
     cluster.world.propose(replace(registration("n1"), address="10.0.0.1:1"))
     for address in ("127.0.0.1:7001", "10.0.0.1:1"):
         assert rejection_code(cluster, learner(address=address)) == "name_taken"
+        # The owner itself may use either address in a change.
         demotion = MembershipChange(ADD_LEARNER, store_id=1, name="n1", address=address)
         assert validate_changes(cluster.world.state, (demotion,)) is None
 
@@ -329,15 +340,25 @@ def test_store_cannot_be_added_under_different_name() -> None:
     assert validate_changes(cluster.world.state, (learner(),)) is None
 
 
-def test_empty_and_conflicting_changes_are_rejected() -> None:
-    cluster = MembershipWorld()
-    assert rejection_code(cluster) == "invalid_change"
-    assert rejection_code(cluster, removal(store_id=2), removal(store_id=2)) == "invalid_change"
-    assert (
-        rejection_code(cluster, learner(), learner(store_id=7, name="n6", address="127.0.0.1:7007"))
-        == "name_taken"
-    )
-    assert rejection_code(cluster, learner(), learner(store_id=7, name="n7")) == "name_taken"
+@pytest.mark.parametrize(
+    ("changes", "code"),
+    [
+        pytest.param([], "invalid_change", id="empty"),
+        pytest.param([removal(store_id=2), removal(store_id=2)], "invalid_change", id="same store"),
+        pytest.param(
+            [learner(name="n6"), learner(store_id=7, name="n6", address="127.0.0.1:7007")],
+            "name_taken",
+            id="same name",
+        ),
+        pytest.param(
+            [learner(address="127.0.0.1:7006"), learner(store_id=7, name="n7", address="127.0.0.1:7006")],
+            "name_taken",
+            id="same address",
+        ),
+    ],
+)
+def test_empty_and_conflicting_changes_are_rejected(changes: list[MembershipChange], code: str) -> None:
+    assert rejection_code(MembershipWorld(), *changes) == code
 
 
 def test_member_cannot_have_two_replacements() -> None:
@@ -356,16 +377,16 @@ def test_last_voter_cannot_be_removed() -> None:
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-@pytest.mark.parametrize("steps", [1, 2])
-def test_removal_records_principal(is_lost: bool, steps: int) -> None:
-    """A replaced member leaves in two steps. Only the first entry contains the principal."""
+@pytest.mark.parametrize("is_joint", [False, True])
+def test_removal_records_principal(is_lost: bool, is_joint: bool) -> None:
+    """A joint change takes two entries: the first names the principal, and the empty second one removes the member."""
     cluster = MembershipWorld("n1", "n2", "n3")
     if is_lost:
         cluster.world.lose_node("n3")
     machine = cluster.world.machine
     remaining = INITIAL_VOTERS - {3}
     changes: tuple[MembershipChange, ...] = (MembershipChange(REMOVE, store_id=3, by="anna"),)
-    if steps == 2:
+    if is_joint:
         cluster.change(*changes, voters=remaining, outgoing=INITIAL_VOTERS)
         changes = ()
 

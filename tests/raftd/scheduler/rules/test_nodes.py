@@ -1,4 +1,10 @@
-"""Tests for node registration, loss and restart."""
+"""Tests for node registration, loss and restart.
+
+Each ``SchedulerWorld`` call applies one log entry. Nodes have incarnation 1 and one slot unless stated, and
+``occupy`` and ``run`` use slot 0 of n1 by default. Task ids count from 1.
+Registering with a higher incarnation is a restart. n1 to n5 are members, and any other node is a worker.
+A node's store id is the number in its name. All nodes are on one machine (127.0.0.1) unless stated.
+"""
 
 from typing import Any
 
@@ -50,6 +56,7 @@ def test_incarnation_can_change_its_kinds_but_not_its_slots() -> None:
     assert world.state.nodes["n1"].kinds == ("brand-new", "noop")
     assert world.free() == {"n1": 1}
     assert [change.change for change in world.last_effects(NodeChanged)] == [NodeChange.UPDATED]
+    # A submission is accepted only if some node has offered its kind.
     assert world.submit("brand-new")
 
 
@@ -137,7 +144,7 @@ def make_partitioned_world() -> tuple[SchedulerWorld, int, int]:
     """Return a world with n1 unreachable, a task whose lease is still valid, and one whose lease expired."""
     world = SchedulerWorld(["n1"], slots=3)
     leased, expired = world.submit(slots=2), world.submit()
-    world.occupy(leased, "n1", 0, 1)
+    world.occupy(leased, "n1", 0, 1)  # slots 0 and 1
     world.occupy(expired, "n1", slot=2)
     reply = world.propose(NodeLost("n1", incarnation=1, kept=(world.attempt(leased).token,)))
     assert reply == Lost("n1", attempts=1)
@@ -151,6 +158,7 @@ def test_unreachable_node_keeps_only_leased_attempts() -> None:
     assert world.executing() == {("n1", 0): leased, ("n1", 1): leased}
     assert world.queue() == [expired]
     assert world.attempt(expired).outcome is AttemptOutcome.LOST
+    # Slot 2 is empty, but an unreachable node gets no new work.
     assert world.expect_rejection(Occupy(expired, "n1", incarnation=1, slot=2)) == "rejected"
 
 
@@ -173,6 +181,7 @@ def test_restart_of_unreachable_node_requeues_its_attempts() -> None:
 
 def test_unreachable_node_without_attempts_is_lost() -> None:
     world, leased, expired = make_partitioned_world()
+    # This NodeLost keeps no attempt: the last lease has expired too.
     world.lose_node("n1")
     assert world.state.nodes["n1"].health is Health.LOST
     assert world.queue() == [leased, expired]
@@ -186,6 +195,7 @@ def test_unreachable_node_can_be_declared_dead() -> None:
     assert world.state.nodes["n1"].health is Health.LOST
     assert world.queue() == [leased, expired]
 
+    # Repeating the command is harmless.
     reply = world.propose(DeclareDead("n1"))
     assert reply == NodeUpdated("n1", running=0)
 
@@ -220,6 +230,7 @@ def test_lost_worker_is_replaced_atomically() -> None:
     old = world.occupy(task_id, "w77")
     new = replace(registration("w77"), store_id=78)
 
+    # While the old worker is alive, it cannot be deleted and keeps its name.
     replies = world.apply(DeleteNode("w77"), new).replies
     assert [reply.code for reply in replies if isinstance(reply, Rejection)] == ["rejected", "name_taken"]
 
@@ -228,6 +239,7 @@ def test_lost_worker_is_replaced_atomically() -> None:
     assert deleted == NodeDeleted("w77")
     assert registered == Registered("w77", incarnation=1)
     assert world.state.nodes["w77"].store_id == 78
+    # The old store, 77, cannot take the name back.
     assert world.expect_rejection(registration("w77", incarnation=2)) == "name_taken"
 
     # The new worker has the incarnation of the old one, but attempts have their own tokens.
@@ -274,6 +286,7 @@ def test_restarting_all_nodes_loses_no_task() -> None:
     names = [f"n{number}" for number in range(1, 6)]
     world = SchedulerWorld(names)
     tasks = [world.submit("sleep") for _ in range(100)]
+    # Fill every slot and restart every node three times, which stays below the crash limit of 5.
     for incarnation in range(2, 5):
         world.place()
         for name in names:
@@ -309,7 +322,7 @@ def test_task_fails_after_two_of_its_nodes_run_out_of_memory() -> None:
 
     world.occupy(task_id, "n3")
     world.lose_node("n3")
-    # Its machine had enough memory.
+    # n3 is on another machine, which had enough memory.
     assert world.attempt(task_id).outcome is AttemptOutcome.LOST
 
     world.register("n1", incarnation=2)
@@ -319,6 +332,7 @@ def test_task_fails_after_two_of_its_nodes_run_out_of_memory() -> None:
     # The same node is not counted twice.
     assert world.task(task_id).state is TaskState.PENDING
 
+    # n2 is the second distinct node to die on the machine that ran out of memory.
     world.occupy(task_id, "n2")
     world.lose_node("n2")
     task = world.task(task_id)

@@ -1,31 +1,36 @@
-"""Tests for prefetching in the state machine: attempts queued on an occupied slot."""
+"""Tests for prefetching in the state machine: attempts queued on an occupied slot.
+
+Each ``SchedulerWorld`` call applies one log entry. Nodes have incarnation 1 and one slot unless stated, and
+``occupy`` and ``run`` use slot 0 of n1 by default. Task ids count from 1.
+So do fencing tokens, one per ``occupy`` or ``prefetch``. ``on_slot()`` lists the running task, then those behind it.
+``retract`` and ``cancel`` only ask the node to stop an attempt; it keeps its place until ``vacate`` ends it.
+"""
 
 from typing import NamedTuple
 
 import pytest
 
 from raftd.scheduler.reads import queries
-from raftd.scheduler.state.commands import MarkStopping, Occupy, OccupyNew, Vacate
-from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskSpec, TaskState
+from raftd.scheduler.state.commands import MarkStopping, Occupy, Vacate
+from raftd.scheduler.state.indexes import key_task_id
+from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskState
 from raftd.scheduler.state.replies import (
     Assigned,
     JobChanged,
     Occupied,
-    Rejection,
     SlotFreed,
     StopRequested,
     TaskChange,
     TaskChanged,
     Vacated,
 )
-from raftd.spec.arrays import ArrayRange
 from raftd.spec.records import FencingToken
 from raftd.spec.settings import Settings
-from tests.raftd.scheduler.world import SchedulerWorld, submission
+from tests.raftd.scheduler.world import SchedulerWorld
 
 
 def make_prefetched_world(length: int = 3, prefetch_depth: int = 8) -> tuple[SchedulerWorld, list[int]]:
-    """Return a world with one slot, a running task and prefetched tasks behind it."""
+    """Return a world with one slot, and ``length`` task ids: the first runs, and the rest are prefetched."""
     world = SchedulerWorld(["n1"], settings=Settings(prefetch_depth=prefetch_depth))
     tasks = [world.submit() for _ in range(length)]
     world.occupy(tasks[0])
@@ -35,10 +40,13 @@ def make_prefetched_world(length: int = 3, prefetch_depth: int = 8) -> tuple[Sch
 
 
 def changes(world: SchedulerWorld) -> list[tuple[int, TaskChange]]:
+    """Return the task events that the last entry emitted."""
     return [(effect.task.id, effect.change) for effect in world.last_effects(TaskChanged)]
 
 
 class Charges(NamedTuple):
+    """A task's counters of unsuccessful attempts."""
+
     failures: int = 0
     crashes: int = 0
     uncharged_attempts: int = 0
@@ -76,6 +84,9 @@ def test_prefetched_task_counts_as_pending() -> None:
     world, _ = make_prefetched_world(length=3)
     assert queries.count_tasks(world.state).pending == 2
 
+
+def test_prefetched_task_counts_as_pending_in_its_job() -> None:
+    world, _ = make_prefetched_world()
     job = world.submit_array(2)
     world.prefetch(job.first_task_id)
     assert job.job_id is not None
@@ -115,6 +126,7 @@ def test_prefetched_attempt_can_finish_out_of_order() -> None:
 
 def test_prefetched_attempt_rejects_other_tokens() -> None:
     world, (_, second) = make_prefetched_world(length=2)
+    assert world.attempt(second).token == FencingToken(epoch=1, counter=2)
     for token in (
         FencingToken(epoch=1, counter=1),
         FencingToken(epoch=1, counter=3),
@@ -141,6 +153,7 @@ def test_prefetched_attempt_rejects_other_tokens() -> None:
     ],
 )
 def test_invalid_prefetch_is_rejected(command: Occupy) -> None:
+    """Task 1 is running, 2 and 3 are prefetched, and 4 is pending."""
     world, _ = make_prefetched_world(length=3)
     world.submit()
     assert world.expect_rejection(command) == "rejected"
@@ -255,12 +268,13 @@ def test_running_attempt_cannot_be_retracted() -> None:
     world.retract(second)
     world.advance(10_000)
 
+    # Promotion clears the pending retraction and starts the run timeout.
     world.vacate(head)
     assert world.attempt(second).stopping is None
     attempt = world.attempt(second)
     retraction = MarkStopping(second, attempt.number, attempt.token, StopReason.RETRACTED)
     assert world.expect_rejection(retraction) == "rejected"
-    assert [key & 0xFF for key in world.state.indexes.run_deadlines] == [second]  # keys end in the task id
+    assert [key_task_id(key) for key in world.state.indexes.run_deadlines] == [second]
 
     # The executor may have given up the attempt before it learned of the promotion, so this report is accepted.
     world.vacate(second, AttemptOutcome.RETRACTED)
@@ -292,14 +306,14 @@ def test_cancel_takes_precedence_over_retraction() -> None:
     assert world.task(second).state is TaskState.CANCELLED
 
 
-@pytest.mark.parametrize("event", ["lost", "restarted"])
-def test_node_loss_charges_only_running_task(event: str) -> None:
+@pytest.mark.parametrize("restarts", [False, True], ids=["lost", "restarted"])
+def test_node_loss_charges_only_running_task(restarts: bool) -> None:
     world, (head, second, third) = make_prefetched_world(length=3)
     world.cancel(third)
-    if event == "lost":
-        world.lose_node("n1")
-    else:
+    if restarts:
         world.register("n1", incarnation=2)
+    else:
+        world.lose_node("n1")
 
     assert charges(world, head) == Charges(crashes=1)
     assert world.task(second).state is TaskState.PENDING
@@ -308,70 +322,6 @@ def test_node_loss_charges_only_running_task(event: str) -> None:
     assert world.task(second).not_before_ms <= world.now_ms
     assert world.task(third).state is TaskState.CANCELLED
     assert world.queue() == [head, second]
-
-
-def test_occupy_new_places_task_from_same_entry() -> None:
-    world = SchedulerWorld(["n1", "n2"])
-    replies = world.apply(
-        submission("a", TaskSpec("noop")),
-        submission("b", TaskSpec("render-tile"), ArrayRange(0, 2)),
-        OccupyNew(position=0, offset=0, node="n1", incarnation=1, slot=0),
-        OccupyNew(position=1, offset=2, node="n2", incarnation=1, slot=0),
-    ).replies
-    assert replies[2] == Occupied(task_id=1, attempt=1, token=FencingToken(epoch=1, counter=1))
-    assert replies[3] == Occupied(task_id=4, attempt=1, token=FencingToken(epoch=1, counter=2))
-    assert world.executing() == {("n1", 0): 1, ("n2", 0): 4}
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        pytest.param(
-            OccupyNew(position=0, offset=0, node="n1", incarnation=1, slot=0), id="duplicate submission"
-        ),
-        pytest.param(
-            OccupyNew(position=1, offset=0, node="n1", incarnation=1, slot=0), id="rejected submission"
-        ),
-        pytest.param(
-            OccupyNew(position=2, offset=0, node="n1", incarnation=1, slot=0), id="not a submission"
-        ),
-        pytest.param(
-            OccupyNew(position=3, offset=1, node="n1", incarnation=1, slot=0), id="offset too large"
-        ),
-        pytest.param(
-            OccupyNew(position=3, offset=-1, node="n1", incarnation=1, slot=0), id="negative offset"
-        ),
-        pytest.param(
-            OccupyNew(position=-1, offset=0, node="n1", incarnation=1, slot=0), id="negative position"
-        ),
-        pytest.param(OccupyNew(position=4, offset=0, node="n1", incarnation=1, slot=0), id="own position"),
-        pytest.param(
-            OccupyNew(position=99, offset=0, node="n1", incarnation=1, slot=0), id="position too large"
-        ),
-        pytest.param(
-            OccupyNew(position=3, offset=0, node="n1", incarnation=2, slot=0), id="wrong incarnation"
-        ),
-        pytest.param(OccupyNew(position=3, offset=0, node="n1", incarnation=1, slot=1), id="unknown slot"),
-        pytest.param(OccupyNew(position=3, offset=0, node="n2", incarnation=1, slot=0), id="lost node"),
-        pytest.param(OccupyNew(position=3, offset=0, node="n3", incarnation=1, slot=0), id="unknown node"),
-    ],
-)
-def test_invalid_occupy_new_is_rejected(command: OccupyNew) -> None:
-    world = SchedulerWorld(["n1", "n2"])
-    world.lose_node("n2")
-    duplicate = submission("known", TaskSpec("noop"))
-    world.accept(duplicate)
-
-    replies = world.apply(
-        duplicate,
-        submission("bad", TaskSpec("unheard-of")),
-        Occupy(task_id=99, node="n1", incarnation=1, slot=0),
-        submission("new", TaskSpec("noop")),
-        command,
-    ).replies
-    assert isinstance(replies[4], Rejection)
-    assert world.executing() == {}
-    assert world.queue() == [1, 2]
 
 
 def test_no_prefetch_of_or_behind_multi_slot_task() -> None:

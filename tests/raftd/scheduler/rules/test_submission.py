@@ -1,23 +1,21 @@
-"""Tests for submissions: idempotency, limits and rejections."""
+"""Tests for submissions: created tasks, limits and rejections.
+
+``submission(request_id, spec)`` builds a command, and ``world.accept`` applies it and expects success.
+Task and job ids count from 1, array ranges are inclusive, and n1 offers the kinds noop, render-tile and sleep.
+"""
 
 import pickle
 
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.request_ids import created_ms, graph_digest, request_digest
-from raftd.scheduler.state.commands import GraphTask, Purge, Submit
 from raftd.scheduler.state.model import TaskSpec, TaskState
-from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, JobChanged, Rejection, TaskChange, TaskChanged
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import encode
-from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
 from raftd.spec.limits import MAX_KIND_CHARS, MAX_LABELS, MAX_PAYLOAD_BYTES, MAX_SLOTS
 from raftd.spec.records import Backoff
 from raftd.spec.settings import Settings
-from tests.raftd.scheduler import invariants
-from tests.raftd.scheduler.invariants import request_records
 from tests.raftd.scheduler.world import START_MS, SchedulerWorld, submission
 
 
@@ -32,145 +30,6 @@ def test_submission_creates_one_pending_task() -> None:
     assert task.submitted_at_ms == START_MS
     assert [change.change for change in world.last_effects(TaskChanged)] == [TaskChange.SUBMITTED]
     assert world.last_effects(TaskChanged)[0].task == task
-
-
-def test_repeated_request_creates_one_task() -> None:
-    world = SchedulerWorld(["n1"])
-    submit = submission("same", TaskSpec("noop"))
-    first = world.accept(submit)
-    replies = [world.accept(submit) for _ in range(19)]
-    assert replies == [Accepted(first.first_task_id, count=1, duplicate=True)] * 19
-    assert world.queue() == [first.first_task_id]
-    assert not world.effects
-
-
-def test_duplicate_within_entry_creates_one_task() -> None:
-    world = SchedulerWorld(["n1"])
-    submit = submission("same", TaskSpec("noop"))
-    first, second = world.apply(submit, submit).replies
-    assert first == Accepted(first_task_id=1, count=1)
-    assert second == Accepted(first_task_id=1, count=1, duplicate=True)
-
-
-def test_duplicate_is_detected_after_task_eviction() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
-    submit = submission("same", TaskSpec("noop"))
-    task_id = world.accept(submit).first_task_id
-    world.occupy(task_id)
-    world.vacate(task_id)
-    assert world.state.tasks.get(task_id) is None
-    assert world.accept(submit) == Accepted(task_id, count=1, duplicate=True)
-
-
-def test_different_request_with_same_id_is_rejected() -> None:
-    world = SchedulerWorld(["n1"])
-    world.accept(submission("same", TaskSpec("noop")))
-    assert world.expect_rejection(submission("same", TaskSpec("sleep"))) == "request_id_conflict"
-    as_array = submission("same", TaskSpec("noop"), ArrayRange(0, 0))
-    assert world.expect_rejection(as_array) == "request_id_conflict"
-
-
-def test_request_id_older_than_retention_is_rejected() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000))
-    submit = submission(f"{START_MS:012x}-k3", TaskSpec("noop"))
-    assert submit.created_ms == START_MS
-    world.accept(submit)
-    world.advance(1_000)
-    assert world.accept(submit).duplicate
-
-    world.advance(1)
-    world.apply()
-    # If the record has been evicted, the request must be rejected, not accepted as new.
-    reply = world.propose(submit)
-    assert isinstance(reply, Rejection) or reply == Accepted(first_task_id=1, count=1, duplicate=True)
-
-    world.advance(10_000)
-    world.apply()
-    assert not len(world.state.requests)
-    assert world.expect_rejection(submit) == "request_expired"
-
-
-@pytest.mark.parametrize("transit_ms", [0, 1, 250, 499, 500])
-def test_delayed_duplicate_is_never_accepted_as_new(transit_ms: int) -> None:
-    settings = Settings(request_retention_ms=1_000)
-    world = SchedulerWorld(["n1"], settings=settings)
-    submit = submission("a", TaskSpec("noop"))
-    world.accept(replace(submit, created_ms=created_ms(age_ms=0, now_ms=world.now_ms, settings=settings)))
-    for elapsed_ms in range(0, 3_000, 50):
-        # The client states the age of the request id when it sends the request, which arrives ``transit_ms`` later.
-        age_ms = max(0, elapsed_ms - transit_ms)
-        duplicate = replace(submit, created_ms=created_ms(age_ms, world.now_ms, settings))
-        reply = world.propose(duplicate)
-        assert reply == Accepted(first_task_id=1, count=1, duplicate=True) or isinstance(reply, Rejection), (
-            elapsed_ms
-        )
-        world.advance(50)
-        world.apply()
-
-
-def test_id_without_timestamp_is_reusable_after_task_eviction() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, task_retention_ms=5_000))
-    submit = submission("nightly", TaskSpec("noop"))
-    world.accept(submit)
-    world.advance(20_000)
-    world.apply()
-    assert world.accept(submit) == Accepted(first_task_id=1, count=1, duplicate=True)
-
-    world.run(1)
-    world.advance(4_000)
-    world.apply()
-    assert (
-        world.expect_rejection(submission("nightly", TaskSpec("noop", priority=1))) == "request_id_conflict"
-    )
-
-    world.advance(1_001)
-    world.apply()
-    assert world.accept(submit) == Accepted(first_task_id=2, count=1)
-
-
-def test_array_request_id_is_retained_until_job_is_evicted() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000, task_retention_ms=5_000))
-    submit = submission("nightly", TaskSpec("noop"), ArrayRange(0, 1))
-    world.accept(submit)
-    world.run(1)
-    world.advance(5_001)
-    world.apply()
-    world.propose(Purge(task_ids=(1,)))
-    assert world.state.tasks.get(1) is None
-    assert world.accept(submit).duplicate
-
-    world.run(2)
-    world.advance(5_001)
-    world.apply()
-    assert world.state.jobs.get(1) is None
-    assert not world.accept(submit).duplicate
-
-
-def test_snapshot_includes_retained_request_ids() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000))
-    submit = submission("nightly", TaskSpec("noop"))
-    world.accept(submit)
-    world.accept(submission("another", TaskSpec("noop")))
-    world.run(2)
-    world.advance(1_001)
-    world.apply()
-    world.accept(submission("young", TaskSpec("noop")))
-
-    restored = State.thaw(world.state.freeze())
-    invariants.check(restored)
-    assert request_records(restored.requests) == request_records(world.state.requests)
-    assert invariants.state_hash(restored) == invariants.state_hash(world.state)
-    assert restored.requests.oldest == world.state.requests.get("young")
-
-
-def test_purge_deletes_retained_request_id() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(request_retention_ms=1_000))
-    submit = submission("nightly", TaskSpec("noop"))
-    world.accept(submit)
-    world.run(1)
-    world.advance(1_001)
-    world.apply(Purge(task_ids=(1,)))
-    assert len(world.state.requests) == 0
 
 
 def test_array_is_one_job_with_contiguous_task_ids() -> None:
@@ -200,9 +59,9 @@ def test_array_can_be_resubmitted_after_queue_full() -> None:
     assert isinstance(reply, Rejection)
     assert reply.code == "queue_full"
     assert reply.retryable
-    assert "5" in reply.message
+    assert "5" in reply.message  # the limit
 
-    world.run(1)
+    world.run(task_id=1)
     assert world.accept(submit).count == 3
 
 
@@ -250,6 +109,7 @@ def test_array_can_be_resubmitted_after_queue_full() -> None:
     ],
 )
 def test_invalid_submission_is_rejected(spec: TaskSpec, array: ArrayRange | None, code: str) -> None:
+    """Arguments, environment, name and labels all count toward ``max_args_bytes``."""
     world = SchedulerWorld(["n1"], settings=Settings(max_args_bytes=100, max_queue=100))
     assert world.expect_rejection(submission("a", spec, array)) == code
 
@@ -278,15 +138,6 @@ def test_empty_and_long_request_ids_are_rejected() -> None:
         assert world.expect_rejection(submission(request_id, TaskSpec("noop"))) == "invalid_request"
 
 
-def test_rejected_request_is_not_recorded() -> None:
-    world = SchedulerWorld(["n1"], settings=Settings(max_queue=1))
-    world.submit()
-    submit = submission("later", TaskSpec("noop"))
-    assert world.expect_rejection(submit) == "queue_full"
-    world.run(1)
-    assert not world.accept(submit).duplicate
-
-
 def test_rejection_does_not_affect_other_commands_in_entry() -> None:
     world = SchedulerWorld(["n1"])
     replies = world.apply(
@@ -302,51 +153,10 @@ def test_kind_stays_known_after_its_nodes_are_lost() -> None:
     assert world.submit("render-tile") == 1
 
 
-def test_similar_requests_have_different_digests() -> None:
-    specs = [
-        TaskSpec("noop", args=("ab", "c")),
-        TaskSpec("noop", args=("a", "bc")),
-        TaskSpec("noop", args=("abc",)),
-        TaskSpec("noop", env=(("ab", "c"),)),
-        TaskSpec("noop", name="abc"),
-        TaskSpec("noop", payload=b"abc"),
-        TaskSpec("noop", priority=1),
-        TaskSpec("noop", retries=1),
-        TaskSpec("noop", require=(("ab", "c"),)),
-        TaskSpec("noop", queue_timeout_ms=1),
-        TaskSpec("noop", delay_ms=1),
-        TaskSpec("noop", slots=2),
-    ]
-    arrays = [None, ArrayRange(0, 1), ArrayRange(0, 1, max_failures=1)]
-    digests = {request_digest(spec, array) for spec in specs for array in arrays}
-    assert len(digests) == len(specs) * len(arrays)
-
-
-def test_request_digest_ignores_runtime_environment() -> None:
-    """A client must be able to resend a request after its environment has changed."""
-
-    def make_spec(value: str) -> TaskSpec:
-        files = (("a", "0" * 64), (RUNTIME_ENV, value * 64))
-        return TaskSpec("shell", env=(("A", ""), (RUNTIME_ENV_VARIABLE, value)), files=files)
-
-    first, second = make_spec("1"), make_spec("2")
-    assert request_digest(first) == request_digest(second)
-    assert request_digest(first) != request_digest(TaskSpec("shell"))
-    assert graph_digest(name="", tasks=(GraphTask(first),), max_failures=0) == graph_digest(
-        name="", tasks=(GraphTask(second),), max_failures=0
-    )
-
-
-def test_empty_digest_is_accepted() -> None:
-    world = SchedulerWorld(["n1"])
-    command = Submit("a", digest=b"", created_ms=0, spec=TaskSpec("noop"))
-    assert world.propose(command) == Accepted(first_task_id=1, count=1)
-    assert world.propose(command) == Accepted(first_task_id=1, count=1, duplicate=True)
-
-
 def test_equal_specs_have_equal_encodings() -> None:
     """Nodes compare the bytes of their snapshots, which contain only one of several equal specs."""
     plain = TaskSpec("noop")
     for name in plain.__struct_fields__:
+        # Pickling yields a value that equals the default, but need not be the same object.
         equal = replace(plain, **{name: pickle.loads(pickle.dumps(getattr(plain, name)))})
         assert encode(equal) == encode(plain), name

@@ -1,4 +1,8 @@
-"""A batch of submissions is one command, equivalent to applying them sequentially."""
+"""A batch of submissions is one command, equivalent to applying them sequentially.
+
+``numbered_submissions`` differ only in request id and argument, so they can be merged. They share the spec ``NOOP``,
+whose name is "the common part". Task ids count from 1.
+"""
 
 from typing import Any
 
@@ -12,7 +16,7 @@ from raftd.scheduler.rules.submission import accepts_all
 from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, unmerge
 from raftd.scheduler.state.commands import Batch, Cancel, Header, OccupyNew, RecordBlob, Submit
 from raftd.scheduler.state.model import Dependency, TaskState
-from raftd.scheduler.state.replies import Accepted, Rejection
+from raftd.scheduler.state.replies import Accepted, Occupied, Rejection
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.spec.records import BlobRef
@@ -53,7 +57,7 @@ def test_submissions_with_different_dependencies_are_not_merged() -> None:
 def test_full_queue_rejects_only_excess_submissions() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue=3))
     submits = numbered_submissions(5)
-    world.accept(submits[4])
+    world.accept(submits[4])  # becomes task 1, and leaves room for two more
 
     replies = split_replies(world.apply(*merge_submits(submits)).replies)
 
@@ -72,25 +76,29 @@ def test_empty_queue_admits_only_first_oversized_submission() -> None:
 def test_merged_tasks_are_placed_and_cancelled_individually() -> None:
     world = SchedulerWorld(["n1"], slots=4)
     submits = numbered_submissions(3)
+    # Make the middle submission a duplicate, and take its original out of the queue.
     world.accept(submits[1])
     world.propose(Cancel(task_id=1))
 
     batch = merge_submits(submits)
     starts = place_new_tasks(PlanningView(world.state, InFlight()), Observations(), batch, world.now_ms)
-    replies = world.apply(
-        *batch, *starts, OccupyNew(position=0, offset=3, node="n1", incarnation=1, slot=3)
-    ).replies
-    # Offset 1 is a duplicate and offset 3 does not exist, so both placements are rejected.
-    assert [getattr(reply, "task_id", None) for reply in replies[1:]] == [2, None, 3, None]
+    beyond_batch = OccupyNew(position=0, offset=3, node="n1", incarnation=1, slot=3)
+    _, first, duplicate, last, nonexistent = world.apply(*batch, *starts, beyond_batch).replies
+    assert isinstance(first, Occupied)
+    assert isinstance(duplicate, Rejection)
+    assert isinstance(last, Occupied)
+    assert isinstance(nonexistent, Rejection)
+    assert [first.task_id, last.task_id] == [2, 3]
 
-    world.propose(Cancel(task_id=2))
-    assert world.attempt(2).stopping is not None
-    assert world.attempt(3).stopping is None
-    assert world.state.tasks[3].state is TaskState.RUNNING
+    world.cancel(first.task_id)
+    assert world.attempt(first.task_id).stopping is not None
+    assert world.attempt(last.task_id).stopping is None
+    assert world.task(last.task_id).state is TaskState.RUNNING
 
 
 FILE = BlobRef("b2" * 32, size_bytes=9_000)
 LOW_LIMITS = Settings(max_queue=8, max_args_bytes=1_024, max_queue_memory_bytes=4_000)
+# The spec and the dependencies that a group of submissions shares.
 COMMON_PARTS = st.sampled_from(
     [
         (NOOP, ()),
@@ -100,12 +108,13 @@ COMMON_PARTS = st.sampled_from(
         (replace(NOOP, files=(("scene", FILE.digest),), env=(("A", "x" * 300),)), ()),
         (replace(NOOP, kind="unheard-of"), ()),
         (NOOP, (Dependency(1),)),  # t1 is cancelled
-        (NOOP, (Dependency(2),)),
+        (NOOP, (Dependency(2),)),  # t2 is pending if ``is_busy``
         (NOOP, (Dependency(3),)),  # t3 may be in the same batch
     ]
 )
 
-# The request id, arguments, payload and payload reference of one submission.
+# The request id, arguments, payload and payload reference of one submission. Some values are invalid or exceed
+# LOW_LIMITS, and ids repeat, so that batches mix acceptances, rejections and duplicates.
 VARYING_PARTS = st.tuples(
     st.sampled_from(["", "000000000001-expired", *"abcdefghijklmnop"]),
     st.sampled_from([(), ("1",), ("2", "3"), ("x" * 500,), ("x" * 1_000,)]),
@@ -138,6 +147,7 @@ def test_merged_batch_is_equivalent_to_sequential_submits(groups: list[Any], is_
         assert isinstance(command, Submit)
         assert unmerge(command) == submits
 
+        # ``accepts_all`` may be pessimistic, but must never promise too much.
         has_unique_ids = len({submit.request_id for submit in submits}) == len(submits)
         must_accept = has_unique_ids and accepts_all(batched.state, command)
         expected = sequential.apply(*submits)

@@ -1,4 +1,9 @@
-"""Tests for task state transitions when an attempt finishes, and which outcomes consume a retry."""
+"""Tests for task state transitions when an attempt finishes, and which outcomes consume a retry.
+
+Each ``SchedulerWorld`` call applies one log entry. Nodes have incarnation 1 and one slot unless stated, and
+``occupy`` and ``run`` use slot 0 of n1 by default. Task ids count from 1.
+A ``Charge`` names the task counter that a finished attempt increments.
+"""
 
 import pytest
 from hypothesis import given
@@ -6,11 +11,11 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.occupy_vacate import CHARGES, TRANSITIONS, Charge, backoff_ms, splitmix64
-from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, Vacate
-from raftd.scheduler.state.model import AttemptOutcome, Schedule, StopReason, TaskSpec, TaskState
+from raftd.scheduler.state.commands import Cancel, Command, MarkStopping, NodeLost, Occupy, Vacate
+from raftd.scheduler.state.model import AttemptOutcome, Schedule, StopReason, Task, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.records import FencingToken
-from tests.raftd.scheduler.world import SchedulerWorld, submission
+from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 
 
 def make_task_in_state(state: TaskState) -> tuple[SchedulerWorld, int]:
@@ -25,7 +30,7 @@ def make_task_in_state(state: TaskState) -> tuple[SchedulerWorld, int]:
     if state is TaskState.CANCELLED:
         world.cancel(task_id)
     elif state is TaskState.PREFETCHED:
-        world.occupy(world.submit())
+        world.occupy(world.submit())  # a task can only be prefetched behind another
         world.prefetch(task_id)
     elif state is TaskState.RUNNING:
         world.occupy(task_id)
@@ -38,44 +43,73 @@ def make_task_in_state(state: TaskState) -> tuple[SchedulerWorld, int]:
 
 
 def test_only_success_is_final() -> None:
-    for state in TaskState:
-        assert (state is TaskState.SUCCEEDED) == (not TRANSITIONS[state])
+    final_states = [state for state in TaskState if not TRANSITIONS[state]]
+    assert final_states == [TaskState.SUCCEEDED]
 
 
-@pytest.mark.parametrize("state", TaskState)
-@pytest.mark.parametrize(
-    "event", ["occupy", "vacate", "cancel", "mark_stopping", "node_lost", "node_restarted"]
-)
-def test_events_follow_transition_table(state: TaskState, event: str) -> None:
-    world, task_id = make_task_in_state(state)
-    before = world.task(task_id)
-    token = before.attempts[-1].token if before.attempts else FencingToken(epoch=1, counter=1)
-
-    if event == "node_restarted":
-        world.register("n1", incarnation=2)
-    elif event == "node_lost":
-        world.lose_node("n1")
-    elif event == "cancel":
-        world.cancel(task_id)
-    else:
-        commands: dict[str, Command] = {
-            "occupy": Occupy(task_id, "n1", incarnation=1, slot=0),
-            "vacate": Vacate(task_id, attempt=1, token=token, outcome=AttemptOutcome.FAILED),
-            "mark_stopping": MarkStopping(task_id, attempt=1, token=token, reason=StopReason.TIMED_OUT),
-        }
-        reply = world.propose(commands[event])
-        valid_states = {
-            "occupy": (TaskState.PENDING,),
-            "vacate": (TaskState.RUNNING, TaskState.PREFETCHED),
-            "mark_stopping": (TaskState.RUNNING,),
-        }
-        assert isinstance(reply, Rejection) == (state not in valid_states[event])
-
-    after = world.task(task_id)
+def assert_allowed_transition(before: Task, after: Task) -> None:
     if after.state is not before.state:
         assert after.state in TRANSITIONS[before.state]
     if before.state.terminal:
         assert after == before
+
+
+def latest_token(task: Task) -> FencingToken:
+    """Return the token of the task's last attempt, or the one that its first attempt would get."""
+    return task.attempts[-1].token if task.attempts else FencingToken(epoch=1, counter=1)
+
+
+@pytest.mark.parametrize("state", TaskState)
+def test_occupy_requires_pending_task(state: TaskState) -> None:
+    world, task_id = make_task_in_state(state)
+    before = world.task(task_id)
+
+    reply = world.propose(Occupy(task_id, "n1", incarnation=1, slot=0))
+
+    assert isinstance(reply, Rejection) == (state is not TaskState.PENDING)
+    assert_allowed_transition(before, world.task(task_id))
+
+
+@pytest.mark.parametrize("state", TaskState)
+def test_vacate_requires_running_or_prefetched_task(state: TaskState) -> None:
+    world, task_id = make_task_in_state(state)
+    before = world.task(task_id)
+
+    reply = world.propose(
+        Vacate(task_id, attempt=1, token=latest_token(before), outcome=AttemptOutcome.FAILED)
+    )
+
+    assert isinstance(reply, Rejection) == (state not in (TaskState.RUNNING, TaskState.PREFETCHED))
+    assert_allowed_transition(before, world.task(task_id))
+
+
+@pytest.mark.parametrize("state", TaskState)
+def test_timeout_requires_running_task(state: TaskState) -> None:
+    world, task_id = make_task_in_state(state)
+    before = world.task(task_id)
+
+    reply = world.propose(
+        MarkStopping(task_id, attempt=1, token=latest_token(before), reason=StopReason.TIMED_OUT)
+    )
+
+    assert isinstance(reply, Rejection) == (state is not TaskState.RUNNING)
+    assert_allowed_transition(before, world.task(task_id))
+
+
+@pytest.mark.parametrize("state", TaskState)
+@pytest.mark.parametrize(
+    "event",
+    [
+        pytest.param(Cancel(task_id=1), id="cancel"),
+        pytest.param(NodeLost("n1", incarnation=1), id="node lost"),
+        pytest.param(registration("n1", incarnation=2), id="node restarted"),
+    ],
+)
+def test_events_follow_transition_table(state: TaskState, event: Command) -> None:
+    world, task_id = make_task_in_state(state)
+    before = world.task(task_id)
+    world.propose(event)
+    assert_allowed_transition(before, world.task(task_id))
 
 
 @pytest.mark.parametrize(

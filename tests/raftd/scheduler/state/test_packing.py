@@ -1,4 +1,8 @@
-"""Tests for packed task records and the task table."""
+"""Tests for packed task records and the task table.
+
+To save memory, ``TaskTable`` packs tasks into bytes. The spec of an array task or a large task stays a shared object
+(``SharedSpecTask``). ``freeze()`` exposes the stored records in chunks of 256 ids; an unpacked record is a ``Task``.
+"""
 
 import pytest
 from hypothesis import given, settings
@@ -54,6 +58,7 @@ specs = st.just(TaskSpec("noop")) | st.builds(
     require=pairs,
     slots=numbers,
 )
+# Arbitrary ids, ids in the format that the SDK generates, and edge cases.
 request_ids = (
     texts
     | st.from_regex(r"\A[0-9a-f]{12}-[0-9a-f]{20}\Z")
@@ -81,7 +86,8 @@ tasks = st.builds(
 )
 
 
-tasks_with_small_ids = tasks.map(lambda task: replace(task, id=task.id % 600))
+ID_LIMIT = 600  # spans three chunks
+tasks_with_small_ids = tasks.map(lambda task: replace(task, id=task.id % ID_LIMIT))
 
 PENDING_TASK = Task(
     id=1,
@@ -134,7 +140,7 @@ def test_pack_round_trips_many_attempts_and_slots() -> None:
 
 
 def test_large_spec_is_shared_not_encoded() -> None:
-    spec = TaskSpec("noop", payload=bytes(3_000))
+    spec = TaskSpec("noop", payload=bytes(3_000))  # the limit for inlining is 2 KiB
     task = replace(FAILED_TASK, spec=spec)
     assert unpack(pack(task)).spec is spec
 
@@ -146,13 +152,19 @@ def test_task_table_returns_packed_and_unpacked_tasks(records: list[Task]) -> No
     table = TaskTable()
     model: dict[int, Task] = {}
     for task in sorted(records, key=lambda task: task.id):
+        # Generated tasks are finished, and so get packed. Make the odd ones running, so that they do not.
         stored = replace(task, state=TaskState.RUNNING) if task.id % 2 else task
         table.put(task.id, stored)
         model[task.id] = stored
 
     assert list(table.values()) == list(model.values())
-    assert [table.get(task_id) for task_id in range(600)] == [model.get(task_id) for task_id in range(600)]
-    assert [task.id for task in table.values_from(300)] == [task_id for task_id in model if task_id >= 300]
+    assert [table.get(task_id) for task_id in range(ID_LIMIT)] == [
+        model.get(task_id) for task_id in range(ID_LIMIT)
+    ]
+    middle = ID_LIMIT // 2
+    assert [task.id for task in table.values_from(middle)] == [
+        task_id for task_id in model if task_id >= middle
+    ]
     frozen: dict[int, Task] = {}
     for chunk in table.freeze():
         frozen |= {task_id: as_task(record) for task_id, record in chunk.items()}
@@ -188,6 +200,7 @@ def test_oldest_pending_tasks_are_packed_above_limit(monkeypatch: pytest.MonkeyP
     table = TaskTable()
     for task_id in range(1, 4):
         table.put(task_id, replace(PENDING_TASK, id=task_id))
+    # A task that starts or is removed no longer counts toward the limit.
     table.put(2, replace(PENDING_TASK, id=2, state=TaskState.RUNNING))
     table.remove(3)
     for task_id in range(4, 9):

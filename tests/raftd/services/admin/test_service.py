@@ -1,4 +1,12 @@
-"""The Admin service: node status, membership, node settings, and backups."""
+"""The Admin service: node status, membership, node settings, and backups.
+
+``grpc_cluster`` runs the members n1, n2, ... in this process, with real Raft and gRPC services. Member nK has store id
+K and the configured address 127.0.0.1:700K. ``.admin`` is a member's client stub, and ``.member`` its internals.
+``attach_executor`` registers the leader as a node that holds a lease and runs tasks.
+
+Backups are faked: once ``blobs_fetched`` is set (the default), they yield b"a backup", and then either
+b" without two blobs" if missing blobs are allowed, or an error.
+"""
 
 from __future__ import annotations
 
@@ -12,21 +20,10 @@ import grpc
 import pytest
 from msgspec import structs
 
-from raftd.codec.entries import encode_batch, encode_conf_change
 from raftd.codec.entry_summary import summarize_entry
 from raftd.pb import admin_pb2 as pb
-from raftd.raft.types import Entry, EntryType
 from raftd.scheduler.state.commands import (
-    Batch,
-    Cancel,
-    Command,
-    DeleteNode,
-    Header,
-    MembershipChange,
-    MembershipChangeKind,
     NodeLost,
-    Occupy,
-    OccupyNew,
 )
 from raftd.scheduler.state.model import Eligibility, NodeRole
 from raftd.scheduler.state.replies import NodeChanged
@@ -53,6 +50,7 @@ async def test_node_info_contains_identity_and_raft_status(tmp_path: Path) -> No
         follower = await cluster.follower()
         await cluster.raft.converge()
         name, store_id = follower.member.name, follower.member.store_id
+        # Give the follower a blocked link and a snapshot to report. n9 does not exist, so no traffic is lost.
         follower.faults.set_blocked([("n9", name)])
         snapshot = await follower.admin.TakeSnapshot(pb.TakeSnapshotRequest())
 
@@ -109,6 +107,7 @@ async def test_watch_members_reports_leader_and_membership_changes(tmp_path: Pat
         )
         await wait_for_update(lambda update: len(update.members.members) == 4)
 
+        # After an election timeout in isolation, the follower knows no leader.
         cluster.network.isolate(follower.member.store_id)
         follower.member.time_out()
         leaderless = await wait_for_update(lambda update: not update.leader)
@@ -119,6 +118,7 @@ async def test_watch_members_reports_leader_and_membership_changes(tmp_path: Pat
 async def test_watch_raft_sends_history_then_new_events(tmp_path: Path) -> None:
     async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
+        # The harness does not connect this event log to Raft, so it holds only what the test records.
         events = leader.serving.raft_events
         events.on_new_term(term=7, index=21)
         (history,) = [response async for response in leader.admin.WatchRaft(pb.WatchRaftRequest())]
@@ -147,6 +147,7 @@ async def test_read_raft_log_summarizes_last_entries(tmp_path: Path) -> None:
         admin = (await cluster.leader()).admin
         log = await admin.ReadRaftLog(pb.ReadRaftLogRequest(entry_count=10))
         rows = [(entry.index, entry.term, entry.content) for entry in log.entries]
+        # Bootstrap writes entry 1 in term 1. The first leader is elected in term 2 and appends a no-op.
         assert rows[:2] == [(1, 1, "initial members"), (2, 2, "no-op")]
         assert log.node == "n1"
         assert log.last_index == log.entries[-1].index
@@ -156,49 +157,12 @@ async def test_read_raft_log_summarizes_last_entries(tmp_path: Path) -> None:
         assert [(entry.term, entry.content) for entry in terms.entries] == [(2, "")]
 
 
-def test_entry_summary_groups_commands() -> None:
-    add_voter = MembershipChange(MembershipChangeKind.ADD_VOTER, store_id=4, name="n4", address="h:4")
-    few: tuple[Command, ...] = (Cancel(task_id=17), Cancel(task_id=18), DeleteNode("w1"))
-    many = (*few, *[Cancel(task_id=1)] * 9)
-    for kind, data, summary in (
-        (EntryType.CONF_CHANGE, encode_conf_change([add_voter]), "add voter n4"),
-        (EntryType.CONF_CHANGE, b"", "leave joint configuration"),
-        (
-            EntryType.NORMAL,
-            encode_batch(Batch(Header(cluster_time_ms=1, random_u64=1), few)),
-            "cancel t17 t18, delete node w1",
-        ),
-        (
-            EntryType.NORMAL,
-            encode_batch(Batch(Header(cluster_time_ms=1, random_u64=1), many)),
-            "cancel (11), delete node w1",
-        ),
-    ):
-        assert summarize_entry(Entry(term=7, index=20, type=kind, data=data)) == summary
-
-
-def test_occupy_summary_names_the_node() -> None:
-    data = encode_batch(
-        Batch(
-            Header(cluster_time_ms=1, random_u64=1),
-            (
-                Occupy(task_id=17, node="n1", incarnation=1, slot=0),
-                OccupyNew(position=0, offset=0, node="n2", incarnation=1, slot=0),
-            ),
-        )
-    )
-    assert (
-        summarize_entry(Entry(term=7, index=20, type=EntryType.NORMAL, data=data))
-        == "occupy t17@n1, occupy new task@n2"
-    )
-
-
 async def test_membership_changes_are_forwarded_to_leader(tmp_path: Path) -> None:
     async with grpc_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         follower = await cluster.follower()
-        await add_lost_worker(leader)
-        cluster.raft.join(6)
+        await add_lost_worker(leader)  # must not appear among the members
+        cluster.raft.join(6)  # starts n6, so that it can catch up and be promoted
 
         # Add a learner, promote it, and remove it.
         stub = follower.admin
@@ -229,7 +193,9 @@ async def test_membership_changes_are_forwarded_to_leader(tmp_path: Path) -> Non
         code, trailing = await rpc_failure(stub.RemoveMember(pb.RemoveMemberRequest(name="n9")))
         assert code == grpc.StatusCode.NOT_FOUND
         assert trailing["raftd-error"] == "node_not_found"
-        for store_id, address in (("xyz", "h:7"), ("0", "h:7"), ("7", "h"), ("7", "h:0")):
+        bad_store_ids = [("xyz", "h:7"), ("0", "h:7")]
+        bad_ports = [("7", "h"), ("7", "h:0")]
+        for store_id, address in bad_store_ids + bad_ports:
             invalid = pb.AddMemberRequest(name="n7", store_id=store_id, address=address)
             assert await rpc_status(stub.AddMember(invalid)) is grpc.StatusCode.INVALID_ARGUMENT
 
@@ -259,28 +225,38 @@ async def test_backup_sends_keepalives_while_preparing(
         backups.blobs_fetched.set()
         assert b"".join([chunk.data async for chunk in chunks]) == b"a backup without two blobs"
 
-        # Cancelling the RPC stops the preparation.
+
+async def test_cancelling_backup_stops_its_preparation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftd.services.admin.service.HEARTBEAT_S", 0.01)
+    async with grpc_cluster(tmp_path, size=1) as cluster:
+        leader = await cluster.leader()
+        backups = leader.backups
         backups.blobs_fetched.clear()
-        backups.finished.clear()
         call = leader.admin.Backup(pb.BackupRequest())
-        assert await call.read() == pb.BackupResponse()
+        assert await call.read() == pb.BackupResponse()  # a keepalive
         call.cancel()
         await asyncio.wait_for(backups.finished.wait(), 10)
 
 
-async def test_drain_label_and_delete_node(tmp_path: Path) -> None:
+def record_node_changes(node: GrpcMember) -> list[NodeChanged]:
+    """Return a list that collects the node events that this member applies from now on."""
+    changes: list[NodeChanged] = []
+    node.member.applier.on_effects(
+        lambda _, effects: changes.extend(effect for effect in effects if isinstance(effect, NodeChanged))
+    )
+    return changes
+
+
+async def test_drain_sets_and_clears_deadline(tmp_path: Path) -> None:
     async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         member, stub = leader.member, leader.admin
-        await add_lost_worker(leader)
         await submit(leader, make_task("a"))
         await eventually(lambda: executor.started, 10, "the task to run")
-        changes: list[NodeChanged] = []
-        member.applier.on_effects(
-            lambda _, effects: changes.extend(effect for effect in effects if isinstance(effect, NodeChanged))
-        )
+        changes = record_node_changes(leader)
 
-        # Drain with a deadline, then without one.
         start_ms = member.cluster_clock.now_ms()
         drained = await stub.SetEligibility(
             pb.SetEligibilityRequest(node="n1", eligibility="draining", deadline_ms=60_000)
@@ -294,7 +270,13 @@ async def test_drain_label_and_delete_node(tmp_path: Path) -> None:
         await stub.SetEligibility(pb.SetEligibilityRequest(node="n1", eligibility="draining"))
         assert member.state.nodes["n1"].drain_deadline_ms == 0
 
-        # Set and remove labels.
+
+async def test_labels_are_set_and_removed(tmp_path: Path) -> None:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
+        leader, _ = await attach_executor(cluster)
+        stub = leader.admin
+        changes = record_node_changes(leader)
+
         await stub.SetLabels(
             pb.SetLabelsRequest(node="n1", set={"zone": "a", "gpu": ""}), metadata=((USER_KEY, "anna"),)
         )
@@ -302,20 +284,37 @@ async def test_drain_label_and_delete_node(tmp_path: Path) -> None:
         labelled = await stub.SetLabels(pb.SetLabelsRequest(node="n1", remove=["gpu"]))
         assert dict(labelled.labels) == {"zone": "a"}
 
-        # Only a node without a lease can be declared dead.
+
+async def test_only_node_without_lease_can_be_declared_dead(tmp_path: Path) -> None:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
+        leader, _ = await attach_executor(cluster)
+        stub = leader.admin
+        await add_lost_worker(leader)
+
         code, _ = await rpc_failure(stub.DeclareDead(pb.DeclareDeadRequest(node="n1")))
         assert code is grpc.StatusCode.FAILED_PRECONDITION
         await stub.DeclareDead(pb.DeclareDeadRequest(node="w9"))
 
-        # A lost worker can be deleted, but a member cannot.
+
+async def test_lost_worker_can_be_deleted_but_member_cannot(tmp_path: Path) -> None:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
+        leader, _ = await attach_executor(cluster)
+        stub = leader.admin
+        await add_lost_worker(leader)
+        changes = record_node_changes(leader)
+
         code, _ = await rpc_failure(stub.DeleteNode(pb.DeleteNodeRequest(node="n1")))
         assert code is grpc.StatusCode.FAILED_PRECONDITION
         await stub.DeleteNode(pb.DeleteNodeRequest(node="w9"), metadata=((USER_KEY, "ben"),))
-        assert "w9" not in member.state.nodes
+        assert "w9" not in leader.member.state.nodes
         assert changes[-1].change == "node_removed"
         assert changes[-1].by == "ben"
 
-        # Invalid requests are rejected.
+
+async def test_invalid_node_requests_are_rejected(tmp_path: Path) -> None:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
+        leader, _ = await attach_executor(cluster)
+        stub = leader.admin
         for call, expected in (
             (
                 stub.SetEligibility(pb.SetEligibilityRequest(node="n1", eligibility="asleep")),
@@ -365,6 +364,7 @@ WRITE_METHODS = (
 
 
 async def test_follower_does_not_forward_writes_from_peers(tmp_path: Path) -> None:
+    """A request from a peer has been forwarded once already, so forwarding it again could loop."""
     async with grpc_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         follower = await cluster.follower()
@@ -379,6 +379,7 @@ async def test_write_is_not_retried_after_lost_response(tmp_path: Path) -> None:
     async with grpc_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         follower = await cluster.follower()
+        # Block one direction only: the forwarded request arrives, but its response is lost.
         leader.faults.set_blocked([(leader.member.name, follower.member.name)])
         call = follower.admin.SetSettings(pb.SetSettingsRequest(changes={"max_queue": 9}), timeout=20)
         code, trailing = await rpc_failure(call)

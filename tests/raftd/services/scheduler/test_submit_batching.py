@@ -1,4 +1,9 @@
-"""The leader batches similar submissions, transparently to clients."""
+"""The leader merges similar submissions into one Submit command, transparently to clients.
+
+Raft, the scheduler and gRPC are real. A cluster rejects task kinds that no executor has offered, so tests attach a fake
+executor first. It has one slot by default and never finishes a task. Tasks are numbered t1, t2, ... in submission
+order.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +21,26 @@ from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import SetSettings, Submit
 from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replicated import State
+from raftd.scheduler.validation.submissions import MAX_REQUEST_ID_CHARS, MAX_RETRIES
 from raftd.services.scheduler.submissions import SubmissionHandler
 from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
-from raftd.spec.limits import INLINE_PAYLOAD_BYTES
+from raftd.spec.limits import INLINE_PAYLOAD_BYTES, MAX_PAYLOAD_BYTES
 from tests.raftd.services.members import GrpcMember, grpc_cluster
+from tests.raftd.services.scheduler.pending import KEEP_PENDING_MS
 from tests.raftd.services.scheduler.requests import attach_executor, submit
+
+OVERLONG_ID = "x" * (MAX_REQUEST_ID_CHARS + 1)
 
 
 def make_delayed_task(request_id: str, *args: str, payload: bytes = b"") -> pb.Submission:
-    return pb.Submission(kind="noop", request_id=request_id, args=args, payload=payload, delay_ms=3_600_000)
+    return pb.Submission(
+        kind="noop", request_id=request_id, args=args, payload=payload, delay_ms=KEEP_PENDING_MS
+    )
 
 
 def logged_request_ids(leader: GrpcMember) -> list[list[str]]:
     """Return the request ids of each Submit in the log."""
+    # The bootstrap entry and empty entries contain no commands.
     entries = [entry for entry in leader.member.node.last_entries(100) if entry.index > 1 and entry.data]
     commands = [command for entry in entries for command in decode_batch(entry.data).commands]
     return [
@@ -52,7 +64,7 @@ def outcomes(replies: list[pb.SubmitReply]) -> list[str]:
 
 
 async def test_merged_submissions_get_individual_replies(tmp_path: Path) -> None:
-    large = bytes(INLINE_PAYLOAD_BYTES + 1)
+    large = bytes(INLINE_PAYLOAD_BYTES + 1)  # valid, but stored as a blob
     async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         a = make_delayed_task("a", "1")
@@ -61,10 +73,10 @@ async def test_merged_submissions_get_individual_replies(tmp_path: Path) -> None
         assert outcomes(await submit(leader, a)) == ["t1"]
 
         # One batch mixes new, invalid, duplicate and conflicting submissions.
-        huge = make_delayed_task("huge", "1", payload=bytes(300_000))
-        replies = await submit(
-            leader, b, make_delayed_task("bad", "bad"), a, huge, make_delayed_task("a", "9"), c, b
-        )
+        huge = make_delayed_task("huge", "1", payload=bytes(MAX_PAYLOAD_BYTES + 1))
+        invalid = make_delayed_task("invalid", "bad")  # the harness rejects this argument
+        conflicts_with_a = make_delayed_task("a", "9")
+        replies = await submit(leader, b, invalid, a, huge, conflicts_with_a, c, b)
         assert outcomes(replies) == [
             "t2",
             "invalid_arguments",
@@ -81,21 +93,28 @@ async def test_merged_submissions_get_individual_replies(tmp_path: Path) -> None
         specs = [task.spec for task in leader.member.state.tasks.values()]
         assert [spec.args for spec in specs] == [("1",), ("2",), ("3",)]
         assert [spec.args for spec in specs if spec.payload_ref] == [("3",)]
+        await executor.detach()
 
-        # The queue fills up in the middle of a batch.
-        await leader.member.node.propose((SetSettings((("max_queue", 4),)),), timeout=30)
-        d = make_delayed_task("d", "4")
-        e = make_delayed_task("e", "5")
-        f = make_delayed_task("f", "6")
-        assert outcomes(await submit(leader, d, e, f)) == ["t4", "queue_full", "queue_full"]
 
+async def test_queue_can_fill_up_within_a_batch(tmp_path: Path) -> None:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
+        leader, executor = await attach_executor(cluster)
+        await leader.member.node.propose((SetSettings((("max_queue", 2),)),), timeout=30)
+        await submit(leader, make_delayed_task("queued"))
+        a = make_delayed_task("a", "1")
+        b = make_delayed_task("b", "2")
+        c = make_delayed_task("c", "3")
+        assert outcomes(await submit(leader, a, b, c)) == ["t2", "queue_full", "queue_full"]
+
+        # Once the queue is full, a batch is rejected without being logged.
         before = logged_request_ids(leader)
-        assert outcomes(await submit(leader, e, f)) == ["queue_full", "queue_full"]
+        assert outcomes(await submit(leader, b, c)) == ["queue_full", "queue_full"]
         assert logged_request_ids(leader) == before
         await executor.detach()
 
 
 async def test_small_request_does_not_overtake_large_one(tmp_path: Path) -> None:
+    """Validating 500 submissions yields to the event loop. Two single ones sent next must still get later ids."""
     async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         tasks = [make_delayed_task(f"r{number}", str(number)) for number in range(502)]
@@ -120,6 +139,7 @@ async def test_small_request_does_not_overtake_large_one(tmp_path: Path) -> None
 
 
 def test_request_digest_is_independent_of_previous_submission() -> None:
+    """The decoder caches the fields that submissions share. Arguments and payloads must not come from that cache."""
     common = {
         "env": {"A": "", RUNTIME_ENV_VARIABLE: "key"},
         "files": {RUNTIME_ENV: "ab" * 32},
@@ -131,10 +151,12 @@ def test_request_digest_is_independent_of_previous_submission() -> None:
         assert decoded.spec.args == args
         assert decoded.spec.payload == payload
         assert decoded.spec.submitter_id == "p"
+        # The digest omits the runtime environment and submitter id, which may differ between duplicates.
         assert decoded.digest == request_digest(TaskSpec("shell", args, payload, env=(("A", ""),)))
 
 
 def test_request_digest_is_stable() -> None:
+    """Digests identify duplicate requests, so all nodes and versions must compute the same value."""
     spec = TaskSpec("shell", args=("1", "2"), env=(("A", ""),))
     assert request_digest(spec).hex() == "61d2675025f706a4d5e5fd38bd60c110"
 
@@ -142,6 +164,11 @@ def test_request_digest_is_stable() -> None:
 async def test_validation_bug_is_not_logged_while_same_id_is_in_flight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The leader ignores the result of its dry run while the same request id is in flight, but must still perform it.
+
+    Otherwise a request that triggers a bug would enter the log and raise on every node.
+    """
+
     def validate_kind(state: State, kind: str) -> None:
         if kind == "bug":
             raise ZeroDivisionError
@@ -157,6 +184,7 @@ async def test_validation_bug_is_not_logged_while_same_id_is_in_flight(
             proposed.set()
             await asyncio.Event().wait()
 
+        # Keep request "a" in flight.
         monkeypatch.setattr(leader.serving.node, "propose", hang)
         first = asyncio.create_task(
             handler.submit(pb.SubmitRequest(submissions=[make_delayed_task("a")]), local_context())
@@ -175,12 +203,13 @@ async def test_validation_bug_is_not_logged_while_same_id_is_in_flight(
 async def test_invalid_request_racing_under_same_id_is_not_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """An invalid request "a" arrives after a valid request "a" has passed validation, but before it is proposed."""
     async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         handler = SubmissionHandler(leader.serving)
         propose = leader.serving.node.propose
         invalid = pb.SubmitRequest(
-            submissions=[pb.Submission(kind="noop", request_id="a", retries=2_000_000)]
+            submissions=[pb.Submission(kind="noop", request_id="a", retries=MAX_RETRIES + 1)]
         )
         replies: list[pb.SubmitReply] = []
 
@@ -195,6 +224,7 @@ async def test_invalid_request_racing_under_same_id_is_not_logged(
         )
         assert outcomes([*replies, *response.replies]) == ["invalid_request", "t1"]
         assert logged_request_ids(leader) == [["a"]]
+        # Once the id is taken, the error is still the invalid field rather than a request id conflict.
         assert outcomes(await submit(leader, *invalid.submissions)) == ["invalid_request"]
         await executor.detach()
 
@@ -205,7 +235,7 @@ async def test_invalid_submission_does_not_fail_its_batch(tmp_path: Path, positi
         leader, executor = await attach_executor(cluster)
         tasks = [make_delayed_task("a"), make_delayed_task("b")]
         expected = ["t1", "t2"]
-        tasks.insert(position, make_delayed_task("x" * 200))
+        tasks.insert(position, make_delayed_task(OVERLONG_ID))
         expected.insert(position, "invalid_request")
         assert outcomes(await submit(leader, *tasks)) == expected
         assert [id_ for ids in logged_request_ids(leader) for id_ in ids] == ["a", "b"]
@@ -226,7 +256,7 @@ async def test_payload_of_an_invalid_submission_is_not_stored(
 
         monkeypatch.setattr(leader.serving.blobs, "store", record)
         valid = make_delayed_task("a", payload=bytes(INLINE_PAYLOAD_BYTES + 1))
-        invalid = make_delayed_task("x" * 200, payload=bytes(INLINE_PAYLOAD_BYTES + 2))
+        invalid = make_delayed_task(OVERLONG_ID, payload=bytes(INLINE_PAYLOAD_BYTES + 2))
         assert outcomes(await submit(leader, invalid, valid)) == ["invalid_request", "t1"]
         assert stored == [valid.payload]
         await executor.detach()

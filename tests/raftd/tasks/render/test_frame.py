@@ -1,4 +1,8 @@
-"""Tests for splitting a frame into tiles, and for ``render-tile`` arguments."""
+"""Tests for splitting a frame into tiles, and for ``render-tile`` arguments.
+
+The arguments are a tile number and frame options. The default frame has 400x225 pixels in 8x8 tiles.
+``check`` validates the arguments, and raises ``InvalidArguments`` if it rejects them.
+"""
 
 import subprocess
 import sys
@@ -31,7 +35,7 @@ def frames(draw: st.DrawFn) -> FrameSpec:
 
 @given(frames())
 def test_tiles_cover_every_pixel_exactly_once(frame: FrameSpec) -> None:
-    covered = bytearray(frame.width * frame.height)
+    tiles_per_pixel = [0] * (frame.width * frame.height)
     for tile in range(frame.tile_count):
         rect = frame.tile_rect(tile)
         assert rect.width > 0
@@ -39,8 +43,8 @@ def test_tiles_cover_every_pixel_exactly_once(frame: FrameSpec) -> None:
         for y in range(rect.y, rect.y + rect.height):
             start = y * frame.width + rect.x
             for pixel in range(start, start + rect.width):
-                covered[pixel] += 1
-    assert covered == bytes([1]) * len(covered)
+                tiles_per_pixel[pixel] += 1
+    assert set(tiles_per_pixel) == {1}
 
 
 @given(frames())
@@ -68,7 +72,10 @@ def test_options_are_accepted_in_any_position_and_form() -> None:
     assert parse_args(["5", *argv, "--scene", f"blob:{DIGEST}"]) == expected
     assert parse_args([f"--scene=blob:{DIGEST}", *argv, "5"]) == expected
     assert parse_frame_args([*argv, "--scene", f"blob:{DIGEST}"]) == expected.frame
-    assert expected.frame.scene_digest == DIGEST
+
+
+def test_scene_digest_omits_blob_prefix() -> None:
+    assert FrameSpec(scene=f"blob:{DIGEST}").scene_digest == DIGEST
 
 
 @pytest.mark.parametrize(
@@ -81,6 +88,7 @@ def test_options_are_accepted_in_any_position_and_form() -> None:
         (["4x"], "invalid tile '4x': expected an integer"),
         (["4.0"], "invalid tile '4.0': expected an integer"),
         ([""], "invalid tile '': expected an integer"),
+        # An Arabic-Indic digit, which int() would accept.
         (["\u0664"], "invalid tile '\u0664': expected an integer"),
         (["9" * 5000], "expected an integer"),
         (["1", "2"], "render-tile takes one tile number, got '1' '2'"),

@@ -1,6 +1,5 @@
 """Tile rendering is deterministic: it depends only on the request, not on the process or earlier tiles."""
 
-import hashlib
 import os
 import subprocess
 import sys
@@ -8,6 +7,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -24,10 +24,12 @@ from tests.raftd.tasks.render.scenes import write_formats_scene, write_scene
 
 # A small frame. Its width and height are multiples neither of the number of tiles nor of the renderer's block size.
 FRAME = FrameSpec(width=83, height=47, tiles_x=4, tiles_y=3, samples=2, seed=5)
+# The same frame as command-line options.
 OPTIONS = ["--width", "83", "--height", "47", "--tiles", "4x3", "--samples", "2", "--seed", "5"]
 
 
 def no_bundle(digest: str) -> Path:
+    """Stand in for the renderer's bundle loader, which the built-in scene must not call."""
     raise AssertionError(f"{digest} must not be unpacked")
 
 
@@ -39,6 +41,7 @@ def reference() -> list[bytes]:
 
 def test_tile_bytes_are_independent_of_render_order(reference: list[bytes]) -> None:
     renderer = TileRenderer()
+    # All twelve tiles, shuffled, and two of them twice.
     for number in (11, 0, 7, 7, 3, 10, 1, 2, 9, 8, 6, 5, 4, 0):
         assert renderer.render(TileRequest(FRAME, number), no_bundle) == reference[number], number
 
@@ -81,8 +84,8 @@ def test_shuffled_tiles_assemble_to_reference_image(reference: list[bytes], tmp_
     assert reference_main(["--out", str(out), *OPTIONS]) == 0
     renderer = TileRenderer()
 
-    # Sorting by hash is a reproducible shuffle.
-    numbers = sorted(range(FRAME.tile_count), key=lambda number: hashlib.sha256(bytes([number])).digest())
+    numbers = list(range(FRAME.tile_count))
+    Random(1).shuffle(numbers)
     tiles = [read_tile(renderer.render(TileRequest(FRAME, number), no_bundle)) for number in numbers]
 
     assert out.read_bytes() == b"".join(reference)
@@ -118,10 +121,8 @@ def test_noise_differs_between_tiles_and_seeds() -> None:
 
     def pixels(seed: int, number: int) -> bytes:
         # The first two tiles of the top row show only sky, so they differ only in the noise.
-        return read_tile(renderer.render(TileRequest(frame(seed), number), no_bundle)).pixels
-
-    def frame(seed: int) -> FrameSpec:
-        return FrameSpec(width=64, height=36, tiles_x=8, tiles_y=8, samples=1, seed=seed)
+        frame = FrameSpec(width=64, height=36, tiles_x=8, tiles_y=8, samples=1, seed=seed)
+        return read_tile(renderer.render(TileRequest(frame, number), no_bundle)).pixels
 
     assert pixels(seed=1, number=0) != pixels(seed=2, number=0)
     assert pixels(seed=1, number=0) != pixels(seed=1, number=1)
@@ -129,6 +130,7 @@ def test_noise_differs_between_tiles_and_seeds() -> None:
 
 def test_rendering_is_single_threaded() -> None:
     renderer = TileRenderer()
+    # Warm up, so that loading Mitsuba is not measured.
     renderer.render(TileRequest(FRAME, tile=0), no_bundle)
     frame = FrameSpec(width=160, height=90, tiles_x=1, tiles_y=1, samples=4)
 
@@ -169,6 +171,7 @@ class FakeContext:
 
 @pytest.fixture
 def make_context(tmp_path: Path) -> Callable[[str], FakeContext]:
+    """Return a factory for task contexts. Each has its own working directory, and all share one blob store."""
     store = tmp_path / "store"
     store.mkdir()
     blobs = FakeBlobs(store)
@@ -184,6 +187,7 @@ def make_context(tmp_path: Path) -> Callable[[str], FakeContext]:
 def test_custom_scene_renders_after_builtin_scene(
     make_context: Callable[[str], FakeContext], tmp_path: Path
 ) -> None:
+    """Validating a custom scene must find Mitsuba's plugins even if Mitsuba is already imported."""
     bundle._shipped_plugins.cache_clear()  # as in a slot that has rendered nothing but the built-in scene
     tile.run(make_context("built-in"), ["0", "--samples", "1"])
     context = make_context("custom")
@@ -194,21 +198,21 @@ def test_custom_scene_renders_after_builtin_scene(
 def test_custom_scene_tiles_match_reference(
     make_context: Callable[[str], FakeContext], tmp_path: Path
 ) -> None:
-    bundle = make_bundle(write_scene(tmp_path / "scene"))
-    first = make_context("attempt-0")
-    digest = first.blobs.put(bundle)
+    archive = make_bundle(write_scene(tmp_path / "scene"))
+    blobs = make_context("upload").blobs
+    digest = blobs.put(archive)
     frame_options = ["--width", "40", "--height", "22", "--tiles", "2x2", "--samples", "3"]
     options = [*frame_options, "--scene", f"blob:{digest}"]
 
-    tiles = {
-        number: tile.run(make_context(f"attempt-{number}"), [str(number), *options]) for number in (3, 1, 2)
-    }
-    tiles[0] = tile.run(first, ["0", *options])
-    # Only the first of these runs has requested the scene from the blob store, which all contexts share.
-    assert first.blobs.requests == [digest]
+    # Render each tile as a task of its own, out of order. The process fetches the scene only once.
+    tiles = {}
+    for number in (3, 1, 2, 0):
+        tiles[number] = tile.run(make_context(f"attempt-{number}"), [str(number), *options])
+    assert blobs.requests == [digest]
 
+    # Render the whole frame with the reference renderer.
     file = tmp_path / "bundle.zip"
-    file.write_bytes(bundle)
+    file.write_bytes(archive)
     out = tmp_path / "reference.tiles"
     command = ["--out", str(out), "--bundle", str(file), *frame_options]
     assert reference_main(command) == 0
@@ -232,6 +236,7 @@ tile._RENDERING_THREADS, tile._LOADING_THREADS = map(int, sys.argv[1:3])
 sys.exit(reference.main(sys.argv[3:]))
 """
     images = []
+    # The production thread counts (0 means single-threaded), more loading threads, and parallel rendering.
     for rendering, loading in ((0, 2), (0, 5), (4, 4)):
         out = tmp_path / f"{rendering}-{loading}.tiles"
         command = [sys.executable, "-c", program, str(rendering), str(loading), "--out", str(out)]
@@ -246,6 +251,7 @@ def test_invalid_scene_error_includes_mitsuba_message(
     make_context: Callable[[str], FakeContext], tmp_path: Path
 ) -> None:
     scene = write_scene(tmp_path / "scene")
+    # Replace the light's RGB value with a word. Only Mitsuba detects this error.
     scene.write_text(scene.read_text().replace('value="0.7, 0.8, 1.0"', 'value="bright"'))
     context = make_context("attempt")
     digest = context.blobs.put(make_bundle(scene))
@@ -280,4 +286,4 @@ def test_reference_renderer_fails_if_output_directory_is_missing(tmp_path: Path)
 
 def test_task_revalidates_its_arguments(make_context: Callable[[str], FakeContext]) -> None:
     with pytest.raises(InvalidArguments, match="tile 64 is outside the frame"):
-        tile.run(make_context("attempt"), ["64"])
+        tile.run(make_context("attempt"), ["64"])  # the default frame has tiles 0 to 63

@@ -1,0 +1,86 @@
+"""Documentation conventions: working links, complete indexes and short introductions."""
+
+import re
+from pathlib import Path
+
+from tests.project.source_files import ROOT, assert_none, read_lines, relative_name, text_files
+
+MAX_ARCHITECTURE_LINES = 180
+
+
+def link_exists(directory: Path, link: str) -> bool:
+    """Return whether a link's target file and ``#`` anchor exist."""
+    name, _, anchor = link.partition("#")
+    path = directory / name
+    if not anchor or not path.exists():
+        return path.exists()
+    text = path.read_text(encoding="utf-8")
+    headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
+    # Derive anchors as GitHub does.
+    anchors = [re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings]
+    return anchor in anchors or f'<a id="{anchor}">' in text
+
+
+def test_documentation_links_resolve() -> None:
+    link = re.compile(r"\]\((?!https?://|mailto:)([^)\s]+)")
+    violations = [
+        f"{relative_name(path)}: {target}"
+        for path in text_files()
+        if path.suffix == ".md"
+        for target in link.findall(path.read_text(encoding="utf-8"))
+        if not link_exists(path.parent, path.name + target if target.startswith("#") else target)
+    ]
+    assert_none(violations, "a dead link")
+
+
+def test_security_table_cites_existing_tests() -> None:
+    _header, *rows = [line for line in read_lines(ROOT / "docs" / "SECURITY.md") if line.startswith("| ")]
+    cited_tests = [re.findall(r"`(\S+\.py)`", row.split(" | ")[-1]) for row in rows]
+    assert all(cited_tests)
+    assert_none(
+        [name for row in cited_tests for name in row if not (ROOT / "tests" / name).exists()], "no such test"
+    )
+
+
+def test_referenced_documents_exist() -> None:
+    mention = re.compile(r"(?<![\w/])docs/[\w./-]+\.\w+(?:#[\w-]+)?")
+    violations = [
+        f"{relative_name(path)}: {target}"
+        for path in text_files()
+        for target in mention.findall(path.read_text(encoding="utf-8"))
+        if not link_exists(ROOT, target)
+    ]
+    assert_none(violations, "no such document")
+
+
+def test_architecture_overview_is_short() -> None:
+    assert len(read_lines(ROOT / "ARCHITECTURE.md")) <= MAX_ARCHITECTURE_LINES
+
+
+def test_decision_index_is_complete() -> None:
+    directory = ROOT / "docs" / "internals" / "decisions"
+    listed = set(re.findall(r"\]\((\w+\.md)\)", (directory / "README.md").read_text()))
+    assert listed == {path.name for path in directory.glob("*.md")} - {"README.md"}
+
+
+def test_contrib_index_is_complete() -> None:
+    listed = re.findall(r"\]\(([\w-]+)/README\.md\)", (ROOT / "contrib" / "README.md").read_text())
+    assert set(listed) == {path.name for path in (ROOT / "contrib").iterdir() if path.is_dir()}
+
+
+def test_changelog_entries_start_with_summary() -> None:
+    for entry in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8").split("\n## ")[1:]:
+        introduction, _, _ = entry.partition("\n### ")
+        version, _, summary = introduction.partition("\n")
+        assert 1 <= len(summary.strip().splitlines()) <= 10, f"{version}: move the details below a heading"
+
+
+def test_readme_starts_with_demo_and_test_commands() -> None:
+    beginning = "\n".join((ROOT / "README.md").read_text().splitlines()[:20])
+    assert "scripts/demo" in beginning
+    assert "scripts/test" in beginning
+
+
+def test_ci_runs_the_readme_test_command() -> None:
+    lines = (ROOT / ".ci" / "run").read_text().splitlines()
+    assert "count scripts/test" in lines  # `count` is a wrapper function in that script

@@ -1,0 +1,68 @@
+"""The executor's use of the operating system: process table, wait statuses, environment and clock."""
+
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+from raftd.base.config import NodeConfig
+from raftd.base.reason_messages import describe_reason
+from raftd.executor.config import ExecutorConfig
+from raftd.slot import syscalls
+from raftd.slot.resource_limits import status_reason
+from raftd.slot.syscalls import descendants_in_order
+
+
+def test_descendants_and_children() -> None:
+    table = {1: 0, 10: 1, 11: 10, 12: 11, 20: 1, 21: 20}  # pid -> parent pid
+    assert syscalls.descendants((10,), table) == {11, 12}
+    assert syscalls.children(1, table) == {10, 20}
+
+
+def test_parents_are_listed_before_their_children() -> None:
+    """Processes are killed in this order, so that none sees its child die. A child can have a lower id."""
+    parent_by_pid = {1: 5, 5: 7, 7: 9, 3: 4}
+    assert descendants_in_order(roots=[9], table=parent_by_pid) == [7, 5, 1]
+
+
+def test_process_tables_of_ps_and_proc_agree() -> None:
+    assert syscalls._table_from_ps()[os.getpid()] == os.getppid()
+    assert syscalls.process_table()[os.getpid()] == os.getppid()
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"),
+    [
+        pytest.param(0, "", id="success"),
+        pytest.param(3 << 8, "exit status 3", id="exit status in high byte"),
+        pytest.param(15, "killed by signal 15 (SIGTERM)", id="signal"),
+        pytest.param(11 | 128, "killed by signal 11 (SIGSEGV)", id="signal with core dump flag"),
+    ],
+)
+def test_status_reason(status: int, expected: str) -> None:
+    assert describe_reason(status_reason(status)) == expected
+
+
+def test_tasks_do_not_inherit_raftd_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTD_TOKEN", "secret")
+    monkeypatch.setenv("RAFTCTL_CLUSTER", "mine")
+    monkeypatch.setenv("COLOUR", "green")
+    env = ExecutorConfig(NodeConfig(tmp_path), store_id=2, name="n1").base_env()
+    assert env["COLOUR"] == "green"
+    assert not {"RAFTD_TOKEN", "RAFTCTL_CLUSTER"} & env.keys()
+
+
+def test_lease_clock_includes_suspend_unless_excluded(monkeypatch: pytest.MonkeyPatch) -> None:
+    awake_ms = 5_000
+    asleep_ms = 3_600_000
+    clocks = {time.CLOCK_MONOTONIC: awake_ms, time.CLOCK_BOOTTIME: awake_ms + asleep_ms}
+    monkeypatch.setattr(time, "clock_gettime_ns", lambda number: clocks[number] * 1_000_000)
+    # ``exclude_suspend`` changes this global. Patching it to itself restores it after the test.
+    monkeypatch.setattr(syscalls._Clock, "clock_id", syscalls._Clock.clock_id)
+    assert syscalls.includes_suspend()
+    assert syscalls.boottime_ms() == awake_ms + asleep_ms
+
+    syscalls.exclude_suspend()
+    assert not syscalls.includes_suspend()
+    assert syscalls.boottime_ms() == awake_ms

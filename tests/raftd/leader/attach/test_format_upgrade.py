@@ -1,0 +1,104 @@
+"""The leader upgrades the cluster format only once every node supports it.
+
+``MemberCluster(n)`` runs the members n1, n2, ... with store ids 1, 2, ...; w1 and w2 are not members. Leases and
+elections time out only when a test says so. A ``FakeExecutor`` has one slot by default. On ``attach``, it sends its
+Hello and heartbeat 1. It records the acknowledged heartbeats in ``renewals``, its assignments in ``started``, the
+acknowledged reports in ``recorded``, and why its stream closed in ``error``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from msgspec.structs import replace
+
+from raftd import __version__
+from raftd.base.formats import FORMAT
+from raftd.errors import (
+    VersionTooOld,
+)
+from tests.raftd.codec.formats import previous_format
+from tests.raftd.leader.attach.attaching import WAIT_S, attach_executor, start_tasks, try_hello
+from tests.raftd.node.cluster import MemberCluster
+from tests.raftd.node.executors import FakeExecutor
+from tests.raftd.node.proposals import make_submit
+from tests.support.waiting import eventually
+
+UNKNOWN_FORMAT = 0  # the result of ``newest_format`` while a node is disconnected
+
+
+@pytest.fixture
+def previous_format_supported() -> Iterator[None]:
+    """Pretend that this version also supports ``FORMAT - 1``."""
+    with previous_format():
+        yield
+
+
+@pytest.mark.usefixtures("previous_format_supported")
+async def test_format_is_upgraded_once_all_members_support_it() -> None:
+    async with MemberCluster(3) as cluster:
+        leader = await cluster.leader()
+        for member in cluster.members:
+            member.state.format = FORMAT - 1
+
+        # n3 still runs the old version.
+        upgraded = [FakeExecutor("n1", store_id=1), FakeExecutor("n2", store_id=2)]
+        old = FakeExecutor("n3", store_id=3)
+        old.hello = replace(old.hello, version="0.0.7", format=FORMAT - 1)
+        executors = [*upgraded, old]
+        for executor in executors:
+            executor.attach(leader)
+        await eventually(
+            lambda: all(executor.renewals for executor in executors), WAIT_S, "all executors to attach"
+        )
+        assert leader.sessions.newest_format() == FORMAT - 1
+        # Commit an entry to give the planner a chance to upgrade. The delay keeps the task off the executors.
+        await leader.node.propose([make_submit("a", delay_ms=60_000)], timeout=10)
+        assert leader.state.format == FORMAT - 1
+
+        # n3 restarts with the new version.
+        await old.detach()
+        assert leader.sessions.newest_format() == UNKNOWN_FORMAT, (
+            "a member that is down may still have the old version"
+        )
+        new = FakeExecutor("n3", store_id=3, incarnation=2)
+        new.attach(leader)
+        await eventually(
+            lambda: all(member.state.format == FORMAT for member in cluster.members),
+            WAIT_S,
+            "the format upgrade",
+        )
+
+        # After the upgrade, the old version is rejected.
+        await new.detach()
+        error = await try_hello(leader, replace(old.hello, incarnation=3))
+        assert isinstance(error, VersionTooOld)
+        assert error.message.startswith("n3 runs raftd 0.0.7")
+        assert error.message.endswith(f"the cluster uses format {FORMAT} of raftd {__version__}")
+        for executor in upgraded:
+            await executor.detach()
+
+
+@pytest.mark.usefixtures("previous_format_supported")
+async def test_format_upgrade_waits_for_disconnected_worker() -> None:
+    async with MemberCluster(1) as cluster:
+        leader = await cluster.leader()
+        # A worker with the old version is disconnected while it runs a task.
+        worker = await attach_executor(leader, "w1", store_id=101)
+        await start_tasks(leader, worker)
+        await worker.detach()
+        leader.state.format = FORMAT - 1
+        worker.hello = replace(worker.hello, role="worker", format=FORMAT - 1)
+
+        member = FakeExecutor("n1", store_id=1)
+        member.attach(leader)
+        await eventually(lambda: member.renewals, WAIT_S, "a renewal")
+        assert leader.sessions.newest_format() == UNKNOWN_FORMAT, "an upgrade would lock out a busy worker"
+
+        worker.renewals.clear()
+        worker.attach(leader)
+        await eventually(lambda: worker.renewals, WAIT_S, "a renewal")
+        assert leader.sessions.newest_format() == FORMAT - 1
+        for executor in (worker, member):
+            await executor.detach()
