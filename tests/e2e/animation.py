@@ -14,13 +14,24 @@ from rich.style import Style
 from rich.terminal_theme import TerminalTheme
 from rich.text import Text
 
-from tests.e2e.live_screen import watch_status
+from tests.e2e.live_screen import DOWN, ESC, TAB, LiveScreen, watch_status
 from tests.support import ROOT
 from tests.support.process_cluster import ProcessCluster, new_home
 from tests.support.waiting import wait_until
 
 COLUMNS, ROWS = 92, 27
 FRAME_S = 0.5
+
+_KEY_NAMES = {DOWN: "↓", ESC: "Esc", TAB: "Tab"}
+_TRAIN_SCRIPT = """\
+import threading
+
+weights = list(range(5_000_000))
+for epoch in range(1, 1000):
+    sum(weights)  # gives the CPU and MEM columns something to show
+    print(f"epoch {epoch:3}  loss {2 / epoch**0.5:.4f}  accuracy {epoch / (epoch + 9):.1%}", flush=True)
+    threading.Event().wait(0.5)
+"""
 
 THEME = TerminalTheme(
     (22, 27, 34),
@@ -58,6 +69,10 @@ def _render_line(line: Text, theme: TerminalTheme) -> Iterator[str]:
         style = segment.style or Style()
         colour = (style.color.get_truecolor(theme) if style.color else theme.foreground_color).hex
         paint = f' fill="{colour}"' if style.color else ""
+        if style.reverse:
+            x, width = column * _CELL_WIDTH, segment.cell_length * _CELL_WIDTH
+            yield f'<rect x="{x}" width="{width}" height="{_CELL_HEIGHT}"{paint}/>'
+            paint = f' fill="{theme.background_color.hex}"'
         if style.dim:
             paint += ' class="d"'
         elif style.bold:
@@ -115,34 +130,52 @@ def _pause(seconds: float) -> None:
     wait_until(lambda: time.monotonic() >= end, seconds + 60, "the end of the pause")
 
 
-def _play_demo(cluster: ProcessCluster, commands: list[str]) -> None:
-    """Run the demo commands, pausing for the viewer, and append each to `commands`."""
-    _pause(3)
-    for command, seconds in (("kill leader", 13), ("cluster start", 6)):
-        commands.append(f"raftctl {command}")
-        cluster.run(*command.split())
-        _pause(seconds)
+def _play_demo(screen: LiveScreen, captions: list[Text]) -> None:
+    """Press the demo's keys, pausing for the viewer, and append a caption for each to `captions`."""
+
+    def press(key: str, description: str, *, expect: str, pause_s: float = 1.5) -> None:
+        keycap = f" {_KEY_NAMES.get(key, key)} "
+        captions.append(Text.assemble((keycap, "bold reverse yellow"), (f" {description}", "bold yellow")))
+        screen.press(key, expect)
+        _pause(pause_s)
+
+    _pause(2)
+    press(DOWN, "select a task", expect=r">n\d +t1 ")
+    press("l", "follow its output", expect="epoch", pause_s=3)
+    press(ESC, "go back", expect="Jobs", pause_s=1)
+    press(TAB, "next panel", expect=">j1 ", pause_s=FRAME_S)
+    press(TAB, "next panel", expect=">n1 ", pause_s=FRAME_S)
+    press(DOWN, "select the leader", expect=">n2 +leader")
+    press("k", "kill the leader", expect="y/n")
+    press("y", "confirm: another node takes over, and tasks keep running", expect="killed", pause_s=10)
+    press("r", "restart the node", expect="y/n")
+    press("y", "confirm: it rejoins as a follower", expect="All 5 nodes are up", pause_s=4)
 
 
 def record() -> list[list[Text]]:
-    """Capture frames in real time. The last line of each shows the most recent command."""
+    """Capture frames in real time. The last line of each shows the most recent key."""
     frames = []
-    commands = ["raftctl status --watch"]
+    captions = [Text.assemble(("$ ", "green"), ("raftctl status --watch", "bold"))]
     with new_home() as home:
+        (home / "train.py").write_text(_TRAIN_SCRIPT, encoding="utf-8")
         cluster = ProcessCluster("default", home)
         cluster.run("cluster", "up", "-n", "5", "--slots", "2")
-        with watch_status(cluster, COLUMNS, ROWS) as screen, ThreadPoolExecutor() as threads:
+        cluster.run("raft", "transfer-leader", "n2")
+        with (
+            watch_status(cluster, COLUMNS, ROWS, COLORTERM="truecolor") as screen,
+            ThreadPoolExecutor() as threads,
+        ):
             # The limits leave some slots free, so that both tables have rows.
-            for job in (
-                "--name train --each lr=0.1,0.03,0.01,0.003 --each depth=3..12 --max-running 3 sleep {depth} {lr}",
-                "--name convert --array 1-90 --max-running 3 sleep 2.{}",
+            for arguments in (
+                "--name train python3 train.py",
+                "--name sweep --each lr=0.1,0.03,0.01,0.003 --each depth=3..12 --max-running 2 sleep {depth} {lr}",
+                "--name convert --array 1-120 --max-running 3 sleep 2.{}",
             ):
-                cluster.run("run", "-d", *job.split())
+                cluster.run("run", "-d", *arguments.split())
             _pause(31)  # fills the lanes
-            demo = threads.submit(_play_demo, cluster, commands)
+            demo = threads.submit(_play_demo, screen, captions)
             while not wait([demo], FRAME_S).done:
-                prompt = Text.assemble(("$ ", "green"), (commands[-1], "bold"))
-                frames.append([*map(Text.from_ansi, screen.frames()[-1]), prompt])
+                frames.append([*map(Text.from_ansi, screen.frames()[-1]), captions[-1]])
             demo.result()
     return frames
 
