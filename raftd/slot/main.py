@@ -242,7 +242,7 @@ class Slot:
                 return None
             if self._children.was_terminated:
                 self._children.was_terminated, process.was_terminated = False, True
-                syscalls.send_signal((process.pid,), signal.SIGTERM)
+                syscalls.signal_main_thread(process.pid, signal.SIGTERM)
                 syscalls.send_signal((process.pid,), signal.SIGCONT)  # in case it is suspended
             if process.usage is not None and (violation := process.usage.check_limits()):
                 report = AttemptReport(request.token, "failed", violation, started_at_ms=started_at_ms)

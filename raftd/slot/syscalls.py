@@ -49,6 +49,8 @@ _OOM_SCORE_MAX = 1_000
 _HIGH_FD_END = 1_000
 _HIGH_FD_COUNT = 100
 """The size of the range below ``_HIGH_FD_END`` that ``move_to_high_fd`` uses."""
+_BLOCKED_FIELD = 29
+"""The index of ``blocked``, the main thread's signal mask, in the result of ``parse_stat``."""
 _ARG_START_FIELD = 45
 """The index of ``arg_start``, the command line's address, in the result of ``parse_stat``. ``arg_end`` follows it."""
 
@@ -414,6 +416,28 @@ def send_signal(pids: Iterable[int], signum: signal.Signals) -> set[int]:
         except PermissionError:
             denied.add(pid)
     return denied
+
+
+def signal_main_thread(pid: int, signum: signal.Signals) -> None:
+    """Signal a process's main thread, or the whole process if that thread blocks the signal or cannot be addressed.
+
+    Any thread can consume a process-directed signal, for example while it starts another thread. Python runs handlers
+    only in the main thread, which is then not woken if it is waiting for a lock.
+    """
+    tgkill = getattr(_libc(), "tgkill", None)  # glibc 2.30 and later
+    if tgkill is None or not _main_thread_accepts(pid, signum) or tgkill(pid, pid, signum) != 0:
+        send_signal((pid,), signum)
+
+
+def _main_thread_accepts(pid: int, signum: signal.Signals) -> bool:
+    """Return whether a standard (not real-time) signal is known to be unblocked in a process's main thread."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            blocked_mask = int(parse_stat(file.read())[_BLOCKED_FIELD])
+    except OSError:  # it has exited, or there is no /proc
+        return False
+    signal_bit = 1 << (signum - 1)
+    return not blocked_mask & signal_bit
 
 
 def kill_descendants() -> None:
