@@ -10,7 +10,7 @@ The cluster is only queried while there are subscribers.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from typing import Any
 
@@ -21,7 +21,7 @@ from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Task, TaskState, now_ms
-from raftctl.client.nodes import RaftEvent
+from raftctl.client.nodes import NodeInfo, RaftEvent
 from raftctl.client.reads.cluster_view import POLL_DELAY_PER_NODE_S
 from raftctl.client.reads.history import AttemptHistory
 from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
@@ -34,6 +34,8 @@ from raftd.errors import RaftdError
 from raftd.spec.placeholders import format_values
 
 POLL_INTERVAL_S = 1.0
+MAX_LOG_INTERVAL_S = 1.5
+"""Log tails are updated with each cluster view, or after this long without one."""
 LEADER_TIMEOUT_S = 2.0
 BATCH_DELAY_S = 0.2
 """How long attempt updates are batched before they are sent."""
@@ -86,6 +88,8 @@ class Feed:
         self._raft_events: dict[tuple[str, int, int], RaftEvent] = {}
         self._elections: list[Election] = []
         self._logs: dict[str, LogTail] = {}
+        self._infos: Mapping[str, NodeInfo] = {}
+        self._infos_updated = asyncio.Event()
         self._state: Data | None = None
         self._errors: dict[str, str] = {}
 
@@ -203,25 +207,39 @@ class Feed:
 
     async def _poll_logs(self) -> None:
         while True:
+            infos = await self._wait_for_infos()
             nodes = self._state["nodes"] if self._state is not None else ()
             members = [node["name"] for node in nodes if node["role"] != "worker"]
-            logs = await read_logs(self._client, members, self._follower.process_states(), self._logs)
+            logs = await read_logs(self._client, members, self._follower.process_states(), self._logs, infos)
             self._set_error("logs")
             if logs != self._logs:
                 self._logs = logs
                 self._broadcast({"type": "logs", "logs": list(logs.values())})
-            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _wait_for_infos(self) -> Mapping[str, NodeInfo]:
+        """Return the nodes' responses to the next cluster view, or none if it is late."""
+        try:
+            async with asyncio.timeout(MAX_LOG_INTERVAL_S):
+                await self._infos_updated.wait()
+        except TimeoutError:
+            return {}
+        self._infos_updated.clear()
+        return self._infos
 
     async def _poll_state(self) -> None:
         identity = await self._client.whoami()
         while True:
-            view = await diagnostics.cluster_view(
-                self._client, timeout=LEADER_TIMEOUT_S, recent_count=MAX_JOBS, leader_timeout=0
-            )
             jobs = await self._follower.newest_jobs(MAX_JOBS)
             if len(jobs) == MAX_JOBS:  # keep newer short jobs from crowding out a long-running one
                 unfinished = await self._follower.newest_jobs(MAX_JOBS, unfinished=True)
                 jobs = tuple({job.job_id: job for job in jobs + unfinished}.values())
+            # Only the job estimates are used, but the leader fills every task list up to the same length.
+            estimate_count = sum(job.finished_at_ms is None for job in jobs)
+            view = await diagnostics.cluster_view(
+                self._client, timeout=LEADER_TIMEOUT_S, recent_count=estimate_count, leader_timeout=0
+            )
+            self._infos = view.infos
+            self._infos_updated.set()
             self._set_error("state")
             state = dump_state(view, jobs, identity)
             if state != self._state:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import now_ms
+from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import timeouts
 from raftd.errors import NodeNotFound, Unavailable
 
@@ -33,20 +34,42 @@ class LogTail:
     last_contact_at_ms: int | None = None
 
 
+def _extend_tail(tail: LogTail, info: NodeInfo) -> LogTail | None:
+    """Derive a node's current tail from an earlier one, or return None if the log must be read.
+
+    An entry from the node's current term cannot have been overwritten, and all later entries have the same term.
+    """
+    if not tail.terms or tail.terms[-1] != info.term:
+        return None
+    if info.last_index < tail.last_index or info.commit_index < tail.commit_index:
+        return None  # the node has restarted, or `info` is older than the tail
+    first_index = max(info.first_index, info.last_index - TAIL_LENGTH + 1)
+    old_entries = enumerate(tail.terms, start=tail.last_index - len(tail.terms) + 1)
+    old_terms = [term for index, term in old_entries if index >= first_index]
+    new_count = info.last_index - max(tail.last_index, first_index - 1)
+    new_terms = [info.term] * new_count
+    return LogTail(tail.node, (*old_terms, *new_terms), info.last_index, info.commit_index)
+
+
 async def read_logs(
     client: AsyncClient,
     nodes: Iterable[str],
     process_states: Collection[str],
     previous: Mapping[str, LogTail],
+    infos: Mapping[str, NodeInfo],
 ) -> dict[str, LogTail]:
     """Read all log tails concurrently. Sequential reads would make some nodes appear to lag.
 
     Args:
         process_states: nodes to skip because they are down or frozen.
         previous: the last result, used as a fallback for unreachable nodes.
+        infos: the nodes' current log positions, which usually make a request unnecessary.
     """
 
     async def read(node: str) -> LogTail:
+        tail = previous.get(node, LogTail(node))
+        if node in infos and (extended := _extend_tail(tail, infos[node])):
+            return extended
         with suppress(Unavailable, NodeNotFound):  # reported through `last_contact_at_ms`
             if node not in process_states:
                 log = await diagnostics.read_log(
@@ -54,7 +77,6 @@ async def read_logs(
                 )
                 terms = tuple(entry.term for entry in log.entries)
                 return LogTail(node, terms, log.last_index, log.commit_index)
-        tail = previous.get(node, LogTail(node))
         return tail if tail.last_contact_at_ms is not None else replace(tail, last_contact_at_ms=now_ms())
 
     return {log.node: log for log in await asyncio.gather(*map(read, nodes))}
