@@ -25,7 +25,7 @@ from scripts.lib.bench.workloads import WORKLOADS
 
 BEGIN = "<!-- written by scripts/bench peers workloads: -->"
 TITLES = report.TITLES | {
-    BEFORE: release.VERSION,
+    BEFORE: "Previous release",
     "joblib": "loky",
     "dask": "Dask cluster",
     "pool": "process pool",
@@ -35,7 +35,8 @@ TOLERANCE = 0.005
 """Maximum difference between two systems' scores or brightness values: about one step of an 8-bit image."""
 
 Results = dict[str, dict[str, Any]]
-"""For each workload, a ``machine`` description and ``systems``, which holds each system's `Meter.usage` per round."""
+"""For each workload: a ``machine`` description, the baseline ``release``, and ``systems``, which holds each
+system's `Meter.usage` per round."""
 
 
 def main(arguments: Sequence[str]) -> None:
@@ -53,7 +54,8 @@ def main(arguments: Sequence[str]) -> None:
         for group in dict.fromkeys(WORKLOADS[key].group for key in keys):
             group_keys = [key for key in keys if WORKLOADS[key].group == group]
             measured = _measure_group(runners, group_keys, options.rounds, options.scale)
-            results |= {key: {"machine": machine, "systems": systems} for key, systems in measured.items()}
+            for key, systems in measured.items():
+                results[key] = {"machine": machine, "release": release.VERSION, "systems": systems}
             if is_published and measured:
                 publish(results, ROOT / "docs")
 
@@ -159,7 +161,7 @@ def render(results: Results) -> str:
                 continue
             cells = {name: formatter(rounds) for name, rounds in results[key]["systems"].items()}
             ours = cells.pop(OURS)
-            before = cells.pop(BEFORE, "-")
+            before = f"{results[key]['release']}: {cells.pop(BEFORE)}" if BEFORE in cells else "-"
             others = "; ".join(f"{TITLES[name]} {cell}" for name, cell in cells.items())
             rows.append([WORKLOADS[key].title, ours, before, others or "-"])
         headers = ["Workload", f">{TITLES[OURS]}", f">{TITLES[BEFORE]}", "Other systems"]
