@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from raftctl.discovery.process import find_by_marker, send_signal, wait_for_exit
-from scripts.lib.bench import report
+from scripts.lib.bench import postgres, report
 from scripts.lib.bench.report import BEFORE, OURS
 from scripts.lib.bench.rounds import filter_supported
 from scripts.lib.bench.systems import SYSTEMS
@@ -65,6 +65,7 @@ PEERS = {
     "dask": Requirements(("distributed", "numpy")),
     "celery": _CELERY,
     "celery-everysec": _CELERY,
+    "dbos": Requirements(("dbos",), ("postgres", "initdb", "pg_isready"), "postgresql"),
     "pool": Requirements(),
     "joblib": Requirements(),
     "hyperqueue": Requirements(("hyperqueue",)),
@@ -104,8 +105,8 @@ def _parse_args(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="scripts/bench peers",
         description="Compare the project with other systems on this machine, and write docs/performance.md. "
-        "It takes about 15 minutes, and needs PyPI, Linux, etcd, redis-server and GNU parallel (or micromamba to "
-        "install them).",
+        "It takes about 25 minutes, and needs PyPI, Linux, etcd, redis-server, PostgreSQL and GNU parallel "
+        "(or micromamba to install them).",
     )
     add = parser.add_argument
     add("names", nargs="*", metavar="SYSTEM", help=f"any of {', '.join(PEERS)}; default: all")
@@ -138,6 +139,7 @@ def main(arguments: Sequence[str]) -> None:
     """Run the comparison. Exit with status 1 if a measurement fails."""
     options = _parse_args(arguments)
     with tempfile.TemporaryDirectory(prefix="bench-peers-") as scratch:
+        postgres.allow_traversal(Path(scratch))  # the server may be installed here
         installer = Installer((options.environments or Path(scratch)).absolute())
         runners = {BEFORE: prepare_revision(options.before, Path(scratch))} if options.before else {}
         for name in options.names or PEERS:
@@ -173,7 +175,8 @@ class Installer:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self.path = f"{os.environ['PATH']}:{directory / 'programs' / 'bin'}"
+        program_directories = [directory / "programs" / "bin", *postgres.find_debian_directories()]
+        self.path = os.pathsep.join([os.environ["PATH"], *map(str, program_directories)])
 
     def prepare(self, name: str) -> Path | None:
         """Install a system's requirements and return its interpreter, or log the failure and return None."""

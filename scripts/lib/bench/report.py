@@ -24,6 +24,7 @@ TITLES = {
     "dask": "Dask",
     "celery": "Celery, fsync always",
     "celery-everysec": "Celery, fsync every second",
+    "dbos": "DBOS on PostgreSQL",
     "pool": "ProcessPoolExecutor",
     "joblib": "joblib",
     "hyperqueue": "HyperQueue",

@@ -93,7 +93,19 @@ class Round:
         self.cpu_ms: dict[str, dict[str, float]] = {}
 
     async def measure(self, name: str) -> float:
-        """Measure one of `METRICS`: milliseconds, a utilization, or operations per second."""
+        """Measure one of `METRICS`: milliseconds, a utilization, or operations per second.
+
+        The result and its CPU time are those of the system's best configuration.
+        """
+        cpu_ms_by_result = {}
+        for _ in self._system.apply_tunings(name):
+            result = await self._measure_once(name)
+            cpu_ms_by_result[result] = dict(self.cpu_ms)
+        best = min(cpu_ms_by_result) if name.endswith("_ms") else max(cpu_ms_by_result)
+        self.cpu_ms = cpu_ms_by_result[best]
+        return best
+
+    async def _measure_once(self, name: str) -> float:
         system: Any = self._system
         match name:
             case "failover_ms" | "frozen_failover_ms":

@@ -14,14 +14,15 @@ import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor
+from contextlib import ExitStack
 from functools import cache, cached_property
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from scripts.lib.bench import processes
+from scripts.lib.bench import postgres, processes
 from scripts.lib.bench.etcd_client import EtcdClient
 from scripts.lib.bench.functions import square
 
@@ -56,6 +57,10 @@ class System(ABC):
     async def processes(self) -> dict[str, list[int]]:
         """Return the system's pids by role, such as ``leader``, excluding this process."""
         return {"system": processes.descendants(os.getpid())}
+
+    def apply_tunings(self, metric: str) -> Iterator[None]:
+        """Apply each configuration that is worth trying for a metric, and yield while it is measured."""
+        yield
 
 
 class MapSystem(System):
@@ -471,6 +476,80 @@ class CeleryEverySecond(Celery):
     fsync = "everysec"
 
 
+class Dbos(CallSystem):
+    """A DBOS queue on one PostgreSQL server that fsyncs every commit."""
+
+    QUEUE = "bench"
+    QUEUE_DISCOVERY_S = 1.0
+    """How long a worker may take to start polling a new queue."""
+    # Frequent polling cuts latency but takes CPU time from the calls, so the best interval depends on the machine.
+    LATENCY_POLLING_INTERVALS_S = (0.001, 0.003, 0.01, 0.02)
+    THROUGHPUT_POLLING_INTERVALS_S = (0.02, 0.1, 0.5)
+    RESULT_POLLS_PER_QUEUE_POLL = 5
+
+    async def start(self) -> None:
+        import sqlalchemy
+        from dbos import DBOSClient
+
+        with ExitStack() as stack:
+            url = stack.enter_context(postgres.run_server(Path.cwd() / "postgres"))
+            for _ in range(WORKERS):
+                self._start_worker(url, stack)
+            # Unlike the client's own engine, this one does not ping the server before each transaction.
+            self._engine = sqlalchemy.create_engine(url)
+            self._client = DBOSClient(system_database_engine=self._engine)
+            stack.callback(self._client.destroy)
+            self._cleanup = stack.pop_all()
+        await asyncio.sleep(self.QUEUE_DISCOVERY_S)
+
+    def _start_worker(self, url: str, stack: ExitStack) -> None:
+        command = (sys.executable, "-m", "scripts.lib.bench.dbos_app", url, self.QUEUE)
+        worker = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+        stack.callback(worker.terminate)
+        assert worker.stdout is not None
+        if not worker.stdout.readline():
+            raise RuntimeError(f"a DBOS worker exited with status {worker.wait()}")
+
+    async def stop(self) -> None:
+        self._cleanup.close()
+
+    def version(self) -> str:
+        postgres_version = _capture_stdout("postgres", "--version").split()[2]
+        return f"DBOS {version('dbos')}, PostgreSQL {postgres_version}"
+
+    def apply_tunings(self, metric: str) -> Iterator[None]:
+        is_latency = metric == "call_ms"
+        intervals_s = self.LATENCY_POLLING_INTERVALS_S if is_latency else self.THROUGHPUT_POLLING_INTERVALS_S
+        queue = self._client.retrieve_queue(self.QUEUE)
+        for interval_s in intervals_s:
+            # Workers approach a shorter interval by only 10% per poll.
+            settling_s = 10 * max(0.0, queue.polling_interval_sec - interval_s)
+            queue.set_polling_interval_sec(interval_s)
+            time.sleep(settling_s)
+            self._result_interval_s = interval_s / self.RESULT_POLLS_PER_QUEUE_POLL
+            yield
+
+    def map(self, numbers: range, size: int | None) -> list[int]:
+        if size is None:
+            return self._gather(self._enqueue_together("square", numbers))
+        batches = [numbers[start : start + size] for start in range(0, len(numbers), size)]
+        results = self._gather(self._enqueue_together("square_batch", batches))
+        return list(itertools.chain.from_iterable(results))
+
+    def submit(self, numbers: range) -> list[int]:
+        options = {"queue_name": self.QUEUE, "workflow_name": "square"}
+        return self._gather([self._client.enqueue(options, number) for number in numbers])
+
+    def _enqueue_together(self, workflow: str, values: Sequence[object]) -> list[Any]:
+        """Enqueue one workflow per value in a single transaction, and return their handles."""
+        options = {"queue_name": self.QUEUE, "workflow_name": workflow}
+        with self._engine.begin() as connection:
+            return [self._client.enqueue_in_transaction(connection, options, value) for value in values]
+
+    def _gather(self, handles: Sequence[Any]) -> list[Any]:
+        return [handle.get_result(polling_interval_sec=self._result_interval_s) for handle in handles]
+
+
 class Pool(ExecutorSystem):
     """The standard library's ``ProcessPoolExecutor``: no network and no persistence."""
 
@@ -593,6 +672,7 @@ SYSTEMS: dict[str, type[System]] = {
     "dask": Dask,
     "celery": Celery,
     "celery-everysec": CeleryEverySecond,
+    "dbos": Dbos,
     "pool": Pool,
     "joblib": Joblib,
     "hyperqueue": HyperQueue,
