@@ -180,6 +180,8 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
 
     def _connect(self) -> None:
         self._nodes = json.loads(run_raftctl("node", "list", "-o", "json"))
+        # The node list also marks the leader, but 0.5.0 uses another key for that.
+        self._leader = json.loads(run_raftctl("raft", "status", "-o", "json"))["leader"]
         self._client = self._sdk.AsyncClient()
         self.executor = self._sdk.RaftExecutor()
 
@@ -196,8 +198,8 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
 
     async def processes(self) -> dict[str, list[int]]:
         return {
-            "leader": [node["pid"] for node in self._nodes if node["is_leader"]],
-            "followers": [node["pid"] for node in self._nodes if not node["is_leader"]],
+            "leader": [node["pid"] for node in self._nodes if node["id"] == self._leader],
+            "followers": [node["pid"] for node in self._nodes if node["id"] != self._leader],
             "workers": [pid for node in self._nodes for pid in processes.descendants(node["pid"])],
         }
 
