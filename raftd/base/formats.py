@@ -19,11 +19,23 @@ backups and join files. It does not change when ``FORMAT`` is bumped.
 FORMAT = 8
 """The newest readable format. The cluster switches to it once all nodes support it."""
 
+_VERSION_PATTERN = r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})(?:(\.dev|a|b|rc)(\d{1,9}))?"
+_RELEASE_STAGES = (".dev", "a", "b", "rc", "")
+
+
+def version_key(version: str) -> tuple[int, ...]:
+    """Return a sort key under which 1.0.0.dev0 < 1.0.0rc1 < 1.0.0. A malformed version sorts first."""
+    match = re.match(_VERSION_PATTERN, version)
+    if match is None:
+        return ()
+    major, minor, patch, stage, serial = match.groups(default="")
+    return int(major), int(minor), int(patch), _RELEASE_STAGES.index(stage), int(serial or 0)
+
 
 def release_number(version: str) -> int:
     """Encode a version as an integer for log entries: 10203 for "1.2.3", "1.2.3rc1" and "1.2.3.dev0"."""
-    major, minor, patch = re.findall(r"\d+", version)[:3]
-    return 10_000 * int(major) + 100 * int(minor) + int(patch)
+    major, minor, patch = version_key(version)[:3]
+    return 10_000 * major + 100 * minor + patch
 
 
 def release_name(release: int) -> str:

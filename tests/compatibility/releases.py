@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftd.base.formats import release_number
+from raftd.base.formats import version_key
 
 FIXTURES = Path(__file__).parent / "fixtures"
 
@@ -33,7 +33,7 @@ class Release:
         (self.directory / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
-RELEASES = sorted(map(Release, FIXTURES.glob("*.*.*")), key=lambda release: release_number(str(release)))
+RELEASES = sorted(map(Release, FIXTURES.glob("*.*.*")), key=lambda release: version_key(str(release)))
 
 
 def release_fixture(*generators: Callable[[Release], None], level: pytest.MarkDecorator) -> object:

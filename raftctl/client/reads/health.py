@@ -4,7 +4,6 @@ This is the only place that judges health. ``status``, ``doctor``, ``cluster wai
 present these findings. The codes are a stable interface, listed in ``docs/reference/health.md``.
 """
 
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from enum import StrEnum, auto
@@ -21,6 +20,7 @@ from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.routing.probe import find_leader
 from raftctl.discovery.endpoints import NO_FILES, local_start_hint, remote_start_hint
 from raftctl.discovery.partitions import format_blocked_links
+from raftd.base.formats import version_key
 
 SLOW_FSYNC_MS = 10.0
 MAX_LOOP_LAG_MS = 100.0
@@ -223,15 +223,12 @@ def _check_eligibility(nodes: Sequence[NodeRow]) -> Iterator[Finding]:
 
 
 def _check_versions(view: ClusterView) -> Iterator[Finding]:
-    newest = max({info.version for info in view.infos.values()}, key=_parse_version, default="")
+    versions = sorted(info.version for info in view.infos.values())
+    newest = max(versions, key=version_key, default="")
     for name, info in sorted(view.infos.items()):
         if info.version != newest:
             message = sanitize(f"{name} has version {info.version}, but other nodes have {newest}")
             yield Finding(Code.VERSION_MISMATCH, WARNING, name, message, upgrade_hint(view))
-
-
-def _parse_version(version: str) -> tuple[list[int], str]:
-    return [int(part) for part in re.findall(r"\d+", version)], version
 
 
 def upgrade_hint(view: ClusterView) -> str:

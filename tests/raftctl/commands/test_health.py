@@ -109,6 +109,26 @@ def test_reference_lists_every_code() -> None:
     assert [code for code, _ in ROW.findall(REFERENCE)] == list(Code)
 
 
+@pytest.mark.parametrize(
+    ("older", "newer"),
+    [
+        ("1.0.0.dev3", "1.0.0rc1"),
+        ("1.0.0rc2", "1.0.0rc10"),
+        ("1.0.0rc1", "1.0.0"),
+        ("1.0.0", "1.0.1.dev0"),
+        ("1.9.0", "1.10.0"),
+        ("malformed", "1.0.0"),
+    ],
+)
+def test_version_mismatch_names_the_older_node(older: str, newer: str) -> None:
+    versions = {"n1": newer, "n2": older, "n3": newer}
+    infos = {name: replace(info, version=versions[name]) for name, info in HEALTHY.infos.items()}
+
+    findings = diagnose(replace(HEALTHY, infos=infos))
+
+    assert [(finding.code, finding.node) for finding in findings] == [(Code.VERSION_MISMATCH, "n2")]
+
+
 def test_healthy_cluster_has_no_findings() -> None:
     assert diagnose(HEALTHY) == []
 
