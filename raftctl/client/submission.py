@@ -19,6 +19,7 @@ from msgspec import NODEFAULT, field
 from msgspec.structs import astuple, force_setattr
 
 from raftctl.base.arguments import Coerced, Duration, coerce_argument
+from raftctl.base.identifiers import is_selector
 from raftctl.base.record import Record
 from raftctl.client import option_parsers as parsers
 from raftctl.client.models import Dependency, Selector
@@ -516,7 +517,8 @@ class Graph(Record):
 
     Attributes:
         tasks: single tasks by key, in the order of `Accepted.task_ids`. In their ``after`` and ``inputs``, keys take
-            precedence over the names and ids of earlier work. They refer to each other only by key, not by ``name``.
+            precedence over the names of earlier work. They refer to each other only by key, not by ``name``.
+            An id such as ``t1`` or ``j2`` is not a valid key.
         name, max_failures, request_id: as in `Submission`, for the whole job.
     """
 
@@ -530,6 +532,11 @@ class Graph(Record):
         if not self.tasks:
             raise InvalidRequest("a graph requires at least one task")
         for key, task in self.tasks.items():
+            if key.startswith(("t", "j")) and is_selector(key):
+                raise InvalidRequest(
+                    f"invalid graph key {key!r}: reserved for task and job ids",
+                    f"another key, such as 'step-{key}'",
+                )
             if get_array(task):
                 raise InvalidRequest(
                     f"graph task {key!r} cannot be a job array",

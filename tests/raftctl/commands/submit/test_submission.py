@@ -68,6 +68,21 @@ async def test_graph_file_equals_the_python_graph(tmp_path: Path, tasks: object)
     assert await load_file(write_file(tmp_path, text)) == expected
 
 
+@pytest.mark.parametrize("key", ["t1", "j20", "t1-t3"])
+def test_graph_key_must_not_shadow_an_id(key: str) -> None:
+    with pytest.raises(InvalidRequest, match=f"invalid graph key '{key}'"):
+        Graph({key: Submission("noop"), "next": Submission("noop", after=key)})
+
+
+@pytest.mark.parametrize("key", ["1", "t", "t1-weighted"])
+async def test_graph_key_may_resemble_an_id(key: str) -> None:
+    graph = Graph({key: Submission("noop"), "next": Submission("noop", after=key)})
+
+    _, dependent = await DependencyResolver(NO_CLIENT).link_graph(graph)
+
+    assert dependent.after == (Edge(0, Condition.OK),)
+
+
 async def test_graph_keys_resolve_to_positions() -> None:
     last = Submission("noop", after=["a,t9:any", "a:v2"], inputs=["a:model.bin", "a:v2:x", "a", "t17:a:b"])
     graph = Graph({"a": Submission("noop"), "a:v2": Submission("noop"), "last": last})
