@@ -278,7 +278,6 @@ class DemandClass(Record):
     """
 
     task_id: str
-    count: int
     reasons: tuple[str, ...]
 
 

@@ -252,7 +252,7 @@ class SessionManager:
             size += assignment_bytes(assignment)
             (initial if size <= MESSAGE_BYTES else overflow).append(assignment)
         leases = self._leases
-        welcome = Welcome(leases.lease_ms, leases.heartbeat_ms, tuple(initial), self._member.local.name)
+        welcome = Welcome(leases.lease_ms, leases.heartbeat_ms, tuple(initial))
         session.push(AttachDown(welcome=welcome))
         session.push_starts(overflow)
 

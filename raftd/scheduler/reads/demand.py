@@ -41,10 +41,9 @@ class WorkerOffer(Struct, frozen=True):
 
 
 class ClassBacklog(Struct, frozen=True):
-    """One task class's backlog: a sample task, the task count, and any reasons why the worker cannot run it."""
+    """One task class's backlog: a sample task, and any reasons why the worker cannot run it."""
 
     task_id: TaskId
-    count: int
     reasons: tuple[str, ...]
 
 
@@ -82,11 +81,10 @@ def estimate_demand(state: State, offer: WorkerOffer, now_ms: int) -> Demand:
         health=Health.UP,
         eligibility=Eligibility.READY,
         executing=(None,) * offer.slots,
-        changed_index=0,
         expires_at_ms=offer.time_limit_ms and now_ms + offer.time_limit_ms - startup_ms,
     )
     reasons = {cls: tuple(unfit_reasons(node, cls, now_ms)) for cls in counts}
-    classes = (ClassBacklog(sample_ids[cls], count, reasons[cls]) for cls, count in counts.items())
+    classes = (ClassBacklog(sample_ids[cls], reasons[cls]) for cls in counts)
     feasible = {cls: counts[cls] for cls in sorted(counts, key=_pack_order, reverse=True) if not reasons[cls]}
     headroom = {name: limit.headroom for name, limit in state.indexes.limits.items()}
     workers = 0

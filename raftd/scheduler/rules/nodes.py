@@ -89,7 +89,6 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
         # Eligibility is set by operators and survives restarts.
         eligibility=_initial_eligibility(state) if old is None else old.eligibility,
         executing=(None,) * command.slots,
-        changed_index=ctx.index,
         operator_labels=() if old is None else old.operator_labels,
         drain_deadline_ms=0 if old is None else old.drain_deadline_ms,
         finished_at_ms=(ctx.now_ms,) * command.slots,
@@ -124,7 +123,7 @@ def node_lost(ctx: ApplyContext, command: NodeLost) -> Reply:
         replace(node, health=Health.UNREACHABLE if kept else Health.LOST, down_at_ms=down_at_ms)
     )
     slots.retain_only(kept, ctx.now_ms)
-    updated = slots.to_record(ctx.index)
+    updated = slots.to_record()
     if node.temporary and not kept:
         updated = replace(updated, evict_at_ms=ctx.now_ms + LOST_WORKER_TTL_MS)
     ctx.change_node(NodeChange.UNREACHABLE if kept else NodeChange.LOST, updated)
@@ -141,7 +140,7 @@ def _handle_shutdown(ctx: ApplyContext, node: Node) -> Reply:
     """Handle a node's graceful shutdown. Keep its record only if it may rejoin."""
     slots = NodeSlots(replace(node, health=Health.LOST, stopped=True, down_at_ms=ctx.now_ms))
     slots.retain_only(set(), ctx.now_ms)
-    updated = slots.to_record(ctx.index)
+    updated = slots.to_record()
     ctx.change_node(NodeChange.STOPPED, updated)
     reason = Reason.of(ReasonCode.NODE_STOPPED, node=node.name)
     no_output = AttemptStats(stdout_bytes=0, stderr_bytes=0)

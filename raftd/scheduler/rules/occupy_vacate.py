@@ -432,7 +432,7 @@ def _add_usage(ctx: ApplyContext, job_id: int, usage: Usage) -> None:
     job_usage = job.usage or Usage()
     peak_bytes = max(job_usage.peak_memory_bytes, usage.peak_memory_bytes)
     total = Usage(peak_bytes, min(job_usage.cpu_ms + usage.cpu_ms, MAX_TIME_MS))
-    ctx.state.put_job(replace(job, usage=total, changed_index=ctx.index))
+    ctx.state.put_job(replace(job, usage=total))
 
 
 def flush_slots(ctx: ApplyContext) -> None:
@@ -446,7 +446,7 @@ def flush_slots(ctx: ApplyContext) -> None:
         if not slots.changed:
             continue
         promoted = slots.promote()
-        ctx.state.put_node(slots.to_record(ctx.index))
+        ctx.state.put_node(slots.to_record())
         for task_id in promoted:
             _promote(ctx, ctx.state.tasks[task_id])
 

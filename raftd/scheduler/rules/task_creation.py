@@ -128,7 +128,6 @@ def add_job(
         stopping=False,
         submitted_at_ms=ctx.now_ms,
         finished_at_ms=0,
-        changed_index=ctx.index,
         max_running=max_running,
         unmaterialized=0 if large_array is None else total - state.settings.array_window,
         owner=owner,

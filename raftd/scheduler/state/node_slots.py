@@ -114,7 +114,7 @@ class NodeSlots:
                 promoted.append(self.executing[slot] or 0)
         return promoted
 
-    def to_record(self, index: int) -> Node:
+    def to_record(self) -> Node:
         """Return the updated node record."""
         added_slots = self._resize() if self.waiting or self.node.added_slots else 0
         prefetched = tuple(map(tuple, self.prefetched)) if any(self.prefetched) else ()
@@ -122,7 +122,6 @@ class NodeSlots:
             self.node,
             executing=tuple(self.executing),
             prefetched=prefetched,
-            changed_index=index,
             waiting=self.waiting,
             added_slots=added_slots,
             finished_at_ms=tuple(self.finished_at_ms),

@@ -251,7 +251,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
         command = SetEligibility(request.node, eligibility, deadline_ms, current_principal().user)
         reply = await self._execute(command, context)
         running = reply.running if isinstance(reply, NodeUpdated) else 0
-        return pb.SetEligibilityResponse(index=self._member.state.applied_index, running=running)
+        return pb.SetEligibilityResponse(running=running)
 
     @rpc_handler
     @on_leader()
@@ -259,25 +259,22 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
         """Set and remove node labels; see admin.proto."""
         labels, removed = tuple(sorted(request.set.items())), tuple(sorted(request.remove))
         await self._execute(SetLabels(request.node, labels, removed, current_principal().user), context)
-        state = self._member.state
-        node = state.nodes.get(request.node)  # may have been deleted concurrently
-        return pb.SetLabelsResponse(
-            index=state.applied_index, labels={} if node is None else dict(node.all_labels)
-        )
+        node = self._member.state.nodes.get(request.node)  # may have been deleted concurrently
+        return pb.SetLabelsResponse(labels={} if node is None else dict(node.all_labels))
 
     @rpc_handler
     @on_leader()
     async def DeclareDead(self, request: pb.DeclareDeadRequest, context: Context) -> pb.DeclareDeadResponse:
         """Reassign an unreachable node's tasks immediately; see admin.proto."""
         await self._execute(DeclareDead(request.node, current_principal().user), context)
-        return pb.DeclareDeadResponse(index=self._member.state.applied_index)
+        return pb.DeclareDeadResponse()
 
     @rpc_handler
     @on_leader()
     async def DeleteNode(self, request: pb.DeleteNodeRequest, context: Context) -> pb.DeleteNodeResponse:
         """Delete the record of a worker that is permanently gone; see admin.proto."""
         await self._execute(DeleteNode(request.node, current_principal().user, request.force), context)
-        return pb.DeleteNodeResponse(index=self._member.state.applied_index)
+        return pb.DeleteNodeResponse()
 
     @rpc_handler
     @on_leader()
@@ -289,8 +286,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             )
         changes = tuple(sorted(request.changes.items()))
         await self._execute(SetSettings(changes, current_principal().user), context)
-        state = self._member.state
-        return pb.SetSettingsResponse(index=state.applied_index, settings=_encode_settings(state.settings))
+        return pb.SetSettingsResponse(settings=_encode_settings(self._member.state.settings))
 
     @rpc_handler
     async def GetSettings(self, request: pb.GetSettingsRequest, context: Context) -> pb.GetSettingsResponse:

@@ -22,7 +22,6 @@ JOB = Job(
     cancelled=0,
     max_failures=0,
     _first_task_id=1,
-    _changed_index=7,
 )
 
 

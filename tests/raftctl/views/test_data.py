@@ -54,7 +54,6 @@ JOB = m.Job(
     cancelled=0,
     max_failures=0,
     _first_task_id=8,
-    _changed_index=99,
 )
 JOINING = n.Member("n4", "00000000000000dd", "127.0.0.1:4004", voter=False, promote=True, replaces="n2")
 VOTER = n.Member("n1", "00000000000000aa", "127.0.0.1:4001", voter=True, leaving=True)

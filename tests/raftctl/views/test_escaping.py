@@ -60,7 +60,6 @@ JOB = m.Job(
     cancelled=0,
     max_failures=0,
     _first_task_id=1,
-    _changed_index=7,
 )
 READ = m.ReadInfo(stale=True, applied_index=7, served_by="n1", leader="n1", term=2)
 MEMBERS = n.Membership((n.Member("n1", "aa", "127.0.0.1:4001", voter=True),), removed_stores=("bb",))

@@ -48,7 +48,6 @@ HELLO = Hello(
     kinds=("noop",),
     address="w9:1",
     running=(TOKEN,),
-    pid=7,
     start_id=2**64 - 1,
     version="1.0",
     format=9,
@@ -108,7 +107,7 @@ def test_leader_messages_round_trip() -> None:
         ASSIGNMENT, array_index=0, job_id=3, stop=StopReason.DRAINED, priority=-5, env={"A": ""}
     )
     message = AttachDown(
-        Welcome(lease_ms=6_000, heartbeat_ms=2_000, desired=(full_assignment,), leader="n1"),
+        Welcome(lease_ms=6_000, heartbeat_ms=2_000, desired=(full_assignment,)),
         Renewal(sequence=1, attempts=(AttemptLease(TOKEN, lease_ms=9_000),)),
         (ASSIGNMENT,),
         (Stop(TOKEN, StopReason.CANCELLED),),

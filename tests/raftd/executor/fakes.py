@@ -151,7 +151,7 @@ class FakeLeader:
         if rejection is not None:
             stream.push(rejection)
         elif self.welcoming:
-            welcome = Welcome(self.lease_ms, self.heartbeat_ms, tuple(self.desired.values()), self.name)
+            welcome = Welcome(self.lease_ms, self.heartbeat_ms, tuple(self.desired.values()))
             stream.push(AttachDown(welcome=welcome))
 
     def push(self, message: AttachDown) -> None:

@@ -34,7 +34,6 @@ class FakeExecutor:
             ("noop", "sleep"),
             "127.0.0.1:1",
             (),
-            1,
         )
         self.desired: tuple[Assignment, ...] = ()
         self.started: dict[FencingToken, Assignment] = {}

@@ -95,7 +95,6 @@ class MonitorHarness:
                 health=Health.UP,
                 eligibility=Eligibility.READY,
                 executing=(),
-                changed_index=1,
             )
         )
         self.monitor.on_restored()

@@ -48,10 +48,11 @@ class ProgressSample:
     @staticmethod
     def from_response(source: str, job: models.Job) -> ProgressSample:
         """Convert a job returned by the SDK."""
+        assert job.read is not None
         return ProgressSample(
             source,
             job.job_id,
-            job._changed_index,
+            job.read.applied_index,
             job.total,
             job.pending,
             job.running,

@@ -74,7 +74,6 @@ class Node(Record):
     health: Health
     eligibility: Eligibility
     executing: tuple[int | None, ...]
-    changed_index: int
     operator_labels: tuple[tuple[str, str], ...] = ()
     drain_deadline_ms: int = 0
     prefetched: tuple[tuple[int, ...], ...] = ()

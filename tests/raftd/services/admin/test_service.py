@@ -261,7 +261,6 @@ async def test_drain_sets_and_clears_deadline(tmp_path: Path) -> None:
         drained = await stub.SetEligibility(
             pb.SetEligibilityRequest(node="n1", eligibility="draining", deadline_ms=60_000)
         )
-        assert drained.index == changes[-1].index
         assert drained.running == 1
         node = member.state.nodes["n1"]
         assert node.eligibility is Eligibility.DRAINING

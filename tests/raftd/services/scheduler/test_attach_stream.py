@@ -22,7 +22,7 @@ from tests.support.waiting import eventually
 
 HELLO = Hello(
     store_id=9, name="w9", incarnation=1, role="worker", slots=1, labels={}, kinds=("noop",),
-    address="w9:1", running=(), pid=1, start_id=1,
+    address="w9:1", running=(), start_id=1,
 )  # fmt: skip
 
 
