@@ -5,7 +5,8 @@ transferred in groups; a large blob is a group of one (``raftd.blobs.local``).
 
 An attempt stores a blob in three steps:
 
-1. Log the intent (``Task.stored``), which protects all replicas from garbage collection until the attempt finishes.
+1. Log the intent (``Task.pinned_blobs``), which protects all replicas from garbage collection until the attempt
+   finishes.
    This makes no timing assumptions: the node may be partitioned or paused indefinitely after any step.
 2. Write the blob to disk on a quorum.
 3. Log the locations. From then on, the leader re-replicates the blob when one of them leaves the cluster.

@@ -37,7 +37,7 @@ def due_commands(
         if schedule.invitation and schedule.invitation not in invitations:
             yield Cancel(task.id, reason=Reason.of(ReasonCode.INVITATION_EXPIRED, name=task.spec.owner))
         elif (is_due or _is_ahead(schedule, wall_ms)) and (command := _fire_command(task, schedule, wall_ms)):
-            budget -= _FIRE_COST + command.merged
+            budget -= _FIRE_COST + command.missed_count
             yield command
 
 
@@ -64,6 +64,6 @@ def _fire_command(task: Task, schedule: Schedule, wall_ms: int) -> Fire | None:
             # Bisect for the first second whose next occurrence is in the future.
             seconds_ms = range(latest_ms, wall_ms + 1, 1_000)
             latest_ms += 1_000 * bisect_right(seconds_ms, wall_ms, key=next_ms)
-        return Fire(task.id, last_ms, latest_ms, next_ms(latest_ms), merged=len(times_ms) - 1)
+        return Fire(task.id, last_ms, latest_ms, next_ms(latest_ms), missed_count=len(times_ms) - 1)
     except InvalidRequest as error:
         return Fire(task.id, last_ms, error=error.message)

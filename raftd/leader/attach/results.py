@@ -167,7 +167,7 @@ def _verify_blobs(report: AttemptFinished, state: State) -> AttemptFinished:
     if not report.output_files and not isinstance(report.result, BlobRef):
         return report
     # Only these blobs are guaranteed to exist until the Vacate is applied.
-    stored = set(state.tasks[report.task_id].stored)
+    stored = set(state.tasks[report.task_id].pinned_blobs)
 
     def verify(ref: BlobRef) -> BlobRef:
         record = state.blob(ref.digest) if ref.digest in stored else None

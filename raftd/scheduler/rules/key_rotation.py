@@ -41,6 +41,6 @@ def change_keys(ctx: ApplyContext, command: ChangeKeys) -> Reply:
     keys = ctx.state.keys = command.after
     fingerprints = ", ".join(fingerprint[:8] for fingerprint in keys.trusted)
     ctx.cluster_changed(
-        ClusterChange.KEY_REPLACED, f"{'in progress' if keys.new else 'finished'}; valid keys: {fingerprints}"
+        ClusterChange.KEY_ROTATION, f"{'in progress' if keys.new else 'finished'}; valid keys: {fingerprints}"
     )
     return Affected(1, None)

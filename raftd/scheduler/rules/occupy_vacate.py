@@ -550,7 +550,7 @@ def _apply_settlement(
         oom_limits=settlement.oom_limits or task.oom_limits,
         finished_at_ms=ctx.now_ms if terminal else 0,
         changed_index=ctx.index,
-        stored=(),
+        pinned_blobs=(),
     )
 
 

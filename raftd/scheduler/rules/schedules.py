@@ -160,9 +160,9 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
         _update(ctx, task, sched, TaskChange.SKIPPED, f"skipped {when}: already ran before the reset")
     else:
         msg = f"for {when}"
-        if command.merged:
-            msg += f"; missed runs coalesced: {command.merged}"
-        if command.merged >= MAX_COALESCED:
+        if command.missed_count:
+            msg += f"; missed runs coalesced: {command.missed_count}"
+        if command.missed_count >= MAX_COALESCED:
             msg += " or more"
         sched = replace(sched, run_wall_ms=command.wall_ms, last_run_manual=False)
         # Use a separate request id, or evicting the run would also evict the schedule's request record.
@@ -172,7 +172,7 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
 
 
 def _validate_fire(ctx: ApplyContext, schedule: Schedule, command: Fire) -> str:
-    if command.seen_wall_ms != schedule.last_wall_ms:
+    if command.expected_wall_ms != schedule.last_wall_ms:
         return "its last fire time has changed"
     if command.error:
         return ""

@@ -227,7 +227,7 @@ def _validate_graph(state: State, command: SubmitGraph) -> Rejection | None:
 
 
 def _count_dependencies(task: GraphTask) -> int:
-    return len(task.after) + len(task.after_others) + len(input_sources(task.spec.inputs))
+    return len(task.after) + len(task.external_after) + len(input_sources(task.spec.inputs))
 
 
 def _validate_graph_tasks(state: State, tasks: Sequence[GraphTask]) -> Rejection | None:
@@ -245,7 +245,7 @@ def _resolve_external(state: State, tasks: Sequence[GraphTask]) -> list[Resoluti
     resolutions: list[Resolution] = []
     file_cache: dict[tuple[bool, int], UpstreamFiles] = {}
     for position, task in enumerate(tasks):
-        resolution = resolve_task(state, task.after_others, task.spec, file_cache=file_cache)
+        resolution = resolve_task(state, task.external_after, task.spec, file_cache=file_cache)
         if isinstance(resolution, Rejection):
             return with_label(task.label(position), resolution)
         resolutions.append(resolution)

@@ -133,13 +133,13 @@ class GraphTask(Record):
 
     Attributes:
         after: dependencies within the graph.
-        after_others: dependencies on tasks and jobs outside it.
+        external_after: dependencies on tasks and jobs outside it.
         key: the submitter's label for the task. Only errors use it.
     """
 
     spec: TaskSpec
     after: tuple[GraphEdge, ...] = ()
-    after_others: tuple[Dependency, ...] = ()
+    external_after: tuple[Dependency, ...] = ()
     key: str = ""
 
     def label(self, position: int) -> str:
@@ -231,18 +231,18 @@ class Fire(Record, tag=28):
     """Trigger a scheduled run. Fire times are in Unix milliseconds.
 
     Attributes:
-        seen_wall_ms: compare-and-swap guard; the command is rejected unless this is still the last fire time.
+        expected_wall_ms: compare-and-swap guard; the command is rejected unless this is still the last fire time.
         wall_ms, next_wall_ms: the most recent fire time, which the run is for, and the following one.
-        merged: the number of earlier occurrences that were missed.
+        missed_count: the number of earlier occurrences that were missed.
         is_reset: instead of creating a run, rewind a last fire time that is far in the future to ``wall_ms``.
         error: instead of creating a run, fail the schedule because of this parse error.
     """
 
     task_id: int
-    seen_wall_ms: int
+    expected_wall_ms: int
     wall_ms: int = 0
     next_wall_ms: int = 0
-    merged: int = 0
+    missed_count: int = 0
     is_reset: bool = False
     error: str = ""
 
@@ -388,8 +388,8 @@ class RecordBlob(Record, tag=8):
     """Record that ``locations`` have durably stored a blob.
 
     Attributes:
-        task_id: pin the blob until this task's current attempt finishes (``Task.stored``); 0 for none. An attempt pins
-            a blob, with empty ``locations``, before uploading it.
+        task_id: pin the blob until this task's current attempt finishes (``Task.pinned_blobs``); 0 for none. An attempt
+            pins a blob, with empty ``locations``, before uploading it.
         is_replica: the leader added these replicas. They do not resurrect a blob that has been deleted since.
     """
 

@@ -291,7 +291,7 @@ class ClusterChange(StrEnum):
     INVITED = "invited"
     INVITATION_REVOKED = "invitation_revoked"
     SETTINGS = "settings"
-    KEY_REPLACED = "key_replaced"
+    KEY_ROTATION = "key_rotation"
     BACKUP = "backup"
 
 

@@ -62,7 +62,7 @@ def validate_graph(command: SubmitGraph) -> Rejection | None:
             or _validate_dependencies(
                 [Dependency(edge.position, False, edge.condition) for edge in task.after]
             )
-            or _validate_dependencies((*task.after_others, *input_sources(task.spec.inputs)))
+            or _validate_dependencies((*task.external_after, *input_sources(task.spec.inputs)))
             or _validate_graph_sources(task.spec, tasks)
         )
         if rejection is not None:

@@ -142,7 +142,7 @@ def test_graph_is_decoded_with_dependencies() -> None:
     command = decode_graph(message, created_ms=0)
     assert command == graph(
         "r",
-        GraphTask(TaskSpec("noop"), after=(), after_others=(Dependency(17),)),
+        GraphTask(TaskSpec("noop"), after=(), external_after=(Dependency(17),)),
         GraphTask(TaskSpec("noop"), (GraphEdge(position=0), GraphEdge(position=0, condition=Condition.ANY))),
         max_failures=2,
     )

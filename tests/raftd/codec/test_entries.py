@@ -161,7 +161,7 @@ COMMANDS: list[Command] = [
         created_ms=1_800_000_000_000,
         name="diamond",
         tasks=(
-            GraphTask(SPEC, after=(), after_others=AFTER, key="train"),
+            GraphTask(SPEC, after=(), external_after=AFTER, key="train"),
             GraphTask(
                 TaskSpec("noop"),
                 (GraphEdge(position=0), GraphEdge(position=2**32 - 1, condition=Condition.ANY)),
@@ -219,10 +219,10 @@ COMMANDS: list[Command] = [
     ChangeKeys(Keys(), Keys(("old", "new"), "new", removed_count=1), "anna"),
     Fire(
         task_id=17,
-        seen_wall_ms=1_800_000_000_000,
+        expected_wall_ms=1_800_000_000_000,
         wall_ms=1_800_000_060_000,
         next_wall_ms=1_800_000_120_000,
-        merged=3,
+        missed_count=3,
         is_reset=False,
         error="why",
     ),

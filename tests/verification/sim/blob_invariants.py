@@ -21,7 +21,7 @@ def _pending_uploads(state: State) -> set[int]:
     keys: set[int] = set()
     for node in state.nodes.values():
         for task_id in chain(node.occupants, *node.prefetched):
-            keys.update(blob_key(digest) for digest in state.tasks[task_id].stored)
+            keys.update(blob_key(digest) for digest in state.tasks[task_id].pinned_blobs)
     return keys
 
 

@@ -399,7 +399,7 @@ class ReferenceScheduler:
         expected: list[tuple[TaskSpec, tuple[Dependency, ...]]] = []
         for task in command.tasks:
             edges = [Dependency(first + edge.position, False, edge.condition) for edge in task.after]
-            expected.append((task.spec, (*task.after_others, *edges)))
+            expected.append((task.spec, (*task.external_after, *edges)))
         return command.max_failures > 0, expected
 
     def _record_retry(self, command: Retry, reply: Accepted) -> None:
