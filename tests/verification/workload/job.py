@@ -113,6 +113,9 @@ class _Run:
         started_s = time.monotonic()
         async with AsyncClient(self._endpoints, timeout=SUBMIT_TIMEOUT_S) as client:
             job, graph = await self._submit(client)
+            # Sample the last task while it is blocked. Later requests may all time out during a failover.
+            explanation = await client.explain(graph.task_ids[-1])
+            self._explanations.append(ExplanationSample.from_response(explanation))
             readers = [
                 asyncio.create_task(self._read_counts(job.job_id)),
                 asyncio.create_task(self._read_counts(graph.job_id)),
@@ -205,18 +208,14 @@ class _Run:
         """Request explanations for random tasks and for those about to run."""
         async with AsyncClient(self._endpoints, timeout=RPC_TIMEOUT_S) as client:
             position = 0  # the latest task known to have finished
-            upcoming = -1
-            target = len(task_ids) - 1  # start with the last task, which has unmet dependencies in a graph
-            while True:
+            while not await self._wait_finished(EXPLAIN_INTERVAL_S):
+                upcoming = min(position + self._rng.randrange(3 * WIDTH), len(task_ids) - 1)
+                target = self._rng.choice((upcoming, upcoming, self._rng.randrange(len(task_ids))))
                 explanation = await self._try_call(partial(client.explain, task_ids[target]))
                 if explanation is not None:
                     self._explanations.append(ExplanationSample.from_response(explanation))
                     if explanation.task.state.terminal and target == upcoming:
                         position = target
-                if await self._wait_finished(EXPLAIN_INTERVAL_S):
-                    return
-                upcoming = min(position + self._rng.randrange(3 * WIDTH), len(task_ids) - 1)
-                target = self._rng.choice((upcoming, upcoming, self._rng.randrange(len(task_ids))))
 
     async def _try_call(self, call: Callable[[], Awaitable[T]]) -> T | None:
         """Return the response, or None if the cluster is unavailable."""
