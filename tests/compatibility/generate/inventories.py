@@ -32,6 +32,7 @@ STRUCTS = r"""
 ENUMS = r"""
     replies:\w+Change segment:\w+Kind cli.options:OutputFormat discovery.process:ProcessState
     monitoring.raft_events:RaftEventKind rpc.permissions:AccessRole :ExplanationCode :ReasonCode
+    reads.health:(Code|Severity) :ExitCode
 """
 CONSTANTS = r"""
     storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL) (?<!frames):_?MAGIC :MARK
