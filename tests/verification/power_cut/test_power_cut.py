@@ -1,0 +1,80 @@
+"""Real power failures. POWER_CUTS sets the total number of cuts, which the cluster sizes share."""
+
+import compileall
+import itertools
+import math
+import os
+import sysconfig
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.support import ROOT
+from tests.verification.power_cut.ledger import LedgerFile
+from tests.verification.power_cut.machine import GuestFailed, Machine
+
+pytestmark = [
+    pytest.mark.check("power"),
+    pytest.mark.requires("cc", "insmod", "ip", "linux.uml", "mkfs.ext4"),
+    pytest.mark.timeout(0),  # each boot has its own timeout
+]
+
+CUT_COUNT = int(os.environ.get("POWER_CUTS", "50"))
+MEMBER_COUNTS = (1, 3)
+SCENARIOS = ("load", "start", "backup", "restore", "membership", "load", "rotate_key", "load")
+"""Methods of `guest.Guest`, which run in this order, repeatedly."""
+PLANTED_BUG = "import os\nos.fsync = os.fdatasync = lambda fd: None\n"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _compile_sources() -> None:
+    """The guest cannot write bytecode files, so each of its processes would compile the sources again."""
+    for directory in (
+        ROOT / "raftd",
+        ROOT / "raftctl",
+        ROOT / "tests/support",
+        sysconfig.get_path("purelib"),
+    ):
+        compileall.compile_dir(directory, quiet=1)
+
+
+def run_scenario(machine: Machine, member_count: int, scenario: str) -> None:
+    start_s = time.monotonic()
+    output = machine.boot("guest", str(member_count), scenario)
+    print(f"{scenario}: {time.monotonic() - start_s:.0f} s", *output.splitlines(), sep="; ", flush=True)
+
+
+def create_cluster(directory: Path, member_count: int) -> Machine:
+    machine = Machine(directory)
+    machine.create(disk_count=member_count + 2)  # also for the worker and the home directory
+    run_scenario(machine, member_count, "create")
+    return machine
+
+
+def test_cut_loses_only_unsynced_writes(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    machine.create(disk_count=1)
+    assert machine.boot("control", "write").split() == ["disk-cache", "page-cache", "synced"]
+    assert machine.boot("control", "read").split() == ["synced"]
+
+
+def test_audit_detects_nodes_that_skip_fsync(tmp_path: Path) -> None:
+    member_count = 1
+    machine = create_cluster(tmp_path, member_count)
+    (tmp_path / "planted").mkdir()  # on the nodes' PYTHONPATH
+    (tmp_path / "planted/sitecustomize.py").write_text(PLANTED_BUG)
+    run_scenario(machine, member_count, "load")
+    with pytest.raises(GuestFailed, match=r"\d+ acknowledged tasks were lost"):
+        run_scenario(machine, member_count, "final_audit")
+
+
+@pytest.mark.parametrize("member_count", MEMBER_COUNTS)
+def test_acknowledged_work_survives_power_cuts(tmp_path: Path, member_count: int) -> None:
+    machine = create_cluster(tmp_path, member_count)
+    cut_count = math.ceil(CUT_COUNT / len(MEMBER_COUNTS))
+    for scenario in itertools.islice(itertools.cycle(SCENARIOS), cut_count):
+        run_scenario(machine, member_count, scenario)
+    run_scenario(machine, member_count, "final_audit")
+    ledger = LedgerFile(tmp_path).read()
+    assert ledger.audited_count == len(ledger.promises) > 0
