@@ -102,7 +102,6 @@ JOB = Job(
     stopping=False,
     submitted_at_ms=5,
     finished_at_ms=0,
-    changed_index=1,
 )
 TASK = Task(
     id=1,
@@ -155,7 +154,7 @@ BASE_RECORDS: dict[type, Any] = {
 # Overrides for `with_changed_field`, where an arbitrary value would contradict the record's other fields.
 ALTERNATIVE_VALUES: dict[tuple[type, str], Any] = {
     (Task, "state"): TaskState.SUCCEEDED,
-    (Task, "stored"): ("ef" * 32,),
+    (Task, "pinned_blobs"): ("ef" * 32,),
     (Task, "spec"): TaskSpec("noop", name="other"),
     (TaskSpec, "files"): (("scene.xml", "cd" * 32),),
     (model.Node, "executing"): (None, None, None),

@@ -99,7 +99,7 @@ FIELD_STEPS: dict[type[Struct], dict[str, str]] = {
         "spec schedule": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
         "not_before_ms after": f"{STORAGE_STEPS} {CLIENT_STEPS}",
         "uncharged_attempts upstream_failed attempts_before_retry input_waits oom_limits": f"{STORAGE_STEPS} packed",
-        "stored": STORAGE_STEPS,
+        "pinned_blobs": STORAGE_STEPS,
     },
     Attempt: {
         "number node slot token occupied_at_ms started_at_ms finished_at_ms outcome reason stopping extra_slots "
@@ -117,7 +117,6 @@ FIELD_STEPS: dict[type[Struct], dict[str, str]] = {
         "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
         "submitted_at_ms finished_at_ms usage": f"{STORAGE_STEPS} {CLIENT_STEPS}",
         "owner paused": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "changed_index": f"{STORAGE_STEPS} api sdk",
         "min_queue_deadline_ms evicted_count unmaterialized retained_files size_bytes": STORAGE_STEPS,
         "unmaterialized_cancelled retried priority": STORAGE_STEPS,
     },
@@ -126,7 +125,7 @@ FIELD_STEPS: dict[type[Struct], dict[str, str]] = {
     },
     model.PendingRetry: {"request_id job_id owner memory_mib worklist": STORAGE_STEPS},
     model.Node: {
-        "name store_id incarnation role labels kinds address health eligibility executing changed_index "
+        "name store_id incarnation role labels kinds address health eligibility executing "
         "operator_labels drain_deadline_ms prefetched out_of_memory_at_ms waiting added_slots finished_at_ms "
         "invitation revocation temporary expires_at_ms stopped evict_at_ms down_at_ms machine_id": STORAGE_STEPS,
     },

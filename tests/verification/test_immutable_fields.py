@@ -22,12 +22,12 @@ from tests.verification.sample_records import field_names, with_changed_field
 MUTABLE_FIELDS: dict[type[Struct], str] = {
     Task: "id job_id state not_before_ms attempts failures "
     "crashes uncharged_attempts result reason finished_at_ms changed_index "
-    "after output_files stored schedule upstream_failed attempts_before_retry input_waits oom_limits",
+    "after output_files pinned_blobs schedule upstream_failed attempts_before_retry input_waits oom_limits",
     Attempt: "number node slot incarnation token occupied_at_ms started_at_ms finished_at_ms outcome reason stopping "
     "extra_slots token_verifier gpus stats",
     Job: "id first_task_id total pending running succeeded failed cancelled evicted_count stopping finished_at_ms "
-    "changed_index unmaterialized retained_files usage unmaterialized_cancelled retried",
-    model.Node: "name store_id incarnation role health eligibility executing changed_index prefetched "
+    "unmaterialized retained_files usage unmaterialized_cancelled retried",
+    model.Node: "name store_id incarnation role health eligibility executing prefetched "
     "waiting added_slots finished_at_ms invitation revocation stopped evict_at_ms down_at_ms",
 }
 

@@ -59,7 +59,7 @@ def test_fire_times_during_a_run_are_coalesced() -> None:
     world = CronWorld(make_schedule("* * * * *"))
     run_id = world.start_run(NOON + MINUTE)
     world.tick(NOON + 2 * MINUTE, NOON + 3 * MINUTE, finish=False)
-    world.expect_rejection(Fire(SCHEDULE_ID, seen_wall_ms=NOON + MINUTE, wall_ms=NOON + 2 * MINUTE))
+    world.expect_rejection(Fire(SCHEDULE_ID, expected_wall_ms=NOON + MINUTE, wall_ms=NOON + 2 * MINUTE))
     assert f"t{run_id}" in explain(world.state, world.task(SCHEDULE_ID), world.now_ms).summary
 
     world.run(run_id)
@@ -86,10 +86,10 @@ def test_run_after_downtime_uses_latest_fire_time(missed: int, merged: int) -> N
     assert world.due(next_ms - 1) == [
         Fire(
             SCHEDULE_ID,
-            seen_wall_ms=NOON,
+            expected_wall_ms=NOON,
             wall_ms=latest_ms,
             next_wall_ms=next_ms,
-            merged=merged,
+            missed_count=merged,
         )
     ]
 
@@ -98,14 +98,14 @@ def test_run_after_downtime_uses_latest_fire_time(missed: int, merged: int) -> N
     "fire",
     [
         pytest.param(
-            Fire(SCHEDULE_ID, seen_wall_ms=NOON - 1, wall_ms=NOON + MINUTE), id="stale last fire time"
+            Fire(SCHEDULE_ID, expected_wall_ms=NOON - 1, wall_ms=NOON + MINUTE), id="stale last fire time"
         ),
-        pytest.param(Fire(SCHEDULE_ID, seen_wall_ms=NOON, wall_ms=NOON), id="same time"),
+        pytest.param(Fire(SCHEDULE_ID, expected_wall_ms=NOON, wall_ms=NOON), id="same time"),
         pytest.param(
-            Fire(SCHEDULE_ID, seen_wall_ms=NOON, wall_ms=NOON - 4 * HOUR), id="earlier time without reset"
+            Fire(SCHEDULE_ID, expected_wall_ms=NOON, wall_ms=NOON - 4 * HOUR), id="earlier time without reset"
         ),
         pytest.param(
-            Fire(SCHEDULE_ID, seen_wall_ms=NOON, wall_ms=NOON - MAX_CLOCK_SKEW_MS, is_reset=True),
+            Fire(SCHEDULE_ID, expected_wall_ms=NOON, wall_ms=NOON - MAX_CLOCK_SKEW_MS, is_reset=True),
             id="reset within tolerated skew",
         ),
     ],
@@ -118,7 +118,7 @@ def test_stale_or_non_advancing_fire_is_rejected(fire: Fire) -> None:
 def test_cancelled_schedule_cannot_fire() -> None:
     world = CronWorld(make_schedule("* * * * *"))
     world.cancel(SCHEDULE_ID)
-    world.expect_rejection(Fire(SCHEDULE_ID, seen_wall_ms=NOON, wall_ms=NOON + MINUTE))
+    world.expect_rejection(Fire(SCHEDULE_ID, expected_wall_ms=NOON, wall_ms=NOON + MINUTE))
 
 
 @pytest.mark.parametrize("seed", range(3 * EFFORT))

@@ -22,5 +22,4 @@ def make_node(name: str, store_id: int, address: str) -> Node:
         health=Health.UP,
         eligibility=Eligibility.READY,
         executing=(None,),
-        changed_index=5,
     )

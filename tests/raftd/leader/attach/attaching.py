@@ -29,7 +29,6 @@ HELLO = Hello(
     kinds=("noop",),
     address="127.0.0.1:1",
     running=(),
-    pid=1,
 )
 
 

@@ -139,7 +139,7 @@ async def test_queued_messages_are_coalesced_in_order() -> None:
 
     over_half = MESSAGE_BYTES * 6 // 10
     session = Session(HELLO)
-    welcome = AttachDown(welcome=Welcome(lease_ms=6000, heartbeat_ms=2000, desired=(), leader="n1"))
+    welcome = AttachDown(welcome=Welcome(lease_ms=6000, heartbeat_ms=2000, desired=()))
     stop = AttachDown(stop=(Stop(FencingToken(epoch=1, counter=1), StopReason.CANCELLED),))
     for message in (
         welcome,

@@ -255,7 +255,6 @@ async def test_drain_sets_and_clears_deadline(tmp_path: Path) -> None:
         member, stub = leader.member, leader.admin
         await submit(leader, make_task("a"))
         await eventually(lambda: executor.started, 10, "the task to run")
-        changes = record_node_changes(leader)
 
         start_ms = member.cluster_clock.now_ms()
         drained = await stub.SetEligibility(
