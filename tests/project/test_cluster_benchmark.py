@@ -20,6 +20,7 @@ def cluster() -> Iterator[ThreadedCluster]:
         yield cluster
 
 
+@pytest.mark.ci
 async def test_measurements_delete_their_tasks(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

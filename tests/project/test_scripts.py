@@ -11,6 +11,8 @@ import pytest
 from tests.project.source_files import ROOT, assert_none, lines_matching, relative_name
 from tests.support import repository_files
 
+pytestmark = pytest.mark.ci
+
 
 def scripts() -> list[Path]:
     paths = (path for path in repository_files("scripts/*", "scripts/lib/*") if path.suffix in ("", ".sh"))

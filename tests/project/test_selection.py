@@ -10,6 +10,8 @@ import pytest
 
 from tests.support import ROOT, repository_files
 
+pytestmark = pytest.mark.ci
+
 LEVELS = """
 def test_short():
     pass

@@ -43,6 +43,7 @@ def syncs(
         yield SyncRecorder(tmp_path / "work", patch)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("command", EXPECTED_SYNCS)
 def test_command_syncs_its_files(cli: CliRunner, syncs: SyncRecorder, command: str) -> None:
     assert cli(*command.split()).code == ExitCode.OK

@@ -75,6 +75,7 @@ def finish_with_files(
     return task_id
 
 
+@pytest.mark.ci
 def test_array_value_cannot_escape_output_directory(
     cli: CliRunner, cluster: ThreadedCluster, home: Path
 ) -> None:
@@ -129,6 +130,7 @@ def test_literal_path_prefix_is_trusted(
     assert Path("~/f").exists()
 
 
+@pytest.mark.ci
 def test_unsafe_or_malformed_archive_is_rejected(
     cli: CliRunner, cluster: ThreadedCluster, home: Path
 ) -> None:
@@ -197,6 +199,7 @@ def test_sdk_rejects_unsafe_names_and_wrong_sizes(cluster: ThreadedCluster, home
     assert not files_in(home)
 
 
+@pytest.mark.ci
 def test_run_fails_on_missing_or_unrequested_outputs(
     cli: CliRunner, cluster: ThreadedCluster, home: Path
 ) -> None:
@@ -298,6 +301,7 @@ def test_download_removes_only_abandoned_partial_files(
     assert files_in(Path()) == user_files | {"a", "d/b", "running"}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("pattern", "files"),
     [
@@ -323,6 +327,7 @@ def test_symlink_within_the_output_is_followed(
     assert Path("e/latest").is_symlink()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("target", ["..", "../src", "../../outside", "exit", "latest/../exit", "missing"])
 def test_symlink_that_leaves_the_output_is_rejected(
     cli: CliRunner, cluster: ThreadedCluster, home: Path, target: str

@@ -41,6 +41,8 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support import EFFORT
 from tests.support.logs_rpc import logs_request, read_updates
 
+pytestmark = pytest.mark.ci
+
 MISSING_BLOB = pb.BlobRef(digest="ab" * 32, size_bytes=5)
 VICTIM_TASK = 1
 HEARTBEAT_SEQUENCE = 77  # arbitrary; the leader echoes it in the lease renewal
@@ -379,7 +381,6 @@ def messages(descriptor: Any) -> st.SearchStrategy[Any]:
     )
 
 
-@pytest.mark.ci
 @settings(max_examples=20 * EFFORT, deadline=None, suppress_health_check=list(HealthCheck))
 @given(
     hello=messages(pb.Hello.DESCRIPTOR),

@@ -8,6 +8,8 @@ from docs.lab.lessons import LESSONS, RULES, SCENARIO_DIR, Lesson, parse
 from docs.lab.schema import Frame, View
 from tests.raftd.raft.oracle import PROPERTIES
 
+pytestmark = pytest.mark.ci
+
 
 def final_frame(fragment: str) -> Frame:
     lab = Lab()

@@ -157,11 +157,13 @@ def test_fish_gets_candidates_with_descriptions() -> None:
     assert err == ""
 
 
+@pytest.mark.ci
 def test_exit_code_tells_zsh_to_complete_files() -> None:
     code, _, _ = complete_with_retry("zsh", "raftctl render ")
     assert code == completion.FILES_EXIT_CODE
 
 
+@pytest.mark.ci
 def test_bash_script_completes_option_value(tmp_path: Path) -> None:
     (tmp_path / "raftctl").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m raftctl "$@"\n')
     (tmp_path / "raftctl").chmod(0o755)

@@ -47,6 +47,7 @@ def test_interrupted_command_exits_with_130(
         assert "Traceback" not in err
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("module", "code"),
     [

@@ -11,6 +11,7 @@ from raftctl.cli.dispatch import run
 from raftctl.discovery.target import Target
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["my staging.join", r"a\1\g.join", "anna's, raftctl status.join"])
 def test_hint_includes_quoted_join_file(
     name: str,

@@ -12,6 +12,8 @@ import pytest
 
 from raftd.errors import ExitCode
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = """
 import asyncio, signal, time
 from raftctl.cli import app, dispatch

@@ -30,6 +30,7 @@ def resolve_dependencies(cli: CliRunner, selector: str) -> dict[str, str]:
     return {dependency["id"]: dependency["condition"] for dependency in task["after"]}
 
 
+@pytest.mark.ci
 def test_wait_and_after_reject_ambiguous_name(cli: CliRunner, cluster: ThreadedCluster) -> None:
     submit_named(cli, JOB, TASK, TASK)
     cluster.finish_task("t4", inline=b"new")
@@ -101,6 +102,7 @@ async def test_cancel_sends_dependents_first_and_running_work_last(cluster: Thre
     assert cluster.rpc_count("ResolveName") == 1
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("options", "older"), [(TASK, "t1"), (JOB, "j1")])
 def test_retrying_older_submission_makes_name_ambiguous(cli: CliRunner, options: str, older: str) -> None:
     submit_named(cli, options, TASK)
@@ -161,6 +163,7 @@ def make_attempt_client(cluster: ThreadedCluster, task_id: str) -> Client:
     return Client(replace(cluster.endpoints, token=token))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("options", [TASK, JOB], ids=["task", "job"])
 def test_task_cannot_wait_for_itself(cli: CliRunner, cluster: ThreadedCluster, options: str) -> None:
     submit_named(cli, options)

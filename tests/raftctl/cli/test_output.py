@@ -30,6 +30,7 @@ def control_characters(text: str) -> list[str]:
     return [character for character in text if character != "\n" and is_control(character)]
 
 
+@pytest.mark.ci
 def test_task_fields_are_escaped_in_all_output(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "shell", "echo", HOSTILE)
     cli("submit", "noop", "--name", HOSTILE)
@@ -92,6 +93,7 @@ def open_closed_pipe() -> TextIO:
     return os.fdopen(writer, "w", encoding="utf-8")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("open_stream", "os_error"),
     [(open_full_disk, "No space left on device"), (open_closed_pipe, "Broken pipe")],
@@ -140,6 +142,7 @@ def test_wait_error_includes_submitted_id(cli: CliRunner, monkeypatch: pytest.Mo
     assert "try: raftctl wait t1" in result.err
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("argv", [("status",), ("task", "list"), ("status", "-o", "json"), ("--help",)])
 def test_stdout_write_failure_exits_with_error(
     cli: CliRunner, monkeypatch: pytest.MonkeyPatch, argv: tuple[str, ...]

@@ -8,6 +8,8 @@ import pytest
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cli_runner import CliRunner
 
+pytestmark = pytest.mark.ci
+
 
 class Resolution(NamedTuple):
     """What a selector resolves to in commands that accept tasks, tasks and jobs, or jobs."""
@@ -56,7 +58,6 @@ def get_event_task_ids(cli: CliRunner, line: str) -> str:
     return " ".join(sorted({json.loads(row)["task_id"] for row in lines} - {None}))
 
 
-@pytest.mark.ci
 def test_selectors_resolve_consistently_across_commands(cli: CliRunner) -> None:
     # Only pending tasks can change their priority.
     for selector, expected in RESOLUTIONS.items():

@@ -76,6 +76,7 @@ def test_all_task_and_job_parameters_are_selectors() -> None:
     assert {name for _, name in SELECTORS} == {"task", "job", "ids"}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("method", "name"), SELECTORS)
 def test_all_selectors_have_the_same_outcome(
     cluster: ThreadedCluster, client: Client, method: str, name: str
@@ -99,6 +100,7 @@ def test_all_selectors_have_the_same_outcome(
         assert outcome(selector) == expected
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("method", "name"), [case for case in SELECTORS if case != ("tasks", "ids")])
 def test_unknown_ids_raise(client: Client, method: str, name: str) -> None:
     """The exception is ``tasks(ids=...)``, a filter that omits unknown ids."""
@@ -252,6 +254,7 @@ def test_done_callback_can_wait_for_another_call(cluster: ThreadedCluster, clien
     assert results.get(timeout=TIMEOUT_S) == 2
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("task_runner")
 @pytest.mark.parametrize(
     ("get_handle", "use"),

@@ -70,6 +70,7 @@ def test_map_uses_overridden_submit(cluster: ThreadedCluster, task_runner: Funct
         assert executor.count == 3
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("chunksize", [1, 3, 10, 50])
 def test_chunksize_does_not_change_map_results(
     cluster: ThreadedCluster, task_runner: FunctionRunner, chunksize: int

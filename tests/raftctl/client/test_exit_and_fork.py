@@ -13,6 +13,8 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
 from tests.support import ROOT
 
+pytestmark = pytest.mark.ci
+
 
 def run_program(cluster: ThreadedCluster, source: str, *, warnings: str) -> subprocess.CompletedProcess[str]:
     """Run a program that takes the cluster's pickled endpoints as its argument."""
@@ -48,7 +50,6 @@ for x in (-1, -2):
 """
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("epilogue", ["", "executor.shutdown(wait=False)", "sys.exit(0)"])
 def test_interpreter_exit_waits_for_submitted_calls(
     cluster: ThreadedCluster, task_runner: FunctionRunner, epilogue: str

@@ -31,6 +31,8 @@ from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.ci
+
 TIMEOUT_S = 20
 
 TABLE = array("q", range(250_000))
@@ -83,7 +85,6 @@ def stored_bytes(cluster: ThreadedCluster) -> int:
     return sum(map(len, (*blobs, *payloads)))
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("make_function", [make_global_lookup, make_bound_method, make_partial, make_closure])
 def test_large_function_is_stored_once(
     cluster: ThreadedCluster, client: Client, make_function: Callable[[], Callable[[int], object]]

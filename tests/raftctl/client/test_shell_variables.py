@@ -208,6 +208,7 @@ def test_other_scripts_are_accepted(scripts: Path, line: str) -> None:
     assert is_accepted("sh", "-c", line, cwd=scripts)
 
 
+@pytest.mark.ci
 @settings(max_examples=100 * EFFORT)
 @given(st.lists(st.sampled_from([*"$f'\"`\\(){}[]#=;\n\0 ", "$f", "$(", "<<f", "sh -c ", "for ", "cd "])))
 def test_malformed_shell_code_does_not_crash_validation(tokens: list[str]) -> None:

@@ -154,6 +154,7 @@ def test_named_map_does_not_hang_on_concurrent_close(cluster: ThreadedCluster) -
             assert isinstance(future.exception(TIMEOUT_S), ClientClosed)
 
 
+@pytest.mark.ci
 async def test_call_during_close_keeps_callbacks_off_event_loop(cluster: ThreadedCluster) -> None:
     callback_threads = SimpleQueue[int]()
     for race in races(Completer.fail):

@@ -158,6 +158,7 @@ def test_up_resumes_and_unreachable_host_has_unknown_state(hosts: Path, raftctl:
     assert node_pids(raftctl) == [None, initial_pids[1]]
 
 
+@pytest.mark.ci
 def test_concurrent_grep_is_not_mistaken_for_node(hosts: Path, raftctl: Raftctl) -> None:
     raftctl(f"cluster up --hosts b:{free_port()} --raftd ./idle --timeout 100ms", ExitCode.WAIT_TIMED_OUT)
     raftctl("kill b")
@@ -182,6 +183,7 @@ def test_concurrent_grep_is_not_mistaken_for_node(hosts: Path, raftctl: Raftctl)
     (hosts / "ps").unlink()
 
 
+@pytest.mark.ci
 def test_up_reports_member_startup_error(hosts: Path, raftctl: Raftctl) -> None:
     result = raftctl(f"cluster up --hosts b:{free_port()},failing --raftd ./idle", ExitCode.ERROR)
     assert "failing exited during startup: the port is in use" in result.err
@@ -197,6 +199,7 @@ def test_worker_uses_all_cores_if_members_have_no_slots(
     assert {row["id"]: row["slots"] for row in raftctl("node list -o json").json()} == {"a": 0, "W_1": 3}
 
 
+@pytest.mark.ci
 def test_node_killed_on_ssh_logout_is_diagnosed(hosts: Path, raftctl: Raftctl) -> None:
     fake_setsid = """\
         #!/bin/sh
@@ -208,6 +211,7 @@ def test_node_killed_on_ssh_logout_is_diagnosed(hosts: Path, raftctl: Raftctl) -
     assert "its host may kill processes on ssh logout" in result.err
 
 
+@pytest.mark.ci
 def test_remote_files_are_synced_before_the_node_starts(hosts: Path, raftctl: Raftctl) -> None:
     fake_sync = """\
         #!/bin/sh

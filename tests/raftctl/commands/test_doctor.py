@@ -61,6 +61,7 @@ def test_healthy_cluster_passes(cli: CliRunner) -> None:
     assert {line.split()[0] for line in result.out.splitlines()} == {"ok"}
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(size=3)
 def test_node_faults_are_errors_with_hints(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.nodes["n2"].override_response("NodeInfo", disk_full=True)
@@ -132,6 +133,7 @@ def test_lost_majority_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     assert read_runbook()["two-disks-lost"].messages[0] in mask_numbers(message)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("_short_timeouts", "_no_machine_checks", "_majority_down")
 @pytest.mark.cluster(size=3)
 def test_entry_that_crashed_majority_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
@@ -272,6 +274,7 @@ def test_missing_cluster_is_an_error_only_if_selected(command: str, monkeypatch:
     assert run([command]) != ExitCode.OK
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("_short_timeouts")
 @pytest.mark.parametrize(
     "stopped_name", ["default", "archive"], ids=["default is stopped", "default is missing"]

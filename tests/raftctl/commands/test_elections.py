@@ -38,6 +38,7 @@ def election(cluster: ThreadedCluster) -> ThreadedCluster:
     return cluster
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(size=3)
 def test_raft_events_merge_all_nodes_and_report_gaps(cli: CliRunner, election: ThreadedCluster) -> None:
     result = cli("events", "--raft")
@@ -95,6 +96,7 @@ def test_raft_events_need_no_leader(cli: CliRunner, cluster: ThreadedCluster) ->
     assert cli("events", "--raft", "--task", "t1").code == ExitCode.USAGE
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("argv", [("events", "--follow"), ("events", "--raft", "--follow")])
 @pytest.mark.usefixtures("join_path")
 @pytest.mark.cluster(size=2)

@@ -25,6 +25,7 @@ def job(cli: CliRunner, cluster: ThreadedCluster) -> None:
         cluster.finish_task(task_id, files={f"{task_id}.txt": b""})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("command", "program"), [("submit noop", ""), ("run -d -q", "echo {}")])
 @pytest.mark.parametrize("count", [2, 3])
 def test_detached_job_above_retention_limit_triggers_warning(
@@ -37,6 +38,7 @@ def test_detached_job_above_retention_limit_triggers_warning(
     assert ("max_finished_tasks" in result.err) == (count > 2)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("job")
 @pytest.mark.parametrize(
     ("command", "code"),

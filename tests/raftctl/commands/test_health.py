@@ -133,6 +133,7 @@ def test_healthy_cluster_has_no_findings() -> None:
     assert diagnose(HEALTHY) == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("code", list(map(Code, CLUSTER_SEVERITIES)))
 def test_presenters_agree(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, code: Code

@@ -119,6 +119,7 @@ async def test_only_operators_see_lost_blob_digests(cluster: ThreadedCluster) ->
     assert DIGEST[:12] not in repr(findings)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("_no_repairs")
 @pytest.mark.cluster(size=3)
 def test_under_replicated_blob_is_an_error(

@@ -16,6 +16,7 @@ from tests.raftctl.harness.faults import Failure
 pytestmark = pytest.mark.cluster(size=3)
 
 
+@pytest.mark.ci
 def test_status_json_lists_members_and_removed_stores(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("node", "remove", "n3")
     report = cli("raft", "status", "-o", "json").json()
@@ -38,6 +39,7 @@ def test_status_json_lists_members_and_removed_stores(cli: CliRunner, cluster: T
     assert report["removed_stores"] == [cluster.nodes["n3"].store_id]
 
 
+@pytest.mark.ci
 def test_quiet_prints_only_names(cli: CliRunner) -> None:
     cli("submit", "noop")
     for command, expected in (
@@ -93,6 +95,7 @@ def test_transfer_leader_reports_outcome(cli: CliRunner, cluster: ThreadedCluste
     assert cli("raft", "transfer-leader", "n2").code == ExitCode.UNAVAILABLE
 
 
+@pytest.mark.ci
 def test_leaderless_partitioned_cluster_suggests_heal(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,6 +112,7 @@ def test_leaderless_partitioned_cluster_suggests_heal(
         assert "try: raftctl heal" in result.err
 
 
+@pytest.mark.ci
 def test_worker_or_unreachable_target_is_rejected(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.start_worker("w1")
     for argv in (("raft", "transfer-leader", "w1"), ("raft", "snapshot", "w1"), ("node", "promote", "w1")):

@@ -51,6 +51,7 @@ async def test_idle_feed_sends_keepalives(cluster: ThreadedCluster, monkeypatch:
             continue
 
 
+@pytest.mark.ci
 async def test_late_subscribers_see_each_event_exactly_once(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
         ids = submit(cluster, count=40)
@@ -104,6 +105,7 @@ async def test_subscribers_share_one_watch_on_follower(cluster: ThreadedCluster)
         await newcomer.read_until(lambda: 1 in newcomer.failed, "the watch restarts")
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(size=3)
 async def test_feed_survives_follower_failure(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
@@ -218,6 +220,7 @@ async def test_slow_subscriber_resync_keeps_other_string_tables_intact(
         assert fast.names == {1: "noop"}
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(size=2)
 async def test_elections_are_sent_once(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
@@ -235,6 +238,7 @@ async def test_elections_are_sent_once(cluster: ThreadedCluster) -> None:
         assert late.leaders == ["n1", "n2"]
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(size=3)
 async def test_last_known_log_of_stopped_node_is_retained(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):

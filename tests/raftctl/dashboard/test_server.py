@@ -21,6 +21,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "headers",
     [

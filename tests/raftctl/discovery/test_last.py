@@ -75,6 +75,7 @@ def open_terminals(count: int) -> Iterator[list[Terminal]]:
                 terminal.close()
 
 
+@pytest.mark.ci
 def test_last_submission_is_per_terminal_and_cluster() -> None:
     with open_terminals(2) as (first, second):
         first.evaluate("last.save_submission('default', 't1', 'a')")

@@ -39,6 +39,8 @@ from tests.support.host_faults import roll_back_directory
 from tests.support.waiting import eventually
 from tests.verification.sim.disk import SimulatedDisk
 
+pytestmark = pytest.mark.ci
+
 
 async def start_until_fatal(config: NodeConfig) -> BaseException:
     """Run a member until it reports a fatal error, and return that error."""
@@ -70,7 +72,6 @@ async def test_stale_data_directory_is_fatal_and_tombstoned(tmp_path: Path) -> N
         open_directory(config)
 
 
-@pytest.mark.ci
 async def test_directory_rolled_back_by_one_restart_is_tombstoned(tmp_path: Path) -> None:
     """The node was started once after the copy was made. A start from the copy would use the same incarnation again."""
     n1_config = bootstrap_config(tmp_path, size=1)

@@ -41,6 +41,8 @@ from tests.raftd.services.servers import CLUSTER, node_channel, rpc_failure
 from tests.support.certificates import worker_node
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.ci
+
 
 async def test_single_node_runs_task_and_keeps_it_across_restart(tmp_path: Path) -> None:
     config = bootstrap_config(tmp_path, size=1)
@@ -213,7 +215,6 @@ async def test_kind_load_failure_is_logged_and_reported_on_submit(
         assert "failed to load: ModuleNotFoundError" in reply.error.message
 
 
-@pytest.mark.ci
 async def test_unwritable_blob_directory_makes_slotless_member_unhealthy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

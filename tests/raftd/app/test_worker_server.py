@@ -134,6 +134,7 @@ async def read_output(stub: SchedulerStub, task_id: str) -> bytes:
     return await read_data(call)
 
 
+@pytest.mark.ci
 async def test_worker_runs_tasks_and_is_reachable_through_member(tmp_path: Path) -> None:
     member = bootstrap_config(tmp_path, size=1, allow=("shell",), slots=1)
     config = worker_config(tmp_path, member.listen, allow=("shell",))
@@ -217,6 +218,7 @@ async def test_idle_worker_exits_only_after_output_is_acked_and_replicated(
         assert await read_output(stub, echo_id) == b"hello\n"
 
 
+@pytest.mark.ci
 async def test_one_way_partition_detaches_worker_until_healed(tmp_path: Path) -> None:
     file = tmp_path / "partitions.json"
     member = bootstrap_config(tmp_path, size=1, partitions_file=file)
@@ -285,6 +287,7 @@ async def test_worker_fetches_and_stores_blobs_on_members(tmp_path: Path) -> Non
         assert b"".join(chunks) == b"result" * 200_000
 
 
+@pytest.mark.ci
 async def test_duplicate_worker_name_is_fatal_for_second_worker(tmp_path: Path) -> None:
     member = bootstrap_config(tmp_path, size=1)
     first = worker_config(tmp_path, member.listen)

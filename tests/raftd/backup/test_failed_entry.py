@@ -89,6 +89,7 @@ def test_error_reports_index_cause_and_hint(tmp_path: Path, kind: str) -> None:
     assert "--accept-loss" in error.hint
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("committed", [True, False])
 @pytest.mark.parametrize("kind", FAILING_ENTRIES)
 def test_accept_loss_recovers_up_to_failed_entry(tmp_path: Path, kind: str, committed: bool) -> None:

@@ -27,6 +27,7 @@ def break_disk_and_fail(directory: Path) -> str:
     return f"cd {directory}; until [ -f attempts ]; do rm -r attempts; touch attempts; done; false"
 
 
+@pytest.mark.ci
 async def test_failure_counts_as_crash_only_if_probe_fails(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         report = await harness.run(make_assignment(1, "shell", "false"))
@@ -75,6 +76,7 @@ def test_node_is_stuck_only_if_all_attempts_are_unkillable() -> None:
         assert world.core.is_stuck is is_stuck
 
 
+@pytest.mark.ci
 async def test_chunk_with_failed_call_is_requeued_if_probe_fails(tmp_path: Path) -> None:
     script = break_disk_and_fail(tmp_path)
     disable_time_limit = """

@@ -117,6 +117,7 @@ async def test_late_import_requeues_the_call(version_file: Path, tmp_path: Path)
         assert harness.executor.slots.restart_required
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("_without_polling")
 @pytest.mark.parametrize(
     "content", [OTHER_VERSION, "", "__version__ = '"], ids=["other version", "empty", "half written"]
@@ -134,6 +135,7 @@ async def test_spawn_that_loses_the_race_requeues_the_call(
         assert code_of(report.reason) == ReasonCode.RESTART_REQUIRED
 
 
+@pytest.mark.ci
 async def test_task_cannot_forge_a_mismatch(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
         report = await harness.run(exec_task(1, EXIT_WITH_MISMATCH_STATUS))

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -19,6 +20,8 @@ from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.spec.records import BlobRef
 from tests.raftd.executor.slot_world import LEASE_MS, SlotWorld
 from tests.support import EFFORT
+
+pytestmark = pytest.mark.ci
 
 BASE_SLOTS = 2
 SLOTS = BASE_SLOTS + 1  # the last one is an added slot, which has a process only while it is used

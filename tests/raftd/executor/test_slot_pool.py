@@ -24,6 +24,8 @@ from tests.raftd.executor.slot_processes import (
 )
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.ci
+
 
 async def test_noop_succeeds_without_result_or_files(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
@@ -134,7 +136,6 @@ async def test_working_directory_is_private_and_removed(tmp_path: Path) -> None:
         assert not list((tmp_path / "work").rglob("file"))
 
 
-@pytest.mark.ci
 @pytest.mark.requires(files=["/proc/self/smaps_rollup"])
 async def test_usage_reaches_the_leader(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:

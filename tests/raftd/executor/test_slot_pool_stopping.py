@@ -31,6 +31,8 @@ from tests.raftd.executor.slot_processes import (
 )
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.ci
+
 TREE = str(Path(__file__).parent / "tree.py")
 
 

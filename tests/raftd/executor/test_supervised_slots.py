@@ -28,6 +28,8 @@ from tests.raftd.executor.process_fixtures import ProcessTree
 from tests.raftd.executor.slot_processes import wait_until_started
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.ci
+
 TREE = str(Path(__file__).parent / "tree.py")  # runs five processes that are hard to kill
 WAIT_S = 30.0
 
@@ -81,7 +83,6 @@ async def test_running_attempts_crash_with_the_supervisor(tmp_path: Path) -> Non
         assert report.outcome is AttemptOutcome.SUCCEEDED
 
 
-@pytest.mark.ci
 async def test_unresponsive_supervisor_is_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         await harness.run(make_assignment(1))

@@ -25,6 +25,8 @@ from raftd.slot.syscalls import children, descendants, process_table, send_signa
 from tests.raftd.executor.process_fixtures import ProcessTree
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.ci
+
 TREE = str(Path(__file__).parent / "tree.py")
 DRIVER = "tests.raftd.executor.driver"
 WAIT_S = 30.0

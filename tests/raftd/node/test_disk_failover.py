@@ -66,6 +66,7 @@ def test_leadership_reaches_voter_with_free_space() -> None:
     assert cluster.leaders() not in ([1], [2])
 
 
+@pytest.mark.ci
 def test_transfers_resume_when_a_voter_regains_space() -> None:
     cluster = CoreCluster(3).elect(FIRST_LEADER)
     failovers = {node: DiskFailover(peer.raw) for node, peer in cluster.peers.items()}

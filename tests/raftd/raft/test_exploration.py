@@ -4,6 +4,8 @@ import pytest
 
 from tests.raftd.raft.exploration import Bound, Exploration
 
+pytestmark = pytest.mark.ci
+
 
 def explore(bound: Bound) -> Exploration:
     exploration = Exploration(bound)
@@ -22,7 +24,6 @@ def test_invariants_hold_in_all_single_term_states(bound: Bound) -> None:
     assert len(exploration.visited) > 1_000
 
 
-@pytest.mark.ci
 def test_invariants_hold_in_shallow_two_term_states() -> None:
     exploration = explore(Bound(states=15_000))
     assert exploration.unexplored_count

@@ -238,6 +238,7 @@ MESSAGES = st.one_of(
 )
 
 
+@pytest.mark.ci
 @settings(max_examples=300 * EFFORT)
 @given(
     messages=st.lists(MESSAGES, max_size=30),

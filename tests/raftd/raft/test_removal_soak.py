@@ -1,5 +1,7 @@
 """Soak tests with permanent member removal."""
 
+import pytest
+
 from tests.raftd.raft.removal_soak import run_removal_soak
 from tests.support import EFFORT
 
@@ -15,6 +17,7 @@ def test_removed_node_informs_peers_of_its_removal() -> None:
     assert run_removal_soak(seed=775)["change"]
 
 
+@pytest.mark.ci
 def test_invariants_hold_with_permanent_removals() -> None:
     exited = sum(run_removal_soak(seed)["exited"] for seed in range(RUNS))
     assert exited > RUNS / 2, "too few nodes were removed to test anything"

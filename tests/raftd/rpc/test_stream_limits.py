@@ -100,6 +100,7 @@ async def read_outcome(call: Any) -> str:
     return "read"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["events", "output", "file"])
 async def test_unread_bytes_are_charged_to_owner_until_released(
     cluster: ThreadedCluster, writes: WriteObserver, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -127,6 +128,7 @@ async def test_unread_bytes_are_charged_to_owner_until_released(
             pass
 
 
+@pytest.mark.ci
 async def test_default_limit_allows_200_slow_output_readers(
     cluster: ThreadedCluster, writes: WriteObserver
 ) -> None:

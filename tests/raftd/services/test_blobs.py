@@ -43,6 +43,8 @@ from tests.raftd.services.servers import (
 )
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.ci
+
 Code = grpc.StatusCode
 
 

@@ -26,6 +26,8 @@ from raftd.tasks.runtime_env import MainProgram, RuntimeEnv
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token
 from tests.raftd.slot.assignments import make_harness, python_task, run_call, with_runtime_env
 
+pytestmark = pytest.mark.ci
+
 
 async def test_function_inherits_submitter_env_and_cwd(tmp_path: Path) -> None:
     def inspect_process() -> tuple[dict[str, str], str]:
@@ -141,7 +143,6 @@ def interpreter_flags() -> tuple[int, bool, tuple[str, ...], str | None]:
     return hash("ant"), __debug__, tuple(sys.warnoptions), os.environ.get("PYTHONHASHSEED")
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("seed", "options"),
     [

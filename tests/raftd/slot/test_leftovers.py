@@ -85,6 +85,7 @@ async def test_leftovers_are_killed_before_retryable_attempt_is_reported(
         assert survivors == [set()]
 
 
+@pytest.mark.ci
 async def test_leftovers_are_killed_on_node_with_memory_limit(tmp_path: Path) -> None:
     async with make_harness(tmp_path, task_memory_bytes=1 << 30) as harness:
         pid = await run_call(harness, python_task(1, os.getpid))
@@ -142,6 +143,7 @@ async def test_leftover_child_output_does_not_affect_other_submitters(tmp_path: 
         assert {harness.output(task_id) for task_id in range(5, 12, 2)} == {b"hello\n"}
 
 
+@pytest.mark.ci
 async def test_leftover_thread_keeps_cwd_but_cannot_report_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,8 @@ from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import with_runtime_env
 from tests.raftd.slot.projects import write_files
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = """
 import sys
 sys.path.append(sys.argv[1])

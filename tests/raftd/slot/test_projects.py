@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from raftctl.client.pickling import dump_call
@@ -20,6 +21,8 @@ from raftd.tasks.builtin import PYTHON_VERSION
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.projects import with_project, write_files
 from tests.support.fake_uv import UV
+
+pytestmark = pytest.mark.ci
 
 
 def install_fake_uv(directory: Path) -> dict[str, str]:

@@ -14,6 +14,8 @@ from tests.raftd.executor.slot_processes import (
     slot_pid,
 )
 
+pytestmark = pytest.mark.ci
+
 KINDS = ("noop", "shell", "sleep", "python", "test-greedy", "test-greedy-isolated")
 MIB = 1024 * 1024
 LARGE_ALLOCATION = """
@@ -35,7 +37,6 @@ def make_harness(directory: Path, limit_mib: int) -> ExecutorHarness:
     return ExecutorHarness(directory, kinds=KINDS, task_env=plugin_env(), task_memory_bytes=limit_mib * MIB)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["test-greedy", "test-greedy-isolated"])
 async def test_python_kind_over_the_limit_fails(tmp_path: Path, kind: str) -> None:
     async with make_harness(tmp_path, limit_mib=100) as harness:
@@ -53,7 +54,6 @@ async def test_limit_applies_per_attempt(tmp_path: Path) -> None:
         assert has_first_interpreter(harness)
 
 
-@pytest.mark.ci
 async def test_limit_applies_to_the_whole_process_tree(tmp_path: Path) -> None:
     async with make_harness(tmp_path, limit_mib=100) as harness:
         pid = slot_pid(harness)

@@ -11,6 +11,7 @@ from types import ModuleType
 from typing import Any
 
 import cloudpickle
+import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
@@ -35,6 +36,8 @@ from raftd.tasks.runtime_env import (
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import plugin_env
 from tests.raftd.slot.assignments import with_runtime_env
+
+pytestmark = pytest.mark.ci
 
 ANY_INODE = 0  # as `cwd_inode`, skips the check that the directory is the one that the submitter saw
 WRONG_INODE = 1

@@ -18,6 +18,8 @@ from raftd.tasks.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import with_runtime_env
 
+pytestmark = pytest.mark.ci
+
 
 def script_task(
     task_id: int, script: str, files: dict[str, str], *outputs: str, **options: object

@@ -24,6 +24,8 @@ from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment,
 from tests.raftd.slot.assignments import python_task, run_call
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.ci
+
 PLUGIN = Path(__file__).parents[1] / "executor" / "plugin"
 
 
@@ -178,7 +180,6 @@ async def test_next_attempt_waits_for_a_delayed_stop_signal(tmp_path: Path) -> N
         await eventually(lambda: harness.executor.slots.current(0), WAIT_S, "the next attempt to be sent")
 
 
-@pytest.mark.ci
 async def test_late_stop_retires_only_the_signalled_interpreter(tmp_path: Path) -> None:
     async with make_harness(tmp_path) as harness:
         bystander = await run_call(harness, python_task(1, os.getpid), submitter_id="other")

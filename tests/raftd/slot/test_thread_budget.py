@@ -75,6 +75,7 @@ def process_name(pid: int) -> str:
     return Path(f"/proc/{pid}/comm").read_text().strip()
 
 
+@pytest.mark.ci
 async def test_slots_of_all_nodes_are_counted(tmp_path: Path) -> None:
     """Slots are counted by process name across the machine, so concurrent tests may add to these three."""
     async with (

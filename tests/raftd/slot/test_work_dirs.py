@@ -20,6 +20,7 @@ from tests.support.waiting import eventually
 NOBODY = 65_534  # user and group id
 
 
+@pytest.mark.ci
 async def test_workdir_is_removed_after_slot_crash(tmp_path: Path) -> None:
     def write_and_crash() -> None:
         import signal
@@ -49,6 +50,7 @@ def create_stale_workdirs(work: Path) -> None:
         (work / f"{pid}-1" / "1.1").mkdir(parents=True)
 
 
+@pytest.mark.ci
 async def test_stale_workdirs_are_removed_despite_pid_reuse(tmp_path: Path) -> None:
     create_stale_workdirs(tmp_path / "work")
     async with make_harness(tmp_path):

@@ -33,12 +33,14 @@ def test_symlink_cycle_is_followed_once(tmp_path: Path) -> None:
     assert files.list_special_files(tmp_path / "a").keys() >= {"up", "b/a", "b/c/b"}
 
 
+@pytest.mark.ci
 def test_factorial_path_explosion_raises(tmp_path: Path) -> None:
     link_mutually(tmp_path, "abcdefghij")
     with pytest.raises(OSError, match="symlinks"):
         walk(tmp_path)
 
 
+@pytest.mark.ci
 def test_acyclic_exponential_path_explosion_raises(tmp_path: Path) -> None:
     for level in range(16):
         (tmp_path / str(level)).mkdir()

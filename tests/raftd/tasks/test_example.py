@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.raftd.tasks.example import PACKAGE, ROOT, install
 
 GUIDE = ROOT / "docs/guide/task-kinds.md"
@@ -24,6 +26,7 @@ def run_python(target: Path, *arguments: str) -> "subprocess.CompletedProcess[st
     )
 
 
+@pytest.mark.ci
 def test_example_test_suite_passes(tmp_path: Path) -> None:
     target = install(tmp_path / "site")
     argv = ("-W", "error", "-m", "pytest", "-q", "-p", "no:cacheprovider", "--rootdir", str(target))

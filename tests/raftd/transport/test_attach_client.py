@@ -115,6 +115,7 @@ async def test_connect_to_closed_port_raises_peer_unreachable(tmp_path: Path) ->
             await GrpcAttachTransport(executor.peer_client).connect("n2", f"127.0.0.1:{free_port()}")
 
 
+@pytest.mark.ci
 async def test_failed_write_does_not_mask_rejection(tmp_path: Path) -> None:
     """The write races with the final status, so the test repeats."""
 

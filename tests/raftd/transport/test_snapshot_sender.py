@@ -168,6 +168,7 @@ class FaultInjector:
             await self.link.receiver.start()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fault_at", [0, 1, 6, LAST_CHUNK, FINISH])
 @pytest.mark.parametrize(
     ("inject", "expected_error"),

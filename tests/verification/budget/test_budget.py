@@ -13,6 +13,7 @@ import pytest
 from tests.verification.budget import growth, measurement
 
 
+@pytest.mark.ci
 @pytest.mark.budget
 @pytest.mark.timeout(600)  # a failure or another Python version also measures the baseline
 def test_workloads_stay_within_bytecode_budget() -> None:
@@ -60,6 +61,7 @@ def test_read_budget_fails_if_baseline_is_unavailable(
         measurement.read_budget()
 
 
+@pytest.mark.ci
 def test_large_blob_hash_count_is_unchanged() -> None:
     """An extra pass costs time, and a missing one means that an integrity check was dropped."""
     assert measurement.count_hashes() == {"input": 7, "result": 8}

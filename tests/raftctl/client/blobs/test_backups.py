@@ -21,6 +21,8 @@ from tests.raftctl.harness.faults import Failure
 from tests.support.crash_points import kill_before_each_change, run_in_new_process
 from tests.support.sample_archive import MANIFEST, VALID_ARCHIVE, build_archive
 
+pytestmark = pytest.mark.ci
+
 
 def is_valid_backup(path: Path) -> bool:
     """Return whether a file is a complete backup of the cluster."""
@@ -147,7 +149,6 @@ def write_to_full_disk(endpoints: Endpoints, path: Path) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))  # scripts/coverage writes a file on exit
 
 
-@pytest.mark.ci
 def test_write_error_includes_filename(cluster: ThreadedCluster, tmp_path: Path) -> None:
     # The file size limit is per process and must not affect the node.
     run_in_new_process(write_to_full_disk, cluster.endpoints, tmp_path / "file")
@@ -169,7 +170,6 @@ def write_with_crashes(path: Path) -> None:
     kill_before_each_change(write, is_complete)
 
 
-@pytest.mark.ci
 def test_backup_write_is_atomic_under_sigkill(tmp_path: Path) -> None:
     (tmp_path / "a.backup").write_bytes(b"earlier")
     run_in_new_process(write_with_crashes, tmp_path / "a.backup")

@@ -56,6 +56,7 @@ def count_warnings(caplog: pytest.LogCaptureFixture) -> int:
     return sum(record.name == forwarding.log.name for record in caplog.records)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["", "named"])
 def test_complete_lines_are_forwarded_while_call_runs(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch, name: str
@@ -186,6 +187,7 @@ def test_retry_is_announced_and_output_restarts(
     assert second_attempt == "start"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("forward_output", "output", "expected"),
     [

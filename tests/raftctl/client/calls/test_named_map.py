@@ -72,6 +72,7 @@ def test_maps_of_other_users_are_not_found(cluster: ThreadedCluster, client: Cli
             client.futures(name)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("array_window", [2, 100])
 def test_reattached_futures_reflect_retries(
     cluster: ThreadedCluster, client: Client, array_window: int

@@ -113,6 +113,7 @@ async def test_reads_resume_on_another_member_when_one_freezes(cluster: Threaded
     assert sink.data == b"one\ntwo\n"
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(size=3)
 async def test_dead_node_does_not_block_other_tasks(cluster: ThreadedCluster) -> None:
     cluster.submit(count=2)

@@ -78,6 +78,7 @@ async def test_logs_resume_after_reconnect_without_duplicates(cluster: ThreadedC
     assert cluster.rpc_count("Logs") == 2
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(3)
 async def test_logs_fail_over_from_partitioned_node(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch

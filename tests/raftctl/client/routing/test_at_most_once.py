@@ -90,6 +90,7 @@ def test_every_rpc_is_classified() -> None:
     assert methods == {*AT_MOST_ONCE, *IDEMPOTENT, *READS.split()}
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(2)
 async def test_mutation_is_not_retried_after_lost_response(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:

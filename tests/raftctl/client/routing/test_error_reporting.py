@@ -30,6 +30,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 NOOP = Submission("noop")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("full", "message", "is_disk_full_error"),
     [
@@ -73,6 +74,7 @@ async def test_unreachable_cluster_error_suggests_start(cluster: ThreadedCluster
         assert exc_info.value.hint == "raftctl cluster start"
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(3)
 async def test_no_quorum_hint_skips_nodes_without_data(cluster: ThreadedCluster) -> None:
     cluster.stop("n2", "n3")

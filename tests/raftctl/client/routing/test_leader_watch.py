@@ -84,6 +84,7 @@ async def test_request_to_slow_leader_is_not_resent(
         read_task.cancel()
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(2)
 async def test_idle_waits_send_no_rpcs(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeouts, "ELECTION_S", 60.0)  # the first response may be slow

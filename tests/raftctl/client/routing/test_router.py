@@ -31,6 +31,8 @@ from tests.raftctl.harness.faults import Failure
 from tests.support.ports import free_port
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.ci
+
 TIMEOUT_S = 20
 NOOP = Submission("noop")
 
@@ -141,7 +143,6 @@ async def test_node_is_reached_at_new_address(cluster: ThreadedCluster) -> None:
         assert (await diagnostics.node_info(client, "n1", timeout=20.0)).name == "n1"
 
 
-@pytest.mark.ci
 @pytest.mark.cluster(3)
 async def test_call_only_client_discovers_new_members(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
@@ -219,7 +220,6 @@ async def test_hung_node_uses_only_part_of_timeout(
         assert attempts == ["n1", "n1", "n2", "n2"]  # an unresponsive node is tried last
 
 
-@pytest.mark.ci
 @pytest.mark.usefixtures("_default_timeouts")
 @pytest.mark.parametrize(("was_contacted", "attempts"), [(False, 1), (True, 2)])
 @pytest.mark.cluster(3)

@@ -21,6 +21,8 @@ from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 
+pytestmark = pytest.mark.ci
+
 NOOP = Submission("noop")
 LARGE_BLOB = b"x" * 600_000  # several frames
 UNKNOWN_DIGEST = "0" * 64

@@ -53,6 +53,7 @@ def test_prepare_records_allowed_task_kinds(kinds: list[str], allow: tuple[str, 
     assert join_file.read(Path("m1.join")).allow == allow
 
 
+@pytest.mark.ci
 def test_prepare_validates_and_records_backup(capsys: pytest.CaptureFixture[str]) -> None:
     Path("old").mkdir()
     Path("old/monday.backup").write_bytes(VALID_ARCHIVE[:-1])
@@ -134,6 +135,7 @@ def test_join_file_overrides_address_and_token_variables(
     assert source in capsys.readouterr().err
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(3)
 def test_address_requires_cluster_name_or_join_file(
     cluster: ThreadedCluster,

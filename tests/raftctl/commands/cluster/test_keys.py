@@ -115,6 +115,7 @@ def get_remote_node(cluster: ThreadedCluster, name: str = "n1") -> RemoteNode:
 # --- complete rotation ---
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(3)
 def test_rotation_replaces_all_secrets_while_tasks_run(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     cluster.start_worker("w1")
@@ -260,6 +261,7 @@ def test_old_token_in_member_join_file_is_rejected(cluster: ThreadedCluster, raf
     assert "a wrong token" in raftctl("n1", "status").err
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("poses_as_member", "role"),
     [
@@ -330,6 +332,7 @@ def test_node_registered_with_old_key_cannot_join_as_worker(
 # --- workers ---
 
 
+@pytest.mark.ci
 def test_rotation_lists_invitations_with_duplicate_names(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     cluster.start_worker("w1")
     expire_invitations(cluster)
@@ -351,6 +354,7 @@ def test_worker_with_expired_invitation_receives_new_key(cluster: ThreadedCluste
     assert cluster.nodes["w1"].serving.local.tls.trusted == read_join_file("n1").signer.certificate
 
 
+@pytest.mark.ci
 def test_rotation_includes_draining_worker_but_not_removed_one(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
@@ -377,6 +381,7 @@ def test_worker_with_replaced_invitation_receives_new_key(cluster: ThreadedClust
     assert not advance_rotation().missing
 
 
+@pytest.mark.ci
 def test_worker_with_updated_join_file_receives_new_certificate(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:

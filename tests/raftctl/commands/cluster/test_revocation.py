@@ -148,6 +148,7 @@ def test_graceful_revocation_lets_running_task_finish(cluster: ThreadedCluster, 
     assert cli("task", "logs", "t1").out.strip() == "final output"
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(3)
 @pytest.mark.parametrize("command", ["cluster revoke for-w1 --now", "node remove w1 --force"])
 def test_immediate_revocation_requeues_task_only_after_lease_expiry(

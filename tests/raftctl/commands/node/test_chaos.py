@@ -76,6 +76,7 @@ def test_kill_leader_ignores_stale_leader(raftctl: Raftctl, cluster: ThreadedClu
     assert raftctl("kill", "leader").out == "killed n2\n"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("inject", "undo"), [("node freeze", "node thaw"), ("kill", "node start"), ("partition --add", "heal")]
 )
@@ -90,6 +91,7 @@ def test_undoing_fault_on_former_leader_requires_its_name(
     assert f"try: raftctl {undo} n1\n" in result.err
 
 
+@pytest.mark.ci
 def test_partition_and_heal(raftctl: Raftctl) -> None:
     assert raftctl("partition", "n1", "n2,n3") == CommandResult(
         code=0, out="partitioned: n1 | n2 n3\n", err=""

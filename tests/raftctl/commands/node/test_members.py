@@ -66,6 +66,7 @@ def test_add_and_promote_learner(cli: CliRunner, cluster: ThreadedCluster) -> No
     assert cli("node", "promote", "n2", "-o", "json").json()["promoted"] == []
 
 
+@pytest.mark.ci
 def test_replacing_only_member_is_idempotent(cli: CliRunner, cluster: ThreadedCluster) -> None:
     address = cluster.start_node("n2").address
     argv = ("node", "replace", "leader", "n2", "--advertise", address, "-o", "json")
@@ -86,6 +87,7 @@ def test_replacement_by_existing_member_is_rejected(cli: CliRunner) -> None:
     assert "raftctl node remove n1" in result.err
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(3)
 def test_unknown_removal_outcome_suggests_retry_by_name(cli: CliRunner, cluster: ThreadedCluster) -> None:
     """Repeating ``node remove leader`` could remove a second node."""
@@ -97,6 +99,7 @@ def test_unknown_removal_outcome_suggests_retry_by_name(cli: CliRunner, cluster:
     assert "voters: n2, n3" in cli("node", "remove", "n1").out
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(3)
 def test_remove_waits_until_majority_applies_change(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.nodes["n2"].override_response("NodeInfo", last_applied=1)
@@ -105,6 +108,7 @@ def test_remove_waits_until_majority_applies_change(cli: CliRunner, cluster: Thr
     assert "error: timed out" in result.err
 
 
+@pytest.mark.ci
 @pytest.mark.cluster(3)
 def test_remove_requires_force_if_quorum_would_be_lost(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.stop("n3")

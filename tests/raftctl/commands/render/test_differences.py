@@ -86,6 +86,7 @@ def test_render_prints_differences_and_mitsuba_command(
     assert mitsuba_args in error
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
@@ -128,6 +129,7 @@ def test_suggested_command_renders_scene(
     assert scene.with_suffix(".exr").stat().st_size
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("old", "new", "suggests_mitsuba"),
     [

@@ -17,6 +17,8 @@ from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.ci
+
 
 def make_tile(number: int) -> bytes:
     """Return tile `number` of a frame of 4x2 pixels that has two tiles of 2x2."""

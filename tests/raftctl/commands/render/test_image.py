@@ -145,6 +145,7 @@ def test_exr_starts_with_openexr_magic_number() -> None:
     assert encode_exr(make_image()).startswith(b"\x76\x2f\x31\x01")
 
 
+@pytest.mark.ci
 def test_exr_encoding_needs_no_helper_threads() -> None:
     # With one CPU, Mitsuba has no helper threads. Use a separate process, which can be stopped if it hangs.
     program = """

@@ -84,6 +84,7 @@ def test_each_expands_only_unquoted_star_patterns(cli: CliRunner) -> None:
     assert cli("run", "--dry-run", "--each", "f=*rf", "rm", "{f}").out == "rm ./-rf\n"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("unused_count", [0, 20], ids=["narrow table", "wide table"])
 def test_first_column_becomes_task_title(cli: CliRunner, cluster: ThreadedCluster, unused_count: int) -> None:
     unused = "".join(f",c{number}" for number in range(unused_count))

@@ -48,6 +48,7 @@ def read_tree(directory: str) -> dict[str, str]:
     return {name: path.read_text() for name, path in list_files(Path(directory)).items()}
 
 
+@pytest.mark.ci
 def test_output_files_are_written_to_a_directory(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop", "--array", "3-4")
     assert cli("task", "result", "j1", "--into", "out").code == ExitCode.ERROR  # nothing has finished
@@ -82,6 +83,7 @@ def test_task_without_output_files_is_reported(cli: CliRunner, cluster: Threaded
     assert "t1 has no output files" in cli("task", "result", "t1", "--into", "out").err
 
 
+@pytest.mark.ci
 def test_job_outputs_are_downloaded_despite_failed_task(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop", "--array", "1-3")
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)

@@ -38,6 +38,7 @@ def test_flags_and_json_request_same_resources(cli: CliRunner, tmp_path: Path) -
         assert task["grace_ms"] == 120_000
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "options",
     [
@@ -89,6 +90,7 @@ def test_sdk_requests_resources_for_tasks_and_graphs(client: Client) -> None:
         assert task.resources == Resources(memory_mib=1024, milli_gpus=2000, limits={"db": 1})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("options", [{"mem": 8}, {"limits": {"db": 0.5}}, {"cpus": True}])
 def test_sdk_rejects_invalid_resource_requests(client: Client, options: dict[str, Any]) -> None:
     with pytest.raises((InvalidRequest, TypeError)):
@@ -104,6 +106,7 @@ def test_cancel_is_idempotent_during_grace_period(
     assert cli("cancel", "t1").out == cli("cancel", "t1").out == "t1 is being stopped\n"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("array_window", [2, 10], ids=["large", "small"])
 def test_out_of_memory_hint_retries_with_larger_request(
     cli: CliRunner, cluster: ThreadedCluster, array_window: int

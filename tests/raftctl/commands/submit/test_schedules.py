@@ -24,6 +24,7 @@ def fire(cluster: ThreadedCluster, number: int = 1) -> None:
     cluster.propose(Fire(number, schedule.last_wall_ms, schedule.last_wall_ms + 1, schedule.next_wall_ms))
 
 
+@pytest.mark.ci
 def test_schedule_shows_fire_times_and_is_not_pending(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -48,6 +48,7 @@ def succeeded_ids(cluster: ThreadedCluster, failed_ids: list[str]) -> list[str]:
     return others
 
 
+@pytest.mark.ci
 def test_result_returns_all_available_results(
     cli: CliRunner, cluster: ThreadedCluster, failed_ids: list[str], succeeded_ids: list[str], tmp_path: Path
 ) -> None:
@@ -69,6 +70,7 @@ def test_result_returns_all_available_results(
     assert result.out == "".join(succeeded_ids[:-1])
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("succeeded_ids")
 @pytest.mark.parametrize("selection", ["j1", "t1-t6", "t6 j1", "--older-than 0s"])
 def test_purge_deletes_all_records(cli: CliRunner, cluster: ThreadedCluster, selection: str) -> None:
@@ -81,6 +83,7 @@ def test_purge_deletes_all_records(cli: CliRunner, cluster: ThreadedCluster, sel
     assert cli("task", "purge", "j1").code == ExitCode.NOT_FOUND
 
 
+@pytest.mark.ci
 def test_explain_groups_tasks_by_reason(cli: CliRunner, failed_ids: list[str]) -> None:
     cli("node", "cordon", "n1")
     pending_line, *other_lines = cli("task", "explain", "j1").out.splitlines()
@@ -98,6 +101,7 @@ def test_explain_reports_paused_job_once(cli: CliRunner, cluster: ThreadedCluste
     assert cli("task", "explain", "j1").out.startswith("3 tasks (1, 2, 3): each is waiting for j1")
 
 
+@pytest.mark.ci
 def test_read_commands_cover_whole_job(
     cli: CliRunner, failed_ids: list[str], succeeded_ids: list[str]
 ) -> None:
@@ -117,6 +121,7 @@ def test_read_commands_cover_whole_job(
     assert " echo 'a {}'\n" in cli("job", "info", "j1").out
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("cancel", ["cancel six", "job cancel j1"])
 def test_mutating_commands_cover_all_unfinished_tasks(
     cli: CliRunner, failed_ids: list[str], cancel: str
@@ -125,6 +130,7 @@ def test_mutating_commands_cover_all_unfinished_tasks(
         assert cli(*command.split()).out.startswith(f"j1: {len(TASK_IDS) - len(failed_ids)} tasks "), command
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("succeeded_ids")
 def test_retry_requeues_only_failed_tasks(
     cli: CliRunner, cluster: ThreadedCluster, failed_ids: list[str]
@@ -134,6 +140,7 @@ def test_retry_requeues_only_failed_tasks(
     assert pending_ids == failed_ids
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("succeeded_ids")
 @pytest.mark.parametrize("option", ["--after=j1", "--after=j1:each", "--in=j1:*.txt"])
 def test_failures_propagate_to_dependent_job(

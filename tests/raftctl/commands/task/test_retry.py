@@ -22,6 +22,8 @@ from tests.raftctl.harness.command_process import spawn_command
 from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import eventually, wait_until
 
+pytestmark = pytest.mark.ci
+
 DEADLINE_S = 30
 
 
@@ -108,7 +110,6 @@ async def test_lost_response_returns_the_original_totals(cluster: ThreadedCluste
     assert cluster.rpc_count("Retry") >= 2
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(("options", "selector"), [((), "t1"), (("--array", "1-1"), "j1")])
 def test_failed_run_suggests_working_retry_and_download(
     cli: CliRunner, cluster: ThreadedCluster, options: tuple[str, ...], selector: str

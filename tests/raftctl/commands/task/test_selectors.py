@@ -12,6 +12,8 @@ from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 
+pytestmark = pytest.mark.ci
+
 
 def test_commands_accept_last_and_ranges(cli: CliRunner, cluster: ThreadedCluster) -> None:
     def get_ids(*argv: str) -> list[str]:

@@ -23,6 +23,7 @@ def wait_until_read(cluster: ThreadedCluster, task_id: str, offset: int) -> None
     wait_until(lambda: (task_id, offset) in positions(), timeout_s=30, what=f"{task_id} is read")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("ids", ["j1", "t1 t2", "j1 t2"])
 def test_follow_interleaves_whole_tagged_lines(cli: CliRunner, cluster: ThreadedCluster, ids: str) -> None:
     cli("submit", "noop", "--array", "1-2")

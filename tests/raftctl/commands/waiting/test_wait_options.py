@@ -40,6 +40,7 @@ def test_submit_waits_and_prints_failure_as_json(cli: CliRunner, cluster: Thread
     assert result.json()["reason"] == "boom"
 
 
+@pytest.mark.ci
 def test_timed_out_wait_still_prints_id(cli: CliRunner, cluster: ThreadedCluster) -> None:
     result = cli("submit", "noop", "--wait", "--timeout", "2s")
     assert result.code == ExitCode.WAIT_TIMED_OUT

@@ -60,6 +60,7 @@ def all_methods() -> list[tuple[str, str]]:
     ]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tls", "metadata"),
     [

@@ -467,6 +467,7 @@ def observe_random_pipeline(seed: int, array_window: int) -> list[object]:
     return observations
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(12 * EFFORT))
 def test_retry_behaviour_is_independent_of_array_window(seed: int) -> None:
     lazy = observe_random_pipeline(seed, array_window=1 + seed % 3)

@@ -204,6 +204,7 @@ def test_random_pipelines_deliver_all_files(seed: int) -> None:
         fuzzer.step()
 
 
+@pytest.mark.ci
 def test_fuzzer_exercises_file_passing() -> None:
     fuzzer = PipelineFuzzer(1)
     for _ in range(200):

@@ -21,6 +21,8 @@ from tests.raftd.services.scheduler.requests import attach_executor, make_array,
 from tests.raftd.services.servers import rpc_failure
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.ci
+
 Code = grpc.StatusCode
 
 
@@ -210,7 +212,6 @@ async def test_watch_with_invalid_ids_is_rejected(tmp_path: Path, request_: pb.W
         assert trailing["raftd-error"] == "invalid_request"
 
 
-@pytest.mark.ci
 async def test_stalled_watchers_do_not_block_others(tmp_path: Path) -> None:
     async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)

@@ -46,6 +46,7 @@ def test_tile_bytes_are_independent_of_render_order(reference: list[bytes]) -> N
         assert renderer.render(TileRequest(FRAME, number), no_bundle) == reference[number], number
 
 
+@pytest.mark.ci
 def test_tile_bytes_are_independent_of_earlier_frames(reference: list[bytes]) -> None:
     renderer = TileRenderer()
     others = [
@@ -59,6 +60,7 @@ def test_tile_bytes_are_independent_of_earlier_frames(reference: list[bytes]) ->
         assert renderer.render(TileRequest(FRAME, number), no_bundle) == reference[number]
 
 
+@pytest.mark.ci
 def test_tile_bytes_are_identical_across_processes(reference: list[bytes], tmp_path: Path) -> None:
     program = """
 import pathlib
