@@ -3,6 +3,9 @@
 The archive holds a backup and a stopped local cluster: member n1, banned member n2 and worker w1. Task t1 printed
 "hello" before n1's snapshot, and t2 was queued after it. No node is started, so ports and certificate dates do not
 matter. The keys in the archive belong to this cluster only.
+
+The cluster stores three blobs of repeated "x", of 10, 1,048,000 and 2,000,000 bytes. Those below 1 MiB are in a pack.
+Extracting the archive changes the inodes, so raftd rejects each data directory as a copy until `adopt_copy` is called.
 """
 
 import tarfile
@@ -61,6 +64,7 @@ def test_member_recovers_snapshot_and_log(cluster: ClusterDirectory) -> None:
         closing(DataDirectory.open(adopt_copy(cluster.data("n1")))) as directory,
         closing(directory.log),
     ):
+        # n1 remembers its own starts and those of its peer.
         assert directory.starts.own_start_ids
         assert directory.starts.latest(peer).start_id
 

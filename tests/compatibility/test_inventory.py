@@ -1,6 +1,9 @@
 """Every externally visible name and value of a release is still declared, with the same meaning.
 
 If one of these tests fails, restore the old name or value. Do not change the fixture.
+
+An inventory maps each declaration to its facts: ``{"A": ["x", "requires x"]}`` means that A has the required field x.
+With ``may_move``, a declaration may be renamed or moved in Python as long as its facts still hold.
 """
 
 import pytest
@@ -66,5 +69,6 @@ def test_commands_and_options_are_compatible(release: Release) -> None:
     ],
 )
 def test_only_additions_and_moves_are_compatible(current: Inventory, is_compatible: bool) -> None:
-    violations = find_violations({"A": ["x", "requires x"]}, current, may_move=True)
+    released = {"A": ["x", "requires x"]}
+    violations = find_violations(released, current, may_move=True)
     assert (violations == []) == is_compatible

@@ -1,4 +1,8 @@
-"""Replaying a release's logs produces exactly the state that it computed (docs/internals/formats.md)."""
+"""Replaying a release's logs produces exactly the state that it computed (docs/internals/formats.md).
+
+A release's corpus consists of groups of histories, and each history is one cluster's log. Some entries are checkpoints:
+they carry a digest of each state table, as the release computed it. Some carry the snapshot that the release wrote.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,6 @@ import lzma
 import re
 from collections.abc import Iterator
 from functools import cache
-from itertools import product
 from pathlib import Path
 
 import pytest
@@ -68,7 +71,12 @@ def apply(machine: StateMachine, entry: LogEntry) -> None:
 
 
 def find_divergence(release: Release, history: History, restart_from: str) -> str | None:
-    """Replay a history, and describe the first checkpoint that differs from the release."""
+    """Replay a history, and describe the first checkpoint that differs from the release.
+
+    Args:
+        restart_from: what replaces the state wherever the release took a snapshot: that snapshot
+            ("released_snapshot"), one that the current code writes ("own_snapshot"), or nothing ("never").
+    """
     assert history.entries[-1].digests
     assert any(entry.snapshot for entry in history.entries)
 
@@ -98,14 +106,21 @@ def find_divergence(release: Release, history: History, restart_from: str) -> st
     return None
 
 
-def replay_cases() -> Iterator[object]:
-    for group, source in product(FAST_GROUPS, ("never", "own_snapshot", "released_snapshot")):
-        is_short = group == "directed" or source == "never"
-        yield pytest.param(group, source, marks=() if is_short else pytest.mark.ci)
-    yield pytest.param(SLOW_GROUP, "never", marks=pytest.mark.ci)
-
-
-@pytest.mark.parametrize(("group", "restart_from"), list(replay_cases()), ids=str)
+@pytest.mark.parametrize(
+    ("group", "restart_from"),
+    [
+        ("directed", "never"),
+        ("directed", "own_snapshot"),
+        ("directed", "released_snapshot"),
+        ("workflows", "never"),
+        pytest.param("workflows", "own_snapshot", marks=pytest.mark.ci),
+        pytest.param("workflows", "released_snapshot", marks=pytest.mark.ci),
+        ("random", "never"),
+        pytest.param("random", "own_snapshot", marks=pytest.mark.ci),
+        pytest.param("random", "released_snapshot", marks=pytest.mark.ci),
+        pytest.param(SLOW_GROUP, "never", marks=pytest.mark.ci),
+    ],
+)
 def test_replay_reproduces_released_state(release: Release, group: str, restart_from: str) -> None:
     results = [find_divergence(release, history, restart_from) for history in load_histories(release, group)]
     divergences = [result for result in results if result is not None]
@@ -130,6 +145,8 @@ def test_request_digests_are_unchanged(release: Release) -> None:
 
 
 def last_command_has_effect(release: Release, state: State, batch: Batch) -> bool:
+    """Return whether applying a batch to a copy of `state` gives another result without its last command."""
+
     def digests_after(commands: tuple[Command, ...]) -> dict[str, bytes]:
         machine = StateMachine(decode_snapshot(encode_snapshot(state.freeze())))
         machine.apply(state.applied_index + 1, replace(batch, commands=commands))
@@ -143,6 +160,7 @@ def test_corpus_covers_every_command(release: Release) -> None:
     # These only have to occur: an empty entry also continues retries, and there may be no newer format to use.
     stateless = {"CheckConsistency", "ContinueRetries", "RecordBackup", "UseFormat"}
     schema = schema_of(newest_format(release))
+    # The schema has a key "tag of NAME" for each command type.
     missing = {name.removeprefix("tag of ") for name in schema if name.startswith("tag of ")}
     assert missing > stateless
 
@@ -175,6 +193,7 @@ def test_corpus_covers_every_membership_change_kind(release: Release) -> None:
 
 
 def test_corpus_covers_every_reason_code(release: Release) -> None:
+    """Each released code that the rules' source mentions must occur in the state of some history."""
     unreleased_marker = f"# Since format {newest_format(release) + 1}"
     released_enum_source, _, _ = inspect.getsource(ReasonCode).partition(unreleased_marker)
     rules_source = "".join(path.read_text() for path in Path(rules.__file__).parent.glob("*.py"))

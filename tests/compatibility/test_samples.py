@@ -47,6 +47,7 @@ def test_released_failure_decodes_with_exception_and_warnings(
 
 
 def test_current_pickles_use_released_names(release: Release) -> None:
+    # `run_submitter` pickles sample calls with the current SDK. "names" has each `module:name` of ours in them.
     assert run_submitter()["names"] == release.load("pickles")["names"]
 
 
@@ -57,6 +58,7 @@ def test_pickles_reference_only_tasks_and_errors_packages() -> None:
 
 
 def test_exported_classes_pickle_by_public_name() -> None:
+    """Only ``raftd.errors`` and ``raftd.tasks`` may appear in pickles, which other versions have to load."""
     exports = [getattr(raftctl, name) for name in raftctl.__all__]
     data = dump_result([export for export in exports if isinstance(export, type)])
     assert set(re.findall(rb"raft(?:d|ctl)\.\w+", data)) == {b"raftd.errors", b"raftd.tasks"}
@@ -81,13 +83,14 @@ def test_submission_pickles_without_private_names(options: dict[str, Any]) -> No
 
 def test_option_error_pickles_without_private_names() -> None:
     with pytest.raises(TypeError) as exc_info:
-        raftctl.Submission("shell", "echo hello")
+        raftctl.Submission("shell", "echo hello")  # the arguments must be a list, not one string
     assert b"raftctl." not in dump_result(exc_info.value)
 
 
 def test_released_runtime_env_is_decrypted(release: Release, tmp_path: Path) -> None:
     variables, blob = release.load("messages")["environment"]
     (tmp_path / "digest").write_text(blob)
+    # The variables hold the key. The last argument maps a blob's digest to its file.
     environment = runtime_env.read(variables, "digest", tmp_path.joinpath)
     assert environment is not None
     assert environment.cwd == "/project"

@@ -54,6 +54,7 @@ def public_declarations() -> Iterator[tuple[str, Any]]:
 
 
 def classes_in(annotation: Any) -> Iterator[type]:
+    """Yield this project's classes that an annotation mentions, at any depth."""
     origin = get_origin(annotation) or annotation
     if origin is Unpack:  # callers pass the keywords, and never name their TypedDict
         annotation = list(get_type_hints(*get_args(annotation)).values())
@@ -65,6 +66,7 @@ def classes_in(annotation: Any) -> Iterator[type]:
 
 def find_private_names(text: str) -> set[str]:
     """Return the private or nonexistent names that Python code or Markdown uses."""
+    # Collect `raftctl.Name`, `import module` and `from module import name`, and drop the public ones.
     names = {f"raftctl:{name}" for name in re.findall(r"\braftctl\.([A-Z]\w*)", text)}
     names.update(re.findall(r"\bimport (raft(?:d|ctl)\b[\w.]*)", text))
     for module, imported in re.findall(r"\bfrom (raft(?:d|ctl)\b[\w.]*) import (\([^)]*|[\w, ]+)", text):
@@ -72,6 +74,7 @@ def find_private_names(text: str) -> set[str]:
         names.update(f"{exporter}:{name}" for name in re.findall(r"(\w+)(?: as \w+)?", imported))
     names -= {*PUBLIC, *surface.MODULES}
 
+    # Add each attribute access, such as `client.x` or `self._client.x`, that is not public in its class.
     for receiver, cls in RECEIVERS.items():
         used = set(re.findall(rf"(?<!raftctl\.)\b_?{re.escape(receiver)}\.(\w+)", text))
         names.update(f"{receiver}.{name}" for name in used.difference(inventory.attributes(cls)))

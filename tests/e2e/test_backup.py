@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 def test_restored_cluster_finishes_backed_up_tasks(make_cluster: ClusterFactory) -> None:
     # The source has a named blob, two finished tasks, and four tasks that wait for the file "go".
     source = make_cluster(size=3)
-    (source.home / "large").write_bytes(os.urandom(1_100_000))
+    (source.home / "large").write_bytes(os.urandom(1_100_000))  # too large for a pack
     source.run("blob", "put", "large", "--name", "large")
     noop_task = source.json("submit", "noop", "--wait")["task_id"]
     argv = ("submit", "-o", "json", "--out", "file", "--wait", *shell("echo > file"))
@@ -42,6 +42,8 @@ def test_restored_cluster_finishes_backed_up_tasks(make_cluster: ClusterFactory)
     assert "raftctl node uncordon --all" in restored.run("status").stdout
     unfinished = [task for task in restored.tasks() if task["task_id"] not in (noop_task, file_task)]
     assert {task["state"] for task in unfinished} == {"pending"}
+
+    # --without-results omitted the output file.
     stderr = restored.run("task", "result", file_task, "--into", "results", code=ExitCode.NOT_FOUND).stderr
     assert f"the result of {file_task} is not in the backup" in stderr
 

@@ -1,4 +1,8 @@
-"""Three workers: one is missing a package that a function imports, and the others have different versions of it."""
+"""Three workers: one is missing a package that a function imports, and the others have different versions of it.
+
+w1 is missing the package ``abacus``, w2 has version 1, and w3 has version 2. That makes w1 a black hole: it fails each
+call immediately, is always free, and would drain the queue if the scheduler did not exclude it.
+"""
 
 import json
 import subprocess
@@ -41,7 +45,7 @@ def cluster() -> Iterator[ProcessCluster]:
     with new_home() as home, ExitStack() as stack:
         cluster = ProcessCluster("test", home)
         cluster.up(1)
-        cluster.run("node", "cordon", "n1")
+        cluster.run("node", "cordon", "n1")  # only the workers run calls
         with chdir(home):
             cluster.run("cluster", "invite", "workers", "--role", "worker")
             cluster.run("cluster", "invite", "client", "--role", "submitter")

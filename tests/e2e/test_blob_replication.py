@@ -60,12 +60,14 @@ def test_membership_changes_under_load_keep_blobs_replicated(
     digests = []
     for command in ("remove n1", "replace n2 n4", "remove n3", "replace n4 n5"):
         with background_uploads(cluster) as uploaded:
-            digests += uploaded
+            digests += uploaded  # those acknowledged before the change
             membership = cluster.json("node", *command.split())
-            assert membership["data_dir"] is None
+            assert membership["data_dir"] is None  # the old member's files are deleted
+
+            # At most two voters remain, so a majority means all of them.
             for digest in digests:
                 assert find_replicas(cluster, digest).keys() == set(membership["voters"])
-        digests += uploaded
+        digests += uploaded  # also those acknowledged during the change
     assert all(find_replicas(cluster, digest) for digest in digests)
 
 
@@ -98,6 +100,7 @@ def test_member_with_only_intact_replica_cannot_be_removed(
     digest, dead_node = store_with_single_intact_replica()
     shutil.rmtree(cluster.directory / dead_node / "data")
     cluster.run("node", "remove", dead_node, code=ExitCode.REJECTED)
+    # The lost blob does not block the replacement of another member. New blobs reach both live voters.
     with background_uploads(cluster) as uploaded:
         digests = list(uploaded)
         cluster.run("node", "replace", "leader", "n5")
@@ -121,7 +124,7 @@ def test_slow_link_carries_each_replica_once(tmp_path: Path, rate: str, size_byt
         w1.run(limit)
         w1.start("exec raftd run --join-file workers.join --slots 2")
 
-        # The worker uploads two task outputs and one input file.
+        # Five replicas cross the link: two (a majority) for each of two task outputs, and one from `blob put`.
         m1.run(
             f"{shell_setup}; raftctl run -d --array 1-2 --out 'o{{}}' 'head -c {size_bytes} /dev/urandom >o{{}}'"
         )

@@ -1,4 +1,8 @@
-"""The output of calls on real nodes, under leader failures."""
+"""The output of calls on real nodes, under leader failures.
+
+Every printed line is a unique number, so a lost or repeated line shows in the sorted output. There is one round per
+fault. Short calls start and finish within a round; long calls span all rounds and print a batch in each.
+"""
 
 import io
 import os
@@ -14,6 +18,7 @@ from tests.support.process_cluster import ClusterFactory
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 120
+# (signal for the leader, `raftctl node` command that undoes it)
 FAULTS = [(signal.SIGKILL, "start"), (signal.SIGSTOP, "thaw")] * 2
 LONG_CALLS = 2
 SHORT_CALLS = 150
@@ -30,11 +35,13 @@ def test_each_line_arrives_once_despite_leader_failures(
             print(number)
 
     def long_call(rounds: list[list[int]]) -> None:
-        for index, numbers in enumerate([*rounds, []]):
-            wait_until((tmp_path / str(index)).exists, DEADLINE_S, "the next round")
+        for index, numbers in enumerate(rounds):
+            wait_until((tmp_path / f"round-{index}").exists, DEADLINE_S, "the next round")
             short_call(numbers)
+        wait_until((tmp_path / "end").exists, DEADLINE_S, "the end of the last round")
 
     def take(count: int) -> list[int]:
+        """Return the next unused line numbers."""
         return [next(line_numbers) for _ in range(count)]
 
     def wait_for_lines(expected: set[int]) -> None:
@@ -45,8 +52,9 @@ def test_each_line_arrives_once_despite_leader_failures(
 
     monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", DEADLINE_S)  # a slow failover must not drop lines
     cluster = make_cluster(3, "--slots", "3")
-    cluster.run("node", "drain", "n1")
+    cluster.run("node", "drain", "n1")  # n1 runs no calls, so its failures cause no reruns
     line_numbers = iter(range(TOTAL_LINES))
+    # plans[call][round] lists the numbers that a long call prints in that round.
     plans = [[take(LONG_LINES) for _ in FAULTS] for _ in range(LONG_CALLS)]
     stdout = io.StringIO()
     monkeypatch.setattr(sys, "stdout", stdout)
@@ -67,11 +75,11 @@ def test_each_line_arrives_once_despite_leader_failures(
             short_futures[0].result(DEADLINE_S)
 
             os.kill(leader_pid, fault)  # a command would take longer than the short calls
-            (tmp_path / str(index)).touch()
+            (tmp_path / f"round-{index}").touch()
             client.gather(short_futures, timeout=DEADLINE_S)
             wait_for_lines({plan[index][-1] for plan in plans})
             cluster.run("node", repair, "n1")
 
-        (tmp_path / str(len(FAULTS))).touch()
+        (tmp_path / "end").touch()
         client.gather(futures, timeout=DEADLINE_S)
         assert sorted(received()) == list(range(TOTAL_LINES))

@@ -1,4 +1,8 @@
-"""Calls that return a coroutine run it to completion."""
+"""Calls that return a coroutine run it to completion.
+
+The programs make their own assertions. `POOL` prepends common imports, ``Executor`` (a ``RaftExecutor``), and
+``until(name, predicate=os.path.exists)``, which polls until the predicate holds.
+"""
 
 import pytest
 
@@ -34,14 +38,18 @@ doubled = list(range(0, 400, 2))
 with Executor() as executor:
     for function in (double, Doubler(), functools.partial(double), lambda x: double(x)):
         assert executor.submit(function, 1).result() == 2
-    assert executor.submit(double, 1, bytes(500_000)).result() == 2
+    assert executor.submit(double, 1, bytes(500_000)).result() == 2  # too large to send inline
     assert executor.submit(lambda: asyncio.run(double(1))).result() == 2
     for error in (KeyError, SystemExit):
         assert type(executor.submit(fail, error).exception()) is error
     for chunksize in (None, 50):
         assert list(executor.map(double, range(200), chunksize=chunksize)) == doubled
+
+# An async initializer shares its event loop with the calls.
 with Executor(initializer=connect) as executor:
     assert executor.submit(shares_loop).result()
+
+# Client: a future as an argument, then unnamed and named maps.
 with raftctl.Client() as client:
     assert client.call(double, client.call(double, 1)).result() == 4
     for chunksize in (1, 2):
@@ -51,6 +59,7 @@ assert asyncio.run(use_async_client()) == 2
 assert joblib.Parallel(backend="raft", batch_size=50)(map(joblib.delayed(double), range(200))) == doubled
 """
 
+# Cancelling the task must cancel both the coroutine and the asyncio task that it started.
 CANCELLATION = """
 import asyncio, raftctl, threading
 
@@ -74,13 +83,18 @@ async def hang():
 
 with raftctl.Client() as client:
     future = client.with_options(grace=100).call(hang)
-    until("started", lambda name: future.done() or os.path.exists(name) and future.task_id)
+
+    def has_started_or_failed(marker):
+        return future.done() or (os.path.exists(marker) and future.task_id)
+
+    until("started", has_started_or_failed)
     assert not future.done(), future.exception()
     client.cancel(future.task_id)
     until("cancelled")
     until("background")
 """
 
+# The steps abort or close the event loop. The next call must find a working loop with no task except its own.
 ISOLATION = """
 import asyncio, raftctl, signal
 
@@ -91,12 +105,13 @@ async def exit_in_a_subtask():
     await asyncio.gather(leave())
 
 async def alarm():
+    # The handler raises inside the event loop itself, while this coroutine is suspended.
     signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
     signal.setitimer(signal.ITIMER_REAL, 0.1)
     await asyncio.Event().wait()
 
 async def keep_loop():
-    sys.loop = asyncio.get_running_loop()
+    sys.loop = asyncio.get_running_loop()  # an attribute of `sys` survives until the next call
 
 def close_loop():
     sys.loop.close()

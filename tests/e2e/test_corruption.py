@@ -81,7 +81,8 @@ def test_torn_final_record_is_truncated_on_start(
     cluster = make_cluster(3, *stable_leader)
     cluster.run("submit", "noop", "--array", "0-49", "--wait")
     victim = cluster.leader()
-    writes = isolate_during_writes(cluster, victim, payload=bytes(range(1, 251)) * 10)
+    payload = bytes(range(1, 251)) * 10  # spans several sectors, and cannot be mistaken for zero padding
+    writes = isolate_during_writes(cluster, victim, payload=payload)
     cluster.run("kill", victim)
     tear_last_large_record(list_segments(cluster, victim)[-1])
 

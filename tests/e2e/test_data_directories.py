@@ -2,6 +2,9 @@
 
 raftd must reject a removed node's directory and a stale copy of a directory. A node with a new address or disk must
 still work.
+
+`roll_back_directory(source, target)` restores files in place, like a disk snapshot. The node cannot detect that itself,
+but its peers remember its later starts. `start_member` runs ``raftd`` directly on a directory and an address.
 """
 
 import shutil

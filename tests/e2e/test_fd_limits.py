@@ -19,7 +19,7 @@ def test_connection_flood_does_not_block_log_writes(
 ) -> None:
     cluster = make_cluster(size=0)  # not started yet
     config = tmp_path / "raftd.toml"
-    config.write_text("segment_bytes = 65536\n")
+    config.write_text("segment_bytes = 65536\n")  # each new log segment needs a file descriptor
     argv = [sys.executable, "-m", "raftctl", "cluster", "up", "-n", "1", "--slots=1", "--config", str(config)]
     limited_argv = ["sh", "-c", f'ulimit -n {FD_LIMIT} && exec "$@"', "sh", *argv]
     subprocess.run(

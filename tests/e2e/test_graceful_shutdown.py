@@ -32,7 +32,7 @@ def start_saving_task(cluster: ProcessCluster, directory: Path) -> None:
 
 def test_node_stop_waits_for_task_grace_period(make_cluster: ClusterFactory, tmp_path: Path) -> None:
     config = tmp_path / "raftd.toml"
-    config.write_text("stop_grace_ms = 0")
+    config.write_text("stop_grace_ms = 0")  # only the task's own --grace can delay the shutdown
     cluster = make_cluster(1, "--slots", "1", "--config", str(config))
     start_saving_task(cluster, tmp_path)
 
@@ -47,10 +47,19 @@ def test_node_stop_waits_for_task_grace_period(make_cluster: ClusterFactory, tmp
     assert (tmp_path / "saved").exists()
 
 
-@pytest.mark.parametrize("signum", [signal.SIGINT, pytest.param(signal.SIGQUIT, marks=pytest.mark.nightly)])
-def test_second_signal_aborts_grace_period(make_cluster: ClusterFactory, tmp_path: Path, signum: int) -> None:
+@pytest.mark.parametrize(
+    ("signum", "settings"),
+    [
+        # SIGINT must not even wait for the node's default grace period. SIGQUIT does, so that stays at 5 s.
+        pytest.param(signal.SIGINT, "stop_grace_ms = 600000", id="SIGINT"),
+        pytest.param(signal.SIGQUIT, "", id="SIGQUIT", marks=pytest.mark.nightly),
+    ],
+)
+def test_second_signal_aborts_grace_period(
+    make_cluster: ClusterFactory, tmp_path: Path, signum: int, settings: str
+) -> None:
     config = tmp_path / "raftd.toml"
-    config.write_text("stop_grace_ms = 600000" if signum == signal.SIGINT else "")
+    config.write_text(settings)
     cluster = make_cluster(1, "--slots", "1", "--config", str(config))
     start_saving_task(cluster, tmp_path)
     node = cluster.process("n1")

@@ -1,4 +1,7 @@
-"""Function calls on nodes that are missing a module or are labelled with a different Python version."""
+"""Function calls on nodes that are missing a module or are labelled with a different Python version.
+
+The cluster has two nodes, and the module ``abacus`` does not exist. ``int`` serves as a function that does nothing.
+"""
 
 import os
 from concurrent.futures import BrokenExecutor
@@ -32,6 +35,7 @@ class MissingOn:
 
 @pytest.fixture(autouse=True)
 def nodes(small_cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Make the cluster this process's default, and return its node names."""
     for key, value in small_cluster.environment.items():
         monkeypatch.setenv(key, value)
     return sorted(small_cluster.nodes())
@@ -40,7 +44,8 @@ def nodes(small_cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> lis
 @pytest.mark.parametrize("options", [{}, {"name": "named"}], ids=["unnamed", "named"])
 def test_calls_move_to_node_with_required_module(nodes: list[str], options: Any) -> None:
     without_module, with_module = nodes[:2]
-    with RaftExecutor(initializer=int, **options) as executor:  # with an initializer, it is a new program
+    # Nodes are excluded per program. With an initializer, the executor counts as a new program.
+    with RaftExecutor(initializer=int, **options) as executor:
         executing_nodes = set(executor.map(str, [MissingOn(without_module)] * 20, timeout=60))
     assert executing_nodes == {with_module}
 
@@ -66,6 +71,7 @@ def test_import_error_lists_nodes_missing_module(nodes: list[str]) -> None:
 def test_python_mismatch_rejects_local_call_and_queues_remote_call(
     small_cluster: ProcessCluster, nodes: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
+    # A client that connects by address treats the cluster as remote, where a suitable node may still join.
     address = small_cluster.nodes()[nodes[0]]["address"]
     with Client() as local, RaftExecutor(cluster=small_cluster.endpoints(address)) as remote:
         try:

@@ -1,4 +1,9 @@
-"""Ctrl-C in Python programs stops their running calls, which get their grace period."""
+"""Ctrl-C in Python programs stops their running calls, which get their grace period.
+
+Each program is appended to `PRELUDE` and interrupts itself: ``work`` prints "started", the client forwards that to
+``sys.stdout``, and ``CtrlC`` responds with SIGINT. ``work`` hangs until the file "released" exists. If it is cancelled
+gracefully, its SIGTERM handler creates the file "saved".
+"""
 
 import subprocess
 import sys
@@ -79,6 +84,7 @@ PROGRAMS = {
     """,
     "map in a notebook": """
         executor = RaftExecutor()
+        # The program survives the interrupt, which must cancel the map but not this call.
         other = executor.submit(wait_for, "saved")
         try:
             list(executor.map(work, [True]))
@@ -86,6 +92,7 @@ PROGRAMS = {
             other.result()
     """,
     "map loop body": """
+        # Delay the interrupt until the first chunk has finished and the loop body runs. The third item hangs.
         CtrlC.is_armed.clear()
         executor = RaftExecutor()
         try:
@@ -143,7 +150,7 @@ def run_program(small_cluster: ProcessCluster, tmp_path: Path, source: str) -> N
         check=False,
     )
     assert result.returncode <= 0, result.stderr  # negative if the program died from the signal
-    assert "try:" not in result.stderr
+    assert "try:" not in result.stderr  # the hint that follows an SDK error or warning
 
 
 @pytest.mark.parametrize("case", PROGRAMS)
@@ -155,6 +162,7 @@ def test_ctrl_c_stops_running_call_gracefully(
 
 
 def test_calls_submitted_after_ctrl_c_finish(small_cluster: ProcessCluster, tmp_path: Path) -> None:
+    """Neither a block that fails during the handler nor the program's exit may cancel the cleanup calls."""
     program = """
         def clean_up(name):
             threading.Event().wait(0.5)

@@ -110,6 +110,7 @@ def test_members_bootstrap_restart_and_recover_from_disk_loss(
     restarted_node, log = start_node("n1")
     wait_for_log(log, "incarnation 2) serving on")
     cluster.run(*rotate_key)
+    # All members now have the same key, and the old one is gone.
     [shared_key] = {read(cluster.home / f"{name}.join").signing_key for name in ("n1", "n2", "n3")}
     assert shared_key.count("BEGIN PRIVATE KEY") == 1
 
@@ -130,6 +131,7 @@ def test_members_bootstrap_restart_and_recover_from_disk_loss(
     cluster.run("--join-file", "n2.join", "cluster", "wait", "--for", "leader")
     with ThreadPoolExecutor(max_workers=1) as pool:
         replacement = pool.submit(cluster.json, *replace, "n1", "n1")
+        # The command writes a new join file, and blocks until a node starts from it.
         wait_until(lambda: read(cluster.home / "n1.join").address, COMMAND_TIMEOUT_S, "the file is replaced")
         start_node("n1")
         member = replacement.result()

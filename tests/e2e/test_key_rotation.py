@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import signal
 import sys
+from functools import partial
 
 from raftctl import Client
 from raftctl.client import admin_steps
@@ -24,6 +25,8 @@ with raftctl.Client(timeout=120) as client:
 
 def test_rotation_survives_leader_failure_at_each_step(make_cluster: ClusterFactory) -> None:
     cluster = make_cluster(4, "--workers", "1", "--slots", "2")
+
+    # Keep a removed member's join file, which the rotation must invalidate.
     shutil.copy(cluster.directory / "n4.join", cluster.home / "removed.join")
     cluster.run("node", "remove", "n4")
 
@@ -36,23 +39,26 @@ def test_rotation_survives_leader_failure_at_each_step(make_cluster: ClusterFact
 
     with Client(address=f"@{cluster.join_file}", timeout=120) as client:
 
-        def advance_rotation() -> bool:
+        def advance_rotation(is_first_phase: bool) -> bool:
             """Start the next phase if all nodes have completed the last. Return whether the keys changed."""
             before = read(cluster.join_file).signing_certificates
-            response = run_on(client, admin_steps.rotate_key(client, before if len(jobs) > 1 else ""))
+            # An empty string starts a rotation, and the current certificates advance it.
+            response = run_on(client, admin_steps.rotate_key(client, "" if is_first_phase else before))
             return response.certificates != before
 
         # Kill the leader in each of the three phases. The rotation waits until that member is back.
-        for _ in range(3):
+        for phase in range(3):
             jobs.append(cluster.submit("sleep", "0.2", "--array", "1-30"))
-            wait_until(advance_rotation, timeout_s=60, what="the next step")
+            wait_until(
+                partial(advance_rotation, is_first_phase=phase == 0), timeout_s=60, what="the next step"
+            )
             leader = cluster.leader()
             cluster.run("kill", leader)
             result = cluster.run("cluster", "rotate-key", "--timeout", "5s", code=ExitCode.WAIT_TIMED_OUT)
             assert f"raftctl node remove {leader}" in result.stderr
             cluster.run("node", "start", leader)
         cluster.run("cluster", "rotate-key")
-        client.status()
+        client.status()  # a client from before the rotation still works
 
     # The next command resumes an interrupted rotation.
     certificates = read(cluster.join_file).signing_certificates

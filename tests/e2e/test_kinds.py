@@ -1,6 +1,7 @@
-"""Third-party task kinds, Python function tasks and resource limits.
+"""Third-party task kinds and Python function tasks, on nodes started with ``raftctl cluster up``.
 
-The nodes are started with ``raftctl cluster up``, as users start them.
+The example package provides the kinds ``count-primes FROM TO``, ``list-primes FROM TO``, which stores its list as a
+blob, and ``publish PATH``, which writes its stdin to a file.
 """
 
 import dataclasses
@@ -88,7 +89,6 @@ def test_python_kind_runs_pickled_function(cluster: ProcessCluster, tmp_path: Pa
     with Client() as client:
         call = cloudpickle.dumps((product, (6,), {"right": 7}))
         task = client.submit(Submission("python", (VERSION,), stdin=call)).task_id
-        invalid_task = client.submit(Submission("python", (VERSION,), stdin=b"nonsense")).task_id
 
     wait_until(
         lambda: cluster.task(task)["state"] == "succeeded", timeout_s=60, what="the function has returned"
@@ -96,6 +96,12 @@ def test_python_kind_runs_pickled_function(cluster: ProcessCluster, tmp_path: Pa
     value, _digest = cloudpickle.loads(fetch_result(cluster, task, tmp_path / "value"))
     assert value == 42
     assert "multiplies" in cluster.run("task", "logs", task).stderr
+
+
+def test_python_kind_fails_on_invalid_pickle(cluster: ProcessCluster) -> None:
+    with Client(cluster.endpoints()) as client:
+        invalid_task = client.submit(Submission("python", (VERSION,), stdin=b"nonsense")).task_id
+
     wait_until(
         lambda: cluster.task(invalid_task)["state"] == "failed", timeout_s=60, what="the invalid task fails"
     )

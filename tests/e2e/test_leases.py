@@ -1,6 +1,8 @@
 """Attempts keep running while their node's lease is valid.
 
 Once it expires, their processes must exit before the tasks start on other nodes.
+
+The cluster has five nodes with one slot each, so concurrent tasks run on different nodes.
 """
 
 import os
@@ -163,6 +165,7 @@ def test_long_attempt_survives_partition_longer_than_node_lease(
         rows = cluster.status()["executing"]
         return next((row["elapsed_ms"] for row in rows if row["task_id"] == task), 0)
 
+    # An attempt's own lease is a tenth of its run time.
     wait_until(lambda: run_ms() > 240_000, timeout_s=400, what="the task has a lease of 24 s")
     cluster.run("partition", "--add", node)
     wait_until(

@@ -1,4 +1,8 @@
-"""Drives the keys of ``raftctl status --watch`` against real clusters."""
+"""Drives the keys of ``raftctl status --watch`` against real clusters.
+
+``screen.press(keys, pattern)`` sends keys, then waits until the screen matches the regular expression. ">" marks the
+selected row, and Tab moves to the next panel.
+"""
 
 import signal
 import threading
@@ -23,6 +27,7 @@ def test_keys_inspect_and_control_tasks_and_jobs(
     make_cluster: ClusterFactory, stable_leader: tuple[str, str]
 ) -> None:
     def wait_forever() -> None:
+        # This escape sequence would set the terminal's title.
         print("\x1b]0;title\x07waiting", flush=True)
         threading.Event().wait()
 
@@ -80,6 +85,7 @@ def test_output_pane_follows_next_attempt(
 ) -> None:
     cluster = make_cluster(1, "--slots", "1", *stable_leader)
     flag = cluster.home / "flag"
+    # The first attempt prints "first", and fails once the flag exists. The retry prints "second".
     script = (
         f"test -e {flag} && exec echo second; echo first; until test -e {flag}; do sleep 0.2; done; exit 1"
     )

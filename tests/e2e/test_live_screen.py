@@ -1,4 +1,8 @@
-"""Every frame of ``raftctl status --watch`` during node failures, at three terminal sizes."""
+"""Every frame of ``raftctl status --watch`` during node failures, at three terminal sizes.
+
+A frame is a headline followed by boxed panels, each from "╭─ Title" to "╰". The first panel, *Nodes*, lists each node's
+name and state. Nodes that do not fit are counted by state in an overflow row, "and N ...".
+"""
 
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -69,6 +73,7 @@ def wait_for(screens: Sequence[LiveScreen], condition: Condition) -> list[int]:
     """Wait until each screen's latest frame satisfies `condition`, and return the frame indexes."""
 
     def frame_count(screen: LiveScreen) -> int:
+        """Return the number of frames if the latest one matches, and otherwise 0 to keep waiting."""
         frames = screen.frames()
         return len(frames) if condition(strip_colours(frames[-1])) else 0
 
@@ -154,6 +159,7 @@ def test_task_finished_before_watch_is_shown(
     cluster = make_cluster(5, *stable_leader)
     cluster.run("submit", "render-tile", "42")
     cluster.run("wait", "t1")
+    # The task is listed under Jobs, and the log shows its Vacate above its Occupy on the same node.
     expected = re.compile(
         r"Jobs .*\n│ t1 +render-tile 42 +succeeded (?s:.*)"
         r"Vacate +t1 on (n\d): succeeded +render-tile 42 .*\n.* Occupy +t1 on \1.* render-tile 42 "
@@ -166,6 +172,7 @@ def test_task_finished_before_watch_is_shown(
 
 def test_live_events_extend_history_and_keep_old_job(make_cluster: ClusterFactory) -> None:
     cluster = make_cluster(size=1)
+    # j1 (t1 and t2) stays pending, because no node has this label. Then j2 to j11 (t3 to t12) finish.
     cluster.submit("noop", "--array", "1-2", "--require", "never=yes")
     with Client(cluster.endpoints()) as client:
         for _ in range(MAX_FINISHED):  # j1 is no longer among the newest jobs
@@ -174,7 +181,7 @@ def test_live_events_extend_history_and_keep_old_job(make_cluster: ClusterFactor
     with watch_status(cluster, columns=120, rows=50) as screen:
         wait_for([screen], re.compile(r"j11 +noop +1 succeeded").search)
         cluster.run("cancel", "j1")
-        cluster.submit("noop")
+        cluster.submit("noop")  # t13
         wait_for([screen], re.compile(r"(?s)t13 +noop +succeeded.*j1 +noop +2 cancelled.*Vacate +t13").search)
 
     # The log lists the tasks that ran, t3 to t13, newest first.

@@ -1,4 +1,7 @@
-"""Membership changes under write load, and leadership transfers."""
+"""Membership changes under write load, and leadership transfers.
+
+`background_writer` submits tasks continuously, so each ``wait_for_acks`` shows that the cluster still commits writes.
+"""
 
 import json
 from pathlib import Path
@@ -50,9 +53,15 @@ def read_trace(cluster: ProcessCluster, node: str, in_term: int) -> list[str]:
     return [line["event"] for line in map(json.loads, lines) if line["term"] == in_term]
 
 
-@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize(
+    ("size", "removed_roles"),
+    [
+        pytest.param(3, ["leader", "leader"], id="3"),
+        pytest.param(5, ["leader", "follower", "leader", "leader"], id="5"),
+    ],
+)
 def test_cluster_grows_and_shrinks_under_write_load(
-    make_cluster: ClusterFactory, settings: str, size: int
+    make_cluster: ClusterFactory, settings: str, size: int, removed_roles: list[str]
 ) -> None:
     cluster = make_cluster(1, "--config", settings)
     leader, term = wait_for_leader(cluster)
@@ -65,18 +74,16 @@ def test_cluster_grows_and_shrinks_under_write_load(
             writer.wait_for_acks(5)
         assert wait_for_leader(cluster) == (leader, term), "a new member does not cause an election"
 
-        removals = [("leader", 2), ("leader", 1)]  # (node, remaining voters)
-        if size == 5:
-            removals = [("leader", 4), ("n3", 3), *removals]
-        for selector, voters in removals:
-            result = cluster.json("node", "remove", selector if selector != leader else "n4")
+        for removed_count, role in enumerate(removed_roles, start=1):
+            follower = "n4" if leader == "n3" else "n3"
+            result = cluster.json("node", "remove", "leader" if role == "leader" else follower)
             writer.wait_for_acks(5)
-            assert len(result["voters"]) == voters
+            assert len(result["voters"]) == size - removed_count
 
             old_leader = leader
             old_term = term
             leader, term = wait_for_leader(cluster)
-            if selector == "leader":
+            if role == "leader":
                 assert result["removed"] == [old_leader]
                 assert term == old_term + 1, "a removed leader transfers leadership"
                 assert "is told to campaign" in read_trace(cluster, leader, old_term)

@@ -1,4 +1,8 @@
-"""Replays ``docs/deployment/multi-node.md`` on several hosts."""
+"""Replays ``docs/deployment/multi-node.md`` on several hosts.
+
+`documented_commands` yields a section's commands as ``(host, command line)``. `replay_commands` runs them, and returns
+the shell setup that later commands need (such as exports) and the last output. The initial members are m1, m2 and m3.
+"""
 
 import asyncio
 import re
@@ -87,6 +91,7 @@ def test_backup_restores_on_multiple_hosts(tmp_path: Path) -> None:
     with network(*INITIAL_MEMBERS, directory=tmp_path / "hosts") as hosts:
         task_id = asyncio.run(make_backup(hosts["m1"].home / "monday.backup"))
         commands = list(documented_commands(BACKUP, "Restoring on multiple machines"))
+        # Follow the guide up to the command that starts raftd, which is the same on each member.
         start = next(line for _, line in commands if line.startswith("raftd "))
         start_index = commands.index(("m1", start))
         replay_commands(hosts, commands[:start_index])
@@ -99,13 +104,14 @@ def test_backup_restores_on_multiple_hosts(tmp_path: Path) -> None:
         # m3 refuses to start from a truncated, corrupt or missing backup.
         backup = hosts["m3"].home / "monday.backup"
         content = backup.read_bytes()
-        for bad_content in (content[:-1], b"!" + content[1:], None):
-            backup.unlink()
-            if bad_content is not None:
-                backup.write_bytes(bad_content)
+        for bad_content in (content[:-1], b"!" + content[1:]):
+            backup.write_bytes(bad_content)
             assert "try: copy " in hosts["m3"].run(start, code=STORAGE_EXIT_CODE)
-            backup.touch()
+        backup.unlink()
+        assert "try: copy " in hosts["m3"].run(start, code=STORAGE_EXIT_CODE)
         backup.write_bytes(content)
+
+        # No member has created a store yet, so a crash at this point is harmless.
         hosts["m2"].crash()
         assert not list(tmp_path.rglob("identity.json"))
 

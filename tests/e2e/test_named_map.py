@@ -1,4 +1,8 @@
-"""A named ``map`` survives the loss of its client and of the leader."""
+"""A named ``map`` survives the loss of its client and of the leader.
+
+`SUBMIT_PROGRAM` maps over 20 items, of which the later ones block on a gate file. `COLLECT_PROGRAM` attaches to the map
+by name, opens the gate, and asserts all 20 results.
+"""
 
 import subprocess
 import sys
@@ -14,7 +18,7 @@ def test_new_client_collects_results_after_failover(make_cluster: ClusterFactory
         [sys.executable, "-c", SUBMIT_PROGRAM], cwd=cluster.home, env=cluster.environment
     ) as program:
         try:
-            wait_for_gate(cluster)
+            wait_for_gate(cluster)  # some chunks have finished, and others are blocked
         finally:
             program.kill()
 

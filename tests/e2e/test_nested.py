@@ -1,4 +1,8 @@
-"""Tasks that act as clients of their own cluster."""
+"""Tasks that act as clients of their own cluster.
+
+The `cluster` fixture uses this module's `shared_cluster`. A task that waits for nested tasks occupies its node's only
+slot, so the node has to add a temporary slot to avoid a deadlock.
+"""
 
 import os
 import subprocess
@@ -35,7 +39,7 @@ def test_task_token_is_valid_only_while_task_runs(cluster: ProcessCluster, node:
         {REMOTE_RAFTCTL} submit -q shell -- true && ! {REMOTE_RAFTCTL} settings max_queue=5"""
     task_id = cluster.submit("--wait", "--require", f"at={node}", *shell(script))
     output = cluster.run("logs", task_id)
-    assert output.stdout.startswith("t")
+    assert output.stdout.startswith("t")  # the nested task's id
     assert "SetSettings requires the role operator" in output.stderr
 
     # Afterwards, the token is rejected.

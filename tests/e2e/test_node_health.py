@@ -53,6 +53,7 @@ def run_worker(cluster: ProcessCluster, tmp_dir: Path) -> Iterator["subprocess.P
 
 
 def submit_job(cluster: ProcessCluster, count: int) -> str:
+    """Submit tasks that wait for `finish_job`, then copy a 300 kB input file to an output file."""
     (cluster.home / "in").write_bytes(bytes(300_000))
     script = "until [ -e $0 ]; do sleep 0.1; done; (cat in && echo {}) > out{}"
     files = ("--in", "in", "--out", "out{}")
@@ -60,6 +61,7 @@ def submit_job(cluster: ProcessCluster, count: int) -> str:
 
 
 def finish_job(cluster: ProcessCluster, job: str) -> None:
+    """Release a job's tasks, and assert that all succeed."""
     (cluster.home / "go").touch()
     cluster.run("wait", job, "--timeout", "120s")
 
@@ -98,7 +100,7 @@ def test_cleaned_worker_directory_fails_no_tasks(make_cluster: ClusterFactory, t
         [data] = tmp_path.glob("raftd-*/data")
         job = submit_job(cluster, count=10)
 
-        # systemd-tmpfiles skips the locked data directory.
+        # The rule deletes files of any age, but systemd-tmpfiles skips the locked data directory.
         (tmp_path / "unprotected").touch()
         subprocess.run(
             ["systemd-tmpfiles", "--clean", "-"], input=f"e {tmp_path} - - - 0".encode(), check=True
@@ -107,7 +109,7 @@ def test_cleaned_worker_directory_fails_no_tasks(make_cluster: ClusterFactory, t
         assert (data / "identity.json").exists()
         finish_job(cluster, job)
 
-        # The worker recreates deleted subdirectories.
+        # The worker recreates deleted subdirectories. Each result is a distinct blob, too large for a pack.
         assert len(client.call(bytes, 1_400_000).result(timeout=60)) == 1_400_000
         for name in ("work", "attempts", "blobs"):  # other cleaners ignore the lock
             shutil.rmtree(data / name, ignore_errors=True)
@@ -135,9 +137,11 @@ def test_drain_moves_task_off_leader_with_hung_disk(
     directory = cluster.directory / "n1"
     subprocess.run(["mkfs.ext4", "-q", "-d", directory, image, "400M"], check=True)
     with mounted(directory, "-o", "loop", image):
-        adopt_copy(directory / "data")
+        adopt_copy(directory / "data")  # otherwise raftd would reject the directory as a copy
         cluster.run("node", "start", "n1")
         cluster.run("raft", "transfer-leader", "n1")
+
+        # Start a task on n1. It writes to that disk forever, but finishes immediately on any other node.
         cluster.run("node", "cordon", "n2", "n3")
         task = cluster.submit(
             *shell(f"while [ $RAFTD_NODE = n1 ]; do echo > {directory}/file; sleep 0.1; done")

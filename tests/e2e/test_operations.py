@@ -6,7 +6,7 @@ from tests.support.waiting import wait_until
 
 
 def run_runbook_entry(cluster: ProcessCluster, anchor: str, node: str) -> None:
-    """Run a runbook entry's commands against this node."""
+    """Run a runbook entry's commands against this node, in place of the runbook's example node n2."""
     for command in read_runbook()[anchor].commands:
         program, *argv = command.replace("n2", node).split()
         assert program == "raftctl"
@@ -36,6 +36,7 @@ def test_slow_node_runbook_lets_running_tasks_finish(
     task_id = cluster.submit("--require", "place=here", "sleep", "3")
     cluster.wait_running(task_id)
 
+    # The entry drains the node, transfers its leadership, and uncordons it.
     run_runbook_entry(cluster, "slow-node", slow_node)
     task = cluster.task(task_id)
     assert task["state"] == "succeeded"

@@ -87,6 +87,7 @@ def test_token_is_not_sent_to_impostor_on_leader_port(make_cluster: ClusterFacto
     _, port = split_address(address)
     cluster.run("kill", leader)
 
+    # A plaintext impostor, then one with a forged certificate, takes both of the dead leader's ports.
     for tls in (None, forged_tls):
         with impostors(port, node_port(port), tls=tls) as (client_port, peer_port):
             cluster.run("--address", address, "--timeout", "1s", "task", "list", code=ExitCode.UNAVAILABLE)
@@ -100,6 +101,7 @@ def test_token_is_not_sent_to_impostor_on_leader_port(make_cluster: ClusterFacto
 
         assert client_port.received
         received = b"".join((*client_port.received, *peer_port.received))
+        # The plaintext impostor sees only the start of TLS handshakes. With the other, no handshake completes.
         if tls is None:
             for secret in (cluster.token.encode(), b"authorization", b"raftd-"):
                 assert secret not in received
@@ -146,12 +148,14 @@ def test_loopback_traffic_is_encrypted(tmp_path: Path) -> None:
     with network("laptop", directory=tmp_path) as hosts:
         laptop = hosts["laptop"]
         capture = laptop.home / "capture"
-        laptop.start(CAPTURE)
+        laptop.start(CAPTURE)  # a packet sniffer that writes to that file
         wait_until(capture.exists, timeout_s=30, what="the capture")
 
         laptop.run("raftctl cluster up -n 1 --workers 1 --slots 1 && raftctl node cordon n1", timeout_s=120)
         argument = "a-secret-argument"
         assert argument[::-1] in laptop.run(f"raftctl run sh -c 'echo {argument} | rev'")
+
+        # A final plaintext packet proves that the sniffer works and has caught up.
         laptop.run("echo the-end >/dev/udp/127.0.0.1/9")
         wait_until(
             lambda: b"the-end" in capture.read_bytes(),
@@ -160,6 +164,6 @@ def test_loopback_traffic_is_encrypted(tmp_path: Path) -> None:
         )
 
         tokens = [join_file.read(file).token for file in laptop.home.rglob("*.join")]
-        assert len(tokens) == 2
+        assert len(tokens) == 2  # the member's and the worker's
         for secret in (*tokens, "Bearer", argument, argument[::-1]):
             assert secret.encode() not in capture.read_bytes()

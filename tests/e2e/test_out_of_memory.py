@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.nightly, pytest.mark.cgroup, pytest.mark.timeout(300)]
 
 LIMIT_BYTES = 1_100 * 2**20  # two tasks of 400 MB, and the interpreters
 
+# Arguments: "calls" or "programs", then each task's size in MB. Prints the task ids.
 PROGRAM = """
 import sys
 from raftctl import Client, Submission
@@ -29,6 +30,7 @@ def run_calls(sizes):
     return [future.task_id for future in futures]
 
 def run_programs(sizes):
+    # `exit $?` keeps the shell from calling exec, so the OOM killer hits a child of the task's process.
     argv = ("sh", "-c", '"$0" -c "$1"; exit $?', sys.executable)
     return [client.submit(Submission("shell", (*argv, allocate(size)))).task_id for size in sizes]
 
@@ -65,6 +67,12 @@ subprocess.run([sys.executable, "-m", "raftctl", *sys.argv[1:]], check=True, cap
     (cgroup / "memory.limit_in_bytes").write_text(str(int(usage["rss"]) + LIMIT_BYTES))
 
 
+def submit_allocations(cluster: ProcessCluster, kind: str, sizes_mb: list[int]) -> list[str]:
+    """Submit one task per size, and return the task ids."""
+    # `after_node_loss` tolerates the client's notes about reruns, which OOM kills also cause.
+    return run_python(cluster, "-c", PROGRAM, kind, *map(str, sizes_mb), after_node_loss=True).split()
+
+
 @pytest.mark.parametrize("kind", ["calls", "programs"])
 @pytest.mark.parametrize(("node_count", "slots"), [(1, 4), (5, 1)])
 def test_only_oversized_tasks_fail_under_memory_pressure(
@@ -75,12 +83,12 @@ def test_only_oversized_tasks_fail_under_memory_pressure(
         start_in_cgroup(cluster, cgroup, node_count, slots)
 
         # Eight 400 MB tasks do not fit at once. Some are killed, but all eventually succeed.
-        task_ids = run_python(cluster, "-c", PROGRAM, kind, *["400"] * 8, after_node_loss=True).split()
+        task_ids = submit_allocations(cluster, kind, sizes_mb=[400] * 8)
         cluster.run("wait", *task_ids)
         attempts = [attempt for task_id in task_ids for attempt in cluster.task(task_id)["attempts"]]
         assert any(attempt["reason_code"] == "out_of_memory" for attempt in attempts)
 
-        # A 2,000 MB task never fits.
-        oversized = run_python(cluster, "-c", PROGRAM, kind, "2000", after_node_loss=True).strip()
+        # A 2,000 MB task never fits, and fails after three attempts on the idle machine.
+        [oversized] = submit_allocations(cluster, kind, sizes_mb=[2000])
         cluster.run("wait", oversized, code=ExitCode.TASK_FAILED)
         assert cluster.task(oversized)["reason_fields"]["attempts"] == "3"

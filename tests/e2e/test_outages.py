@@ -18,7 +18,9 @@ from tests.support.waiting import wait_until
 def test_worker_rejoins_after_certificate_expiry(make_cluster: ClusterFactory, tmp_path: Path) -> None:
     (tmp_path / "short.toml").write_text("certificate_ttl = 10\n")
     cluster = make_cluster(1, "--workers", "1", "--config", str(tmp_path / "short.toml"))
-    cluster.run("node", "cordon", "n1")
+    cluster.run("node", "cordon", "n1")  # only the worker runs tasks
+
+    # Without a member, the worker cannot renew its certificate.
     cluster.run("kill", "n1")
     data = str(cluster.directory / "w1" / "data")
     wait_until(

@@ -15,24 +15,29 @@ def block_output_files(cluster: ProcessCluster, task_ids: range) -> None:
 
 def test_run_fails_when_output_is_incomplete(make_cluster: ClusterFactory) -> None:
     cluster = make_cluster(size=1)
-    block_output_files(cluster, range(1, 7))
+    block_output_files(cluster, task_ids=range(1, 7))  # all tasks of this test
 
     # Short stdout is also stored in the task record, so it needs no file.
     assert cluster.run("run", "echo", "from the record").stdout == "from the record\n"
 
-    # t2 to t6 lose output, so the command fails whatever their exit status is.
+    # t2: long stdout. Its end is readable, but is not returned as the result.
     result = cluster.run("run", "seq", "200000", code=ExitCode.NOT_RUN)
     assert "stdout" in result.stderr
-    assert cluster.run("run", "sh", "-c", "echo out; echo err >&2", code=ExitCode.NOT_RUN).stdout == "out\n"
-    cluster.run("run", "sh", "-c", "echo out; exit 3", code=ExitCode.NOT_RUN)
-    cluster.run("run", "--array", "20000-20001", "seq", "{}", code=ExitCode.NOT_RUN)
-
-    # The end of t2's output is readable, but is not returned as its result.
     partial = cluster.run("logs", "t2")
     assert partial.stdout.endswith("\n200000\n")
     assert "missing" in partial.stderr
     assert not cluster.run("result", "t2", code=ExitCode.NOT_FOUND).stdout
+
+    # t3: only stderr is lost.
+    result = cluster.run("run", "sh", "-c", "echo out; echo err >&2", code=ExitCode.NOT_RUN)
+    assert result.stdout == "out\n"
+
+    # t4: a failed task loses even short stdout. The command reports that instead of the task's exit status.
+    cluster.run("run", "sh", "-c", "echo out; exit 3", code=ExitCode.NOT_RUN)
     cluster.run("logs", "t4", code=ExitCode.NOT_FOUND)
+
+    # t5 and t6: a job array with long stdout.
+    cluster.run("run", "--array", "20000-20001", "seq", "{}", code=ExitCode.NOT_RUN)
 
 
 def test_logs_warns_that_lost_attempt_may_be_truncated(make_cluster: ClusterFactory) -> None:
@@ -46,5 +51,7 @@ def test_logs_warns_that_lost_attempt_may_be_truncated(make_cluster: ClusterFact
     for options in ((), ("--follow",)):
         result = cluster.run("logs", task_id, "--attempt", "1", *options)
         assert result.stdout == "1\n"
-        assert "unknown" in result.stderr
+        assert "output length is unknown" in result.stderr
+
+    # The second attempt's output is complete.
     assert not cluster.run("logs", task_id).stderr

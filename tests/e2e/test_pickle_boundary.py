@@ -1,4 +1,7 @@
-"""The modules that pickles reference and interpreters import, observed on a real cluster."""
+"""The modules that pickles reference and interpreters import, observed on a real cluster.
+
+Clients and nodes of different versions exchange pickles, so these may name only ``raftd.tasks`` and ``raftd.errors``.
+"""
 
 from collections.abc import Iterator
 
@@ -26,7 +29,7 @@ from raftctl import Client, RaftExecutor
 def has_sdk(*args):
     return "raftctl" in sys.modules
 
-large = bytes(400_000)
+large = bytes(400_000)  # too large to send inline
 with RaftExecutor(initializer=has_sdk) as executor:
     assert isinstance(executor.submit(divmod, 1, 0).exception(), ZeroDivisionError)
     results = [*executor.map(has_sdk, range(100)), *executor.map(has_sdk, [large, 1, 2], chunksize=2)]
@@ -49,6 +52,7 @@ def run(submission, timeout):
 
 with Client() as client:
     assert client.call(run, Submission("noop"), None).result().state is TaskState.SUCCEEDED
+    # The delayed task cannot finish within a timeout of 0, so the call raises an SDK error.
     assert type(client.call(run, Submission("noop", delay=3600), 0).exception()) is WaitTimedOut
     values = [BlobRef("ab", 1), ClusterLost("lost"), InvalidRequest("wrong")]
     assert repr(client.call(list, values).result()) == repr(values)
@@ -91,7 +95,7 @@ def audited_cluster() -> Iterator[ProcessCluster]:
 
 
 def run_audited(cluster: ProcessCluster, program: str, *expected_modules: str) -> str:
-    """Run a program, verify which modules its pickles name, and return its stdout."""
+    """Run a program and return its stdout. Its pickles must name the expected modules, and no internal ones."""
     log = cluster.home / "audit/modules"
     log.write_text("")
     stdout = run_python(cluster, "-c", program)

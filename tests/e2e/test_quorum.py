@@ -93,6 +93,7 @@ def test_isolated_leader_serves_nothing_and_its_entries_are_overwritten(cluster:
     via_old_leader = ("--address", cluster.nodes()[old_leader]["address"], "--timeout", "2s")
     term = cluster.raft_status()[old_leader]["term"]
 
+    # Partition the leader while a client submits to it, with the request ids "isolation-N".
     writes = isolate_during_writes(cluster, old_leader)
     assert not writes.acknowledged & writes.after_isolation
     new_leader = cluster.leader()
@@ -133,6 +134,8 @@ def test_isolated_leader_serves_nothing_and_its_entries_are_overwritten(cluster:
     assert len(request_ids) == len(set(request_ids))
     assert writes.acknowledged <= set(request_ids)
     assert not writes.after_isolation & set(request_ids)
+
+    # A request that only the old leader had appended counts as new when it is resent.
     lost_request_id = max(writes.appended_alone)
     assert cluster.json("submit", "noop", "--request-id", lost_request_id, "--wait")["duplicate"] is False
     assert cluster.task(task_id)["state"] == "succeeded"

@@ -1,4 +1,8 @@
-"""The recipes in docs/guide/recipes.md, except the sample sheet and Snakemake, which tests/external covers."""
+"""The recipes in docs/guide/recipes.md, except the sample sheet and Snakemake, which tests/external covers.
+
+`recipe` yields a section's files and commands. `replay_steps` creates the files, runs the commands against the cluster
+named "default", and checks their output, in which "..." matches any lines.
+"""
 
 import gzip
 import re
@@ -20,6 +24,7 @@ def write_script(path: Path, text: str) -> None:
 
 @pytest.mark.requires("make")
 def test_make_recipe_runs_each_rule_as_task(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    """The recipe's Makefile compresses a.fq, b.fq and c.fq."""
     cluster = make_cluster(size=1, name="default")
     for sample in "abc":
         (tmp_path / f"{sample}.fq").write_text(sample)
@@ -34,6 +39,8 @@ def test_make_recipe_runs_each_rule_as_task(make_cluster: ClusterFactory, tmp_pa
 def test_cron_recipe_prevents_overlap_and_duplicate_manual_runs(
     make_cluster: ClusterFactory, tmp_path: Path
 ) -> None:
+    """The recipe schedules backup.sh as t1, runs it manually at most once a day, and shows the runs and logs."""
+    # Two slots would allow an overlap. The script records one, and fails in scheduled runs only.
     cluster = make_cluster(1, "--slots", "2", name="default")
     script = """
         mkdir lock || touch overlap
@@ -70,8 +77,10 @@ def test_cron_recipe_prevents_overlap_and_duplicate_manual_runs(
 def test_email_recipe_reports_failures(
     make_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The recipe sends one mail when the job "conv" finishes, and one when a scheduled backup.sh fails."""
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     cluster = make_cluster(size=1, name="default")
+    # A fake `mail -s SUBJECT`, which writes the message to SUBJECT.mail.
     write_script(tmp_path / "mail", 'cat > "$2.part" && mv "$2.part" "$2.mail"')
     write_script(tmp_path / "backup.sh", "echo the disk is full >&2; exit 1")
 
@@ -84,6 +93,7 @@ def test_email_recipe_reports_failures(
 
 
 def test_unfinished_tasks_rerun_with_corrected_command(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    """With one slot, a succeeds, b fails, c hangs and d stays queued."""
     cluster = make_cluster(1, "--slots", "1", name="default")
     script = """
         case $1 in
@@ -96,6 +106,7 @@ def test_unfinished_tasks_rerun_with_corrected_command(make_cluster: ClusterFact
     replay_steps([job], cluster.home, tmp_path)
     wait_until((tmp_path / "hangs").exists, timeout_s=60, what="the third task")
 
+    # The guide cancels the job, and sorts each unsuccessful task's file into FILE.sorted.
     for name in "abcd":
         (tmp_path / name).touch()
     section = parse_steps(ROOT / "docs/guide/programs.md", "Correcting a job")
@@ -117,6 +128,7 @@ with open(sys.argv[2] + ".gpu", "w") as file:
 def test_shared_gpu_recipe_assigns_one_gpu_per_task(
     home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The recipe starts a cluster with umask 002. The user anna runs ``train.py --lr RATE`` for 0.1 and 0.01."""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
     (tmp_path / "train.py").write_text(RECORD_GPU)
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -126,6 +138,8 @@ def test_shared_gpu_recipe_assigns_one_gpu_per_task(
     config = re.findall(r"```toml(.*?)```", section, re.DOTALL)[0]
     (home / "raftctl").mkdir(mode=0o700, exist_ok=True)
     (home / "raftctl" / "config.toml").write_text(config)
+
+    # Clear the harness's cluster selection, so that the recipe's `cluster use` takes effect.
 
     replay_steps(
         [Command("export RAFTCTL_CLUSTER=", output=""), *recipe("Shared GPU server")], home, tmp_path

@@ -67,6 +67,8 @@ def test_preview_shows_tile_reassigned_from_killed_node(cluster: ProcessCluster)
     ):
 
         def wait_for_label(pattern: str) -> list[str]:
+            """Wait until both previews show a tile label between the "▀" pixels. Return the small one's matches."""
+
             def find(terminal: Terminal) -> list[str]:
                 return re.findall(f"▀({pattern})▀", strip_colours([terminal.text()]))
 
@@ -112,6 +114,7 @@ TURNING_CUBE = """<scene version="3.0.0"><default name="angle" value="0"/>
 
 
 def test_mitsuba_recipes(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    """The guide's first commands render scene.xml as one image, then as an animation with three angles."""
     (tmp_path / "scene.xml").write_text(TURNING_CUBE)
     recipes = takewhile(lambda step: isinstance(step, Command), parse_steps(ROOT / "docs/guide/rendering.md"))
     replay_steps(recipes, make_cluster(size=1, name="default").home, tmp_path)

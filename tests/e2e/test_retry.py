@@ -29,6 +29,7 @@ def test_pipeline_retry_survives_failover(make_cluster: ClusterFactory, tmp_path
     # Kill the leader in the middle of the retry.
     leader_pid = cluster.pid(cluster.leader())
     with Client(cluster.endpoints()) as client:
+        # Watch the failed task from its last change, so that the next event comes from the retry.
         batches = client.watch(task="t2", from_index=client.task("t2")._changed_index + 1)
         with cluster.start("retry", "j1", "-q", "--timeout", "60s") as retry:
             next(batch for batch in batches if batch.events)  # the retry's first entry
@@ -67,7 +68,7 @@ def test_interrupted_run_keeps_its_input_files(make_cluster: ClusterFactory, tmp
         # Once a newer, unreferenced blob has been collected, an unreferenced input would be gone too.
         (cluster.home / "input").write_text("unused")
         cluster.run("run", "--in", "input", "true")
-        unused = client.task("t4").files["input"]
+        unused = client.task("t4").files["input"]  # t1 to t3 belong to the job
         cluster.run("settings", "blob_retention_ms=60000")  # the minimum
         wait_until(
             lambda: unused not in {stat.blob.digest for stat in client.blobs.list()},

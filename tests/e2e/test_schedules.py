@@ -47,16 +47,18 @@ def test_limit_and_schedule_hold_across_failovers(make_cluster: ClusterFactory, 
     cluster.run("cancel", schedule["task_id"], job)  # its name would also cancel an open run
     cluster.run("cluster", "wait", "--for", "idle", "--timeout", "120s")
 
+    # `flock -n` exits with status 1 if the lock is taken.
     assert "1" not in lock_log.read_text().split(), "two tasks held the limit at once"
     # A run writes its line again if its node was killed before the result was recorded.
     runs = [line.split() for line in sorted(set(run_log.read_text().splitlines()))]
-    assert len(dict(runs)) == len(runs), "a scheduled time fired twice"
+    scheduled_times = [scheduled_at for scheduled_at, _ in runs]
+    assert len(set(scheduled_times)) == len(scheduled_times), "a scheduled time fired twice"
 
     # Every scheduled time either ran or was coalesced into the next run.
     events = [
         json.loads(line) for line in cluster.run("events", "--task", "tick", "-o", "json").stdout.splitlines()
     ]
-    coalesced = {}
+    coalesced = {}  # the number of missed times that each run covers, by task id
     for event in events:
         if event["type"] == "fired":
             task_id = event["message"].split()[0]

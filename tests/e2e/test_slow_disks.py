@@ -10,6 +10,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.requires(files=["/proc/self/fd"])
 
 SLOW_FSYNC = (Path(__file__).with_name("slow_fsync"),)
+"""On PYTHONPATH, this delays each fsync below a directory by the seconds in that directory's ``fsync-delay`` file."""
 
 
 def test_leader_steps_down_only_when_its_disk_alone_is_slow(
@@ -24,6 +25,7 @@ def test_leader_steps_down_only_when_its_disk_alone_is_slow(
     # All disks are slow: another leader would not help.
     (cluster.directory / "fsync-delay").write_text("1.5")
     tasks = [cluster.submit("noop") for _ in range(3)]
+    # Doctor suggests a longer election timeout.
     assert "election_ticks" in cluster.run("doctor", code=None).stdout
 
     (cluster.directory / "fsync-delay").unlink()
@@ -37,4 +39,4 @@ def test_leader_steps_down_only_when_its_disk_alone_is_slow(
     cluster.submit("noop")
     wait_until(lambda: cluster.leader() != leader, timeout_s=30, what="a new leader")
     wait_for_log(cluster.directory / leader / "raftd.log", "the disk is stalled")
-    cluster.run("kill", leader)
+    cluster.run("kill", leader)  # a graceful stop at teardown would wait for the disk

@@ -95,7 +95,7 @@ def test_full_cluster_crash_after_snapshots_loses_nothing(
     wait_for_catch_up(cluster)
 
     # Request ids are still deduplicated after compaction.
-    request_id = "write-0-0"
+    request_id = "write-0-0"  # the background writer's first request
     response = cluster.json("submit", "noop", "--request-id", request_id)
     assert response["duplicate"] is True
     assert response["task_id"] == writer.acknowledged[request_id]

@@ -1,4 +1,7 @@
-"""Tasks and files from the user's perspective: submission, retries, cancellation and output."""
+"""Tasks and files from the user's perspective: submission, retries, cancellation and output.
+
+All tests share the nodes n1 to n3, with one slot each. The `cluster` fixture is `shared_cluster`, reset after the test.
+"""
 
 import json
 from collections.abc import Iterator
@@ -18,7 +21,7 @@ from raftd.errors import ExitCode, InvalidRequest, PayloadTooLarge
 from tests.support.process_cluster import ProcessCluster, plain_cluster, shell
 from tests.support.waiting import wait_until
 
-DATA = bytes(range(256)) * 4_500  # too large for a pack
+DATA = bytes(range(256)) * 4_500  # over 1 MiB, so each replica is a separate file that a test can corrupt
 
 
 @pytest.fixture(scope="module")
@@ -46,8 +49,8 @@ def test_submitted_task_produces_output(cluster: ProcessCluster) -> None:
 
 @pytest.mark.main_path
 def test_result_is_saved_to_file(shared_cluster: ProcessCluster, tmp_path: Path) -> None:
-    frame = ("--", "3", "--width", "64", "--height", "64", "--samples", "1")
-    tile = shared_cluster.run("submit", "--wait", "-o", "json", "render-tile", *frame).json()["task_id"]
+    tile_args = ("--", "3", "--width", "64", "--height", "64", "--samples", "1")
+    tile = shared_cluster.run("submit", "--wait", "-o", "json", "render-tile", *tile_args).json()["task_id"]
     shared_cluster.run("task", "result", tile, "-o", str(tmp_path / "tile"))
     assert (tmp_path / "tile").stat().st_size == shared_cluster.task(tile)["result"]["size_bytes"]
 
@@ -60,6 +63,7 @@ def test_output_files_reach_dependents_after_producer_node_dies(
     gate = cluster.submit(*shell(f"until [ -e {tmp_path}/open ]; do sleep 0.1; done"))
     gate_node = cluster.wait_running(gate)["node"]
     producer = cluster.submit("--out", "data/", *shell("mkdir data; head -c 1000000 /dev/zero > data/zeros"))
+    # Splitter task N counts N thousand bytes of the producer's file. The consumer receives its output as N/part.
     parts = ("--array", "1-2", "--after", gate, "--in", f"{producer}:data/zeros", "--out", "part")
     splitter = cluster.submit(*parts, *shell("head -c {}000 data/zeros | wc -c > part"))
     consumer = cluster.submit("--in", f"{splitter}:part", *shell("cat 1/part 2/part"))
@@ -115,6 +119,7 @@ def test_label_selects_node_and_is_escaped_in_output(cluster: ProcessCluster) ->
     task = cluster.json("submit", "noop", "--require", "gpu=yes", "--wait")
     assert [attempt["node"] for attempt in task["attempts"]] == ["n3"]
 
+    # A trailing minus removes a label. The events record who made each change.
     assert cluster.run("node", "label", "n3", "gpu-", "note-").stdout == "n3: no labels\n"
     events = map(json.loads, cluster.run("events", "--tail", "20", "-o", "json").stdout.splitlines())
     assert {event["by"] for event in events if event["type"] == "node_updated"} == {current_user()}
@@ -123,11 +128,14 @@ def test_label_selects_node_and_is_escaped_in_output(cluster: ProcessCluster) ->
 def test_oversized_payload_is_rejected(cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
     with Client(cluster.name) as client:
+        # Above the 8 MiB message limit.
         with pytest.raises(PayloadTooLarge, match="submission too large"):
             client.submit(Submission("noop", stdin=bytes(9 * 1024 * 1024)))
+        # Fits in a message, but exceeds the 256 KiB payload limit.
         with pytest.raises(InvalidRequest, match="payload"):
             client.submit(Submission("noop", stdin=bytes(2 * 1024 * 1024)))
-    # This limit is only for payloads. Standard input may be larger.
+
+    # The CLI accepts the same input, because it uploads it as a blob.
     cluster.run("submit", "noop", "--stdin", "-", "--wait", stdin="x" * (2 * 1024 * 1024))
 
 
@@ -154,7 +162,7 @@ def test_generic_grpc_client_works_through_reflection(cluster: ProcessCluster) -
         cluster.run("task", "wait", task, "--timeout", "30s")
 
         status = call("raftd.v2.Scheduler", "Status", {}, credentials)
-        assert status["leader"] in (leader, cluster.leader())
+        assert status["leader"] in (leader, cluster.leader())  # tolerates an election during the test
         assert status["quorum"]["ok"] is True
 
         # The health check needs no token, but the scheduler does.

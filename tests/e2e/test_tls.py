@@ -61,7 +61,7 @@ def run_on_worker(host: Host, client: str, argument: str) -> None:
 
 def test_network_traffic_is_encrypted(hosts: dict[str, Host]) -> None:
     worker = hosts["w1"]
-    worker.start(CAPTURE)
+    worker.start(CAPTURE)  # records the host's packets in the file "capture"
     wait_until((worker.home / "capture").exists, timeout_s=30, what="the capture")
     run_on_worker(worker, "raftctl --join-file anna.join", "encrypted-argument")
 
@@ -82,6 +82,7 @@ def test_certificates_are_renewed_while_tasks_run(hosts: dict[str, Host]) -> Non
     """Open connections survive certificate expiry, but new ones need renewed certificates on both sides."""
     start_s = time.monotonic()
     client = "raftctl --join-file anna.join"
+    # This task outlives the first certificates.
     task = hosts["w1"].run(f"{client} submit -q --require at=w1 sleep {CERTIFICATE_TTL_S + 5}").strip()
     wait_until(
         lambda: time.monotonic() > start_s + CERTIFICATE_TTL_S,

@@ -15,15 +15,15 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[ProcessCluster]:
-    """Three members and two workers."""
+    """The members n1 to n3 and the workers w1 and w2, with one slot each. `cluster` resets them after a test."""
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         cluster.up(3, "--workers", "2")
         yield cluster
 
 
-def occupy_members(cluster: ProcessCluster) -> list[str]:
-    """Submit tasks that keep the members' slots busy, and return their ids. All later tasks then run on workers."""
+def occupy_members(cluster: ProcessCluster) -> None:
+    """Keep the members' slots busy, so that all later tasks run on workers."""
     task_ids: list[str] = []
     while True:
         busy = {row["node"] for row in cluster.status()["executing"] if row["task_id"] in task_ids}
@@ -31,10 +31,11 @@ def occupy_members(cluster: ProcessCluster) -> list[str]:
             break
         task_ids.append(cluster.submit(*shell("sleep 300")))
         cluster.wait_running(task_ids[-1])
+
+    # Free the workers that received one of these tasks.
     for task in task_ids:
         if cluster.task(task)["attempts"][-1]["node"].startswith("w"):
             cluster.run("task", "cancel", task)
-    return task_ids
 
 
 def gated_task(cluster: ProcessCluster, name: str) -> tuple[str, ...]:
@@ -86,14 +87,15 @@ def test_ephemeral_workers_exit_when_idle_and_clean_up(
     cluster: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(cluster.home)
-    temporary = tmp_path / "t m p"
+    temporary = tmp_path / "path with spaces"
     temporary.mkdir()
     cluster.run("cluster", "invite", "workers", "--role", "worker")
     command = [sys.executable, "-m", "raftd", "run", "--join-file", "workers.join", "--idle-timeout", "1s"]
 
     with ExitStack() as stack:
         workers = []
-        for overrides in ({}, {"RAFTD_NAME": "w1"}):  # this name is taken, whichever worker is faster
+        # The first worker uses the default name. The second asks for that of an existing worker.
+        for overrides in ({}, {"RAFTD_NAME": "w1"}):
             environment = {**cluster.environment, "TMPDIR": str(temporary), **overrides}
             workers.append(subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True))
             stack.enter_context(workers[-1])
@@ -121,6 +123,8 @@ def test_worker_finds_leader_after_all_seed_members_are_replaced(
     make_cluster: ClusterFactory,
 ) -> None:
     cluster = make_cluster(1, "--workers", "1")
+
+    # Replace n1, the only member that w1 was started with, by n2.
     cluster.run("node", "add")
     cluster.run("node", "remove", "n1")
     wait_until(lambda: cluster.nodes()["w1"]["leader"] == "n2", timeout_s=60, what="w1 follows")
@@ -132,6 +136,7 @@ def test_worker_finds_leader_after_all_seed_members_are_replaced(
     cluster.run("node", "restart", "w1")
     wait_until(lambda: cluster.nodes()["w1"]["slots_ready"], timeout_s=60, what="w1 is back")
 
+    # A removed worker is no longer listed.
     cluster.run("node", "remove", "w2")
     assert "w2" not in [node["id"] for node in cluster.json("cluster", "info")["nodes"]]
     assert "w2" not in [row["id"] for row in cluster.json("status")["nodes"]]
@@ -144,6 +149,7 @@ def test_workers_render_frame_and_recover_from_partition(cluster: ProcessCluster
     assert set(report["nodes"]) <= {"w1", "w2"}, report
     assert report["tiles"] == 4
 
+    # A partitioned worker is declared lost, and reconnects when the partition heals.
     result = cluster.run("partition", "--add", "w1")
     assert "w1" in result.stdout
     wait_until(

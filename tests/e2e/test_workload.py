@@ -39,6 +39,7 @@ def test_client_history_is_consistent_under_faults(cluster: ProcessCluster, tmp_
 def test_job_and_graph_progress_is_consistent_across_failover(
     cluster: ProcessCluster, tmp_path: Path
 ) -> None:
+    # The leader is killed when 30% of the job has finished.
     report = run_job(JobPlan(job_count=500, graph_count=60, kills_at=(0.3,)), cluster, tmp_path / "run")
     print(report)
     assert not report.failures, str(report)

@@ -1,4 +1,8 @@
-"""The sample sheet of docs/guide/recipes.md. Needs bwa and samtools."""
+"""The sample sheet of docs/guide/recipes.md. Needs bwa and samtools.
+
+The recipe runs the jobs map, sort and count over the samples a, b and c, whose reads it expects in a.fq, b.fq and c.fq.
+Its task "alarm" sends mail if a sample fails.
+"""
 
 import os
 import subprocess
@@ -13,6 +17,17 @@ from tests.support.process_cluster import ClusterFactory
 pytestmark = [pytest.mark.check("pipeline"), pytest.mark.requires("bwa", "samtools")]
 
 READS = {"a.fq": 10, "b.fastq": 20, "c.fq": 30}
+"""The number of reads in each file. Sample b's file is deliberately misnamed."""
+
+READ_LENGTH = 100
+
+
+def fastq_record(genome: str, index: int) -> str:
+    """Return a read that matches the genome exactly, so that the pipeline counts it."""
+    start = index * READ_LENGTH
+    bases = genome[start : start + READ_LENGTH]
+    qualities = "I" * READ_LENGTH
+    return f"@{index}\n{bases}\n+\n{qualities}\n"
 
 
 def test_retry_completes_sample_with_missing_reads(
@@ -22,9 +37,9 @@ def test_retry_completes_sample_with_missing_reads(
     (tmp_path / "ref.fa").write_text(f">genome\n{genome}\n")
     subprocess.run(["bwa", "index", "ref.fa"], cwd=tmp_path, check=True)
     for name, count in READS.items():
-        reads = [f"@{index}\n{genome[index * 100 :][:100]}\n+\n{'I' * 100}\n" for index in range(count)]
-        (tmp_path / name).write_text("".join(reads))
+        (tmp_path / name).write_text("".join(fastq_record(genome, index) for index in range(count)))
 
+    # A fake mail program records each alarm.
     (tmp_path / "mail").write_text("#!/bin/sh\necho sent >> mails\n")
     (tmp_path / "mail").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)

@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.check("blender"), pytest.mark.requires("blender", "ffm
 
 FRAMES = 6
 
+# Saves s.blend: a rotating cube whose texture is the separate file tex/grid.png.
 MAKE_SCENE = f"""
 import bpy, os
 scene = bpy.context.scene
@@ -46,6 +47,7 @@ for frame in (1, {FRAMES}):
 bpy.ops.wm.save_as_mainfile(filepath=os.path.abspath("s.blend"), relative_remap=False)
 """
 
+# Appended to the guide's script, whose last argument is the frame number. Blocks all but frame 1 until a file exists.
 GATE = """
 if sys.argv[-1] != "1":
     os.system("until [ -e {} ]; do sleep 0.1; done")
@@ -71,12 +73,14 @@ def test_distributed_animation_matches_local_render(make_cluster: ClusterFactory
     expected = hash_frames(tmp_path, "reference/f_%04d.png")
     assert len(set(expected)) == FRAMES
 
+    # From the guide, take the script check.py and the two commands that follow it.
     page = list(parse_steps(ROOT / "docs/guide/rendering.md"))
     [script] = [step for step in page if isinstance(step, File)]
     render, encode = (step for step in page[page.index(script) :] if isinstance(step, Command))
     cluster = make_cluster(3, "--slots", "1", name="default")
 
     def render_up_to(last: int) -> None:
+        """Run the guide's command for frames 1 to `last` instead of 1 to 250."""
         replay_steps([replace(render, line=render.line.replace("250", str(last)))], cluster.home, tmp_path)
 
     def all_nodes_wait() -> bool:

@@ -1,4 +1,8 @@
-"""Calls that use numeric libraries. Only ``scripts/nightly`` installs them."""
+"""Calls that use numeric libraries. Only ``scripts/nightly`` installs them.
+
+In the programs, ``call(function, *args)`` runs a function on the cluster. `assert_same` also runs the program with
+local calls and compares the output, so each global library setting must reach the task.
+"""
 
 import os
 import sys
@@ -14,6 +18,7 @@ pytestmark = [
     pytest.mark.requires(modules=["jax", "mpmath", "numba", "torch"]),
 ]
 
+# The programs import the libraries from this process's path.
 WITH_LIBRARIES = replace(CALLER, command=("env", f"PYTHONPATH={os.pathsep.join(sys.path)}", *CALLER.command))
 
 JAX = """
@@ -47,6 +52,8 @@ def count_threads():
     numba.njit(lambda: 1)()  # compiling rereads the environment
     return numba.get_num_threads()
 print(call(lambda: count_threads() == int(os.environ["OMP_NUM_THREADS"])))
+
+# Changing the thread count between calls must not raise.
 for threads in range(2, 7):
     os.environ["NUMBA_NUM_THREADS"] = str(threads)
     call(count_threads)

@@ -55,6 +55,7 @@ class Prometheus:
         (directory / "prometheus.yml").write_text(config)
         (directory / "alerts.yml").write_text(ALERTS.read_text())
 
+        # The page has a sed command that makes alerts fire immediately.
         (remove_alert_delays,) = re.findall(r"^sed .*", page, re.MULTILINE)
         for command in (
             "promtool check rules alerts.yml",
@@ -98,7 +99,7 @@ class Prometheus:
 @contextmanager
 def run_prometheus(cluster: ProcessCluster, directory: Path) -> Iterator[Prometheus]:
     """Run a Prometheus for this cluster."""
-    addresses = [re.sub("http://(.*)/metrics", r"\1", url) for url in metrics_urls(cluster).values()]
+    addresses = [urlsplit(url).netloc for url in metrics_urls(cluster).values()]
     prometheus = Prometheus(directory, addresses)
     try:
         wait_until(prometheus.is_ready, timeout_s=60, what="Prometheus has scraped all nodes")
@@ -151,13 +152,13 @@ def check_alerts(cluster: ProcessCluster, prometheus: Prometheus) -> None:
     addresses = {name: urlsplit(url).netloc for name, url in metrics_urls(cluster).items()}
     disk_full = ("RaftdDiskFull", addresses[FULL_NODE])
 
-    def is_full() -> bool:
+    def submit_and_check_alert() -> bool:
         cluster.run("submit", "noop", "--array", "0-99", code=None)  # eventually needs a new segment
         return disk_full in prometheus.firing()
 
     assert disk_full not in prometheus.firing()
     filler = fill_disk(cluster.directory / FULL_NODE / "data")
-    wait_until(is_full, timeout_s=120, what="the alert for the full disk")
+    wait_until(submit_and_check_alert, timeout_s=120, what="the alert for the full disk")
 
     leader = cluster.leader()
     assert leader != FULL_NODE, "a leader whose disk is full transfers its leadership"

@@ -43,7 +43,7 @@ def test_training_works_when_caller_imports_torch(
         assert len(results) == 4
         for shape, thread_count in results:
             assert shape == [1, 10]
-            assert thread_count == 1
+            assert thread_count == 1  # a call uses one CPU by default
     assert torch.get_num_threads() >= 1
 
 
@@ -62,8 +62,9 @@ def setup():
 
 if __name__ == "__main__":
     for method in ("spawn", "fork"):
-        with RaftExecutor(1, multiprocessing.get_context(method), setup) as executor:
-            print(*{*executor.map(read_settings, range(8))})
+        with RaftExecutor(1, multiprocessing.get_context(method), initializer=setup) as executor:
+            distinct_settings = set(executor.map(read_settings, range(8)))
+            print(*distinct_settings)
 """
 
 
@@ -71,6 +72,7 @@ def test_settings_and_model_state_persist_in_interpreters(cluster: ProcessCluste
     (tmp_path / "program.py").write_text(SETTINGS)
     env = {**cluster.environment, "PYTHONPATH": os.pathsep.join(sys.path)}
     stdout = subprocess.check_output([sys.executable, tmp_path / "program.py"], env=env, text=True)
+    # One line per start method: every call saw the program's dtype, and the model in evaluation mode.
     assert stdout == "('torch.float64', False)\n('torch.float64', False)\n"
 
 
@@ -81,20 +83,32 @@ from raftctl import RaftExecutor
 MODEL = torch.nn.Linear(1, 1).share_memory()
 TENSOR = torch.zeros(2).share_memory_()
 
-def warns(function, *args, executor=RaftExecutor(1)):
+EXECUTOR = RaftExecutor(1)
+
+def ignore(*args):
+    pass
+
+def warns(function, *args):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        executor.submit(function, *args).result()
+        EXECUTOR.submit(function, *args).result()
     return any("shared memory" in str(warning.message) for warning in caught)
 
+# Values in private memory do not warn.
 private = [TENSOR.clone(), torch.nn.Linear(1, 1), torch.eye(2).to_sparse(), torch.empty(1, device="meta")]
-assert not warns(id, [*private, torch.nn.LazyLinear(1), torch.ones(1).numpy()])
+assert not warns(ignore, [*private, torch.nn.LazyLinear(1), torch.ones(1).numpy()])
+
+# Shared memory warns as an argument, including views and containers.
 for value in (TENSOR, TENSOR[1:], TENSOR.numpy(), MODEL, MODEL.weight, {"nested": [MODEL]}):
-    assert warns(id, value), value
+    assert warns(ignore, value), value
+
+# It warns as a global that the function uses.
 assert warns(lambda: MODEL.training)
+
+# It warns as an initializer argument.
 with pytest.warns(RuntimeWarning, match="shared memory"):
-    with RaftExecutor(1, initializer=id, initargs=(MODEL,)) as executor:
-        executor.submit(int).result()
+    with RaftExecutor(1, initializer=ignore, initargs=(MODEL,)) as executor:
+        executor.submit(ignore).result()
 """
 
 

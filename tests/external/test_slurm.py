@@ -40,7 +40,7 @@ class Site:
         return json.loads(self.run(f"{line} -o json"))
 
     def busy_allocations(self) -> list[str]:
-        """Return the Slurm job ids of busy workers."""
+        """Return the Slurm job ids of busy workers, which are named ``c1-<job id>``."""
         workers = [row for row in self.run_json("raftctl node list") if row["labels"].get("pool") == "cpu"]
         return [row["id"].removeprefix("c1-") for row in workers if row["slots_free"] < row["slots"]]
 
@@ -86,7 +86,9 @@ def test_tasks_survive_loss_of_allocation_and_pool_node(site: Site) -> None:
 
 
 def test_pool_exits_on_invalid_options_or_revoked_invitation(site: Site) -> None:
-    site.run("raftctl run -d true")
+    site.run("raftctl run -d true")  # m1 has no slots, so this task makes the pool request a worker
+
+    # Neither an invalid option nor a dry run submits an allocation.
     assert "invalid partition" in site.run(f"{POOL} --max 1 -- --partition=nowhere", code=ExitCode.USAGE)
     assert "would submit 1 allocation" in site.run(f"{POOL} --max 1 --mem 1G --time-limit 1h --dry-run")
     assert not site.run("squeue -h")
@@ -99,10 +101,11 @@ def test_pool_exits_on_invalid_options_or_revoked_invitation(site: Site) -> None
 
 
 def test_pool_exits_on_short_time_limit_and_spares_other_jobs(site: Site) -> None:
+    # An unrelated Slurm job with the pool's name, which must still be queued at the end.
     site.run("sbatch --hold --job-name=cpu --wrap true")
     site.run("raftctl run -d --run-timeout 2h true")
 
-    # The task never fits in the time limit, so the pool gives up after three allocations.
+    # The two-hour task never fits in 60 minutes, so the pool gives up after three allocations.
     output = site.run(f"SBATCH_TIMELIMIT=60 {POOL} --max 1", code=ExitCode.ERROR)
     assert output.count("submitted") == 3
     assert "--time-limit" in output

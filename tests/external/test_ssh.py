@@ -50,6 +50,7 @@ def ssh_network(directory: Path) -> Iterator[tuple[dict[str, Host], Callable[...
         for name in NAMES:
             home = directory / f"home of {'m2' if name == 'm3' else name}"
             home.mkdir(exist_ok=True)
+            # raftctl must tolerate login scripts that print.
             (home / ".bashrc").write_text("printf 'Welcome!'; echo 'Be nice.' >&2\n")
             if name not in ("m3", "w2"):
                 (home / "raft").symlink_to(sys.prefix)
@@ -71,7 +72,8 @@ def ssh_network(directory: Path) -> Iterator[tuple[dict[str, Host], Callable[...
 
 def test_cluster_lifecycle_over_ssh(tmp_path: Path) -> None:
     with ssh_network(tmp_path) as (hosts, run):
-        # Each unusable host gets its own hint, and nothing is created.
+        # Each unusable host gets its own hint, and nothing is created: w2 has no raftd, m3 rejects the user, and m9
+        # does not exist.
         output = run(
             "raftctl cluster up farm --hosts m1,w2,stranger@m3,m9 --raftd raft/bin/raftd", code=ExitCode.ERROR
         )
@@ -86,11 +88,11 @@ def test_cluster_lifecycle_over_ssh(tmp_path: Path) -> None:
         (_, up), *commands = documented_commands(PAGE, "Deploying over SSH")
         assert "\n  w2: raft/bin/raftd not found" in run(up, code=ExitCode.DEGRADED)
         (hosts["desk"].home / "train.py").write_text("print('trained')")
-        assert "--in train.py" in run("raftctl run python train.py", code=2)
+        assert "--in train.py" in run("raftctl run python train.py", code=2)  # Python: no such file
         for _, line in commands:
             run(line)
         assert run("raftctl run which python") == f"{Path(sys.prefix).resolve()}/bin/python\n"
-        for name in NAMES[:4]:
+        for name in ("m1", "m2", "m3", "w1"):
             run(f"raftctl node label {name} host={name}")
             assert run(f"raftctl run --require host={name} hostname") == f"{name}\n"
 

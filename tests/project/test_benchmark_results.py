@@ -29,7 +29,10 @@ class FakeRound(rounds.Round):
         return self._system.setting
 
 
-@pytest.mark.parametrize(("metric", "best"), [("call_ms", 1.0), ("submit", 4.0)])
+@pytest.mark.parametrize(
+    ("metric", "best"),
+    [pytest.param("call_ms", 1.0, id="lowest latency"), pytest.param("submit", 4.0, id="highest throughput")],
+)
 async def test_round_reports_best_tuning_with_its_cpu_time(metric: str, best: float) -> None:
     benchmark = FakeRound(TunableSystem(), duration_s=1, scale=1)
     assert await benchmark.measure(metric) == best
@@ -45,6 +48,7 @@ def test_baseline_keeps_its_version_after_next_release(tmp_path: Path) -> None:
         result = {"machine": {}, "release": version, "systems": {report.OURS: usage, report.BEFORE: usage}}
         workload_comparison.publish({workload: result}, tmp_path)
 
+    # The titles of "trees" and "svc" end with their data sets. Next come our time and the baseline release's time.
     text = page.read_text()
     assert "iris | 1.00 s | 7.0: 1.00 s | - |" in text
     assert "digits | 1.00 s | 8.0: 1.00 s | - |" in text

@@ -1,4 +1,8 @@
-"""The report that ``scripts/bench peers`` writes. No test measures anything."""
+"""The report that ``scripts/bench peers`` writes. No test measures anything.
+
+Results map each system to one dict of metrics per round. Metrics that end in "_ms" are durations; for the others,
+higher is better. `report.OURS` is this checkout, and `report.BEFORE` is the last release.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ def scale_figures(figures: dict[str, Any], factor: float) -> dict[str, Any]:
 
 @pytest.fixture
 def comparison() -> report.Comparison:
-    """Sample benchmark results: three rounds on two systems."""
+    """Sample benchmark results: three rounds on two systems, at 1, 0.5 and 2 times the figures above."""
     results = {
         "ray": [scale_figures(CALLS, factor) for factor in (1, 0.5, 2)],
         "etcd": [scale_figures(COMMITS, factor) for factor in (1, 0.5, 2)],
@@ -66,7 +70,7 @@ def test_ratios_use_baseline_from_same_round() -> None:
         "utilization": 0.8,
     }
     figures: dict[str, list[dict[str, Any]]] = {
-        report.OURS: [{}, ours],
+        report.OURS: [{}, ours],  # no result in the first round
         "pool": [{"version": "2", "result_ms": duration_ms} for duration_ms in (1.0, 300.0)],
         "cp": [{"version": "3", "in_ms": 100.0}] * 2,
     }
@@ -81,9 +85,12 @@ def test_ratios_use_baseline_from_same_round() -> None:
 
 @pytest.mark.parametrize("cost_ms", [0.2, 4.0, 11.0])
 def test_min_granularity_equals_per_task_overhead(cost_ms: float) -> None:
-    granularity_ms = sized_workloads.find_min_granularity_ms(
-        lambda length_ms: length_ms / (length_ms + cost_ms)
-    )
+    """The minimum granularity is the task duration that gives 50% utilization."""
+
+    def utilization_at(duration_ms: float) -> float:
+        return duration_ms / (duration_ms + cost_ms)
+
+    granularity_ms = sized_workloads.find_min_granularity_ms(utilization_at)
     assert granularity_ms == pytest.approx(cost_ms, rel=0.02)
 
 
@@ -92,7 +99,7 @@ def test_write_replaces_only_marked_section(comparison: report.Comparison, tmp_p
     (tmp_path / "images").mkdir()
     page.write_text(f"above\n{report.BEGIN}\nold\n{report.END}\nbelow\n")
 
-    for _ in range(2):
+    for _ in range(2):  # the second write must replace the first
         report.write(comparison, tmp_path)
         text = page.read_text()
         assert text.startswith(f"above\n{report.BEGIN}\n")
@@ -110,28 +117,28 @@ def test_every_system_has_benchmark_and_title() -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "values", "is_too_slow"),
+    ("metric", "percent_of_release", "regressions"),
     [
-        pytest.param("map", (50, 50, 50, 50, 200), True, id="half the throughput in four rounds"),
-        pytest.param("map", (50, 50, 50, 90, 90), False, id="half the throughput in three rounds"),
-        pytest.param("commit_ms", (20, 20, 20, 20, 20), False, id="lower latency"),
-        pytest.param("commit_ms", (900, 900, 900, 900, 900), True, id="higher latency"),
+        pytest.param("map", (50, 50, 50, 50, 200), ["map"], id="half the throughput in four rounds"),
+        pytest.param("map", (50, 50, 50, 90, 90), [], id="half the throughput in three rounds"),
+        pytest.param("commit_ms", (20, 20, 20, 20, 20), [], id="lower latency"),
+        pytest.param("commit_ms", (900, 900, 900, 900, 900), ["commit_ms"], id="higher latency"),
     ],
 )
 def test_regression_requires_all_but_one_slow_round(
-    key: str, values: tuple[int, ...], is_too_slow: bool
+    metric: str, percent_of_release: tuple[int, ...], regressions: list[str]
 ) -> None:
     before = dict.fromkeys(report.METRICS, 100)
-    figures = {report.BEFORE: [before] * 5, report.OURS: [before | {key: value} for value in values]}
-    expected = [key] if is_too_slow else []
-    assert release.find_regressions(report.Comparison(machine={}, rounds=5, results=figures)) == expected
+    ours = [before | {metric: value} for value in percent_of_release]
+    figures = {report.BEFORE: [before] * 5, report.OURS: ours}
+    assert release.find_regressions(report.Comparison(machine={}, rounds=5, results=figures)) == regressions
 
 
 def test_benchmark_process_imports_no_internals() -> None:
     """The benchmark also runs against the last release, whose internal modules have other names."""
     program = """
 import sys
-sys.modules.update(raftd=None, raftctl=None)
+sys.modules.update(raftd=None, raftctl=None)  # importing either now fails
 from scripts.lib.bench import rounds, workloads
 """
     subprocess.run([sys.executable, "-c", program], cwd=peers.ROOT, check=True)

@@ -24,6 +24,7 @@ def cluster() -> Iterator[ThreadedCluster]:
 async def test_measurements_delete_their_tasks(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    # Keep each measurement short.
     monkeypatch.setattr(running_cluster, "ROUND_S", 0.0)
     monkeypatch.setattr(running_cluster, "BURST_SIZE", 5)
     monkeypatch.setattr(running_cluster, "CONCURRENCY", 3)
@@ -42,7 +43,7 @@ async def test_interrupted_benchmark_deletes_in_flight_submissions(cluster: Thre
 
         async def interrupted_round(bench: BenchClient, result: BenchResult) -> None:
             submissions = asyncio.gather(*(bench.submit_delayed() for _ in range(5)))
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # the submissions start, but have no reply yet
             submissions.cancel()
             interrupted.set()
             await submissions

@@ -1,4 +1,8 @@
-"""The development environment: directory ownership in ``scripts/lib/venv.sh``, and version pins."""
+"""The development environment: directory ownership in ``scripts/lib/venv.sh``, and version pins.
+
+The scripts own a directory only if it contains a file named "stamp". Any other environment is foreign, and they refuse
+to use it. In these tests, the file ".venv/package" stands for an installed package, which a rebuild deletes.
+"""
 
 import re
 import shutil

@@ -1,4 +1,9 @@
-"""Static checks that messages are only displayed, and suit both CLI and SDK users."""
+"""Static checks that messages are only displayed, and suit both CLI and SDK users.
+
+An error that both can see must not spell an option as ``--mem`` or in Python syntax. It sets ``parameter="mem"``, which
+each interface renders in its own way. A suggested command starts with ``prog()``, which is "raftctl" plus the target
+flags (such as ``-c staging``) that select the user's cluster.
+"""
 
 import ast
 import re
@@ -72,6 +77,7 @@ UNTARGETED = re.compile(r"raftctl/(cli/completion|client/(calls/|pickling)|dashb
 """Matches the modules whose commands need no target flags: completion scripts, and messages that only the SDK shows."""
 
 NEEDS_NO_TARGET = r"cluster (up|list|use|prepare|\w+ X|down --all)|[a-z ]*--help"
+"""Matches commands that name their cluster in an argument (X, see `strings`), or use none."""
 
 
 @cache
@@ -80,6 +86,7 @@ def parse(path: Path) -> list[ast.AST]:
 
 
 def modules(*patterns: str) -> Iterator[tuple[str, list[ast.AST]]]:
+    """Yield the path and all AST nodes of each module that matches a glob pattern."""
     for pattern in patterns:
         paths = sorted(ROOT.glob(pattern))
         assert paths, pattern
@@ -101,6 +108,7 @@ def strings(*patterns: str) -> Iterator[tuple[str, str]]:
 
 
 def format_part(part: ast.expr) -> str:
+    """Render part of an f-string: text as it is, ``prog()`` as PROG, and any other value as X."""
     if isinstance(part, ast.Constant):
         return str(part.value)
     return "PROG" if ast.unparse(part) == "{prog()}" else "X"
@@ -122,6 +130,7 @@ def inspected_operands(node: ast.AST) -> list[ast.expr]:
 
 
 def test_no_code_matches_message_text() -> None:
+    """Rewording a message must not change behaviour."""
     violations = []
     for name, nodes in modules("raftd/**/*.py", "raftctl/**/*.py", "contrib/**/*.py"):
         for node in nodes:
@@ -144,11 +153,12 @@ def test_shared_errors_spell_options_only_in_complete_commands() -> None:
 
 
 def test_shared_errors_contain_no_python_syntax() -> None:
+    # For example: client.map(, RaftExecutor( or force=True.
+    python_syntax = re.compile(r"[cC]lient(\.\w+)?\(|Executor\(|\w=(True|False|')")
     violations = [
         f"{name}: {text}"
         for name, text in strings(*SHARED_CODE)
-        if re.search(r"[cC]lient(\.\w+)?\(|Executor\(|\w=(True|False|')", text)
-        and not PYTHON_ONLY.match(name)
+        if python_syntax.search(text) and not PYTHON_ONLY.match(name)
     ]
     assert not violations, "\n".join(("set the error's parameter instead:", *violations))
 
@@ -174,7 +184,7 @@ def test_error_parameters_exist_in_sdk_and_cli() -> None:
     fields = {ast.unparse(node.target) for node in nodes if isinstance(node, ast.AnnAssign)}
     options = {name for _, command in iter_commands() for param in command.params for name in param.opts}
 
-    assert "mem" in parameters
+    assert "mem" in parameters  # guards against a scan that finds nothing
     assert parameters - arguments - fields == set()
     assert set(map(option_name, parameters)) - options == set()
 

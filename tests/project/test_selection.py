@@ -1,4 +1,8 @@
-"""Test selection and skips (``tests/support/selection.py``), observed through a pytest subprocess."""
+"""Test selection and skips (``tests/support/selection.py``), observed through a pytest subprocess.
+
+By default, only unmarked ("short") tests run; -m selects the levels ci and nightly. A test marked as a check runs only
+if its file is named, which selects every test in that file.
+"""
 
 import os
 import re
@@ -66,7 +70,7 @@ def test_plain_skip():
 
 
 def run_pytest(directory: Path, source: str, *args: str, **variables: str) -> tuple[int, dict[str, str]]:
-    """Run the tests in `source`. Return the exit status and each test's outcome."""
+    """Run the tests in `source`. Return the exit status and each test's outcome, by name without "test_"."""
     (directory / "test_sample.py").write_text(f"from pytest import mark\n{source}")
     process = subprocess.run(
         [sys.executable, "-m", "pytest", "-v", "-p", "tests.support.selection", *args],
@@ -107,6 +111,7 @@ def test_arguments_select_levels(tmp_path: Path, args: list[str], expected: str)
 def test_strict_mode_allows_only_namespace_skips(
     tmp_path: Path, strict: str, expected_status: int, outcome: str
 ) -> None:
+    # Only sh is on PATH, so there is no browser, and no unshare to create namespaces.
     (tmp_path / "sh").symlink_to("/bin/sh")
     expected = dict.fromkeys(("program", "module", "file", "browser", "plain_skip"), outcome)
     expected |= {"available": "PASSED", "namespaces": "SKIPPED"}
@@ -120,6 +125,7 @@ def test_strict_mode_allows_only_namespace_skips(
 def test_check_markers_match_the_nightly_checks_that_run_tests() -> None:
     sources = "".join(path.read_text(encoding="utf-8") for path in repository_files("tests/**/test_*.py"))
     script = (ROOT / "scripts" / "nightly").read_text()
+    # The name and body of each shell function check_NAME.
     functions = re.findall(r"^check_(\w+)\(\) \{(.*?)\}$", script, re.MULTILINE | re.DOTALL)
     checks = {name for name, body in functions if "run_tests" in body}
     assert checks

@@ -1,4 +1,4 @@
-"""The polling helpers return the predicate's value or raise a descriptive error."""
+"""Test support code: the polling helpers, free ports, and the event loop clock of the steady_time marker."""
 
 import asyncio
 import socket

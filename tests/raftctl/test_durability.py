@@ -1,4 +1,8 @@
-"""Downloaded files are durable before a command or an SDK method reports success."""
+"""Downloaded files are durable before a command or an SDK method reports success.
+
+`SyncRecorder` fakes the sync system calls: `names` lists them, `unsynced()` returns the paths that a power failure
+could lose, and setting `errno` makes them fail.
+"""
 
 import errno
 import io
@@ -18,6 +22,7 @@ from tests.raftd.slot.projects import write_files
 from tests.support.syncs import SyncRecorder
 
 DIGEST = digest_of(b"data")
+# Many files need one syncfs in total. A single file needs one fsync for its content and one for its directory.
 EXPECTED_SYNCS = {
     "result t1,t2 --into new/{}": ["syncfs"],
     "result t1 -o result.txt": ["fsync", "fsync"],
@@ -65,7 +70,7 @@ def test_job_array_syncs_once(
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
     command = BackgroundCommand(cli, "run", "--array", "1-2", "--out", "a", "--into", "{}", "echo {} >a")
-    for task_id in ("t3", "t4"):
+    for task_id in ("t3", "t4"):  # the fixture has submitted t1 and t2
         cluster.finish_task(task_id, files={"a": b"a"})
 
     assert command.result().code == ExitCode.OK
@@ -83,7 +88,7 @@ def test_sdk_download_syncs_once(cluster: ThreadedCluster, syncs: SyncRecorder) 
 @pytest.mark.parametrize("command", ["result t1 -o", f"blob get {DIGEST} --into"])
 def test_download_writes_into_a_fifo(cli: CliRunner, syncs: SyncRecorder, command: str) -> None:
     os.mkfifo("out.fifo")
-    syncs.errno = errno.EIO
+    syncs.errno = errno.EIO  # a FIFO must not be synced
     with open(os.open("out.fifo", os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
         assert cli(*command.split(), "out.fifo").code == ExitCode.OK
         assert reader.read() == b"data"

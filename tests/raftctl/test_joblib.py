@@ -28,6 +28,7 @@ CALL = joblib.delayed(os.getpid)()
     ],
 )
 def test_only_n_jobs_1_runs_locally(cluster: ThreadedCluster, n_jobs: int | None, task_count: int) -> None:
+    """joblib runs calls locally if the job count resolves to 1. A one-slot cluster must not trigger that."""
     with joblib.parallel_config(RaftBackend(cluster=cluster.endpoints)):
         joblib.Parallel(n_jobs)([CALL])
         assert len(cluster.tasks) == task_count
@@ -40,6 +41,7 @@ def test_only_n_jobs_1_runs_locally(cluster: ThreadedCluster, n_jobs: int | None
 @pytest.mark.cluster(slots=0)
 @pytest.mark.parametrize("n_jobs", [-1, -2])
 def test_cluster_without_slots_gets_a_backlog(cluster: ThreadedCluster, n_jobs: int) -> None:
+    """The backend assumes 32 slots, so that joblib queues enough calls for a pool to scale up."""
     with joblib.parallel_config(RaftBackend(cluster=cluster.endpoints)):
         results = joblib.Parallel(n_jobs, return_as="generator")([CALL] * 20)
         try:
@@ -48,12 +50,13 @@ def test_cluster_without_slots_gets_a_backlog(cluster: ThreadedCluster, n_jobs: 
             results.close()
 
 
-@pytest.mark.cluster(slots=2, allow=())
+@pytest.mark.cluster(slots=2, allow=())  # Python tasks are not allowed
 def test_slots_that_cannot_run_python_do_not_limit_the_backlog(cluster: ThreadedCluster) -> None:
     assert RaftBackend(cluster=cluster.endpoints).effective_n_jobs(-1) > 2
 
 
 @pytest.mark.usefixtures("task_runner")
 def test_executor_options_can_be_passed_to_parallel(cluster: ThreadedCluster) -> None:
+    # `max_nbytes` applies only to local process pools and must be ignored.
     joblib.Parallel(backend="raft", cluster=cluster.endpoints, priority=7, max_nbytes=1)([CALL])
     assert cluster.spec("t1").priority == 7

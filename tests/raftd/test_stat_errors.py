@@ -1,4 +1,7 @@
-"""A file whose metadata is unreadable is never mistaken for a missing one."""
+"""A file whose metadata is unreadable is never mistaken for a missing one.
+
+``fail_stat(monkeypatch, name)`` makes ``stat`` fail with EIO for paths that end in that name.
+"""
 
 import errno
 import os
@@ -97,6 +100,7 @@ def test_pattern_does_not_skip_a_directory_that_cannot_be_listed(
 def test_tree_removal_skips_an_unreadable_directory(tree: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         fail_stat(patch, "bad")
+        # With directories left over, remove_tree makes a second pass, which inspects their permissions.
         patch.setattr(os, "rmdir", raise_io_error)
         remove_tree(tree)
     assert not os.listdir(tree / "good")
@@ -109,6 +113,7 @@ def test_disk_error_during_compaction_is_not_fatal(
     live = {digest_of(b"live"): b"live"}
     garbage = {digest_of(bytes(999)): bytes(999)}
     with closing(PackStore(RealFileSystem(), str(tmp_path))) as packs:
+        # A pack that is mostly garbage needs compaction.
         packs.put(live | garbage, headroom_bytes=0)
         packs.delete_unchanged(item for item in packs.entries() if item[0] in garbage)
 

@@ -1,4 +1,8 @@
-"""Remote calls see the caller's modules, classes and locale, just as local calls do."""
+"""Remote calls see the caller's modules, classes and locale, just as local calls do.
+
+`CALLER` runs each program twice. ``call(function, *args)`` is a plain call in the reference run, and goes through a
+``RaftExecutor`` in the other. ``write(name, source)`` creates or edits the module ``name`` beside the program.
+"""
 
 from dataclasses import replace
 
@@ -42,7 +46,7 @@ MATCHING_CASES = {
             print(call(lib.f), call(lib.f))
             del sys.modules["lib"]
             if number == 2:
-                call(abs, 1)
+                call(abs, 1)  # once, the client also sees that the module is gone
     """,
     "slotted class created by module": """
         write("lib", '''
@@ -104,6 +108,8 @@ def test_remote_call_matches_local_call(cluster: ProcessCluster, name: str) -> N
     CALLER.assert_same(cluster, MATCHING_CASES[name])
 
 
+# These programs work locally, but fail on a cluster.
+# Unpickling creates Csv before it sets `name`, which the hook reads.
 SUBCLASS = """
 class Base:
     def __init_subclass__(cls):
@@ -114,6 +120,7 @@ class Csv(Base):
 
 print(call(lambda: (Base, Csv.title)[1]))
 """
+# Unpickling creates Csv without the class keyword that the hook requires.
 PLUGIN = """
 write(
     "lib",
@@ -130,6 +137,7 @@ class Csv(lib.Base, name="csv"):
 
 print(call(lambda: Csv.name))
 """
+# The node imports `models` without having run the main module's assignment.
 SETTING = """
 write("settings", "ready = False")
 write("models", "import settings\\nassert settings.ready\\ndef f(): pass")
@@ -140,6 +148,7 @@ import models
 
 call(models.f)
 """
+# The function refers to a generator.
 UNPICKLABLE = """
 numbers = (n for n in [1])
 call(lambda: next(numbers))
@@ -158,12 +167,14 @@ def test_definition_error_suggests_spawn(cluster: ProcessCluster, program: str) 
 
 @pytest.mark.parametrize("program", [PLUGIN, UNPICKLABLE], ids=["plugin", "unpicklable"])
 def test_error_suggests_initializer_without_main_file(cluster: ProcessCluster, program: str) -> None:
+    """The "spawn" start method imports the main file, so it cannot help where there is none, as in a notebook."""
     _, actual = CALLER.run_both(cluster, f"del __file__\n{program}")
     assert "initializer=" in actual.stderr
     assert "spawn" not in actual.stderr
 
 
 def test_remote_call_sees_edited_module_but_not_unreferenced_subclass(cluster: ProcessCluster) -> None:
+    """Both differences are documented in docs/reference/differences.md."""
     program = """
         write("lib", "def f(): return 1")
         import lib
@@ -189,6 +200,7 @@ def test_non_ascii_text_in_c_locale(cluster: ProcessCluster) -> None:
 
 @pytest.mark.nightly
 def test_interpreters_replaced_by_reload_flush_their_files(cluster: ProcessCluster) -> None:
+    """Each reload starts a new interpreter. The old one's buffered digit is written only if it exits cleanly."""
     program = """
         import raftctl
         write("lib", "")

@@ -1,4 +1,8 @@
-"""File transfer with ``--in`` and ``--out``, compared with ``cp -a``."""
+"""File transfer with ``--in`` and ``--out``, compared with ``cp -a``.
+
+Each shell program runs once with ``cp`` and once with a cluster. `assert_same` compares the output and every file left
+behind: its type, mode, contents and any mtime that the program set.
+"""
 
 import os
 from collections.abc import Iterator
@@ -49,6 +53,7 @@ MATCHING_CASES = {
 }
 
 # (program, output with cp, output with a cluster)
+# `find -mtime +9` lists the files that kept their old mtime. `-printf %y` prints the type: file, directory or link.
 KNOWN_DIFFERENCES = {
     "setuid": ("copy_out f 'touch f; chmod 6755 f'; stat -c %a f", "6755", "755"),
     "umask": ("copy_out f 'touch f; chmod 666 f'; stat -c %a f", "666", "644"),
@@ -84,6 +89,7 @@ KNOWN_DIFFERENCES = {
     "over a link": ("echo old > f; ln -s f l; copy_out l 'echo new > l'; cat f l", "new new", "old new"),
 }
 
+# (program, error message with a cluster)
 REJECTED_CASES = {
     "pipe": ("mkfifo p; copy_in p true", "p is a named pipe"),
     "broken symlink": ("ln -s none l; copy_in l true", "l is a broken symlink"),

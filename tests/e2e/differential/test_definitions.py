@@ -1,4 +1,8 @@
-"""Main-module definitions keep their annotations and behaviour, as in a process pool."""
+"""Main-module definitions keep their annotations and behaviour, as in a process pool.
+
+The cases are source code with ``check_*`` functions, keyed by the minimum Python version. The program submits each
+function, and prints one line with its name and its result or exception.
+"""
 
 import os
 import sys
@@ -32,7 +36,7 @@ def test_definitions_match_process_pool(
     expected, actual = pool.run_both(cluster, build_program(cases))
     assert expected.exit_code == 0, expected.stderr + actual.stderr
     assert actual.exit_code == 0, expected.stderr + actual.stderr
-    assert "Error(" not in expected.stdout
+    assert "Error(" not in expected.stdout  # a broken case would raise the same exception in both runs
 
     pairs = zip(expected.stdout.splitlines(), actual.stdout.splitlines(), strict=True)
     differences = {f"pool:    {left}\ncluster: {right}" for left, right in pairs if left != right}

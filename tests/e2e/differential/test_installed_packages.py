@@ -1,6 +1,9 @@
 """Programs that need IPython, Django, gevent or Debian's package ``locales``, or that change the installed packages.
 
 Only ``scripts/nightly jupyter`` runs this file, in a virtual environment of its own.
+
+`CALLER` runs each program twice. ``call(function, *args)`` is a plain call in the reference run, and goes through a
+``RaftExecutor`` in the other. ``write(name, source)`` creates or edits a module.
 """
 
 import subprocess
@@ -41,9 +44,11 @@ def test_autoreload(cluster: ProcessCluster, name: str) -> None:
     source, cell, value = AUTORELOAD_CASES[name]
 
     def edit(number: int, text: str = source) -> str:
+        """Return a cell that rewrites the module and advances its mtime, by which autoreload detects edits."""
         return f"write('lib', {text.replace('NUMBER', str(number))!r}); os.utime('lib.py', (0, {number}))"
 
     def expect(number: int) -> str:
+        """Return a cell that asserts the expression's value, locally and in two remote calls."""
         values = f"[{value}, call(lambda: {value}), call(lambda: {value})]"
         return f"values = {values}; assert values == [{number}] * 3, values"
 
@@ -67,6 +72,7 @@ def test_autoreload(cluster: ProcessCluster, name: str) -> None:
 
 
 def test_editable_install_after_node_start_is_importable(cluster: ProcessCluster, tmp_path: Path) -> None:
+    # Make the cluster start Python before the installation: .pth files are read only at startup.
     CALLER.assert_same(cluster, "call(abs, 1)")
 
     # setuptools installs a finder like this one for a project without a src directory.
@@ -80,7 +86,7 @@ def test_editable_install_after_node_start_is_importable(cluster: ProcessCluster
     program = f"""
         write({module_path!r}, "def f(): return 1")
         import late
-        call(abs, 1)
+        call(abs, 1)  # the client reads the module now, so the edit below must have no effect
         write({module_path!r}, "def f(): return 2")
         print(call(late.f))
     """
@@ -103,10 +109,9 @@ def test_django_setup_error_suggests_spawn(cluster: ProcessCluster, value: str) 
             return {value}
 
         if __name__ == "__main__":
-            print(
-                raftctl.RaftExecutor(mp_context=multiprocessing.get_context("spawn")).submit(f).result()
-                == f()
-            )
+            # With "spawn", the node imports this file and thereby sets up Django. Without it, the call fails.
+            spawn = multiprocessing.get_context("spawn")
+            print(raftctl.RaftExecutor(mp_context=spawn).submit(f).result() == f())
             call(f)
     """
     _, actual = CALLER.run_both(cluster, program)
@@ -137,6 +142,7 @@ def test_function_call_in_latin1_locale(cluster: ProcessCluster, latin1_prefix: 
 
 
 def test_program_in_latin1_locale(cluster: ProcessCluster, latin1_prefix: tuple[str, ...]) -> None:
+    """The directory, the argument and the output file are named with a Latin-1 byte that is invalid in UTF-8."""
     cluster_prelude = f'run() {{ "{sys.executable}" -m raftctl run --stdout "$a.out" "$@" >/dev/null; }}'
     shell = ReferenceTool((*latin1_prefix, *SHELL), 'run() { "$@" > "$a.out"; }', cluster_prelude)
     program = r"""

@@ -10,6 +10,7 @@ from tests.support.process_cluster import ProcessCluster, stable_cluster
 pytestmark = pytest.mark.requires("parallel")
 
 # `each` runs a command per line of stdin, and `grid` per combination of two parameters.
+# In both tools, `-k` prints the output in input order, and `--tag` prefixes each line with its input.
 PARALLEL = ReferenceTool(
     SHELL,
     reference_prelude="""
@@ -50,6 +51,8 @@ def test_output_matches_gnu_parallel(cluster: ProcessCluster, name: str) -> None
 @pytest.mark.nightly
 @pytest.mark.timeout(700)  # the tasks share one slot, which takes a minute even on an idle machine
 def test_keep_order_does_not_exhaust_file_descriptors(cluster: ProcessCluster) -> None:
+    """The output of 5,000 tasks is held back until the first one finishes, with only 64 file descriptors."""
+    # Each task echoes its input, so `cat` can stand in for GNU parallel.
     seq = ReferenceTool(
         SHELL,
         reference_prelude="each() { cat; touch last; }",

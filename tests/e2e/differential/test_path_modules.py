@@ -1,4 +1,9 @@
-"""Functions from modules that were loaded by path behave as in a local call."""
+"""Functions from modules that were loaded by path behave as in a local call.
+
+`CALLER` runs each program twice and compares the output. ``call(function, *args)`` is a plain call in one run, and goes
+through a ``RaftExecutor`` in the other. ``write(name, source)`` creates ``name.py``. The directory ``elsewhere`` is not
+on ``sys.path``, and each module has its own ``VALUE``, which shows whether the node loaded the right file.
+"""
 
 from dataclasses import replace
 from pathlib import Path
@@ -23,6 +28,7 @@ def fail(): raise Failure
 """
 
 def load(name, file, source, register=True):
+    """Write a file and load it as module `name`. With `register`, also add it to sys.modules."""
     pathlib.Path(file).write_text(source)
     loader = importlib.machinery.SourceFileLoader(name, os.path.abspath(file))
     module = importlib.util.module_from_spec(importlib.util.spec_from_loader(name, loader))
@@ -32,6 +38,7 @@ def load(name, file, source, register=True):
     return module
 
 def check(module):
+    """Print whether the module's classes, methods and exceptions keep their identity across a call."""
     method = module.Item.value
     item, value = call(module.create)
     print(value, type(item) is module.Item, module.Item.value is method)
@@ -44,6 +51,7 @@ def check(module):
 
 PROGRAMS = {
     "registered": """
+# A plain module, a file without .py, a module without a parent package, and one whose parent has no file.
 check(load("plugin", "elsewhere/a.py", SOURCE.format(1)))
 check(load("script", "elsewhere/script", SOURCE.format(2)))
 check(load("no.parent", "elsewhere/b.py", SOURCE.format(3)))
@@ -55,6 +63,7 @@ check(load("plugin", "elsewhere/a.py", SOURCE.format(1), register=False))
 check(load("os", "elsewhere/b.py", SOURCE.format(2), register=False))
 """,
     "name of another file": """
+# Importable decoys: one has the loaded module's name, and the other has its file name.
 write("plugin", SOURCE.format(0))
 write("v1", SOURCE.format(9))
 for number in range(1, 3):
@@ -77,6 +86,7 @@ sys.path.pop()
 check(plugin)
 """,
     "pytest": """
+# In this import mode, pytest loads test modules by path. The test reaches `check` through `sys`.
 import pytest
 write("elsewhere/test_a", SOURCE.format(1) + "def test(): import sys; sys.check(sys.modules[__name__])")
 sys.check = check
@@ -94,6 +104,7 @@ def test_module_loaded_by_path_on_local_cluster(cluster: ProcessCluster, name: s
 
 @pytest.mark.parametrize("name", ["name of another file", "package", "pytest"])
 def test_module_loaded_by_path_on_remote_cluster(cluster: ProcessCluster, tmp_path: Path, name: str) -> None:
+    # The caller has only a join file, as on another machine.
     variables = map("=".join, remote_environment(cluster, tmp_path).items())
     caller = replace(CALLER, command=("env", "-i", *variables, *CALLER.command))
     caller.assert_same(cluster, HELPERS + PROGRAMS[name])

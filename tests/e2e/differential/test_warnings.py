@@ -1,4 +1,7 @@
-"""Warnings from calls, and other state that a forked pool inherits from its parent."""
+"""Warnings from calls, and other state that a forked pool inherits from its parent.
+
+Each program runs with ``ProcessPoolExecutor`` as the reference, then with ``RaftExecutor``.
+"""
 
 import pytest
 
@@ -30,9 +33,12 @@ def test_warning_is_shown_once_and_respects_caller_filters(cluster: ProcessClust
         warnings.filterwarnings("ignore", "hidden", CustomWarning, "__main__")
         with pool() as executor:
             print(list(executor.map(warn, ["repeated", "hidden"] * 100 + ["last"])))
+            # This resets Python's record of the warnings already shown. The repeat must still be suppressed.
             with warnings.catch_warnings():
                 pass
             executor.submit(warn, "repeated").result()
+
+        # As an error, the warning fails every call, not only the first.
         warnings.simplefilter("error", CustomWarning)
         with pool() as executor:
             print([type(executor.submit(warn, "repeated").exception()) is CustomWarning for _ in range(5)])
@@ -58,6 +64,7 @@ def test_filters_and_memmaps_are_not_inherited(cluster: ProcessCluster) -> None:
             print(executor.submit(work).exception(), out)
     """
     reference, actual = FORKED.run_both(cluster, program)
+    # A forked worker raises the warning and writes to the caller's array. A node does neither.
     assert reference.stdout == "raised [1]\n"
     assert actual.stdout == "None [0]\n"
     assert "a copy of the memmap" in actual.stderr

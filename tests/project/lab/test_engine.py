@@ -6,7 +6,7 @@ disables Raft rules, ``at=`` is the displayed step, and ``steps=`` lists command
 - ``step`` delivers the oldest message, or advances time if none is in flight.
 - ``campaign_1``, ``submit_1``, ``read_1``, ``snapshot_1``, ``crash_1`` and ``isolate_1`` act on S1.
 - ``sever_1_2`` and ``mend_1_2`` break and restore a link. ``change_1_+6`` asks S1 to add S6.
-- ``arrive_N`` and ``drop_N`` deliver and drop the Nth message sent in the run. A broadcast is sent in server order.
+- ``arrive_1`` and ``drop_1`` deliver and drop the first message sent in the run. A broadcast is sent in server order.
 
 Each of `RULES` has a lesson of the same name that disables it. A view's ``frame`` is the state at the displayed step.
 """

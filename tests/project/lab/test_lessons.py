@@ -1,4 +1,14 @@
-"""Each lesson shows what it claims. ``tests/raftd/raft/test_scenarios.py`` runs them with all rules enabled."""
+"""Each lesson shows what it claims. ``tests/raftd/raft/test_scenarios.py`` runs them with all rules enabled.
+
+Tests open the lab with a URL fragment, which has these keys:
+
+- ``lesson``: the lesson to play. A lesson named after a Raft rule disables that rule by default.
+- ``off``: the rules to disable instead. An empty value enables all rules.
+- ``from``: the step at which to leave the lesson.
+- ``steps``: the commands to run afterwards. ``step*11`` repeats a command, and an underscore stands for a space.
+
+"Figure 8" is that of the Raft paper: S1 writes the second log entry in term 2, and S5 a conflicting one in term 3.
+"""
 
 import pytest
 from msgspec import json
@@ -12,6 +22,7 @@ pytestmark = pytest.mark.ci
 
 
 def final_frame(fragment: str) -> Frame:
+    """Open the lab with a URL fragment, and return the state after its last step."""
     lab = Lab()
     view = json.decode(lab.call("open", fragment), type=View)
     assert not view.error
@@ -19,6 +30,7 @@ def final_frame(fragment: str) -> Frame:
 
 
 def violated_properties(frame: Frame) -> dict[str, list[int]]:
+    """Map each violated safety property to the servers involved."""
     return {prop.name: prop.nodes for prop in frame.properties if prop.violation}
 
 
@@ -76,6 +88,7 @@ def test_solution_violates_safety_only_with_rule_disabled(name: str, involved_no
 
 
 def test_free_play_can_lose_committed_entry_from_earlier_term() -> None:
+    # Without a lesson, S1 must be elected first. A submission then replaces the lesson's first command, a proposal.
     steps = ",".join(["campaign 1", "step*25", "submit 1", *LESSONS["own-term"].commands[1:]])
     frame = final_frame(f"off=own-term&steps={steps}")
     assert list(violated_properties(frame)) == ["Leader Completeness", "State Machine Safety"]

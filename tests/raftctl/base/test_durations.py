@@ -24,6 +24,7 @@ DAY_MS = 24 * HOUR_MS
         ("3", 3000),
         ("0", 0),
         pytest.param("0.0001", 1, id="does not round to zero"),
+        # Slurm's formats: HH:MM:SS and D-HH:MM[:SS].
         ("00:05:00", 5 * MINUTE_MS),
         ("48:00:01", 48 * HOUR_MS + SECOND_MS),
         ("1-02:03:04", DAY_MS + 2 * HOUR_MS + 3 * MINUTE_MS + 4 * SECOND_MS),
@@ -44,13 +45,13 @@ def test_parse_duration(text: str, ms: int) -> None:
         "10x",
         "s",
         "1d1",
-        "9999d",
+        pytest.param("9999d", id="longer than a year"),
         "1e3s",
-        "٣s",
-        "5:00",
-        "1-12",
-        "0:60:00",
-        "400-00:00:00",
+        pytest.param("٣s", id="non-ASCII digit"),
+        pytest.param("5:00", id="could be minutes or hours"),
+        pytest.param("1-12", id="days and hours without minutes"),
+        pytest.param("0:60:00", id="minutes out of range"),
+        pytest.param("400-00:00:00", id="longer than a year in Slurm format"),
     ],
 )
 def test_invalid_duration_is_rejected(text: str) -> None:

@@ -27,6 +27,7 @@ def local_cluster(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("RAFTCTL_CLUSTER", "staging")
     cluster.register("staging", size=1)
+    # The node runs in a thread. Without a process of its own, it would count as stopped.
     monkeypatch.setattr(ClusterDirectory, "unavailable_nodes", lambda _: {})
     return cluster
 
@@ -64,7 +65,7 @@ def test_static_candidates_need_no_cluster(line: str, expected: list[str]) -> No
 
 def test_candidates_include_live_nodes_and_tasks(local_cluster: ThreadedCluster) -> None:
     with Client(local_cluster.endpoints) as client:
-        client.submit(Submission("noop", array=range(1, 4)))
+        client.submit(Submission("noop", array=range(1, 4)))  # j1, with the tasks t1 to t3
 
     assert get_candidates("raftctl cluster down ") == get_candidates("raftctl -c ") == ["staging"]
     assert get_candidates("raftctl node drain ") == ["n1", "leader"]
@@ -99,6 +100,7 @@ def test_every_completer_matches_a_parameter() -> None:
     names: set[str] = set()
 
     def collect(path: str, command: object) -> None:
+        """Add the three keys that can select each parameter's completer, and recurse into any subcommands."""
         for parameter in getattr(command, "params", ()):
             names.update((parameter.name, parameter.metavar, f"{path} {parameter.name}"))
         for name, subcommand in getattr(command, "commands", {}).items():
@@ -110,7 +112,7 @@ def test_every_completer_matches_a_parameter() -> None:
 
 
 def complete(shell: str, line: str, word: str = "") -> tuple[int, str, str]:
-    """Request completions as a shell does. Return the exit code, stdout and stderr."""
+    """Request completions as a shell does. `word` is the text to replace. Return the exit code, stdout and stderr."""
     result = subprocess.run(
         [sys.executable, "-m", "raftctl", "__complete", shell, word, line],
         capture_output=True,
@@ -172,6 +174,7 @@ def test_bash_script_completes_option_value(tmp_path: Path) -> None:
 PATH="{tmp_path}:$PATH"
 eval "$(raftctl completion bash)"
 COMP_LINE="{line}" COMP_POINT={len(line)}
+# Call the completion function as bash does: with the command, the current word and the previous word.
 _raftctl raftctl fa = 2>&1
 printf '%s\\n' "${{COMPREPLY[@]}}"
 """

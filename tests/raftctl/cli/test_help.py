@@ -1,4 +1,4 @@
-"""The help texts: every command has examples, and their options exist."""
+"""Help for commands, aliases and task kinds. Every example in the help and the documentation must parse."""
 
 from __future__ import annotations
 
@@ -64,15 +64,20 @@ def test_every_command_has_a_valid_example(path: str, command: Any) -> None:
     assert max(map(len, example_lines)) <= MAX_HELP_WIDTH
 
 
+def parse_panels(help_text: str) -> dict[str, list[str]]:
+    """Map each heading to the arguments or long options that are indented below it."""
+    sections = re.findall(r"^(\w[\w ]*):\n((?:  .*\n)+)", help_text, re.MULTILINE)
+    return {title: re.findall(r"^  (?:-\w, )?([\w-]+)", rows, re.MULTILINE) for title, rows in sections}
+
+
 @pytest.mark.parametrize(("command", "first_option"), [("run", "--detach"), ("submit", "--wait")])
 def test_task_options_are_grouped_into_panels(cli: CliRunner, command: str, first_option: str) -> None:
-    sections = re.findall(r"^(\w[\w ]*):\n((?:  .*\n)+)", cli(command, "--help").out, re.MULTILINE)
-    groups = {title: re.findall(r"^  (?:-\w, )?([\w-]+)", rows, re.MULTILINE) for title, rows in sections}
+    panels = parse_panels(cli(command, "--help").out)
 
-    assert list(groups)[:3] == ["Arguments", "Common options", "Job arrays"]
-    assert groups["Common options"][0] == first_option
-    assert groups["Other options"] == ["--help"], "give the new option a panel"
-    assert max(map(len, groups.values())) <= 10
+    assert list(panels)[:3] == ["Arguments", "Common options", "Job arrays"]
+    assert panels["Common options"][0] == first_option
+    assert panels["Other options"] == ["--help"], "give the new option a panel"
+    assert max(map(len, panels.values())) <= 10, "split the long panel"
 
 
 def test_documented_commands_are_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,7 +89,7 @@ def test_documented_commands_are_valid(tmp_path: Path, monkeypatch: pytest.Monke
     for page in repository_files("README.md", "docs/**/*.md"):
         commands += map(parse_example, find_command_lines(page.read_text(encoding="utf-8")))
 
-    assert len(commands) > 40
+    assert len(commands) > 40  # guards against a scan that finds nothing
     assert ALIASES.keys().isdisjoint(commands), "use the canonical command"
 
 
@@ -93,17 +98,22 @@ def test_builtin_kinds_have_valid_examples() -> None:
         text = kinds.describe_kind(kind)
         assert max(map(len, text.splitlines())) <= MAX_HELP_WIDTH
         for line in EXAMPLE.findall(text):
-            assert parse_example(line) == ("run" if name == "shell" else "submit")
-            assert name in line or name == "shell"
+            if name == "shell":  # this kind has its own command
+                assert parse_example(line) == "run"
+            else:
+                assert parse_example(line) == "submit"
+                assert name in line
 
 
 def test_render_tile_help_lists_option_defaults() -> None:
     text = kinds.describe_kind(registry.find("render-tile"))
+    # One help line lists all options, as "--option default --option default ...".
     [line] = [line for line in text.splitlines() if "--seed" in line]
     options_and_defaults = line.split()
     options = options_and_defaults[::2]
 
     assert {option.removeprefix("--") for option in options} == set(frame._OPTIONS)
+    # Passing the listed defaults for tile 0 changes nothing.
     assert frame.parse_args(["0", *options_and_defaults]) == frame.parse_args(["0"])
 
 
@@ -118,6 +128,7 @@ def count(ctx: TaskContext, args: Args) -> None:
 
 
 def test_kind_help_falls_back_to_validation_error() -> None:
+    """The docstring of `count` does not describe its arguments, so the help shows the error for missing ones."""
     text = kinds.describe_kind(count)
     assert "give a number" in text
     assert "raftctl submit count 3" in text
@@ -152,6 +163,7 @@ def test_alias_shares_help_and_completion_with_its_command(cli: CliRunner, name:
     expansion = ALIASES[name].expansion.split()
     _usage, description = cli(*expansion, "--help").out.split("\n", 1)
 
+    # A global option after the first word must not hide the alias.
     assert cli(alias[0], "-v", *alias[1:], "--help").out.endswith(description)
     assert alias[-1] in complete(alias)
     assert complete([*alias, "--"]) == complete([*expansion, "--"])

@@ -1,4 +1,7 @@
-"""Every ``raftctl`` command line that a hint can suggest is valid."""
+"""Every ``raftctl`` command line that a hint can suggest is valid.
+
+The scan collects the product's string literals, extracts the commands in them, and parses each without running it.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +32,15 @@ DYNAMIC_MODULES = {
 }
 """Modules that interpolate the command name at run time."""
 
+SKIPPED_PATHS = ("raftd/pb/", "raftctl/base/hints.py", "raftctl/cli/suggestions.py")
+"""Generated code, and the modules that assemble hints from fragments."""
+
+PLACEHOLDER = "1"
+"""Replaces values known only at run time. It parses as a number, a duration, an id or a name."""
+
 COMMAND_START = r"(?<![\w./-])raftctl (?=\S)"
 ARGUMENT = r"""\s*((?:'[^']*'|"[^"]*"|[^\s'"`])+)"""
+"""Matches one shell word, which may contain quoted spaces."""
 TERMINATORS = ",;:)."
 """Trailing punctuation that terminates a command embedded in prose."""
 OPERATORS = frozenset({"|", "||", "&&", "&", ">", ">>", "<", "..."})
@@ -59,7 +69,7 @@ def extract_commands(text: str) -> Iterator[list[str]]:
 
 
 def expand_literal(node: ast.expr) -> list[str]:
-    """Return an expression's possible values, substituting 1 for parts known only at runtime."""
+    """Return an expression's possible values, substituting `PLACEHOLDER` for parts known only at runtime."""
     if isinstance(node, ast.Constant) and isinstance(node.value, str):
         return [node.value]
     if isinstance(node, ast.FormattedValue):
@@ -70,7 +80,12 @@ def expand_literal(node: ast.expr) -> list[str]:
         return expand_literal(node.body) + expand_literal(node.orelse)
     if isinstance(node, ast.Attribute) and node.attr == "__version__":
         return ["VERSION"]
-    return ["raftctl" if ast.unparse(node) == "prog()" else "1"]
+    return ["raftctl" if ast.unparse(node) == "prog()" else PLACEHOLDER]
+
+
+def is_command_call(call: ast.Call) -> bool:
+    """Return whether this looks like a call of `Endpoints.command`, which prepends "raftctl" to its argument."""
+    return ast.unparse(call.func).split(".")[-1] == "command"
 
 
 def iter_strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
@@ -79,12 +94,10 @@ def iter_strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Expr):  # a docstring
             skipped.add(id(node.value))
-        elif isinstance(node, ast.JoinedStr):
+        elif isinstance(node, ast.JoinedStr):  # an f-string is yielded whole, not in parts
             skipped |= {id(part) for part in ast.walk(node) if part is not node}
-        elif (
-            isinstance(node, ast.Call)
-            and getattr(node.func, "attr", getattr(node.func, "id", "")) == "command"
-        ):
+        elif isinstance(node, ast.Call) and is_command_call(node):
+            # Single words are skipped, because app.command("list") registers a command instead of suggesting it.
             for argument in node.args:
                 yield from (
                     (node.lineno, f"raftctl {text}") for text in expand_literal(argument) if " " in text
@@ -94,17 +107,15 @@ def iter_strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
 
 
 def iter_hints() -> Iterator[tuple[str, list[str]]]:
+    """Yield the source location and arguments of every suggested command."""
     yield from (("other_tools", shlex.split(example)) for example in _EQUIVALENTS.values())
     for path in repository_files("raftctl/**/*.py", "raftd/**/*.py"):
         name = path.relative_to(ROOT).as_posix()
-        if name.startswith("raftd/pb/") or name in (
-            "raftctl/base/hints.py",
-            "raftctl/cli/suggestions.py",
-        ):
+        if name.startswith(SKIPPED_PATHS):
             continue
         for line, text in iter_strings(ast.parse(path.read_text(encoding="utf-8"))):
             for argv in extract_commands(text):
-                is_dynamic = argv[0] == "1" and name in DYNAMIC_MODULES
+                is_dynamic = argv[0] == PLACEHOLDER and name in DYNAMIC_MODULES
                 if argv[0] not in NOT_COMMANDS and not is_dynamic:
                     yield f"{name}:{line}", argv
 
@@ -138,24 +149,25 @@ def test_commands_are_extracted_from_prose(text: str, commands: list[list[str]])
     assert list(extract_commands(text)) == commands
 
 
+@pytest.mark.parametrize("line", ["task wait last", "submit sleep 2 --help", "cancel t3"])
+def test_validation_does_not_run_the_command(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert hint_validation.format_command(line.split()) == f"raftctl {line}"
+    assert capsys.readouterr() == ("", "")
+
+
 @pytest.mark.parametrize(
-    ("line", "valid"),
+    "line",
     [
-        ("task wait last", True),
-        ("submit sleep 2 --help", True),
-        ("cancel t3", True),
-        ("task", False),
-        ("task wait", False),
-        ("cancel --everything", False),
-        ("cluster up -n five", False),
-        ("task priority t1 high", False),
-        ("status --timeout soon", False),
+        "task",
+        "task wait",
+        "cancel --everything",
+        "cluster up -n five",
+        "task priority t1 high",
+        "status --timeout soon",
     ],
 )
-def test_validation_does_not_run_the_command(
-    line: str, valid: bool, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert hint_validation.format_command(line.split()) == (f"raftctl {line}" if valid else "")
+def test_invalid_command_is_silently_dropped(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert hint_validation.format_command(line.split()) == ""
     assert capsys.readouterr() == ("", "")
 
 

@@ -1,4 +1,8 @@
-"""A pasted hint must reach the cluster that the original command used."""
+"""A pasted hint must reach the cluster that the original command used.
+
+The `join_path` fixture starts a cluster without tasks, so task lookups fail with a hint. It selects the cluster through
+RAFTCTL_JOIN_FILE, which a hint need not repeat.
+"""
 
 import json
 import shlex
@@ -12,7 +16,14 @@ from raftctl.discovery.target import Target
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", ["my staging.join", r"a\1\g.join", "anna's, raftctl status.join"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("my staging.join", id="space"),
+        pytest.param(r"a\1\g.join", id="regex group references"),
+        pytest.param("anna's, raftctl status.join", id="quote and embedded command"),
+    ],
+)
 def test_hint_includes_quoted_join_file(
     name: str,
     join_path: str,
@@ -45,7 +56,13 @@ def test_server_hint_mentions_explicit_cluster_flags(
 
 
 @pytest.mark.parametrize(
-    "line", ["-c staging cancle t1", "cancle t1 -c staging", "-c staging qdel 1", "-c staging cancel"]
+    "line",
+    [
+        pytest.param("-c staging cancle t1", id="typo after the flag"),
+        pytest.param("cancle t1 -c staging", id="typo before the flag"),
+        pytest.param("-c staging qdel 1", id="another tool's command"),
+        pytest.param("-c staging cancel", id="missing argument"),
+    ],
 )
 def test_usage_hint_names_the_cluster_once(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(line.split()) != 0
@@ -60,6 +77,7 @@ def test_tables_and_json_qualify_hints_but_not_user_data(
         assert run(["--join-file", join_path, *shlex.split(line)]) == 0
         return capsys.readouterr().out
 
+    # The job's name looks like a hint, but must be printed unchanged. Pausing the job produces a real hint.
     invoke("submit noop --array 1-2 --delay 1h --name 'raftctl status'")
     invoke("pause j1")
     hint = f"`raftctl --join-file {shlex.quote(join_path)} resume j1`"
@@ -69,6 +87,7 @@ def test_tables_and_json_qualify_hints_but_not_user_data(
     assert "raftctl status" in table
     assert hint.strip("`") in invoke("task explain t1")
 
+    # JSON describes the same situation in fields.
     explanation = json.loads(invoke("task explain t1 -o json"))
     assert explanation["code"] == "paused"
     assert explanation["paused_id"] == "j1"
@@ -81,6 +100,7 @@ def test_tables_and_json_qualify_hints_but_not_user_data(
 def test_local_only_hint_is_rejected_for_remote_cluster(
     hint: str, target: Target, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """With a remote cluster's flags, these commands must fail instead of acting on a local cluster."""
     _program, *argv = shlex.split(f"{target.command_prefix} {hint}")
     assert run(argv) != 0
     assert "requires a local cluster" in capsys.readouterr().err

@@ -25,6 +25,7 @@ def test_non_blocking_pipe_is_read_until_eof(monkeypatch: pytest.MonkeyPatch) ->
         else:
             os.close(write_fd)
 
+    # The reader calls select() whenever the pipe is empty. Only then does the next chunk arrive.
     monkeypatch.setattr(select, "select", write_next_chunk)
     with open(read_fd, "rb") as stream:
         assert b"".join(input_files.iter_chunks(stream)) == b"abc12345"
@@ -33,7 +34,7 @@ def test_non_blocking_pipe_is_read_until_eof(monkeypatch: pytest.MonkeyPatch) ->
 def test_first_ctrl_d_closes_terminal_input() -> None:
     keyboard, terminal = pty.openpty()
     with open(keyboard, "wb", buffering=0) as keys, open(terminal, "rb") as stream:
-        keys.write(b"one\ntwo\n\x04for the shell\n")
+        keys.write(b"one\ntwo\n\x04for the shell\n")  # \x04 is Ctrl-D
         assert b"".join(input_files.iter_chunks(stream)) == b"one\ntwo\n"
 
 

@@ -37,7 +37,10 @@ app.main()
 
 
 def run_command(directory: Path, body: str, prelude: str = "") -> tuple[int, list[str]]:
-    """Run a command implemented by `body`. Return its exit code and its output split into words."""
+    """Run a command implemented by `body`. Return its exit code and its output split into words.
+
+    `body` can call ``ctrl_c()``, which advances a fake clock and sends SIGINT. `prelude` runs before the CLI starts.
+    """
     program = dedent(prelude) + PROGRAM.format(body=indent(dedent(body), "    "))
     result = subprocess.run(
         [sys.executable, "-c", program],
@@ -74,6 +77,7 @@ def test_interrupt_is_deferred_until_import_completes(tmp_path: Path) -> None:
 def test_interrupt_before_dispatch_prints_no_traceback(tmp_path: Path) -> None:
     prelude = """
         from raftctl.cli import dispatch
+        # The options are created before the command is invoked.
         dispatch.GlobalOptions = lambda arguments: ctrl_c()
     """
     assert run_command(tmp_path, "print('unreachable')", prelude) == (ExitCode.INTERRUPTED, [])
@@ -115,14 +119,16 @@ def test_second_interrupt_aborts_hanging_import(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("after_s", "expected"),
     [
-        pytest.param(0.001, ["cancelled", "coroutine", "command"], id="duplicate is ignored"),
+        pytest.param(
+            0.001, ["cancelled", "coroutine-cleaned-up", "command-cleaned-up"], id="duplicate is ignored"
+        ),
         pytest.param(1.0, ["cancelled"], id="second Ctrl-C aborts"),
     ],
 )
 def test_repeated_signal_is_debounced_during_cleanup(
     after_s: float, expected: list[str], tmp_path: Path
 ) -> None:
-    """The terminal also signals a wrapper script, which may forward a duplicate immediately."""
+    """Signals within 50 ms count as one: the terminal also signals a wrapper script, which may forward a duplicate."""
     body = f"""
         async def wait():
             try:
@@ -131,18 +137,19 @@ def test_repeated_signal_is_debounced_during_cleanup(
             finally:
                 print("cancelled")
                 ctrl_c({after_s})
-                print("coroutine")
+                print("coroutine-cleaned-up")
         try:
             run(wait())
         finally:
             ctrl_c({after_s})
-            print("command")
+            print("command-cleaned-up")
     """
     assert run_command(tmp_path, body) == (ExitCode.INTERRUPTED, expected)
 
 
 def test_interrupt_is_deferred_until_event_loop_closes(tmp_path: Path) -> None:
     body = """
+        # This task outlives start(), so it is cancelled while run() closes the event loop.
         async def remaining():
             try:
                 await asyncio.Event().wait()
@@ -163,9 +170,9 @@ def test_interrupt_cancels_coroutine_after_signal_capture(tmp_path: Path) -> Non
     body = """
         async def wait():
             with capture_signals() as signals:
-                ctrl_c()
+                ctrl_c()  # only queued
                 print(int(await signals.get()))
-            ctrl_c()
+            ctrl_c()  # cancels the coroutine at its next await
             print("step-completed")
             await asyncio.Event().wait()
         run(wait())

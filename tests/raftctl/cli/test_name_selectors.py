@@ -1,4 +1,8 @@
-"""Resolution of task and job names in the CLI and the SDK."""
+"""Resolution of task and job names in the CLI and the SDK.
+
+Every test uses the name "x". A name means its newest submission, and is ambiguous while an older one is unfinished.
+Tasks stay pending until the test starts or finishes them. Ids count up from t1 and j1, and a job's tasks use ids too.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -10,6 +14,7 @@ from raftctl.client.reads import selectors
 from raftd.errors import AmbiguousName, ExitCode, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.reads import queries
+from raftd.scheduler.reads.names import MAX_CONFLICTS
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 
@@ -18,13 +23,16 @@ TASK = ""
 JOB = "--array 1-2"
 
 
-def submit_named(cli: CliRunner, *options: str) -> None:
-    """Submit one task or job named `x` for each string of extra options."""
-    for option_string in options:
-        assert cli("submit", "noop", "--name", "x", *option_string.split()).code == 0
+def submit_named(cli: CliRunner, **options_by_id: str) -> None:
+    """Submit one task or job named `x` per keyword, and assert that it receives the keyword as its id."""
+    for expected_id, options in options_by_id.items():
+        result = cli("submit", "noop", "-q", "--name", "x", *options.split())
+        assert result.code == 0
+        assert result.out.strip() == expected_id
 
 
 def resolve_dependencies(cli: CliRunner, selector: str) -> dict[str, str]:
+    """Submit a task with ``--after selector``, and return the condition of each dependency by id."""
     cli("submit", "noop", "--after", selector)
     task = cli("task", "info", "last", "-o", "json").json()
     return {dependency["id"]: dependency["condition"] for dependency in task["after"]}
@@ -32,7 +40,7 @@ def resolve_dependencies(cli: CliRunner, selector: str) -> dict[str, str]:
 
 @pytest.mark.ci
 def test_wait_and_after_reject_ambiguous_name(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    submit_named(cli, JOB, TASK, TASK)
+    submit_named(cli, j1=JOB, t3=TASK, t4=TASK)
     cluster.finish_task("t4", inline=b"new")
 
     for command in (
@@ -58,9 +66,9 @@ def test_wait_and_after_reject_ambiguous_name(cli: CliRunner, cluster: ThreadedC
 
 
 def test_ambiguous_name_hint_lists_all_matches(cli: CliRunner) -> None:
-    match_count = 7
+    match_count = MAX_CONFLICTS + 2  # the error itself lists only the newest match and MAX_CONFLICTS others
     for _ in range(match_count):
-        submit_named(cli, TASK)
+        cli("submit", "noop", "--name", "x")
 
     _, _, suggested_command = cli("wait", "x").err.rpartition("raftctl ")
     listed_ids = cli(*suggested_command.split()).out.split()
@@ -73,7 +81,7 @@ def test_mutating_commands_apply_to_all_unfinished_matches(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, page_size: int
 ) -> None:
     monkeypatch.setattr(queries, "MAX_SCANNED", page_size)
-    submit_named(cli, JOB, TASK, TASK)
+    submit_named(cli, j1=JOB, t3=TASK, t4=TASK)
     cluster.finish_task("t4")
 
     for command in ("task priority x 3", "pause x", "resume x", "cancel x"):
@@ -86,6 +94,7 @@ def test_mutating_commands_apply_to_all_unfinished_matches(
 
 
 async def test_cancel_sends_dependents_first_and_running_work_last(cluster: ThreadedCluster) -> None:
+    """In another order, a cancellation could unblock a dependent or free a slot, and so start one of the tasks."""
     sent: list[str] = []
 
     async def send(ids: Sequence[str]) -> list[Affected]:
@@ -93,19 +102,27 @@ async def test_cancel_sends_dependents_first_and_running_work_last(cluster: Thre
         return await client.cancel(*ids)
 
     async with AsyncClient(cluster.endpoints) as client:
-        for after in ([], [], ["t1:any"]):
-            await client.submit(Submission("noop", name="x", after=after))
-        cluster.start_task("t2")
+        pending, running, dependent = "t1", "t2", "t3"
+        await client.submit(Submission("noop", name="x"))
+        await client.submit(Submission("noop", name="x"))
+        await client.submit(Submission("noop", name="x", after=[f"{pending}:any"]))
+        cluster.start_task(running)
         await selectors.cancel(client, ["x"], send)
 
-    assert sent == ["t3", "t1", "t2"]
+    assert sent == [dependent, pending, running]
     assert cluster.rpc_count("ResolveName") == 1
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(("options", "older"), [(TASK, "t1"), (JOB, "j1")])
-def test_retrying_older_submission_makes_name_ambiguous(cli: CliRunner, options: str, older: str) -> None:
-    submit_named(cli, options, TASK)
+@pytest.mark.parametrize(
+    ("submissions", "older"),
+    [({"t1": TASK, "t2": TASK}, "t1"), ({"j1": JOB, "t3": TASK}, "j1")],
+    ids=["task", "job"],
+)
+def test_retrying_older_submission_makes_name_ambiguous(
+    cli: CliRunner, submissions: dict[str, str], older: str
+) -> None:
+    submit_named(cli, **submissions)
     cli("cancel", "x")
     cli("retry", older)
     assert cli("wait", "x").code == ExitCode.REJECTED
@@ -113,10 +130,11 @@ def test_retrying_older_submission_makes_name_ambiguous(cli: CliRunner, options:
 
 
 def test_schedule_and_its_run_are_not_ambiguous(cli: CliRunner) -> None:
-    submit_named(cli, "--cron @yearly")
-    cli("retry", "x")
-    submit_named(cli, "--cron @yearly --replace")
+    submit_named(cli, t1="--cron @yearly")
+    cli("retry", "x")  # retrying a schedule creates a run now: t2
+    submit_named(cli, t3="--cron @yearly --replace")  # replaces t1 and inherits its run
 
+    # `wait` selects the pending run, and `cancel` both the run and the schedule.
     assert cli("wait", "x", "--timeout", "10ms").code == ExitCode.WAIT_TIMED_OUT
     assert cli("cancel", "x", "-q").out == "t2\nt3\n"
     assert cli("wait", "x", "-o", "name").out == "t2\n"
@@ -134,11 +152,12 @@ def test_only_read_commands_resolve_other_owners_names(cli: CliRunner, cluster: 
 def test_resubmitted_name_is_usable_while_the_cancelled_task_stops(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    submit_named(cli, TASK)
+    submit_named(cli, t1=TASK)
     cluster.start_task("t1")
+    # The node ignores the stop request, so t1 keeps running after its cancellation.
     monkeypatch.setattr(cluster.nodes["n1"].slots, "stop", lambda *_, **__: None)
     cli("cancel", "x")
-    submit_named(cli, TASK)
+    submit_named(cli, t2=TASK)
 
     assert resolve_dependencies(cli, "x") == {"t2": "ok"}
     assert cli("task", "list", "--state", "running", "-q").out == "t1\n"
@@ -148,7 +167,7 @@ def test_wait_warns_about_older_failure_and_stale_match(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(selectors, "AGE_WARNING_MS", -60_000)  # every match counts as stale
-    submit_named(cli, TASK, TASK)
+    submit_named(cli, t1=TASK, t2=TASK)
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)
     cluster.finish_task("t2")
 
@@ -159,14 +178,17 @@ def test_wait_warns_about_older_failure_and_stale_match(
 
 
 def make_attempt_client(cluster: ThreadedCluster, task_id: str) -> Client:
+    """Start a task, and return a client that authenticates as code inside that task."""
     token = cluster.start_task(task_id).credentials["RAFTCTL_TOKEN"]
     return Client(replace(cluster.endpoints, token=token))
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("options", [TASK, JOB], ids=["task", "job"])
-def test_task_cannot_wait_for_itself(cli: CliRunner, cluster: ThreadedCluster, options: str) -> None:
-    submit_named(cli, options)
+@pytest.mark.parametrize("submission", [{"t1": TASK}, {"j1": JOB}], ids=["task", "job"])
+def test_task_cannot_wait_for_itself(
+    cli: CliRunner, cluster: ThreadedCluster, submission: dict[str, str]
+) -> None:
+    submit_named(cli, **submission)
     with make_attempt_client(cluster, "t1") as client:
         for wait in (client.wait, client.wait_job, client.result):
             with pytest.raises(InvalidRequest, match="itself"):
@@ -178,7 +200,7 @@ def test_task_cannot_wait_for_itself(cli: CliRunner, cluster: ThreadedCluster, o
 
 
 def test_task_can_wait_for_a_child_with_its_own_name(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    submit_named(cli, TASK)
+    submit_named(cli, t1=TASK)
     with make_attempt_client(cluster, "t1") as client:
         client.submit(Submission("noop", name="x"))
         cluster.finish_task("t2")
@@ -186,7 +208,7 @@ def test_task_can_wait_for_a_child_with_its_own_name(cli: CliRunner, cluster: Th
 
 
 def test_sdk_resolves_names_like_the_cli(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    submit_named(cli, JOB, TASK)
+    submit_named(cli, j1=JOB, t3=TASK)
     cluster.finish_task("t3", inline=b"new")
     with Client(cluster.endpoints) as client:
         # `result` uses the newest match, which must be a task.
@@ -208,5 +230,6 @@ def test_sdk_resolves_names_like_the_cli(cli: CliRunner, cluster: ThreadedCluste
         assert reply.count == 2
 
         # Now that all matches have finished, the name means the newest.
-        for selector, ids in {"x": "t3", "j1": "t1 t2", "x,j1,t1": "t3 t1 t2"}.items():
-            assert [task.task_id for task in client.wait(selector)] == ids.split()
+        assert [task.task_id for task in client.wait("x")] == ["t3"]
+        assert [task.task_id for task in client.wait("j1")] == ["t1", "t2"]
+        assert [task.task_id for task in client.wait("x,j1,t1")] == ["t3", "t1", "t2"]

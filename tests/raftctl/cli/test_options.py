@@ -1,4 +1,8 @@
-"""Precedence of options, environment variables and the config file."""
+"""Precedence of options, environment variables and the config file.
+
+The `cli` and `join_path` fixtures select their cluster by setting RAFTCTL_JOIN_FILE. In the config file, a table named
+after a cluster or join file holds that cluster's task defaults.
+"""
 
 from __future__ import annotations
 
@@ -30,20 +34,24 @@ def test_option_overrides_environment_and_config_file(
     cli: CliRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cli("submit", "noop")
-    write_config('output = "json"\ntimeout = "30s"\ncluster = "test"\n')
+    write_config('output = "json"\n')
     assert cli("task", "info", "t1").json()["task_id"] == "t1"
 
     monkeypatch.setenv("RAFTCTL_OUTPUT", "name")
     assert cli("task", "info", "t1").out == "t1\n"
     assert cli("task", "info", "t1", "-o", "json").json()["task_id"] == "t1"
 
-    # A command's own default and --timeout both override the configured timeout.
+
+def test_command_default_and_option_override_configured_timeout() -> None:
+    write_config('timeout = "30s"\n')
     assert GlobalOptions().timeout_s() == 30.0
     assert GlobalOptions().timeout_s(default_s=60.0) == 60.0
     assert GlobalOptions(explicit_timeout_s=0.5).timeout_s() == 0.5
 
-    # The configured cluster applies once no variable selects another.
-    monkeypatch.delenv("RAFTCTL_JOIN_FILE")
+
+def test_configured_cluster_applies_if_no_variable_selects_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    write_config('cluster = "test"\n')
+    monkeypatch.delenv("RAFTCTL_JOIN_FILE", raising=False)
     assert GlobalOptions().cluster_name() == "test"
 
 
@@ -56,13 +64,13 @@ def test_write_setting_preserves_other_lines() -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "cluster = 3",
-        'colour = "red"',
-        "cluster",
-        'output = "xml"',
-        'cwd = "."',
-        "[a]\ncwd = 1",
-        "[a]\nmem = 1",
+        pytest.param("cluster = 3", id="setting is not a string"),
+        pytest.param('colour = "red"', id="unknown setting"),
+        pytest.param("cluster", id="invalid TOML"),
+        pytest.param('output = "xml"', id="unknown output format"),
+        pytest.param('cwd = "."', id="task default outside a table"),
+        pytest.param("[a]\ncwd = 1", id="task default is not a string"),
+        pytest.param("[a]\nmem = 1", id="unknown task default"),
     ],
 )
 def test_invalid_config_error_names_the_file(cli: CliRunner, text: str) -> None:
@@ -77,6 +85,7 @@ def test_cluster_use_warns_about_overriding_variable(
     join_path: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    # Make a local cluster named "test" exist.
     (tmp_path / "raftctl" / "test").mkdir(parents=True)
     (tmp_path / "raftctl" / "test" / "cluster.json").touch()
     assert dispatch.run(["cluster", "use", "test"]) == 0
@@ -88,7 +97,7 @@ def test_cluster_use_accepts_join_file(
 ) -> None:
     file = Path(os.environ["RAFTCTL_JOIN_FILE"])
     monkeypatch.delenv("RAFTCTL_JOIN_FILE")
-    write_config('[other]\ncwd = "."\n')
+    write_config('[other]\ncwd = "."\n')  # the new setting must not end up inside this table
     monkeypatch.chdir(file.parent)
 
     assert dispatch.run(["cluster", "use", file.name]) == 0
@@ -140,8 +149,7 @@ def test_task_defaults_apply_per_cluster_and_kind(
     assert cli("submit", "noop").code == 0
 
 
-def test_write_setting_follows_symlink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+def test_write_setting_follows_symlink(tmp_path: Path) -> None:
     link = defaults.config_file()
     dotfile = tmp_path / "dotfile.toml"
     dotfile.write_text("# mine\n")

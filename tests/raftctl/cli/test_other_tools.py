@@ -85,15 +85,19 @@ def test_unknown_command_suggests_equivalent(
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
+        # Options of GNU parallel and Slurm that have an equivalent.
         ("run --colsep , wc", "--each-row"),
         ("run --joblog log wc", "--name"),
         ("run -t 00:05:00 wc", "--run-timeout"),
         ("submit --partition=gpu noop", "--require"),
+        # Those that have none.
         ("run --pipe wc", "run --help"),
         ("run --nodes 2 wc", "run --help"),
+        # Typos are corrected, except in the program's own arguments.
         ("run --retires 2 wc --retires", "run --retries 2 wc --retires"),
         ("task list --stat=failed", "task list --state=failed"),
         ("status --wach", "status --watch"),
+        # No similar option exists.
         ("status --color", "status --help"),
     ],
 )
@@ -102,7 +106,8 @@ def test_unknown_option_gets_only_a_relevant_hint(
 ) -> None:
     assert dispatch.run(shlex.split(line)) != 0
     error, hint = capsys.readouterr().err.splitlines()
-    assert error.split()[-1] in line
+    rejected_option = error.split()[-1]
+    assert rejected_option in line
     assert expected in hint
 
 

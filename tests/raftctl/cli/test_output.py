@@ -1,4 +1,4 @@
-"""Printing text with control characters, and printing to full disks and closed pipes."""
+"""CLI output: escaping control characters, write errors, and terminal handling."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from tests.support.waiting import wait_until
 
 TIMEOUT_S = 10
 HOSTILE = "\x1b[2J\x9b31m\r\n\t\u202e[red]"
+"""Terminal escape sequences, control whitespace, a right-to-left override and Rich markup."""
 
 
 def control_characters(text: str) -> list[str]:
@@ -32,9 +33,9 @@ def control_characters(text: str) -> list[str]:
 
 @pytest.mark.ci
 def test_task_fields_are_escaped_in_all_output(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    cli("submit", "shell", "echo", HOSTILE)
-    cli("submit", "noop", "--name", HOSTILE)
-    cli("submit", "shell", "echo", HOSTILE, "--array", "0-1", "--name", HOSTILE)
+    cli("submit", "shell", "echo", HOSTILE)  # t1
+    cli("submit", "noop", "--name", HOSTILE)  # t2
+    cli("submit", "shell", "echo", HOSTILE, "--array", "0-1", "--name", HOSTILE)  # j1
     cluster.finish_task("t1", pb.TASK_STATE_FAILED, reason=HOSTILE)
 
     for argv in (
@@ -128,7 +129,7 @@ def test_stdout_write_error_includes_submitted_id(
     assert result.code == ExitCode.ERROR
     assert summary in result.err
     assert os_error in result.err
-    assert "again" not in result.err
+    assert "again" not in result.err  # no advice to try again
 
 
 def test_wait_error_includes_submitted_id(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,8 +165,11 @@ def test_stdout_write_failure_exits_with_error(
 def test_full_stderr_does_not_fail_command(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch, open_full_disk() as err:
         patch.setattr(sys, "stderr", err)
-        assert cli("submit", "juggle").code == ExitCode.USAGE
+        assert cli("submit", "no-such-kind").code == ExitCode.USAGE
         assert cli("submit", "noop", "-v").out == "submitted t1\n"
+
+
+# --- terminals --------------------------------------------------------------------------------------------------------
 
 
 def test_invalid_terminal_size_is_ignored(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:

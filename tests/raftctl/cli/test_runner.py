@@ -16,10 +16,12 @@ def test_second_interrupt_aborts_hanging_cleanup(monkeypatch: pytest.MonkeyPatch
     has_cleaned_up = []
 
     async def command() -> None:
+        # Raise KeyboardInterrupt inside the event loop, as the runner's handler does on the second Ctrl-C.
         asyncio.get_running_loop().call_soon(signal.default_int_handler, signal.SIGINT, None)
         try:
             await asyncio.Event().wait()
         finally:
+            # This cleanup hangs. Its timeout only keeps a failing test from blocking forever.
             await asyncio.wait([asyncio.get_running_loop().create_future()], timeout=30)
             has_cleaned_up.append(True)
 
@@ -32,7 +34,7 @@ def test_interrupt_does_not_cancel_future_during_callback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Callbacks, including those of asyncio, assume that a future stays pending after they have checked it."""
-    monkeypatch.setattr(interrupts, "DEBOUNCE_S", 0.0)
+    monkeypatch.setattr(interrupts, "DEBOUNCE_S", 0.0)  # an earlier test's signal must not mask this one
     was_done = []
 
     def callback(future: asyncio.Future[None]) -> None:

@@ -1,4 +1,14 @@
-"""Every task and job selector works in every command."""
+"""Every task and job selector works in every command.
+
+Each test starts with these pending submissions:
+
+    t1            named "solo"
+    j1 (t2, t3)   named "map"
+    t4            named "t1,map:any", which looks like a selector list
+    j2 (t5, t6)   unnamed
+
+Job commands read a bare number as a job id. Waiting for cancelled work exits with TASK_FAILED.
+"""
 
 import json
 from typing import Any, NamedTuple
@@ -12,7 +22,10 @@ pytestmark = pytest.mark.ci
 
 
 class Resolution(NamedTuple):
-    """What a selector resolves to in commands that accept tasks, tasks and jobs, or jobs."""
+    """What a selector resolves to in commands that accept tasks, tasks and jobs, or jobs.
+
+    In `jobs`, a task stands for its job, or for itself if it has none.
+    """
 
     tasks: str
     both: str
@@ -36,7 +49,7 @@ JOB_TASKS = {"j1": "t2 t3", "j2": "t5 t6"}
 
 @pytest.fixture(autouse=True)
 def _submit_tasks(cli: CliRunner) -> None:
-    """Submit the tasks t1 and t4 and the jobs of `JOB_TASKS`. None of them starts."""
+    """Submit the tasks and jobs that the module docstring lists."""
     for options in ("--name solo", "--name map --array 1-2", "--name t1,map:any", "--array 1-2"):
         assert cli("submit", "noop", "--delay", "1h", *options.split()).code == 0
 
@@ -58,6 +71,11 @@ def get_event_task_ids(cli: CliRunner, line: str) -> str:
     return " ".join(sorted({json.loads(row)["task_id"] for row in lines} - {None}))
 
 
+def expand_jobs(ids: str) -> str:
+    """Replace each job id with its task ids: "t1 j1" becomes "t1 t2 t3"."""
+    return " ".join(JOB_TASKS.get(ident, ident) for ident in ids.split())
+
+
 def test_selectors_resolve_consistently_across_commands(cli: CliRunner) -> None:
     # Only pending tasks can change their priority.
     for selector, expected in RESOLUTIONS.items():
@@ -75,23 +93,31 @@ def test_selectors_resolve_consistently_across_commands(cli: CliRunner) -> None:
         assert get_ids(cli, f"cancel {selector}") == expected.both, selector
 
         assert get_ids(cli, f"job info {selector}") == expected.jobs, selector
-        job_task_ids = " ".join(JOB_TASKS.get(ident, ident) for ident in expected.jobs.split())
+        job_task_ids = expand_jobs(expected.jobs)
         assert get_ids(cli, f"job wait {selector}") == job_task_ids, selector
         assert get_event_task_ids(cli, f"events --job {selector}") == job_task_ids, selector
 
 
-def test_logs_result_purge_and_retry_accept_selector_lists(cli: CliRunner) -> None:
+def test_logs_accepts_selector_list(cli: CliRunner) -> None:
     cli("cancel", "all")
-
-    notes = cli("logs", "solo,t4").err.splitlines()
+    notes = cli("logs", "solo,t4").err.splitlines()  # neither task ran, so each gets a note instead of output
     assert [note.split()[0] for note in notes] == ["t1", "t4"]
 
+
+def test_result_accepts_selector_list(cli: CliRunner) -> None:
+    cli("cancel", "all")
     assert cli("result", "map,t4").err.startswith("error: t2 and 2 other tasks have no result")
 
+
+def test_purge_accepts_selector_list(cli: CliRunner) -> None:
+    cli("cancel", "all")
     report = get_json_rows(cli, "task purge t4,last")[0]
     assert report["purged"] >= 3  # t4 and the two tasks of j2
     assert get_ids(cli, "task list") == "t1 t2 t3"
 
+
+def test_retry_accepts_selector_list(cli: CliRunner) -> None:
+    cli("cancel", "all")
     retried = get_json_rows(cli, "retry solo,map")
     assert [row["id"] for row in retried] == ["t1", "j1"]
 
@@ -113,7 +139,10 @@ def test_job_cancel_does_not_expand_task_to_its_job(cli: CliRunner) -> None:
 )
 def test_job_aliases_read_bare_numbers_as_jobs(cli: CliRunner, line: str, jobs: str) -> None:
     assert cli("-q", *line.split()).out.split() == jobs.split()
-    assert cli(*line.replace("cancel", "wait").split()).code == ExitCode.TASK_FAILED
+
+    # The same arguments make ``job wait`` select the cancelled jobs. The standalone tasks are untouched.
+    wait_line = line.replace("cancel", "wait")
+    assert cli(*wait_line.split()).code == ExitCode.TASK_FAILED
     assert get_ids(cli, "task list t1 t4 --state pending") == "t1 t4"
 
 
@@ -133,7 +162,7 @@ def test_invalid_selector_cancels_nothing(cli: CliRunner) -> None:
 def test_list_filters_apply_to_selected_tasks(cli: CliRunner) -> None:
     cli("cancel", "t1,t3")
     assert get_ids(cli, "task list t4,j1,t1,t2 --state pending") == "t2 t4"
-    assert get_ids(cli, "task list t4,j1,t1 --limit 2") == "t3 t4"
+    assert get_ids(cli, "task list t4,j1,t1 --limit 2") == "t3 t4"  # the newest two
     assert get_ids(cli, "task list t4,j1,t1 --name solo") == "t1"
 
 
@@ -146,6 +175,8 @@ def test_wait_prints_one_summary_per_selector(cli: CliRunner) -> None:
         "t1 cancelled",
     ]
 
+
+def test_wait_timeout_counts_unfinished_selectors(cli: CliRunner) -> None:
     timed_out = cli("wait", "t4", "j2", "--timeout", "10ms")
     assert timed_out.code == ExitCode.WAIT_TIMED_OUT
     assert "t4 and 1 more are still in the cluster" in timed_out.err

@@ -1,4 +1,8 @@
-"""Membership changes and leadership transfers during node failures."""
+"""Membership changes and leadership transfers during node failures.
+
+The cluster has three members unless a test's marker gives another size, and n1 is the leader. A node's `failures` fail
+one RPC each, in order; its `persistent_failures` fail every RPC.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,7 @@ from raftctl.client import admin_steps, diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.health import diagnose, is_degraded
 from raftctl.client.routing.router import Router
+from raftctl.client.routing.timeouts import MIN_RETRY_S
 from raftctl.discovery.endpoints import Endpoints
 from raftd import errors
 from raftd.pb.admin_pb2 import TransferLeadershipRequest
@@ -21,6 +26,7 @@ from tests.raftctl.harness.faults import Failure
 pytestmark = [pytest.mark.ci, pytest.mark.cluster(3)]
 
 NEW_MEMBER = ("n4", "00000000000000d4", "127.0.0.1:9")  # name, store id, address
+LOST_RESPONSE = Failure(code="", after_applying=True)
 
 
 async def test_membership_is_read_from_leader(cluster: ThreadedCluster) -> None:
@@ -110,9 +116,7 @@ async def test_non_retryable_error_is_raised_immediately(cluster: ThreadedCluste
     assert sum(node.rpc_counts["TransferLeadership"] for node in cluster.nodes.values()) == 1
 
 
-@pytest.mark.parametrize(
-    "failure", [Failure("outcome_unknown", after_applying=True), Failure(code="", after_applying=True)]
-)
+@pytest.mark.parametrize("failure", [Failure("outcome_unknown", after_applying=True), LOST_RESPONSE])
 @pytest.mark.cluster(2)
 async def test_change_is_not_retried_after_lost_response(cluster: ThreadedCluster, failure: Failure) -> None:
     cluster.nodes["n1"].failures["RemoveMember"] = [failure]
@@ -145,7 +149,7 @@ async def test_unknown_outcome_suggests_command_to_verify(
 @pytest.mark.parametrize(("rpc", "method"), [("GetSettings", "settings"), ("ListInvitations", "invitations")])
 @pytest.mark.cluster(1)
 async def test_read_is_retried_after_lost_response(cluster: ThreadedCluster, rpc: str, method: str) -> None:
-    cluster.nodes["n1"].failures[rpc] = [Failure(code="", after_applying=True)]
+    cluster.nodes["n1"].failures[rpc] = [LOST_RESPONSE]
     async with make_client(cluster) as client:
         await getattr(client.admin, method)()
     assert cluster.nodes["n1"].rpc_counts[rpc] == 2
@@ -153,7 +157,7 @@ async def test_read_is_retried_after_lost_response(cluster: ThreadedCluster, rpc
 
 @pytest.mark.usefixtures("_short_timeouts")
 async def test_change_is_not_sent_to_hung_node(cluster: ThreadedCluster) -> None:
-    cluster.nodes["n1"].hangs.add("NodeInfo")
+    cluster.nodes["n1"].hangs.add("NodeInfo")  # the liveness probe that precedes a change
     async with make_client(cluster) as client:
         await admin_steps.remove_member(client, "n3")
     assert cluster.nodes["n1"].rpc_counts["RemoveMember"] == 0
@@ -187,6 +191,7 @@ async def test_retry_near_deadline_gets_minimum_timeout(
     async def record_timeout(router: Router, address: str, rpc: Any, request: Any, timeout_s: float) -> Any:
         if isinstance(request, TransferLeadershipRequest):
             timeouts_s.append(timeout_s)
+        # Use a long timeout instead, so that a busy machine cannot fail the RPC.
         return await call_node(router, address, rpc, request, timeout_s=30.0)
 
     monkeypatch.setattr(Router, "call_node", record_timeout)
@@ -199,4 +204,4 @@ async def test_retry_near_deadline_gets_minimum_timeout(
                 timeout_s=0.5,
                 hint="hint",
             )
-    assert all(retry_timeout_s >= 1.0 for retry_timeout_s in timeouts_s[1:])
+    assert all(retry_timeout_s >= MIN_RETRY_S for retry_timeout_s in timeouts_s[1:])

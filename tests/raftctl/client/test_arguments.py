@@ -60,8 +60,8 @@ def test_string_is_not_split_into_characters() -> None:
 
 def test_methods_accept_single_items_and_state_names(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
-        client.submit(Submission("noop", array=range(3)))
-        client.submit(Graph({"a": Submission("noop", after="t1")}))
+        client.submit(Submission("noop", array=range(3)))  # t1 to t3
+        client.submit(Graph({"a": Submission("noop", after="t1")}))  # t4
         assert client.task("t4").waiting_for == (Dependency("t1"),)
         cluster.finish_task("t2", pb.TASK_STATE_FAILED)
 
@@ -70,6 +70,7 @@ def test_methods_accept_single_items_and_state_names(cluster: ThreadedCluster) -
         with pytest.raises(ValueError, match=r"'faild' is not a TaskState; try: .*failed"):
             list(client.tasks(states="faild"))
 
+        # The signature takes separate ids, but a list works too.
         untyped: Any = client
         assert [affected.id for affected in untyped.cancel(["t3", "t4"])] == ["t3", "t4"]
         assert client.purge(older_than=1000, states="failed").count == 0
@@ -130,15 +131,16 @@ def invalid_calls(
         # Task options also parse strings and numbers, which test_option_schema.py covers.
         is_task_option = function in (Submission, Graph) and parameter.name != "tasks"
         samples = NON_SCALAR_SAMPLES if is_task_option else NON_SCALAR_SAMPLES + SCALAR_SAMPLES
+        # `Future[Any]` must not count as `Any`. `P.args` are a user function's arguments, which may be anything.
         annotation = str(parameter.annotation).replace("Future[Any]", "Future")
         for value, valid_for in samples:
-            if not re.search(rf"\b({valid_for}|P.args)\b", annotation):
-                bound = signature.bind_partial()
-                bound.arguments |= {
-                    **required,
-                    parameter.name: (value,) if parameter.kind is parameter.VAR_POSITIONAL else value,
-                }
-                yield parameter.name, bound
+            may_be_valid = re.search(rf"\b({valid_for}|P.args)\b", annotation)
+            if may_be_valid:
+                continue
+            argument = (value,) if parameter.kind is parameter.VAR_POSITIONAL else value
+            bound = signature.bind_partial()
+            bound.arguments |= {**required, parameter.name: argument}
+            yield parameter.name, bound
 
 
 def is_clear_rejection(function: Callable[..., Any], name: str, outcome: object) -> bool:
@@ -150,11 +152,13 @@ def is_clear_rejection(function: Callable[..., Any], name: str, outcome: object)
     return isinstance(outcome, TypeError) and re.search(pattern, str(outcome)) is not None
 
 
-def test_type_error_names_invalid_argument(cluster: ThreadedCluster, join_path: str) -> None:
+@pytest.mark.usefixtures("join_path")  # lets `Client()` find the cluster
+def test_type_error_names_invalid_argument(cluster: ThreadedCluster) -> None:
+    """Call every public constructor and method with one argument at a time that its annotation rules out."""
     functions: list[Any] = [Client, raftctl.AsyncClient, RaftExecutor, raftctl.LocalCluster]
     functions += [Submission, Dependency, Graph]
     problems = []
-    cluster.submit()
+    cluster.submit()  # t1, which the valid values refer to
     with Client() as client, RaftExecutor() as executor:
         valid_values = VALID_VALUES | {"Task": client.task("t1")}
         for owner in (client, client.admin, client.blobs, executor):

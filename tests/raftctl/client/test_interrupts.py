@@ -1,4 +1,7 @@
-"""An interrupt cancels the calls that nobody is left to collect."""
+"""An interrupt cancels the calls that nobody is left to collect.
+
+Named calls keep running, because a later run of the program can collect them by name.
+"""
 
 import asyncio
 import signal
@@ -52,11 +55,11 @@ def test_executor_block_cancels_running_calls_unless_named(
 
 def test_client_block_cancels_only_unnamed_calls(cluster: ThreadedCluster) -> None:
     client = Client(cluster.endpoints)
-    items = client.map(abs, [1, 2], chunksize=2)
+    items = client.map(abs, [1, 2], chunksize=2)  # one unnamed task, t1
     start_task(cluster, "t1")
     named = client.with_options(name="training").call(abs, 1)
     client.with_options(name="sweep").map(abs, [1])
-    client.submit(Submission("shell", ("true",)))
+    client.submit(Submission("shell", ("true",)))  # not a call, so it is kept too
     wait_until(lambda: items[0].running() and named.task_id, TIMEOUT_S, "the chunk runs")
 
     with pytest.raises(KeyboardInterrupt), client:
@@ -81,6 +84,7 @@ def test_exit_from_interrupt_handler_cancels_calls(cluster: ThreadedCluster) -> 
 
 
 def test_client_opened_in_interrupt_handler_keeps_calls(cluster: ThreadedCluster) -> None:
+    """The interrupt predates the client, so it is not what ends the client's block."""
     try:
         raise KeyboardInterrupt
     except KeyboardInterrupt:
@@ -95,7 +99,11 @@ def test_error_inside_interrupt_handler_does_not_cancel_map() -> None:
         raise KeyboardInterrupt
     except KeyboardInterrupt:
         with pytest.raises(ValueError, match="invalid literal"):
-            list(iter_interruptible(map(int, "1x"), lambda: pytest.fail("the map was cancelled")))
+            list(
+                iter_interruptible(
+                    map(int, ["1", "x"]), on_interrupt=lambda: pytest.fail("the map was cancelled")
+                )
+            )
 
 
 def test_interrupted_map_cancels_submitted_calls(cluster: ThreadedCluster) -> None:
@@ -144,4 +152,4 @@ def test_unconfirmed_cancellation_is_reported_with_its_command(
     with pytest.raises(KeyboardInterrupt), client:
         raise KeyboardInterrupt
     [message] = caplog.messages
-    assert "raftctl -c prod cancel t1" in message
+    assert "raftctl -c prod cancel t1" in message  # the test cluster is named prod

@@ -12,6 +12,7 @@ from raftctl.client.wire import encode_submission
 from raftd.errors import InvalidRequest
 from raftd.spec.arrays import ArrayRange
 
+# Defines the placeholders {}, {f}, {depth}, {lr} and {n}.
 ARRAY = ArrayRange.each({"": ["a.txt"], "f": ["a_R1.fq"], "depth": [3], "lr": [1], "n": [2]})
 
 
@@ -131,11 +132,12 @@ def test_every_field_with_placeholders_is_validated(field: str) -> None:
     fields: dict[str, Any] = {field: "t1:{sample}"}
     with pytest.raises(InvalidRequest) as exc_info:
         encode_submission(Submission("shell", ["true"], array=ARRAY, **fields))
-    assert "{depth}" in exc_info.value.hint
+    assert "{depth}" in exc_info.value.hint  # the hint lists the defined placeholders
     assert exc_info.value.parameter == "literal_braces"
 
 
 def test_modifier_requires_defined_parameter() -> None:
+    """The modifier `.` strips the extension. `{.}` applies it to the unnamed parameter, which this array lacks."""
     array = ArrayRange.each({"file": ["a.txt"]})
     assert encode_submission(Submission("shell", ("{file.}",), array=array)).args == ["{file.}"]
     with pytest.raises(InvalidRequest):

@@ -1,4 +1,4 @@
-"""The synchronous client: its background thread and shutdown."""
+"""The synchronous client: its background thread, shutdown, and the API that it derives from `AsyncClient`."""
 
 import asyncio
 import concurrent.futures
@@ -44,7 +44,7 @@ def test_close_cancels_remaining_loop_tasks() -> None:
 
     client._thread.run(start_task())
     client.close()
-    client.close()
+    client.close()  # closing twice is harmless
     assert [task.cancelled() for task in tasks] == [True]
 
 
@@ -74,7 +74,7 @@ async def test_harmless_grpc_poller_errors_are_not_logged(caplog: pytest.LogCapt
     loop = asyncio.get_running_loop()
     for error in (RuntimeError("Event loop is closed"), BlockingIOError(), ValueError("a real error")):
         loop.call_soon(PollerCompletionQueue(error)._handle_events)
-    loop.call_soon(int, "seven")
+    loop.call_soon(int, "seven")  # an error from outside gRPC
     await asyncio.sleep(0)
     assert [str(record.exc_info[1]) for record in caplog.records if record.exc_info] == [
         "a real error",
@@ -125,7 +125,7 @@ def test_iterator_collected_on_loop_thread_is_closed(cluster: ThreadedCluster) -
     """The garbage collector can run on any thread."""
     client = Client(cluster.endpoints)
     client.submit(Submission("noop"))
-    iterators = [client.watch(from_index=1)]
+    iterators = [client.watch(from_index=1)]  # holds the only reference
     next(iterators[0])
 
     async def drop_iterator() -> None:
@@ -168,6 +168,7 @@ def test_ctrl_c_during_close_still_fails_pending_futures(cluster: ThreadedCluste
     assert cancelled.cancel()
     wait_until(lambda: cluster.rpc_count("Cancel"), TIMEOUT_S, "the task is being cancelled")
 
+    # `close` sets this flag and then waits for the hanging Cancel RPC, which is when the interrupt arrives.
     with ctrl_c_when(lambda: client._connection.driver._closed), pytest.raises(KeyboardInterrupt):
         client.close()
     with pytest.raises(errors.ClientClosed):

@@ -1,4 +1,8 @@
-"""Races between user threads, a client's event loop and its callback thread."""
+"""Races between user threads, a client's event loop and its callback thread.
+
+`races(function)` yields one race per line of `function`. `race.run(first, second)` calls `first`, pauses it at that
+line, calls `second` on another thread, and returns both results. Where the remote function is irrelevant, it is `int`.
+"""
 
 import asyncio
 import multiprocessing
@@ -59,7 +63,7 @@ async def test_gather_wakes_up_when_two_threads_complete_futures() -> None:
         gather_task = asyncio.create_task(
             wait_all([first, second], return_exceptions=False, timeout_s=TIMEOUT_S)
         )
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # let it start waiting
         race.run(partial(first.set_result, 1), partial(second.set_result, 2))
         assert await gather_task == [first, second]
 
@@ -72,7 +76,7 @@ def test_concurrent_first_calls_both_send_the_main_program(
     exec("def work(): pass", vars(main))
     monkeypatch.setitem(sys.modules, "__main__", main)
     for race in races(MainTracker.refresh):
-        monkeypatch.setattr(runtime_env, "MAIN_TRACKER", MainTracker())
+        monkeypatch.setattr(runtime_env, "MAIN_TRACKER", MainTracker())  # as before the first call
         for packed in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
             program = decode(packed).main
             assert program is not None
@@ -84,12 +88,13 @@ def test_concurrent_first_calls_both_send_the_modules(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for race in races(ModuleTracker.refresh):
-        monkeypatch.setattr(runtime_env, "MODULE_TRACKER", ModuleTracker())
+        monkeypatch.setattr(runtime_env, "MODULE_TRACKER", ModuleTracker())  # as before the first call
         for packed in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
             assert __file__ in decode(packed).sources
 
 
 def fork_during_capture(state_dir: Path) -> None:
+    """Fork while another thread is capturing, and assert that the child can capture too."""
     pickling = threading.Event()
     forked = threading.Event()
 
@@ -97,10 +102,11 @@ def fork_during_capture(state_dir: Path) -> None:
         def __reduce__(self) -> tuple[Any, ...]:
             if not pickling.is_set():
                 pickling.set()
+                # Time out, because the fork may itself be waiting for this capture.
                 forked.wait(10 * BLOCKED_S)
             return int, ()
 
-    vars(sys.modules["__main__"])["value"] = SlowToPickle()
+    vars(sys.modules["__main__"])["value"] = SlowToPickle()  # `capture` pickles the globals of `__main__`
     with ThreadPoolExecutor(1) as pool:
         capture_future = pool.submit(capture, state_dir)
         assert pickling.wait(TIMEOUT_S)
@@ -147,6 +153,7 @@ def test_concurrent_call_does_not_cache_stale_environment(
 
 @pytest.mark.ci
 def test_named_map_does_not_hang_on_concurrent_close(cluster: ThreadedCluster) -> None:
+    """Depending on the race, either `map` raises `ClientClosed` or its future fails with it."""
     for number, race in enumerate(races(NamedMap.submit)):
         with Client(cluster.endpoints) as client, suppress(ClientClosed):
             caller = client.with_options(name=f"map-{number}")
@@ -165,5 +172,5 @@ async def test_call_during_close_keeps_callbacks_off_event_loop(cluster: Threade
             driver = client._connection.driver
             driver._closed = True  # the first step of `close`, which then fails the futures
             race.run(partial(driver.fail, future, ClientClosed("closed")), partial(client.call, int))
-            driver._closed = False
+            driver._closed = False  # let the real `close` run
         assert callback_threads.get(timeout=TIMEOUT_S) != threading.get_ident()

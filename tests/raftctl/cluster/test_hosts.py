@@ -1,4 +1,8 @@
-"""``cluster up --hosts`` with a fake ssh that runs a local shell. tests/external/test_ssh.py uses the real one."""
+"""``cluster up --hosts`` with a fake ssh that runs a local shell. tests/external/test_ssh.py uses the real one.
+
+`raftctl(line, code)` runs a command on the cluster `c` and asserts its exit code, by default success. With
+``--raftd ./idle``, hosts run `IDLE_RAFTD` instead of a real node, so ``cluster up`` cannot succeed.
+"""
 
 import os
 import re
@@ -16,28 +20,44 @@ from tests.raftctl.harness.cli_runner import Raftctl
 from tests.support.ports import free_port
 
 FAKE_SSH = """#!/bin/sh
+# `ssh -G [USER@]HOST` resolves a host name.
 if [ "$1" = -G ]; then
-    case ${2#*@} in a | alias) echo hostname 127.0.0.1 ;; *) echo "hostname 127.0.0.$(printf %d "'${2#*@}")" ;; esac
+    host=${2#*@}
+    first_letter_code=$(printf %d "'$host")
+    case $host in
+        a | alias) echo "hostname 127.0.0.1" ;;
+        *) echo "hostname 127.0.0.$first_letter_code" ;;
+    esac
     exit
 fi
-while [ "${1#-}" != "$1" ]; do shift; done
+
+# `ssh OPTIONS [USER@]HOST COMMAND` runs the command locally.
+while [ "${1#-}" != "$1" ]; do shift; done  # skip the options
 export HOME="$HOSTS/home" HOST="${1#*@}"
 unset XDG_STATE_HOME
 shift
-if [ -e "$HOSTS/$HOST.error" ]; then echo Notice >&2; cat "$HOSTS/$HOST.error" >&2; exit 255; fi
-printf 'Welcome!'
+if [ -e "$HOSTS/$HOST.error" ]; then
+    echo Notice >&2  # noise before the actual error
+    cat "$HOSTS/$HOST.error" >&2
+    exit 255
+fi
+printf 'Welcome!'  # a login banner, which raftctl must skip
 exec sh -c "$*"
 """
 """Hosts share one home directory, and resolve by their first letter. The file HOST.error makes ssh fail."""
 
 IDLE_RAFTD = f"""#!/bin/sh
 if [ "$1" = version ]; then
-    case $HOST in old) echo raftd 0.1.0 ;; none) exit 127 ;; *) echo raftd {__version__} ;; esac
+    case $HOST in
+        old) echo raftd 0.1.0 ;;
+        none) exit 127 ;;
+        *) echo raftd {__version__} ;;
+    esac
     exit
 fi
 echo "$HOST" >>"$HOSTS/starts"
 if [ "$HOST" = failing ]; then
-    printf '\\0\\0\\0\\n'
+    printf '\\0\\0\\0\\n'  # NULs in a log must not break the NUL-separated status report
     for word; do
         case $word in --error-file=*) echo '{{"message": "the port is in use"}}' >"${{word#*=}}" ;; esac
     done
@@ -45,7 +65,10 @@ if [ "$HOST" = failing ]; then
 fi
 while sleep 0.2; do :; done
 """
-"""A node that never responds."""
+"""A node that appends its host name to the file `starts` and never responds.
+
+On the host `old` it is outdated, on `none` it is not installed, and on `failing` it exits with a startup error.
+"""
 
 
 def write_script(path: Path, text: str) -> None:
@@ -56,7 +79,7 @@ def write_script(path: Path, text: str) -> None:
 @pytest.fixture
 def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the directory that holds the fake programs and the hosts' home."""
-    root = tmp_path / "the hosts' files"
+    root = tmp_path / "the hosts' files"  # needs shell quoting
     (root / "home").mkdir(parents=True)
     write_script(root / "ssh", FAKE_SSH)
     write_script(root / "home/idle", IDLE_RAFTD)
@@ -107,7 +130,8 @@ def test_preflight_reports_each_failed_host_and_starts_nothing(
         "cluster up --hosts a,down,password,old --worker-hosts none --raftd ./idle", ExitCode.ERROR
     )
 
-    assert re.findall(r"^  (\w+): .*; try: (\S+)", result.err, re.MULTILINE) == [
+    hosts_and_hints = re.findall(r"^  (\w+): .*; try: (\S+)", result.err, re.MULTILINE)
+    assert hosts_and_hints == [
         ("down", "ssh"),
         ("password", "ssh-copy-id"),
         ("old", "--raftd"),
@@ -120,13 +144,13 @@ def test_preflight_reports_each_failed_host_and_starts_nothing(
 @pytest.mark.parametrize(
     "options",
     [
-        "a,alias",
-        "b --worker-hosts anna@b",
-        "a,,b",
-        "-oProxyCommand=x",
-        "a:0",
-        "a -n 3",
-        "a --fault-injection",
+        pytest.param("a,alias", id="same address twice"),
+        pytest.param("b --worker-hosts anna@b", id="same host as member and worker"),
+        pytest.param("a,,b", id="empty host"),
+        pytest.param("-oProxyCommand=x", id="ssh option as host"),
+        pytest.param("a:0", id="invalid port"),
+        pytest.param("a -n 3", id="conflicting size"),
+        pytest.param("a --fault-injection", id="local-only option"),
     ],
 )
 def test_invalid_hosts_and_options_are_rejected(hosts: Path, raftctl: Raftctl, options: str) -> None:
@@ -160,6 +184,7 @@ def test_up_resumes_and_unreachable_host_has_unknown_state(hosts: Path, raftctl:
 
 @pytest.mark.ci
 def test_concurrent_grep_is_not_mistaken_for_node(hosts: Path, raftctl: Raftctl) -> None:
+    """raftctl finds a node with ``ps | grep PATTERN``, which must not match another command's grep."""
     raftctl(f"cluster up --hosts b:{free_port()} --raftd ./idle --timeout 100ms", ExitCode.WAIT_TIMED_OUT)
     raftctl("kill b")
 
@@ -178,7 +203,7 @@ def test_concurrent_grep_is_not_mistaken_for_node(hosts: Path, raftctl: Raftctl)
     write_script(hosts / "ps", fake_ps)
     (hosts / "greps").touch()
 
-    for _ in range(2):
+    for _ in range(2):  # the second lookup sees the grep of the first
         assert node_pids(raftctl) == [None]
     (hosts / "ps").unlink()
 
@@ -221,5 +246,7 @@ def test_remote_files_are_synced_before_the_node_starts(hosts: Path, raftctl: Ra
 
     raftctl("cluster up --hosts failing --raftd ./idle", ExitCode.ERROR)
 
-    new_directories = [".."] * 5  # .local/state/raftd/CLUSTER/NODE
-    assert (hosts / "starts").read_text().split() == [*new_directories, "node.join.new", ".", "failing"]
+    parent_syncs = [".."] * 5  # one for each new directory in .local/state/raftd/CLUSTER/NODE
+    join_file_syncs = ["node.join.new", "."]  # the file, then its directory after the rename
+    node_start = "failing"
+    assert (hosts / "starts").read_text().split() == [*parent_syncs, *join_file_syncs, node_start]

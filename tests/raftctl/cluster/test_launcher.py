@@ -1,4 +1,8 @@
-"""The launcher with real nodes, after failures and interruptions. The ordinary cases are in tests/e2e."""
+"""The launcher with real nodes, after failures and interruptions. The ordinary cases are in tests/e2e.
+
+`raftctl(line, code)` runs a command on the cluster `c` and asserts its exit code, by default success. `directory` holds
+that cluster's files. Members are named n1, n2, ... and workers w1, w2, ...
+"""
 
 import asyncio
 import errno
@@ -96,6 +100,7 @@ def test_start_handles_port_conflicts_and_failed_worker(
 ) -> None:
     # `up` chooses new ports if one is taken.
     busy_port, *free_ports = ports.find_free_ports(3)
+    # The ports of n1 and w1, for the first and the second try.
     choices = [(busy_port, free_ports[0]), tuple(free_ports)]
     with socket.create_server((HOST, busy_port)), monkeypatch.context() as patch:
         patch.setattr(ports, "find_free_ports", lambda *_: choices.pop(0))
@@ -127,7 +132,7 @@ def test_rolling_restart_does_leader_last_and_stops_on_failure(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")  # dealt out alternately to n1 and w1
     monkeypatch.setattr(capacity, "cores", lambda: 3)
     with on_terminal(monkeypatch) as terminal:
         raftctl("cluster up -n 1 --workers 1")
@@ -157,6 +162,7 @@ async def test_local_cluster_works_inside_running_event_loop(directory: ClusterD
     with LocalCluster(1) as cluster, cluster.client() as client:
         assert client.status().leader == "n1"
     assert cluster_files.cluster_names() == ()
+    # No process that this test started is left.
     assert find_by_marker("XDG_STATE_HOME", [str(directory.path.parent)]) == ()
 
 
@@ -165,8 +171,8 @@ def test_killed_rolling_restart_leaves_no_node_drained(raftctl: Raftctl, directo
         return [row["eligibility"] for row in raftctl("node list -o json").json()]
 
     raftctl("cluster up -n 1 --workers 1")
-    raftctl("node cordon n1")
-    raftctl("submit sleep 600")
+    raftctl("node cordon n1")  # the restart must preserve this
+    raftctl("submit sleep 600")  # runs on w1 and blocks its drain
     wait_until(lambda: raftctl("task info t1 -o json").json()["state"] == "running", TIMEOUT_S, "t1 to run")
 
     interrupt("cluster restart --rolling --drain", signal.SIGKILL, lambda: "draining" in eligibilities())
@@ -213,6 +219,7 @@ def test_start_tolerates_partitioned_hung_and_removed_nodes(
 
 def test_restart_reports_interrupted_replacement(raftctl: Raftctl, directory: ClusterDirectory) -> None:
     async def add_and_fail() -> None:
+        """Create n3 as the replacement for n1, but fail before it joins."""
         async with Launcher(directory).add(old="n1"):
             raise LookupError
 

@@ -65,6 +65,7 @@ def test_removal_that_would_lose_quorum_is_rejected() -> None:
 def test_removal_is_pending_until_majority_applies_it(
     has_applied: dict[str, bool], force: bool, reason: str
 ) -> None:
+    """`has_applied` has an entry for each reachable node. An empty reason means that n1 may be stopped."""
     assert (
         explain_pending_removal("n1", make_membership("n2 n3", learners="n4"), has_applied, force=force)
         == reason

@@ -24,7 +24,7 @@ def test_user_files_are_not_mistaken_for_options_or_modules(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("typer.py").write_text("raise SystemExit(1)")
+    Path("typer.py").write_text("raise SystemExit(1)")  # would shadow a module that raftd imports
     backup = Path("--monday")
     backup.write_bytes(VALID_ARCHIVE)
     assert validate_backup(backup).manifest == MANIFEST

@@ -1,4 +1,8 @@
-"""A local cluster's files are durable, and it starts after an interrupted membership change."""
+"""A local cluster's files are durable, and it starts after an interrupted membership change.
+
+`SyncRecorder.unsynced` lists the paths whose changes a power failure could lose. `raftctl(line, code)` asserts the
+command's exit code, by default success.
+"""
 
 import shutil
 from pathlib import Path
@@ -47,6 +51,8 @@ def test_deletion_durably_removes_the_record_first(
 def test_cluster_starts_after_interrupted_removal(
     raftctl: Raftctl, directory: ClusterDirectory, size: int, command: str, is_deleted: bool
 ) -> None:
+    """n1 has left the membership, but is still in the local record. With `is_deleted`, its files are already gone."""
+
     def interrupt(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 

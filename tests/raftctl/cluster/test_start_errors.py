@@ -1,4 +1,8 @@
-"""Readiness diagnostics, and hints for nodes that fail to start."""
+"""Readiness diagnostics, and hints for nodes that fail to start.
+
+`stopped_cluster` creates the files of the cluster `c`, with the members n1 to n3 and the worker w1, in `directory`.
+Errors are recorded there, so a node's hint depends on which other nodes have already failed.
+"""
 
 import shutil
 
@@ -65,7 +69,7 @@ def test_lost_data_suggests_replace_or_recover_by_quorum(
     # A single member can be replaced.
     failure = make_start_error(directory, "n3", EMPTY_DIRECTORY_ERROR)
     assert failure.message == f"n3 exited during startup (exit code 3): {EMPTY_DIRECTORY_ERROR.message}"
-    assert failure.log_lines == ("error: rejected",)
+    assert failure.log_lines == ("error: rejected",)  # raftd's generic hint is dropped
     assert failure.hint == "raftctl node replace n3"
     assert directory.recovery_hint("n3") == "raftctl node replace n3"
     assert directory.recovery_hint("n2") == "raftctl node start n2"
@@ -94,7 +98,7 @@ def test_failed_entry_suggests_replace_or_recover_by_quorum(
     # n1 fails while the other members run.
     directory.remote_status |= dict.fromkeys(("n2", "n3"), NodeStatus(ProcessState.RUNNING, "running"))
     first = make_start_error(directory, "n1", error)
-    del directory.remote_status["n2"]
+    del directory.remote_status["n2"]  # n2 stops
     assert first.hint == "raftctl node replace n1"
 
     # n2 fails on the same entry, which loses the quorum.
@@ -122,6 +126,7 @@ def test_full_disk_is_diagnosed_without_error_file(
     directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory.log("n2").write_text("a line of an earlier start\n")
+    # Any disk now counts as full.
     monkeypatch.setattr("raftctl.cluster.start_errors._MIN_FREE_BYTES", 2**63)
     failure = early_exit_error(directory, "n2", exit_code=1)
     assert failure.message.endswith("No space left on device")

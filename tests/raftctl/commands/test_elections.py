@@ -1,4 +1,7 @@
-"""Cluster-wide Raft history in ``events --raft``, ``raft log`` and ``events``."""
+"""Cluster-wide Raft history in ``events --raft``, ``raft log`` and ``events``.
+
+The test cluster starts by electing n1 in term 2. Raft events are not log entries, so their ``index`` is None.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +36,7 @@ def election(cluster: ThreadedCluster) -> ThreadedCluster:
         message="n1 is the leader in term 2",
     )
     cluster.nodes["n1"].override_response("WatchRaft", events=[campaign, victory])
+    # Because of its restart, n2's history begins only with its vote.
     cluster.nodes["n2"].override_response("WatchRaft", events=[vote], since_us=vote.time_us)
     cluster.stop("n3")
     return cluster
@@ -118,7 +122,13 @@ def test_follow_prints_new_events_until_interrupted(cluster: ThreadedCluster, ar
 @pytest.mark.cluster(size=3)
 def test_raft_log_compares_nodes_side_by_side(cli: CliRunner, cluster: ThreadedCluster) -> None:
     """n1 has a conflicting entry from a partition, and n3 is missing the last entry."""
-    for name, terms, commit_index in (("n1", (1, 2, 2), 2), ("n2", (1, 2, 3, 3), 4), ("n3", (1, 2, 3), 2)):
+    logs = [
+        # node, the term of each entry, commit index
+        ("n1", (1, 2, 2), 2),
+        ("n2", (1, 2, 3, 3), 4),
+        ("n3", (1, 2, 3), 2),
+    ]
+    for name, terms, commit_index in logs:
         entries = [
             pb.RaftLogEntry(index=index, term=term, content="no-op" if term == 3 else "submit")
             for index, term in enumerate(terms, start=1)

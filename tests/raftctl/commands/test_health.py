@@ -1,4 +1,8 @@
-"""Every health finding is documented, and all presenters agree on it."""
+"""Every health finding is documented, and all presenters agree on it.
+
+`VIEWS` has, for each cluster finding, a variation of `HEALTHY` that causes it. The expected severities come from the
+tables in docs/reference/health.md.
+"""
 
 import re
 from pathlib import Path
@@ -24,6 +28,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.views import samples
 
 REFERENCE = (Path(__file__).parents[3] / "docs/reference/health.md").read_text(encoding="utf-8")
+# A table row begins with the code and its severity.
 ROW = re.compile(r"^\| `(\w+)` \| (\w+) \|", re.MULTILINE)
 CLUSTER_SEVERITIES = dict(ROW.findall(REFERENCE.partition("## Doctor codes")[0]))
 
@@ -211,8 +216,10 @@ async def test_workers_are_queried_through_the_leader(cluster: ThreadedCluster) 
     """A former leader may be partitioned, which would make every worker appear unreachable."""
     cluster.start_worker("w1")
     async with AsyncClient(cluster.endpoints) as client:
-        await diagnostics.probe_nodes(client)
+        await diagnostics.probe_nodes(client)  # the client learns that n1 is the leader
         cluster.make_leader("n2")
         calls_before = cluster.nodes["n1"].rpc_counts["NodeInfo"]
         assert "w1" in (await diagnostics.cluster_view(client, leader_timeout=0)).infos
-    assert cluster.nodes["n1"].rpc_counts["NodeInfo"] == calls_before + 1
+    assert cluster.nodes["n1"].rpc_counts["NodeInfo"] == calls_before + 1, (
+        "n1 must be asked only about itself"
+    )

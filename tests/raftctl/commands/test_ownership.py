@@ -1,4 +1,7 @@
-"""Task ownership in the CLI and the SDK."""
+"""Task ownership in the CLI and the SDK.
+
+After ``use_invitation(..., NAME, ROLE)``, commands run as that user. `cluster.submit` can submit for any owner.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,13 @@ def test_listings_and_selectors_respect_ownership(
     cli: CliRunner, cluster: ThreadedCluster, join_path: str
 ) -> None:
     use_invitation(cluster, join_path, "bob", "submitter")
-    cluster.submit(array=ArrayRange(0, 1), owner="bob", name="map")
+    cluster.submit(array=ArrayRange(0, 1), owner="bob", name="map")  # j1: t1, t2
     list_commands = (("task", "list"), ("job", "list"), ("status",))
     assert not any("OWNER" in cli(*argv).out for argv in list_commands)
 
     # The owner column appears once there is a second owner.
-    cluster.submit(array=ArrayRange(0, 0), owner="anna", name="map")
-    cluster.submit(owner="anna", name="other")
+    cluster.submit(array=ArrayRange(0, 0), owner="anna", name="map")  # j2: t3
+    cluster.submit(owner="anna", name="other")  # t4
     for argv in list_commands:
         stdout = cli(*argv).out
         assert "OWNER" in stdout
@@ -52,7 +55,7 @@ def test_cli_denies_access_to_other_owners_tasks(
     cli: CliRunner, cluster: ThreadedCluster, join_path: str, tmp_path: Path
 ) -> None:
     use_invitation(cluster, join_path, "bob", "submitter")
-    cluster.submit(array=ArrayRange(0, 2), owner="anna")
+    cluster.submit(array=ArrayRange(0, 2), owner="anna")  # j1: t1 to t3
     cluster.finish_task("t1", inline=b"secret", files={"file": b"secret"})
     cluster.finish_task("t2", pb.TASK_STATE_FAILED, reason="secret")
 

@@ -4,6 +4,7 @@ import pytest
 
 from raftctl import AsyncClient
 from raftctl.client import diagnostics
+from raftctl.client.nodes import NodeInfo
 from raftctl.dashboard import logs
 from raftd.spec.arrays import ArrayRange
 from tests.raftctl.dashboard.fake_subscriber import open_feed
@@ -11,14 +12,15 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 
 
 async def test_status_request_covers_only_unfinished_jobs(cluster: ThreadedCluster) -> None:
-    cluster.submit(1, ArrayRange(0, 0))
-    cluster.submit(1, ArrayRange(0, 1))
+    cluster.submit(array=ArrayRange(0, 0))  # j1: t1
+    cluster.submit(array=ArrayRange(0, 1))  # j2: t2, t3
     cluster.finish_task("t1")
     cluster.finish_task("t2")
     async with open_feed(cluster) as (_, subscribe):
         subscriber = subscribe()
         await subscriber.read_until(lambda: subscriber.state is not None, "the state")
 
+    # Only j2 is unfinished and needs an ETA. `recent_count` limits the number of jobs and tasks in a response.
     assert subscriber.state is not None
     assert [job["id"] for job in subscriber.state["jobs"] if job["eta"] is not None] == [2]
     assert {request.recent_count for request in cluster.requests("Status")} == {1}
@@ -27,6 +29,8 @@ async def test_status_request_covers_only_unfinished_jobs(cluster: ThreadedClust
 async def test_feed_follows_log_with_one_read(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """After one read, the feed extends a log tail from the indexes in the node info that it polls anyway."""
+    # Without this, the feed would read the log again if the node info were late.
     monkeypatch.setattr("raftctl.dashboard.feed.MAX_LOG_INTERVAL_S", None)
     async with open_feed(cluster) as (_, subscribe):
         subscriber = subscribe()
@@ -38,24 +42,59 @@ async def test_feed_follows_log_with_one_read(
     assert cluster.nodes["n1"].rpc_counts["ReadRaftLog"] == 1
 
 
-@pytest.mark.cluster(2)
-@pytest.mark.parametrize("change", ["append", "election", "stale info"])
-@pytest.mark.parametrize("tail_length", [2, logs.TAIL_LENGTH])
-async def test_tail_from_node_info_matches_log(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, change: str, tail_length: int
-) -> None:
-    monkeypatch.setattr(logs, "TAIL_LENGTH", tail_length)
-    cluster.pause_scheduling()
-    async with AsyncClient(cluster.endpoints) as client:
-        info = await diagnostics.node_info(client, "n1")
-        cluster.submit()
-        previous = await logs.read_logs(client, ["n1"], (), {}, {})
-        if change == "election":
-            cluster.make_leader("n2")
-            cluster.make_leader("n1")
-        cluster.submit()
-        if change != "stale info":
-            info = await diagnostics.node_info(client, "n1")
+@pytest.fixture(params=[2, logs.TAIL_LENGTH], ids=["shorter-than-log", "longer-than-log"])
+def _tail_length(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logs, "TAIL_LENGTH", request.param)
 
-        tails = await logs.read_logs(client, ["n1"], (), previous, {"n1": info})
-        assert tails == await logs.read_logs(client, ["n1"], (), {}, {})
+
+async def read_tail(client: AsyncClient) -> logs.LogTail:
+    """Read n1's log tail from scratch."""
+    tails = await logs.read_logs(client, ["n1"], process_states=(), previous={}, infos={})
+    return tails["n1"]
+
+
+async def update_tail(client: AsyncClient, previous: logs.LogTail, info: NodeInfo) -> logs.LogTail:
+    """Update n1's log tail as the feed does: from its node info if possible, or else by reading the log."""
+    tails = await logs.read_logs(
+        client, ["n1"], process_states=(), previous={"n1": previous}, infos={"n1": info}
+    )
+    return tails["n1"]
+
+
+@pytest.mark.cluster(size=2)
+@pytest.mark.usefixtures("_tail_length")
+async def test_updated_tail_matches_log_after_append(cluster: ThreadedCluster) -> None:
+    async with AsyncClient(cluster.endpoints) as client:
+        cluster.submit()
+        previous = await read_tail(client)
+        cluster.submit()
+        info = await diagnostics.node_info(client, "n1")
+
+        assert await update_tail(client, previous, info) == await read_tail(client)
+
+
+@pytest.mark.cluster(size=2)
+@pytest.mark.usefixtures("_tail_length")
+async def test_updated_tail_matches_log_after_elections(cluster: ThreadedCluster) -> None:
+    async with AsyncClient(cluster.endpoints) as client:
+        cluster.submit()
+        previous = await read_tail(client)
+        # The new entries span two terms, but the node info has only the latest.
+        cluster.make_leader("n2")
+        cluster.make_leader("n1")
+        cluster.submit()
+        info = await diagnostics.node_info(client, "n1")
+
+        assert await update_tail(client, previous, info) == await read_tail(client)
+
+
+@pytest.mark.cluster(size=2)
+@pytest.mark.usefixtures("_tail_length")
+async def test_node_info_older_than_tail_is_ignored(cluster: ThreadedCluster) -> None:
+    async with AsyncClient(cluster.endpoints) as client:
+        stale_info = await diagnostics.node_info(client, "n1")
+        cluster.submit()
+        previous = await read_tail(client)
+        cluster.submit()
+
+        assert await update_tail(client, previous, stale_info) == await read_tail(client)

@@ -1,4 +1,8 @@
-"""The dashboard server's access control and actions, tested without a network or browser."""
+"""The dashboard server's access control and actions, tested without a network or browser.
+
+`open_browser` yields a fake browser and a list that records the nodes killed through it. By default, it sends
+`SAME_ORIGIN_HEADERS`: the host and origin ``127.0.0.1:PORT``, and a valid token.
+"""
 
 from __future__ import annotations
 
@@ -87,8 +91,8 @@ async def test_public_url_allows_its_host_and_origin(cluster: ThreadedCluster) -
 
 
 async def test_tasks_are_filtered_and_failures_grouped(cluster: ThreadedCluster) -> None:
-    cluster.submit(array=ArrayRange.each({"lr": [1, 2, 3, 4]}), owner="anna")
-    cluster.submit(name="merge", owner="bob")
+    cluster.submit(array=ArrayRange.each({"lr": [1, 2, 3, 4]}), owner="anna")  # j1: t1 to t4
+    cluster.submit(name="merge", owner="bob")  # t5
     for task_id in ("t2", "t3"):
         cluster.finish_task(task_id, pb.TASK_STATE_FAILED, reason=f"cannot read {task_id}.csv")
     cluster.start_task("t1")
@@ -135,22 +139,24 @@ async def test_failed_selection_excludes_retried_task(cluster: ThreadedCluster) 
 
 async def test_retry_reports_requeued_and_blocked_tasks(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
-        for after in ((), (), ("t1",), ("t1", "t2")):
-            await client.submit(Submission("noop", after=tuple(map(Dependency, after))))
+        await client.submit(Submission("noop"))  # t1
+        await client.submit(Submission("noop"))  # t2
+        await client.submit(Submission("noop", after=(Dependency("t1"),)))  # t3
+        await client.submit(Submission("noop", after=(Dependency("t1"), Dependency("t2"))))  # t4
     for task_id in ("t1", "t2"):
         cluster.finish_task(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
 
     async with open_browser(cluster) as (browser, _):
         [reply] = (await browser.post("/retry", ["t1"])).value
         assert reply["task_ids"] == ["t1", "t3"]
-        assert reply["blocked_count"] == 1
+        assert reply["blocked_count"] == 1  # t4 also needs t2
 
 
 async def test_selection_counts_unmaterialized_tasks(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.admin.set_settings({"array_window": 3})
-    cluster.submit(array=ArrayRange(1, 10))
-    cluster.submit()
+    cluster.submit(array=ArrayRange(1, 10))  # j1: t1 to t10, of which only a window of three has records
+    cluster.submit()  # t11
     async with open_browser(cluster) as (browser, _):
         body = (await browser.get("/selection?state=pending")).value
         assert body == {"ids": ["t11"], "jobs": ["j1"], "count": 11}
@@ -186,6 +192,7 @@ async def test_rejected_retry_does_not_block_others(cluster: ThreadedCluster) ->
     for task_id in ("t1", "t3"):
         cluster.finish_task(task_id, pb.TASK_STATE_FAILED, reason="exit code 3")
     async with open_browser(cluster) as (browser, _):
+        # t2 is still pending, and t99 does not exist.
         response = await browser.post("/retry", ["t1", "t2", "t99", "t3"])
         assert response.status == 400
         assert "t2 " in response.value["message"]

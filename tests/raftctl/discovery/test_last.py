@@ -1,4 +1,7 @@
-"""The ``last`` selector is tracked per terminal session."""
+"""The ``last`` selector is tracked per terminal session.
+
+``save_submission(cluster, task_id, request_id)`` writes one file per session and cluster under ``_last``.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +120,7 @@ def test_nothing_is_saved_without_session(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_nothing_is_saved_inside_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAFTD_PRIORITY", "0")
+    monkeypatch.setenv("RAFTD_PRIORITY", "0")  # identifies a task's environment
     last.save_submission("default", "t1", "a")
     assert last.load_submission("default") == NO_SUBMISSION
     assert not (state_home() / "_last").exists()

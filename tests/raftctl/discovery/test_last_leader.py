@@ -1,4 +1,8 @@
-"""A command first contacts the leader cached by the previous command."""
+"""A command first contacts the leader cached by the previous command.
+
+Without a cached leader, it probes the first address (n1), and then the leader that n1 names. ``status`` always probes
+every node. n1 is the initial leader.
+"""
 
 from __future__ import annotations
 
@@ -71,8 +75,9 @@ def test_unwritable_cache_does_not_fail_command(
     cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    (tmp_path / "raftctl" / "_leader").mkdir(parents=True)
+    (tmp_path / "raftctl" / "_leader").mkdir(parents=True)  # a directory in place of the cache file
     assert probed_nodes(cli, cluster, "submit", "noop") == {"n1"}
+    # No temporary file is left behind.
     assert [path.name for path in (tmp_path / "raftctl").glob("_leader*")] == ["_leader"]
 
 
@@ -83,6 +88,6 @@ def test_leaderless_node_is_evicted_from_cache(cli: CliRunner, cluster: Threaded
     cli("submit", "noop")
     cluster.make_leader("n1")
     cluster.nodes["n3"].override_response("NodeInfo", leader="", leader_address="")
-    cli("task", "list", "--stale")
+    cli("task", "list", "--stale")  # contacts the cached n3, which knows no leader
 
     assert probed_nodes(cli, cluster, "task", "list", "--stale") == {"n1"}

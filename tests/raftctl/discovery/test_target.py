@@ -1,4 +1,8 @@
-"""Every command targets the selected cluster and never touches another."""
+"""Every command targets the selected cluster and never touches another.
+
+Both clusters reject every RPC and are registered as local clusters. Their RPC counts and files show which one a
+command tried to use.
+"""
 
 from __future__ import annotations
 
@@ -129,7 +133,7 @@ def test_command_uses_only_selected_cluster(
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     for name in [name for name in os.environ if name.startswith("RAFTCTL_")]:
         monkeypatch.delenv(name)
-    monkeypatch.setattr(spawn, "raftd", lambda: local["false"])
+    monkeypatch.setattr(spawn, "raftd", lambda: local["false"])  # a spawned node exits immediately
 
     default, target = clusters
     default_directory = default.register("default")
@@ -146,8 +150,9 @@ def test_command_uses_only_selected_cluster(
     assert not any(node.rpc_counts.total() for node in default.nodes.values())
     assert read_files(default_directory) == before
     rpc_count = sum(node.rpc_counts.total() for node in target.nodes.values())
-    if command in LOCAL_COMMANDS and "ADDRESS" in method.upper():
+    if command in LOCAL_COMMANDS and method in ("--address", "RAFTCTL_ADDRESS"):
+        # An address does not identify a local cluster's processes and files.
         assert code == ExitCode.USAGE
         assert rpc_count == 0
     elif command not in LOCAL_COMMANDS:
-        assert rpc_count
+        assert rpc_count > 0

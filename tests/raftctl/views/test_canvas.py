@@ -1,4 +1,7 @@
-"""Drawing images with half blocks."""
+"""Drawing images with half blocks.
+
+A terminal cell (``▀``) shows two pixels, one above the other. A tile has three linear RGB floats per pixel.
+"""
 
 import math
 import struct
@@ -46,8 +49,9 @@ def test_pixels_keep_their_position_and_are_clamped_to_srgb() -> None:
     width=st.integers(1, 200), height=st.integers(1, 200), columns=st.integers(1, 30), rows=st.integers(1, 12)
 )
 def test_tiles_fit_any_terminal_without_gaps(width: int, height: int, columns: int, rows: int) -> None:
-    frame = FrameSpec(width, height, min(width, 5), min(height, 3))
+    frame = FrameSpec(width, height, tiles_x=min(width, 5), tiles_y=min(height, 3))
     canvas = Canvas(TileRect(x=0, y=0, width=width, height=height))
+    # Add black tiles and redraw after each, as the live preview does. Any other cell in the result is a gap.
     for rect in map(frame.tile_rect, range(frame.tile_count)):
         canvas.tiles[rect] = bytes(PIXEL_BYTES * rect.width * rect.height)
         draw(canvas, columns=9, rows=9)

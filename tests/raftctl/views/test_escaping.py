@@ -20,6 +20,7 @@ from raftctl.views.style import SafeConsole
 from tests.raftctl.views.samples import NOW, make_attempt, make_node_info, make_task, make_view
 from tests.support.terminal import is_control
 
+# Terminal sequences, a line break, a bidi override, a lone surrogate and Rich markup.
 HOSTILE = "\x1b[2J\x1b]0;title\x07\x9b31m\r\n\t\u202e\udce9[red][link=file:///]:smile:"
 
 
@@ -96,8 +97,9 @@ def test_view_escapes_control_characters(name: str, width: int) -> None:
     assert not [character for character in text.replace("\n", "") if is_control(character)]
     assert text.count("\n") < 60
 
-    if width > 80:
+    if width > 80:  # a narrow terminal may truncate or wrap the text
         assert r"\x1b[2J\x1b]0;title\x07\x9b31m\r\n\t\u202e" in text
         assert "[red]" in text, "markup must not be interpreted"
+        # If the line break in HOSTILE took effect, the text after it would start a line.
         forged_lines = [line for line in text.splitlines() if line.lstrip().startswith((r"\t", "[red]"))]
         assert not forged_lines

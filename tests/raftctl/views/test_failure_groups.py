@@ -1,4 +1,7 @@
-"""Failed tasks are grouped by similar reasons."""
+"""Failed tasks are grouped by similar reasons.
+
+Reasons are similar if they differ only in numbers, ids, paths and file names. Those are shown as ``…``.
+"""
 
 from __future__ import annotations
 
@@ -77,4 +80,5 @@ def test_tasks_are_grouped_by_exit_status() -> None:
         for reason in reasons
     ]
     summaries = [group.reason for group in failure_groups.group_failures(tasks)]
+    # Exit status 1 is uninformative, so it is omitted.
     assert summaries == ["boom at …", "exit status 2: boom at 2", "exit status 3: boom at 3"]

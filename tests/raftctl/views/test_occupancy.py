@@ -1,4 +1,7 @@
-"""An unhealthy node is listed under *Nodes*, and is neither executing nor free."""
+"""An unhealthy node is listed under *Nodes*, and is neither executing nor free.
+
+The leader may still report such a node as executing or free. `activity` is what it reports for n2.
+"""
 
 from __future__ import annotations
 
@@ -13,21 +16,24 @@ from raftctl.views import data, status
 from raftctl.views.occupancy import classify_nodes
 from tests.raftctl.views.samples import NOW, make_node_info, make_node_row, make_view, render_text
 
-PROBLEMS = ("none", "lost", "unresponsive", "down", "partitioned", "cordoned", "disk full", "no slots")
+OUTAGES = ("lost", "unresponsive", "down", "partitioned")
+OTHER_PROBLEMS = ("none", "cordoned", "disk full", "no slots")
 ACTIVITIES = ("executing", "free", "neither")
 
 
 def make_unhealthy_view(problem: str, activity: str) -> ClusterView:
-    """Return a cluster led by n1 in which n2 has this problem."""
+    """Return a cluster led by n1 in which n2 has this problem, one slot, and 4 s left on its lease."""
     rows = {name: make_node_row(name) for name in ("n1", "n2")}
     infos = {name: make_node_info(name) for name in ("n1", "n2")}
     process_states = {}
     match problem:
         case "lost":
             rows["n2"] = replace(rows["n2"], health="lost")
-        case "unresponsive" | "down":
+        case "unresponsive":
             del infos["n2"]
-            process_states = {"n2": "down"} if problem == "down" else {}
+        case "down":
+            del infos["n2"]
+            process_states = {"n2": "down"}
         case "partitioned":
             rows["n2"] = replace(rows["n2"], reachable=False)
         case "cordoned":
@@ -54,30 +60,45 @@ def make_unhealthy_view(problem: str, activity: str) -> ClusterView:
     )
 
 
-@pytest.mark.parametrize(("problem", "activity"), list(product(PROBLEMS, ACTIVITIES)))
-def test_unavailable_node_appears_only_in_nodes_table(problem: str, activity: str) -> None:
-    cluster = make_unhealthy_view(problem, activity)
-    text = render_text(status.render_status(cluster, "default", NOW), width=120)
+def assert_n2_is_listed(cluster: ClusterView, *, as_unavailable: bool) -> None:
+    """Check how n2 is classified, and that the text and JSON outputs agree."""
     occupancy = classify_nodes(cluster)
     unavailable = [row.node.name for row in occupancy.unavailable]
+    assert ("n2" in unavailable) == as_unavailable
 
-    is_absent = problem in ("lost", "unresponsive", "down", "partitioned")
-    assert ("n2" in unavailable) == (is_absent or activity == "neither")
-
-    # An available node is also listed under Executing or Free Nodes.
+    # Every node has a row under Nodes. An available node has another under Executing or Free Nodes.
+    text = render_text(status.render_status(cluster, "default", NOW), width=120)
     row_count = sum(line.startswith("n2  ") for line in text.splitlines())
-    assert row_count == (1 if "n2" in unavailable else 2), text
+    assert row_count == (1 if as_unavailable else 2), text
 
     document = data.dump_status(cluster, "default")
     assert [row["node"] for row in document["unavailable"]] == unavailable
     assert [row["node"] for row in document["free_nodes"]] == [row.node for row in occupancy.free]
-    assert [row["unavailable"] for row in document["executing"]] == [is_absent] * len(document["executing"])
+    for row in document["executing"]:
+        assert row["unavailable"] == as_unavailable
+
+
+@pytest.mark.parametrize("activity", ACTIVITIES)
+@pytest.mark.parametrize("problem", OUTAGES)
+def test_unavailable_node_appears_only_in_nodes_table(problem: str, activity: str) -> None:
+    assert_n2_is_listed(make_unhealthy_view(problem, activity), as_unavailable=True)
+
+
+@pytest.mark.parametrize("activity", ["executing", "free"])
+@pytest.mark.parametrize("problem", OTHER_PROBLEMS)
+def test_reachable_node_stays_executing_or_free(problem: str, activity: str) -> None:
+    assert_n2_is_listed(make_unhealthy_view(problem, activity), as_unavailable=False)
+
+
+@pytest.mark.parametrize("problem", OTHER_PROBLEMS)
+def test_node_that_is_neither_executing_nor_free_is_unavailable(problem: str) -> None:
+    assert_n2_is_listed(make_unhealthy_view(problem, "neither"), as_unavailable=True)
 
 
 def test_unreachable_node_shows_task_restart_countdown() -> None:
     cluster = make_unhealthy_view("partitioned", "executing")
     text = render_text(status.render_nodes(cluster, cluster.status.nodes, age_ms=1_000), width=80)
-    assert "n2    partitioned     -  t9 restarts in 3 s" in text
+    assert "n2    partitioned     -  t9 restarts in 3 s" in text  # the 4 s lease, less the view's age
 
 
 def test_down_node_is_labelled() -> None:

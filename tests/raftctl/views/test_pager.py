@@ -21,10 +21,13 @@ def test_rows_do_not_depend_on_chunk_boundaries(text: str, rows: list[str]) -> N
         pager = Pager()
         for chunk in chunks:
             pager.write(chunk)
-        assert pager.render(width=10, height=5) == (rows, "")
+        actual_rows, scroll_note = pager.render(width=10, height=5)
+        assert actual_rows == rows
+        assert scroll_note == ""
 
 
 def visible_rows(pager: Pager) -> list[str]:
+    """Render two rows, so narrow that each word wraps onto its own."""
     rows, _ = pager.render(width=2, height=2)
     return rows
 
@@ -38,7 +41,7 @@ def test_scrolling_up_pauses_following() -> None:
     pager.write("e\n")
     assert visible_rows(pager) == ["b", "c"]
 
-    pager.scroll(2)
+    pager.scroll(2)  # back at the bottom, which resumes following
     pager.write("f\n")
     assert visible_rows(pager) == ["e", "f"]
 

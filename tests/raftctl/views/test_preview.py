@@ -1,4 +1,7 @@
-"""The render preview during node failures."""
+"""The render preview during node failures.
+
+`make_view` returns a cluster of n1 to n5, in which n3 leads, n5 is lost and the first job is j3.
+"""
 
 import pytest
 from msgspec.structs import replace
@@ -16,6 +19,10 @@ def view_without(node: str, leader: str | None = "n3") -> ClusterView:
     return replace(
         make_view(), status=replace(make_view().status, leader=leader), process_states={node: "down"}
     )
+
+
+def tile_labels(preview: Preview) -> list[str]:
+    return [label for label, _color in preview.canvas.labels.values()]
 
 
 @pytest.fixture
@@ -39,12 +46,18 @@ def preview() -> Preview:
     ids=["down", "partitioned"],
 )
 def test_tile_on_failed_node_is_marked_and_not_counted(preview: Preview, degraded: ClusterView) -> None:
-    for cluster, labels, count in ((degraded, ["n1✗", "n2"], 1), (make_view(), ["n1", "n2"], 2)):
-        preview.record_view(cluster, elapsed_ms=0)
-        *_, headline, progress = render_text(preview.render_live()).splitlines()
-        assert [label for label, _ in preview.canvas.labels.values()] == labels
-        assert headline == render_headline(cluster).plain
-        assert f"{count} running" in progress
+    preview.record_view(degraded, elapsed_ms=0)
+    *_, headline, progress = render_text(preview.render_live()).splitlines()
+    assert tile_labels(preview) == ["n1✗", "n2"]
+    assert headline == render_headline(degraded).plain
+    assert "1 running" in progress
+
+    recovered = make_view()
+    preview.record_view(recovered, elapsed_ms=0)
+    *_, headline, progress = render_text(preview.render_live()).splitlines()
+    assert tile_labels(preview) == ["n1", "n2"]
+    assert headline == render_headline(recovered).plain
+    assert "2 running" in progress
 
 
 def test_unreachable_cluster_has_no_running_tiles(preview: Preview) -> None:
@@ -67,9 +80,10 @@ def test_outage_log_keeps_a_failover_and_drops_a_brief_outage() -> None:
     outages.record_view(make_view(), elapsed_ms=0)  # n5 is already lost
     outages.record_view(view_without("n3", leader=None), elapsed_ms=9_000)
     outages.record_view(view_without("n3", leader="n1"), elapsed_ms=10_000)
-    outages.record_view(view_without("n2", leader="n1"), elapsed_ms=29_000)
-
+    outages.record_view(view_without("n2", leader="n1"), elapsed_ms=29_000)  # n3 is back
     assert len(outages.render(limit=3)) == 2
+
+    # n2 returns after one second. Follower outages shorter than three seconds are dropped.
     outages.record_view(make_view(), elapsed_ms=30_000)
     assert [line.plain for line in outages.render(limit=3)] == [
         "at 9 s: leader n3 down, n1 elected, n3 back after 20 s"

@@ -35,6 +35,10 @@ async def test_startup_waits_until_hostnames_resolve(
     reason: str,
     listen: str,
 ) -> None:
+    """The worker runs on host w1 and joins a member on m1. Neither name resolves at first.
+
+    Without ``listen``, it uses the local address that routes to m1, and the default port 7411.
+    """
     getaddrinfo = socket.getaddrinfo
     resolvable = {"127.0.0.1"}
     failures = []
@@ -50,7 +54,11 @@ async def test_startup_waits_until_hostnames_resolve(
     join_file = tmp_path / "workers.join"
     write_join_file(join_file, cluster_id=0xC1, name="workers", members=["n1=1@m1:1"], role=WORKER)
     config = load(
-        flags, {}, file=None, join_settings=read(join_file).node_settings(join_file), nodes_dir=tmp_path
+        flags,
+        environment={},
+        file=None,
+        join_settings=read(join_file).node_settings(join_file),
+        nodes_dir=tmp_path,
     )
 
     startup = asyncio.create_task(startup_retry.wait_for_network(config, read(join_file)))
@@ -58,7 +66,7 @@ async def test_startup_waits_until_hostnames_resolve(
 
     resolvable.update(("m1", "w1"))
     assert (await startup).listen == listen
-    assert caplog.text.count(reason) == 1
+    assert caplog.text.count(reason) == 1, "retries must not repeat the message"
 
 
 @pytest.mark.ci

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import tempfile
 import time
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,8 @@ from tests.support.certificates import write_join_file
 from tests.support.ports import free_port
 
 MAX_NAME_CHARS = 64
+NO_TIME_LIMIT = "0"
+NO_DEADLINE = 0
 
 
 @pytest.fixture(autouse=True)
@@ -39,7 +42,11 @@ def load_config(path: Path, **flags: Any) -> NodeConfig:
         write_join_file(file, cluster_id=0xC1, name="workers", members=["n1=1@127.0.0.1:1"], role=WORKER)
     join_file = read(file)
     return load(
-        flags, {}, file=None, join_settings=join_file.node_settings(file), nodes_dir=join_file.nodes_dir
+        flags,
+        environment={},
+        file=None,
+        join_settings=join_file.node_settings(file),
+        nodes_dir=join_file.nodes_dir,
     )
 
 
@@ -63,24 +70,31 @@ def test_suffix_keeps_maximum_length_name_valid() -> None:
     assert check_name("name", with_suffix(longest_name)) != longest_name
 
 
-def test_temp_directory_is_cleaned_up_after_error_or_kill(tmp_path: Path, temp_dir: Path) -> None:
+def test_temp_directory_is_removed_after_error(tmp_path: Path, temp_dir: Path) -> None:
+    with pytest.raises(KeyError), apply_defaults(load_config(tmp_path, name="w1")):
+        raise KeyError
+    assert list(temp_dir.iterdir()) == []
+
+
+def test_startup_removes_only_temp_directories_of_killed_workers(tmp_path: Path, temp_dir: Path) -> None:
     config = load_config(tmp_path, name="w1")
-    with pytest.raises(KeyError), apply_defaults(config) as first:  # noqa:PT012  # the error must pass through the block
+    with apply_defaults(config) as first:
         in_use = first.data_dir.parent
         # A killed worker leaves its pid in an unlocked file. A starting worker has not written it yet.
-        killed, starting = (in_use.with_name(f"{in_use.name}{number}") for number in (1, 2))
+        killed = Path(f"{in_use}-killed")
+        starting = Path(f"{in_use}-starting")
         for directory, pid in ((killed, "17\n"), (starting, "")):
             directory.mkdir()
             (directory / "lock").write_text(pid)
 
         with apply_defaults(config) as second:
             assert set(temp_dir.iterdir()) == {in_use, starting, second.data_dir.parent}
-        raise KeyError
     assert list(temp_dir.iterdir()) == [starting]
 
 
 def test_temp_directory_of_another_host_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = load_config(tmp_path)
+    # Recreate the directory of a worker on a host whose name begins with this host's name.
     monkeypatch.setattr(socket, "gethostname", lambda: "lab-worker-1")
     with apply_defaults(config) as other:
         directory = other.data_dir.parent
@@ -100,10 +114,16 @@ def test_explicit_data_dir_is_not_temporary(tmp_path: Path) -> None:
 def test_busy_port_is_replaced_only_without_explicit_address(tmp_path: Path) -> None:
     port = free_port()
     address = f"127.0.0.1:{port}"
-    with socket.create_server(("127.0.0.1", port + 1)):
-        for flags in ({}, {"listen": address}, {"advertise": "somewhere:7411"}):
-            with apply_defaults(replace(load_config(tmp_path, **flags), listen=address)) as config:
-                assert (config.listen == address) == bool(flags)
+
+    def choose_address(**flags: str) -> str:
+        # `address` stands in for the default address: unlike a flag, `replace` does not make it explicit.
+        with apply_defaults(replace(load_config(tmp_path, **flags), listen=address)) as config:
+            return config.listen
+
+    with socket.create_server(("127.0.0.1", port + 1)):  # a node also needs the next port
+        assert choose_address() != address
+        assert choose_address(listen=address) == address
+        assert choose_address(advertise="somewhere:7411") == address
 
 
 @pytest.mark.parametrize("text", ["soon", "-5m", "400d"])
@@ -112,40 +132,57 @@ def test_invalid_idle_timeout_is_rejected(tmp_path: Path, text: str) -> None:
         load_config(tmp_path, idle_timeout=text)
 
 
+def fake_slurm_job(path: Path, monkeypatch: pytest.MonkeyPatch, squeue: str) -> None:
+    """Pretend to run in Slurm job 7. The `squeue` script prints lines of a job id and its remaining time."""
+    (path / "squeue").write_text(f"#!/bin/sh\n{squeue}\n")
+    (path / "squeue").chmod(0o700)
+    monkeypatch.setenv("PATH", str(path))
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+
+
 @pytest.mark.parametrize(
-    ("squeue", "time_limit", "has_end_time", "remaining_s"),
+    ("squeue", "time_limit", "remaining_s"),
     [
         pytest.param(
-            "echo 70 0:30; echo 7 1-02:03:04", "0", False, 93_784 - SLURM_MARGIN_S, id="slurm-limit-with-days"
+            "echo 70 0:30; echo 7 1-02:03:04",  # job 70 must not be mistaken for job 7
+            NO_TIME_LIMIT,
+            timedelta(days=1, hours=2, minutes=3, seconds=4).total_seconds() - SLURM_MARGIN_S,
+            id="slurm-limit-with-days",
         ),
-        pytest.param("echo 7 59:00", "1h", False, 3_540 - SLURM_MARGIN_S, id="slurm-limit-is-earlier"),
-        pytest.param("echo 7 2:00:00", "1h", False, 3_600, id="configured-limit-is-earlier"),
-        pytest.param("echo 7 UNLIMITED", "0", True, None, id="unlimited"),
-        pytest.param("exit 1", "0", True, 1_000 - SLURM_MARGIN_S, id="end-time-fallback"),
-        pytest.param("exit 1", "0", False, None, id="unknown"),
+        pytest.param("echo 7 59:00", "1h", 59 * 60 - SLURM_MARGIN_S, id="slurm-limit-is-earlier"),
+        pytest.param("echo 7 2:00:00", "1h", 3_600, id="configured-limit-is-earlier"),
     ],
 )
 def test_deadline_is_earlier_of_slurm_and_configured_limits(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    *,
-    squeue: str,
-    time_limit: str,
-    has_end_time: bool,
-    remaining_s: int | None,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, squeue: str, time_limit: str, remaining_s: float
 ) -> None:
-    (tmp_path / "squeue").write_text(f"#!/bin/sh\n{squeue}\n")
-    (tmp_path / "squeue").chmod(0o700)
-    monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    fake_slurm_job(tmp_path, monkeypatch, squeue)
     before_ms = boottime_ms()
-    if has_end_time:
-        monkeypatch.setenv("SLURM_JOB_END_TIME", str(int(time.time()) + 1_000))
 
     actual_ms = deadline_ms(load_config(tmp_path, time_limit=time_limit))
-    if remaining_s is None:
-        assert actual_ms == 0
-    else:
-        measured_at_ms = actual_ms - 1_000 * remaining_s
-        rounding_ms = 2_000
-        assert before_ms - rounding_ms <= measured_at_ms <= boottime_ms()
+
+    remaining_ms = 1_000 * remaining_s
+    assert before_ms + remaining_ms <= actual_ms <= boottime_ms() + remaining_ms
+
+
+def test_deadline_falls_back_to_end_time_variable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_slurm_job(tmp_path, monkeypatch, squeue="exit 1")
+    before_ms = boottime_ms()
+    monkeypatch.setenv("SLURM_JOB_END_TIME", str(int(time.time()) + 600))
+
+    actual_ms = deadline_ms(load_config(tmp_path, time_limit=NO_TIME_LIMIT))
+
+    remaining_ms = 1_000 * (600 - SLURM_MARGIN_S)
+    rounding_ms = 2_000
+    assert before_ms + remaining_ms - rounding_ms <= actual_ms <= boottime_ms() + remaining_ms
+
+
+def test_unlimited_job_ignores_end_time_variable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_slurm_job(tmp_path, monkeypatch, squeue="echo 7 UNLIMITED")
+    monkeypatch.setenv("SLURM_JOB_END_TIME", str(int(time.time()) + 600))
+    assert deadline_ms(load_config(tmp_path, time_limit=NO_TIME_LIMIT)) == NO_DEADLINE
+
+
+def test_job_with_unknown_limit_has_no_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_slurm_job(tmp_path, monkeypatch, squeue="exit 1")
+    assert deadline_ms(load_config(tmp_path, time_limit=NO_TIME_LIMIT)) == NO_DEADLINE

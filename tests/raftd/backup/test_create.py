@@ -1,4 +1,8 @@
-"""Tests for backup contents and backup failures."""
+"""Tests for backup contents and backup failures.
+
+`BackupSource` is a fake cluster of n1 to n3, in which n1 takes the backup. `world` drives its scheduler state,
+`network` holds its blob stores, and ``store(data, nodes)`` puts a blob's replicas on these nodes.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +51,7 @@ async def test_backup_has_committed_state_and_no_tokens(tmp_path: Path, path: Pa
     source = BackupSource(tmp_path)
     task_id = source.world.submit()
     source.world.state.invitations = (Invitation("anna", "operator", b"a secret digest"),)
+    # This blob's record is committed, but n1 has not applied it yet.
     late = compute_ref(b"late")
     await store_replica(source.network.nodes["n1"], b"late")
     source.unapplied.append(RecordBlob(late, ("n1",)))
@@ -91,6 +96,7 @@ async def test_concurrent_blob_deletion_does_not_fail_backup(tmp_path: Path, pat
     chunks = source.backups.create()
     first_chunk = await anext(chunks)  # the state and the start of one blob
 
+    # Delete the blob that the backup has not reached yet.
     [deleted] = [
         digest for digest in digests if f"{backup_archive.BLOBS}/{digest}".encode() not in first_chunk
     ]
@@ -106,7 +112,7 @@ async def test_concurrent_blob_deletion_does_not_fail_backup(tmp_path: Path, pat
 async def test_full_disk_fails_backup(tmp_path: Path) -> None:
     source = BackupSource(tmp_path)
     await source.store(LARGE, ("n2",))
-    source.network.full.add("n1")
+    source.network.full.add("n1")  # n1 cannot fetch the blob, which must not count as missing
     with pytest.raises(DiskFull):
         await source.write(tmp_path / "a.backup", allow_missing=True)
 
@@ -149,6 +155,7 @@ async def test_without_results_keeps_named_and_referenced_blobs(tmp_path: Path, 
 @pytest.mark.ci
 @pytest.mark.parametrize("form", ["blob", "record"])
 async def test_environments_of_finished_tasks_are_redacted(tmp_path: Path, path: Path, form: str) -> None:
+    """An environment is stored in a blob or in the task record. It is kept only if an unfinished task uses it."""
     source = BackupSource(tmp_path)
     world = source.world
 
@@ -158,11 +165,14 @@ async def test_environments_of_finished_tasks_are_redacted(tmp_path: Path, path:
         files = ((RUNTIME_ENV, await source.store(secret.encode(), ("n1",))),)
         return TaskSpec("noop", env=((RUNTIME_ENV_VARIABLE, f"key-of-{secret}"),), files=files)
 
-    finished = world.accept(submission("finished", await make_spec("old-task"))).first_task_id
+    # A finished task shares its environment with a pending one.
     sharing = world.accept(submission("sharing", await make_spec("needed"))).first_task_id
     world.accept(submission("waiting", await make_spec("needed")))
-    world.cancel(finished)
     world.cancel(sharing)
+
+    # Only finished work uses the "old-" secrets: a task, a small array, and one that is not fully materialized.
+    finished = world.accept(submission("finished", await make_spec("old-task"))).first_task_id
+    world.cancel(finished)
     retries = [task_retry("again", finished)]
     for size in (2, world.state.settings.array_window + 1):
         job = world.accept(submission(f"of {size}", await make_spec("old-array"), ArrayRange(0, size)))
@@ -176,14 +186,14 @@ async def test_environments_of_finished_tasks_are_redacted(tmp_path: Path, path:
 
     report = check_backup(path)
     assert report.single_host
-    assert report.blob_count == (1 if form == "blob" else 0)
+    assert report.blob_count == (1 if form == "blob" else 0)  # the "needed" environment
 
     # A task whose environment was redacted cannot be retried after a restore.
     restored = SchedulerWorld()
     restored.machine = StateMachine(read_state(path))
     assert restored.retry(sharing).requeued_count == 1
     for retry in retries:
-        assert world.complete_retry(retry).skipped_count == 0
+        assert world.complete_retry(retry).skipped_count == 0, "the original cluster can still retry it"
         result = restored.complete_retry(retry)
         assert result.requeued_count == 0
         assert explain_skip(restored.state, result.first_skipped_id).hint == "submit it again"

@@ -1,4 +1,9 @@
-"""Tests for recovery from a log entry that raises when applied."""
+"""Tests for recovery from a log entry that raises when applied.
+
+`KilledCluster` has the data directories of members 1 to 3. Each log holds the bootstrap entry, a node registration,
+two blob records and `SUBMITTED` tasks. ``cluster.running(N)`` opens a member's directory, and
+``cluster.recover(N, ...)`` writes ``a.backup`` from these members.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +30,12 @@ from tests.raftd.scheduler.world import START_MS, submission
 FAILING_INDEX = SUBMITTED + 5
 """The index of the first entry after those of ``KilledCluster``."""
 TERM = 1
+BUG_OWNER = "sam"
+OUT_OF_MEMORY_OWNER = "max"
 
 
 def submit_entry(*owners: str, format_version: int = FORMAT) -> tuple[EntryType, bytes]:
+    """Return the type and data of an entry that submits one task per owner."""
     commands = tuple(submission(owner, TaskSpec("noop", name="sweep", owner=owner)) for owner in owners)
     return EntryType.NORMAL, encode_batch(
         Batch(Header(START_MS, random_u64=0, format=format_version), commands)
@@ -36,14 +44,14 @@ def submit_entry(*owners: str, format_version: int = FORMAT) -> tuple[EntryType,
 
 @pytest.fixture(autouse=True)
 def _inject_bugs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make membership changes raise, and submissions by sam and max raise after creating their tasks."""
+    """Make membership changes raise, and submissions by two owners raise after creating their tasks."""
     submit = state_machine._RULES[Submit]
 
     def buggy_submit(ctx: ApplyContext, command: Submit) -> Reply:
         reply = submit(ctx, command)
-        if command.spec.owner == "sam":
-            raise ZeroDivisionError("on purpose\ntry: something else")
-        if command.spec.owner == "max":
+        if command.spec.owner == BUG_OWNER:
+            raise ZeroDivisionError("on purpose\ntry: something else")  # the report must stay on one line
+        if command.spec.owner == OUT_OF_MEMORY_OWNER:
             raise MemoryError
         return reply
 
@@ -58,6 +66,7 @@ def make_cluster(path: Path, failing: tuple[EntryType, bytes], *, committed: boo
     """Return three members whose logs end with this entry and a submission by bert."""
     cluster = KilledCluster(path)
     entries = [Entry(TERM, FAILING_INDEX, *failing), Entry(TERM, FAILING_INDEX + 1, *submit_entry("bert"))]
+    # `KilledCluster` leaves the commit index one behind its last entry.
     commit_index = FAILING_INDEX if committed else FAILING_INDEX - 2
     for number in (1, 2, 3):
         with cluster.running(number) as directory:
@@ -66,7 +75,7 @@ def make_cluster(path: Path, failing: tuple[EntryType, bytes], *, committed: boo
 
 
 FAILING_ENTRIES = {
-    "submission": submit_entry("anna", "sam"),
+    "submission": submit_entry("anna", BUG_OWNER),
     "membership change": (
         EntryType.CONF_CHANGE,
         encode_conf_change([MembershipChange(MembershipChangeKind.REMOVE, store_id=3)]),
@@ -94,6 +103,7 @@ def test_error_reports_index_cause_and_hint(tmp_path: Path, kind: str) -> None:
 @pytest.mark.parametrize("kind", FAILING_ENTRIES)
 def test_accept_loss_recovers_up_to_failed_entry(tmp_path: Path, kind: str, committed: bool) -> None:
     cluster = make_cluster(tmp_path, FAILING_ENTRIES[kind], committed=committed)
+    # Without --accept-loss, recovery fails even with --force.
     for force in (False, True):
         with pytest.raises(StorageError, match=f"entry {FAILING_INDEX} ") as exc_info:
             recover(cluster.stores, tmp_path / "a.backup", force=force)
@@ -119,7 +129,7 @@ def test_skipped_work_is_reported_after_snapshot(tmp_path: Path) -> None:
 
     recovery = cluster.recover(1, accept_loss=True)
     assert recovery.counts.pending == SUBMITTED
-    for word in ("ZeroDivisionError", "submit (2)", "sweep", "anna", "sam"):
+    for word in ("ZeroDivisionError", "submit (2)", "sweep", "anna", BUG_OWNER):
         assert word in recovery.text()
 
 
@@ -127,7 +137,7 @@ def test_skipped_work_is_reported_after_snapshot(tmp_path: Path) -> None:
     ("entry", "error"),
     [
         (submit_entry("anna", format_version=FORMAT + 1), IncompatibleVersion),
-        (submit_entry("max"), MemoryError),
+        (submit_entry(OUT_OF_MEMORY_OWNER), MemoryError),
     ],
     ids=["newer format", "out of memory"],
 )

@@ -1,4 +1,4 @@
-"""A node, ``recover`` and ``--from`` reject data in an older format without modifying it."""
+"""Members, workers and ``recover`` reject data in an older format without modifying it."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ from tests.support.old_versions import fingerprint_tree
 def test_old_directory_is_rejected_unchanged(
     open_directory: Callable[[Path], object], tmp_path: Path
 ) -> None:
+    # Create a directory as version 0.4.0 would have left it.
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftd.storage.identity.BASE_FORMAT", BASE_FORMAT - 1)
         patch.setattr("raftd.storage.identity.__version__", "0.4.0")
@@ -36,6 +37,7 @@ def test_old_directory_is_rejected_unchanged(
     (tmp_path / LOCK_FILE).write_text("1")
 
     before = fingerprint_tree(tmp_path)
+    # The error names the last version that can read the old format.
     with pytest.raises(IncompatibleVersion, match=r"raftd 0\.5\.0"):
         open_directory(tmp_path)
     assert fingerprint_tree(tmp_path) == before

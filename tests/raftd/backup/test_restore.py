@@ -21,8 +21,9 @@ from tests.support.backups import BackupSource
 from tests.support.crash_points import kill_before_each_change, run_in_new_process
 
 SEGMENT_BYTES = 256 * 1024
-MEMBERS = ("n1=b1@127.0.0.1:7001", "n2=b2@127.0.0.1:7002")
-EPOCH = 1_800_000_000_000
+MEMBERS = ("n1=b1@127.0.0.1:7001", "n2=b2@127.0.0.1:7002")  # NAME=STORE_ID@ADDRESS, with hexadecimal ids
+CLUSTER_ID = 0xC2
+EPOCH = 1_800_000_000_000  # the time of the restore in milliseconds
 BLOBS = (b"small", b"large" * PACKED_BLOB_BYTES)
 
 
@@ -45,7 +46,7 @@ def restore_member(backup: Path, name: str, *, epoch: int = EPOCH, checksum: str
     """Create a member's store from a backup and return its directory."""
     data_dir = backup.parent / "new" / name / "data"
     source = RestoreSource(epoch, checksum or read_checksum(backup), backup)
-    bootstrap.create_bootstrap_dir(data_dir, name, "c2", MEMBERS, SEGMENT_BYTES, source)
+    bootstrap.create_bootstrap_dir(data_dir, name, f"{CLUSTER_ID:x}", MEMBERS, SEGMENT_BYTES, source)
     return data_dir
 
 
@@ -80,8 +81,9 @@ def test_members_restore_identical_state_and_all_blobs(backup: Path) -> None:
     assert b"".join(encode_snapshot(first.state.freeze())) == b"".join(encode_snapshot(second.state.freeze()))
     assert first.applied == second.applied == (first.state.applied_index, bootstrap.BOOTSTRAP_TERM)
     assert first.configuration.voters == (0xB1, 0xB2)
-    assert first.state.cluster_id == 0xC2
+    assert first.state.cluster_id == CLUSTER_ID
     assert first.state.epoch == EPOCH
+    # The task that was running is requeued.
     assert [task.state for task in first.state.tasks.values()] == [TaskState.PENDING]
 
     for data_dir in directories:
@@ -114,6 +116,7 @@ def test_malformed_restore_source_is_rejected() -> None:
 
 
 def restore_with_crashes(backup: Path) -> None:
+    """Kill the restore at ever later file changes. Each time, the store must be uninitialized or complete."""
     data_dir = backup.parent / "new" / "n1" / "data"
 
     def restore() -> None:
@@ -133,4 +136,4 @@ def restore_with_crashes(backup: Path) -> None:
 
 @pytest.mark.ci
 def test_restore_is_atomic_and_retryable_after_sigkill(backup: Path) -> None:
-    run_in_new_process(restore_with_crashes, backup)
+    run_in_new_process(restore_with_crashes, backup)  # it forks, which is only safe without threads

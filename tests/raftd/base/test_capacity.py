@@ -75,6 +75,7 @@ def write_script(path: Path, script: str) -> None:
 def test_lowest_cgroup_limit_applies(
     tmp_path: Path, cgroups: str | None, files: dict[str, object], cores: int, gib: int
 ) -> None:
+    """`cgroups` is the content of /proc/self/cgroup. A CPU limit is a quota divided by a period."""
     contents = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
     if cgroups:
         contents["proc/self/cgroup"] = cgroups

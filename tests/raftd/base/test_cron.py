@@ -13,12 +13,14 @@ from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, epoch_ms
 @pytest.mark.parametrize(
     ("date", "cron", "utc_times"),
     [
-        (SPRING, "30 2 * * *", "01:00"),
-        (SPRING, "0,30 2,3 * * *", "01:00 01:30"),
-        (SPRING, "15 * * * *", "00:15 01:15 02:15"),
-        (AUTUMN, "30 2 * * *", "00:30"),
-        (AUTUMN, "0,30 2,3 * * *", "00:00 00:30 02:00 02:30"),
-        (AUTUMN, "15 * * * *", "00:15 01:15 02:15"),
+        # At 01:00 UTC, Berlin's clocks jump from 02:00 to 03:00.
+        pytest.param(SPRING, "30 2 * * *", "01:00", id="skipped time fires at the jump"),
+        pytest.param(SPRING, "0,30 2,3 * * *", "01:00 01:30", id="skipped times merge with 03:00"),
+        pytest.param(SPRING, "15 * * * *", "00:15 01:15 02:15", id="hourly in spring"),
+        # At 01:00 UTC, they go back from 03:00 to 02:00.
+        pytest.param(AUTUMN, "30 2 * * *", "00:30", id="repeated time fires once"),
+        pytest.param(AUTUMN, "0,30 2,3 * * *", "00:00 00:30 02:00 02:30", id="repeated hour is skipped"),
+        pytest.param(AUTUMN, "15 * * * *", "00:15 01:15 02:15", id="hourly in autumn"),
     ],
 )
 def test_fire_times_are_consistent_across_dst_transitions(date: str, cron: str, utc_times: str) -> None:

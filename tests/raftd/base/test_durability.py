@@ -1,4 +1,8 @@
-"""The sync helpers, and the durability of atomic file replacement."""
+"""The sync helpers, and the durability of atomic file replacement.
+
+`SyncRecorder` fakes the sync system calls: `calls` lists each with the paths that existed then, `unsynced()` returns
+the paths that a power failure could lose, and setting `errno` makes them fail.
+"""
 
 import ctypes
 import errno
@@ -26,10 +30,14 @@ def test_replacing_syncs_contents_before_the_rename(tmp_path: Path, monkeypatch:
 
 def test_only_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     syncs = SyncRecorder(tmp_path, monkeypatch)
-    for _ in range(2):
-        durability.make_directories(tmp_path / "a/b/c")
-        assert syncs.unsynced() == []
-        assert len(syncs.calls) == 3
+    durability.make_directories(tmp_path / "a/b/c")
+    assert syncs.unsynced() == []
+    assert len(syncs.calls) == 3  # one per new directory
+
+    syncs.calls.clear()
+    durability.make_directories(tmp_path / "a/b/c")
+    assert syncs.unsynced() == []
+    assert not syncs.calls
 
 
 def test_file_system_without_fsync_is_writable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -41,7 +49,7 @@ def test_file_system_without_fsync_is_writable(tmp_path: Path, monkeypatch: pyte
 
 def test_renamed_directory_is_still_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     syncs = SyncRecorder(tmp_path, monkeypatch)
-    (tmp_path / "new name").mkdir()
+    (tmp_path / "new name").mkdir()  # as if "old name" was renamed just before the sync
     durability.sync_file_systems([tmp_path / "old name"])
     assert syncs.unsynced() == []
 
@@ -60,7 +68,7 @@ def test_write_only_directory_falls_back_to_sync(tmp_path: Path, monkeypatch: py
 
 def test_missing_syncfs_falls_back_to_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
-    monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: object())
+    monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: object())  # a libc without syncfs
     monkeypatch.setattr(os, "sync", lambda: calls.append("sync"))
-    durability.sync_file_systems([tmp_path, Path("/dev")])
+    durability.sync_file_systems([tmp_path, Path("/dev")])  # one sync covers both file systems
     assert calls == ["sync"]

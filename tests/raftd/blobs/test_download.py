@@ -1,4 +1,8 @@
-"""Tests for blob downloads: request coalescing, verification and failover."""
+"""Tests for blob downloads: request coalescing, verification and failover.
+
+n1 fetches from its peers over a fake network. `network.pulls` lists the peers that it has tried, and clearing
+`network.pull_gate` suspends transfers. The directory records which nodes have a replica.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +77,7 @@ async def test_transfer_is_cancelled_with_last_request(tmp_path: Path) -> None:
     task.cancel()
     with suppress(asyncio.CancelledError):
         await task
+    # Only the test's own asyncio task remains.
     await eventually(lambda: len(asyncio.all_tasks()) == 1, WAIT_S, "the pull to be cancelled")
 
     network.pull_gate.set()
@@ -82,6 +87,7 @@ async def test_transfer_is_cancelled_with_last_request(tmp_path: Path) -> None:
 
 async def test_fetch_fails_over_to_next_replica(tmp_path: Path) -> None:
     network, _, blobs, ref = await store_on_peers(tmp_path)
+    # Each replica fails differently: unreachable, corrupted in transit, and corrupt on disk.
     network.partitioned = {"n2"}
     network.corrupting = {"n3"}
     (await network.nodes["n4"].path(ref.digest)).write_bytes(b"rot")

@@ -1,4 +1,8 @@
-"""Tests for the async blob store: cancellation leaks neither files nor open uploads."""
+"""Tests for the async blob store: receiving, reading, and cleanup after errors and cancellation.
+
+A blob of up to `PACKED_BLOB_BYTES` is received into memory and written to a shared pack. A larger one is streamed
+through ``temp`` into its own file.
+"""
 
 from __future__ import annotations
 
@@ -73,11 +77,15 @@ async def test_single_frame_blob_needs_one_thread_handoff(tmp_path: Path) -> Non
         assert await local.load([ref.digest]) == [(ref, data)]
         assert executor.calls == 2
 
-    # Rejected blobs add nothing to the three above.
-    for wrong_size in (b"til", b"tiles", LARGE_DATA):
-        with pytest.raises(ContentMismatch):
-            await local.receive(stream([wrong_size]), digest=None, size_bytes=4)
     assert len(local.packs.entries()) == 3
+
+
+@pytest.mark.parametrize("data", [b"til", b"tiles", LARGE_DATA], ids=["shorter", "longer", "much longer"])
+async def test_blob_with_wrong_size_is_rejected(tmp_path: Path, data: bytes) -> None:
+    local = open_local_blobs(tmp_path / "blobs")
+    with pytest.raises(ContentMismatch):
+        await local.receive(stream([data]), digest=None, size_bytes=len(b"tile"))
+    assert not local.packs.entries()
 
 
 @pytest.mark.parametrize("size_bytes", [0, PACKED_BLOB_BYTES, PACKED_BLOB_BYTES + 1, len(LARGE_DATA)])
@@ -85,7 +93,8 @@ async def test_receive_accepts_unknown_size(tmp_path: Path, size_bytes: int) -> 
     local = open_local_blobs(tmp_path / "blobs")
     data = LARGE_DATA[:size_bytes]
     blob = await local.receive(stream(split_frames(data)), compute_ref(data).digest, size_bytes=None)
-    assert blob == (compute_ref(data), data if size_bytes <= PACKED_BLOB_BYTES else None)
+    assert blob.ref == compute_ref(data)
+    assert blob.data == (data if size_bytes <= PACKED_BLOB_BYTES else None)
 
 
 async def test_broken_or_mismatched_stream_leaves_no_files(tmp_path: Path) -> None:

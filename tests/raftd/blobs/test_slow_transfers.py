@@ -1,4 +1,8 @@
-"""Very slow transfers must not time out. These tests use the production timeouts in simulated time."""
+"""Very slow transfers must not time out. These tests use the production timeouts in simulated time.
+
+An upload goes to two of the three voters. If one transfer stalls, it is hedged: a transfer to the third voter starts.
+``network.pushes`` lists the target of each upload transfer, and ``network.pulls`` the source of each download.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from raftd.base.stall_detection import SharedProgress, record_progress, with_kee
 from raftd.blobs.cluster import DEFAULT_TIMEOUTS
 from raftd.blobs.ref import NotEnoughReplicas, compute_ref
 from raftd.errors import PeerUnreachable
-from raftd.node.blob_gc import BlobGarbageCollector
+from raftd.node.blob_gc import UNRECORDED_MS, BlobGarbageCollector
 from raftd.scheduler.state.model import BlobRecord
 from tests.raftd.blobs.fakes import FakeDirectory, FakeMember, FakeNetwork, store_replica
 from tests.verification.sim.loop import SimulatedLoop, sleep
@@ -26,6 +30,7 @@ REF = compute_ref(DATA)
 TASK_ID = 17
 FRAME_S = 4
 HALF_TRANSFER_S = 25 * FRAME_S
+FOREVER_S = 1e6
 
 
 class SlowCluster:
@@ -59,7 +64,7 @@ def simulated(test: Callable[[SlowCluster], Coroutine[None, None, None]]) -> Cal
 @simulated
 async def test_slow_upload_reports_progress_and_is_not_hedged(cluster: SlowCluster) -> None:
     upload = asyncio.create_task(cluster.blobs["w1"].put(DATA, TASK_ID))
-    await sleep(HALF_TRANSFER_S + FRAME_S / 2)
+    await sleep(HALF_TRANSFER_S + FRAME_S / 2)  # between two frames
     assert cluster.blobs["w1"].upload_progress(TASK_ID) == (len(DATA) // 2, len(DATA))
     assert await upload == REF
     assert len(cluster.network.pushes) == 2
@@ -71,7 +76,7 @@ async def test_stalled_transfer_is_hedged_once(cluster: SlowCluster) -> None:
     upload = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
     await sleep(HALF_TRANSFER_S)
     stalled = cluster.network.pushes[0]
-    cluster.network.before_chunk = lambda name: sleep(1e6 if name == stalled else FRAME_S)
+    cluster.network.before_chunk = lambda name: sleep(FOREVER_S if name == stalled else FRAME_S)
     _, locations = await upload
     assert set(locations) == set(VOTERS) - {stalled}
     assert len(cluster.network.pushes) == 3
@@ -92,31 +97,35 @@ async def test_hedge_is_cancelled_when_stalled_transfer_resumes(cluster: SlowClu
     _, locations = await upload
     assert first in locations
     hedge_target = cluster.network.pushes[2]
-    assert chunk_counts[hedge_target] <= 3
+    assert chunk_counts[hedge_target] <= 3  # of 50: the stall lasted for three frames
 
 
 @simulated
 async def test_replicas_are_not_collected_while_transfer_is_in_flight(cluster: SlowCluster) -> None:
+    """n1 receives its replica immediately, and must keep it during the 200 s transfer to n2."""
     cluster.directory.down = {"n3"}
     cluster.slow = {"n2"}
     collectors = []
     for name in ("w1", "n1"):
         member = FakeMember(name, cluster.network, cluster.directory, is_leader=False)
         collectors.append(
-            asyncio.create_task(BlobGarbageCollector(member.as_member(), lambda: sleep(0)).run())
+            asyncio.create_task(
+                BlobGarbageCollector(member.as_member(), write_barrier=lambda: sleep(0)).run()
+            )
         )
 
     _, locations = await cluster.blobs["w1"].store([DATA])
     assert locations == ("n1", "n2")
     assert cluster.network.locations(DATA) == {"w1", "n1", "n2"}
 
-    # The blob was never recorded, so the collectors delete it once the transfer is over.
-    await sleep(40)
+    # The blob was never recorded, so the collectors delete it once the transfer is over. n2 has no collector.
+    await sleep(UNRECORDED_MS / 1000 + 10)
     assert cluster.network.locations(DATA) == {"n2"}
 
 
 @simulated
 async def test_replica_that_cannot_be_renewed_does_not_count(cluster: SlowCluster) -> None:
+    """While it waits for n2, the uploader must keep renewing n1's finished replica, or n1 may collect it."""
     cluster.network.partitioned = {"n3"}
     cluster.slow = {"n2"}
     upload = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
@@ -133,11 +142,14 @@ async def test_pinning_times_out_only_when_stalled(cluster: SlowCluster) -> None
     cluster.directory.set_locations(REF, "n2")
     download = asyncio.create_task(cluster.blobs["n1"].fetch(REF.digest))
     await sleep(10)
+
+    # `hold_on` pins the blob on n1 and returns the failures. It joins the slow download instead of starting another.
     assert await cluster.blobs["n1"].hold_on("n1", [BlobRecord(REF, ("n2",))]) == {}
     assert (await download).read_bytes() == DATA
     assert cluster.network.pulls == ["n2"]
     assert cluster.network.locations(DATA) == {"n1", "n2"}
 
+    # n3 hangs without closing its connection.
     cluster.network.frozen = {"n3"}
     with pytest.raises(PeerUnreachable):
         await cluster.blobs["n1"].hold_on("n3", [BlobRecord(REF, ("n2",))])
@@ -164,6 +176,7 @@ async def test_progress_on_shared_connection_prevents_stall_timeout(cluster: Slo
                 await sleep(frame_s)
                 report_progress()
 
+    # A 14 s frame outlives the 5 s timeout only while another transfer makes progress.
     await asyncio.gather(with_stall_timeout(transfer(14), timeout_s=5), transfer(4, 4, 4))
     with pytest.raises(TimeoutError):
         await with_stall_timeout(transfer(14), timeout_s=5)

@@ -24,6 +24,7 @@ PAGE_BYTES = 100_000
 
 
 def test_attempt_duration_is_unaffected_by_wall_clock_jump() -> None:
+    # Each sample maps cluster time to wall-clock time. The wall clock jumps while the attempt runs.
     wall_clock = (
         WallClock()
         .with_sample(time_ms=1_000, wall_ms=2_000_000)
@@ -40,8 +41,8 @@ def test_attempt_duration_is_unaffected_by_wall_clock_jump() -> None:
         finished_at_ms=6_000,
     )
     message = encode_attempt(attempt, wall_clock)
-    assert message.occupied_at_ms == 2_001_000
-    assert message.finished_at_ms == 99_001_000
+    assert message.occupied_at_ms == 2_001_000  # 1 s after the first sample
+    assert message.finished_at_ms == 99_001_000  # 1 s after the second
     assert message.finished_at_ms - message.started_at_ms == 4_000
 
 
@@ -58,7 +59,7 @@ def test_listed_task_includes_attempts_but_not_env_values() -> None:
     [task], has_more = encode_page([world.state.tasks[task_id]], PAGE_BYTES, WALL_CLOCK)
     assert not has_more
     assert [(attempt.number, attempt.node) for attempt in task.attempts] == [(1, "n1"), (2, "n2")]
-    assert task.env_names == ["LIGHT"]
+    assert task.env_names == ["LIGHT"]  # the internal variable is hidden
     assert b"dim" not in task.SerializeToString()
     assert b"key" not in task.SerializeToString()
 
@@ -68,7 +69,7 @@ def test_page_size_is_limited() -> None:
     spec = TaskSpec("noop", args=("x" * 20_000,))
     replies = [world.accept(submission(f"r{number}", spec)) for number in range(9)]
     tasks = [world.task(reply.first_task_id) for reply in replies]
-    max_task_bytes = 21_000
+    max_task_bytes = 21_000  # a page may exceed its limit by one task
 
     remaining = list(tasks)
     listed_ids = []
@@ -108,6 +109,7 @@ def test_prefetched_task_is_encoded_as_pending() -> None:
     assert int(task.state) == int(TaskState.PENDING)
     assert task.attempts[0].prefetched
 
+    # The prefetched task starts when the one ahead of it finishes.
     world.vacate(head)
     task = encode_task(world.state.tasks[task_id], WALL_CLOCK)
     assert int(task.state) == int(TaskState.RUNNING)
@@ -165,8 +167,8 @@ def test_encoded_task_lists_pending_dependencies() -> None:
 
     waiting = encode_task(world.task(task_id), WALL_CLOCK)
     assert [(dependency.id, dependency.condition) for dependency in waiting.waiting_for] == [
-        ("t1", pb.DEPENDENCY_CONDITION_OK),
-        ("j1", pb.DEPENDENCY_CONDITION_ANY),
+        (f"t{first}", pb.DEPENDENCY_CONDITION_OK),
+        (f"j{job.job_id}", pb.DEPENDENCY_CONDITION_ANY),
     ]
 
 
@@ -174,5 +176,6 @@ def test_encoded_job_distinguishes_graph_from_array() -> None:
     world = SchedulerWorld(["n1"])
     world.submit_array(count=1)
     world.accept(graph("g", GraphTask(TaskSpec("noop"))))
-    assert not encode_job(world.state.jobs[1], WALL_CLOCK, TaskSpec("noop")).graph
-    assert encode_job(world.state.jobs[2], WALL_CLOCK, TaskSpec("noop")).graph
+    array_job, graph_job = world.state.jobs[1], world.state.jobs[2]
+    assert not encode_job(array_job, WALL_CLOCK, TaskSpec("noop")).graph
+    assert encode_job(graph_job, WALL_CLOCK, TaskSpec("noop")).graph

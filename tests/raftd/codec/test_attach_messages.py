@@ -107,11 +107,11 @@ def test_leader_messages_round_trip() -> None:
         ASSIGNMENT, array_index=0, job_id=3, stop=StopReason.DRAINED, priority=-5, env={"A": ""}
     )
     message = AttachDown(
-        Welcome(lease_ms=6_000, heartbeat_ms=2_000, desired=(full_assignment,)),
-        Renewal(sequence=1, attempts=(AttemptLease(TOKEN, lease_ms=9_000),)),
-        (ASSIGNMENT,),
-        (Stop(TOKEN, StopReason.CANCELLED),),
-        (TOKEN,),
+        welcome=Welcome(lease_ms=6_000, heartbeat_ms=2_000, desired=(full_assignment,)),
+        renewal=Renewal(sequence=1, attempts=(AttemptLease(TOKEN, lease_ms=9_000),)),
+        start=(ASSIGNMENT,),
+        stop=(Stop(TOKEN, StopReason.CANCELLED),),
+        recorded=(TOKEN,),
     )
     data = DOWN.to_message(message).SerializeToString()
     assert DOWN.from_message(pb.AttachDown.FromString(data)) == message

@@ -9,13 +9,21 @@ from raftd.base.config import NodeConfig
 from raftd.executor.config import ExecutorConfig
 
 
-def test_raftd_directory_is_first_on_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "raftd").symlink_to("/linked/bin/raftd")  # as pipx does
+def task_path(data_dir: Path, monkeypatch: pytest.MonkeyPatch, *, script: str) -> str:
+    """Return the PATH of tasks if ``/venv/bin/python`` runs this script to start their node."""
     monkeypatch.setenv("PATH", "/usr/bin:/venv/bin")
     monkeypatch.setattr(sys, "executable", "/venv/bin/python")
-    for script, path in (
-        ("/lib/raftd/__main__.py", "/venv/bin:/usr/bin"),
-        (f"{tmp_path}/raftd", "/linked/bin:/usr/bin:/venv/bin"),
-    ):
-        monkeypatch.setattr(sys, "argv", [script])
-        assert ExecutorConfig(NodeConfig(tmp_path), store_id=1, name="n1").base_env()["PATH"] == path
+    monkeypatch.setattr(sys, "argv", [script])
+    return ExecutorConfig(NodeConfig(data_dir), store_id=1, name="n1").base_env()["PATH"]
+
+
+def test_python_directory_is_first_on_path_if_run_as_module(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert task_path(tmp_path, monkeypatch, script="/lib/raftd/__main__.py") == "/venv/bin:/usr/bin"
+
+
+def test_raftd_directory_is_first_on_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = tmp_path / "raftd"
+    script.symlink_to("/linked/bin/raftd")  # as pipx does
+    assert task_path(tmp_path, monkeypatch, script=str(script)) == "/linked/bin:/usr/bin:/venv/bin"

@@ -1,4 +1,8 @@
-"""Which failures count as the node's fault, and what an unhealthy node does with its attempts."""
+"""Which failures count as the node's fault, and what an unhealthy node does with its attempts.
+
+After a failed attempt, the node probes its own disk. The outcome is FAILED if the task is at fault. If the node is, it
+is CRASHED, or NOT_STARTED for an attempt that never ran. Those two requeue the task without using a retry.
+"""
 
 import os
 import pickle
@@ -24,6 +28,7 @@ from tests.support.waiting import eventually
 
 def break_disk_and_fail(directory: Path) -> str:
     """Return a shell script that breaks the health probe by replacing a directory with a file, and then fails."""
+    # The loop is needed because a concurrent probe recreates a missing directory.
     return f"cd {directory}; until [ -f attempts ]; do rm -r attempts; touch attempts; done; false"
 
 
@@ -44,12 +49,12 @@ async def test_failure_counts_as_crash_only_if_probe_fails(tmp_path: Path) -> No
 
 async def test_input_that_never_fits_is_not_requeued_forever(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
-        for task_id, outcome in (
-            (1, AttemptOutcome.NOT_STARTED),
-            (MAX_FREE_ATTEMPTS + 1, AttemptOutcome.CRASHED),
+        for task_id, attempt, outcome in (
+            (1, 1, AttemptOutcome.NOT_STARTED),
+            (2, MAX_FREE_ATTEMPTS + 1, AttemptOutcome.CRASHED),
         ):
-            harness.store.pending_errors = [StorageError("no space")]
-            task = replace(make_assignment(task_id, "shell", "true"), attempt=task_id, files={"in": "0" * 64})
+            harness.store.pending_errors = [StorageError("no space")]  # fails the download of the input file
+            task = replace(make_assignment(task_id, "shell", "true"), attempt=attempt, files={"in": "0" * 64})
             report = await harness.run(task)
             assert report.outcome is outcome
         assert not harness.executor.slots.health_error
@@ -66,19 +71,27 @@ def test_unhealthy_node_requeues_only_unstarted_attempts() -> None:
 
 def test_node_is_stuck_only_if_all_attempts_are_unkillable() -> None:
     world = SlotWorld(slots=2)
-    for slot in (0, 1):
-        world.assign(slot + 1, slot=slot)
+    for task_id, slot in ((1, 0), (2, 1)):
+        world.assign(task_id, slot=slot)
         world.start_next(slot)
 
-    for task_id, is_stuck in ((1, False), (2, True)):
+    def stop_without_exiting(task_id: int) -> None:
+        """Let the grace period and the SIGKILL timeout expire, with a margin, while the fake process lives on."""
         world.stop(task_id, StopReason.DRAINED)
         world.advance_time(2 * GRACE_MS + KILL_TIMEOUT_MS)
-        assert world.core.is_stuck is is_stuck
+
+    stop_without_exiting(task_id=1)
+    assert not world.core.is_stuck
+
+    stop_without_exiting(task_id=2)
+    assert world.core.is_stuck
 
 
 @pytest.mark.ci
 async def test_chunk_with_failed_call_is_requeued_if_probe_fails(tmp_path: Path) -> None:
+    """A ``map`` chunk normally succeeds even if one of its calls raises."""
     script = break_disk_and_fail(tmp_path)
+    # On a busy machine, the time limit could end the chunk before its second call.
     disable_time_limit = """
 from raftd.tasks import chunks
 chunks.SLOW_CALL_S = chunks.LIMIT_S = 100
@@ -88,7 +101,8 @@ import os
 assert not os.system({script!r})
 """
     rows = [pickle.dumps((code,)) for code in (disable_time_limit, failing_call)]
-    payload = dump_call(run_chunk, (partial(tuple, [exec]), rows), {})
+    load_function = partial(tuple, [exec])  # a picklable `lambda: (exec,)`
+    payload = dump_call(run_chunk, (load_function, rows), {})
 
     async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
         report = await harness.run(make_assignment(1, "python", PYTHON_VERSION, payload=payload))
@@ -101,6 +115,7 @@ assert not os.system({script!r})
 async def test_node_is_unhealthy_while_slot_cannot_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, victim: str
 ) -> None:
+    # Python is started through a symlink. While that is missing, a killed process cannot be replaced.
     venv = tmp_path / "venv"
     venv.symlink_to(sys.prefix)
     monkeypatch.setattr(sys, "executable", str(venv / Path(sys.executable).relative_to(sys.prefix)))
@@ -110,6 +125,7 @@ async def test_node_is_unhealthy_while_slot_cannot_start(
         monkeypatch.setattr("raftd.executor.slot_pool.START_TIMEOUT_MS", 200)
         venv.unlink()
         if victim == "slot":
+            # The shell's parent is the slot process.
             await harness.run(make_assignment(1, "shell", "sh", "-c", "kill -9 $PPID"))
         else:
             os.kill(harness.executor.supervisor.pid, signal.SIGKILL)

@@ -1,4 +1,8 @@
-"""Tests for attempts that wait on other tasks, and the extra slots that let those tasks run."""
+"""Tests for attempts that wait on other tasks, and the extra slots that let those tasks run.
+
+The node has one regular slot, number 0, which assignments use by default. Slot 1 is an extra slot.
+``token(n)`` identifies the attempt of task n.
+"""
 
 from __future__ import annotations
 

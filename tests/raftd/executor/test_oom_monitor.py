@@ -13,6 +13,8 @@ from tests.raftd.executor.fakes import ExecutorHarness, FakeClock, make_assignme
 from tests.raftd.slot.projects import write_files
 
 BASE_OOM_SCORE = int(Path("/proc/self/oom_score_adj").read_text())
+TASK_OOM_SCORE_INCREMENT = 500
+MAX_OOM_SCORE = 1_000
 
 
 class FakeOomKiller:
@@ -32,18 +34,19 @@ async def test_oom_killer_prefers_tasks_to_raftd(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         report = await harness.run(make_assignment(1, "shell", "cat", "/proc/self/oom_score_adj"))
         assert isinstance(report.result, bytes)
-        assert int(report.result) == min(BASE_OOM_SCORE + 500, 1_000)  # the kernel's maximum is 1000
+        assert int(report.result) == min(BASE_OOM_SCORE + TASK_OOM_SCORE_INCREMENT, MAX_OOM_SCORE)
 
 
 async def test_failure_reason_mentions_oom_kill(tmp_path: Path, oom: FakeOomKiller) -> None:
     async with ExecutorHarness(tmp_path) as harness:
+        # Either the task itself is killed, or its child is and the shell exits with 128 + SIGKILL.
         sigkill_scripts = "kill -9 $$", "sh -c 'kill -9 $$'; exit 137"
-        for task_id, script in enumerate(sigkill_scripts, 1):
+        for task_id, script in enumerate(sigkill_scripts, start=1):
             report = await harness.run(make_assignment(task_id, "shell", "sh", "-c", script))
             assert "memory" not in describe_reason(report.reason), "there was no OOM kill yet"
 
-        oom.kills += 3
-        for task_id, script in enumerate(sigkill_scripts, 3):
+        oom.kills += 3  # one for each script, and one to spare
+        for task_id, script in enumerate(sigkill_scripts, start=3):
             report = await harness.run(make_assignment(task_id, "shell", "sh", "-c", script))
             assert report.outcome is AttemptOutcome.FAILED
             assert describe_reason(report.reason).startswith("out of memory: ")
@@ -78,6 +81,7 @@ def test_one_oom_kill_explains_only_one_sigkill(oom: FakeOomKiller) -> None:
 
 
 def test_machine_id_follows_the_limiting_cgroup(tmp_path: Path) -> None:
+    """Processes have the same machine id if they compete for the same memory."""
     limits = {"a/memory.max": "2000", "a/free/memory.max": "max", "a/small/memory.max": "1000"}
     write_files(tmp_path / "sys/fs/cgroup", limits)
 
@@ -85,9 +89,11 @@ def test_machine_id_follows_the_limiting_cgroup(tmp_path: Path) -> None:
         write_files(tmp_path / "proc", {"self/cgroup": f"0::/{cgroup}", "sys/kernel/random/boot_id": boot_id})
         return capacity.machine_id(tmp_path)
 
-    assert machine_id("a") == machine_id("a/free")
-    assert machine_id("b") == machine_id("c")
-    assert len({machine_id("a"), machine_id("a/small"), machine_id("b"), machine_id("b", "second")}) == 4
+    assert machine_id("a") == machine_id("a/free")  # both are limited by a
+    assert machine_id("b") == machine_id("c")  # neither has a limit
+    assert (
+        len({machine_id("a"), machine_id("a/small"), machine_id("b"), machine_id("b", boot_id="second")}) == 4
+    )
 
 
 def test_kernel_count_can_be_read() -> None:

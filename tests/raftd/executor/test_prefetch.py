@@ -1,4 +1,8 @@
-"""Tests for a slot's prefetch queue: the slot starts attempts on its own, and raftd can retract them."""
+"""Tests for a slot's prefetch queue: the slot starts attempts on its own, and raftd can retract them.
+
+The node has one slot. ``make_assignment(n)`` is a no-op attempt of task n, and ``token(n)`` is its fencing token, which
+is "1.n" as a string.
+"""
 
 import os
 import signal
@@ -34,6 +38,8 @@ def make_harness_without_renewals(directory: Path, **settings: Any) -> ExecutorH
 async def block_slot(harness: ExecutorHarness, directory: Path, *queued: Assignment) -> Path:
     """Start attempts 1 and 2, and wait until the others are queued behind attempt 2.
 
+    raftd refills the queue only if the slot is idle or has just finished an attempt. The no-op attempt 1 triggers that.
+
     Returns:
         A named pipe. Writing to it finishes attempt 2.
     """
@@ -51,6 +57,8 @@ async def test_slot_drains_queue_autonomously_and_batches_reports(tmp_path: Path
         last = tmp_path / "last"
         queued = [make_assignment(task_id) for task_id in range(3, 50)]
         release_pipe = await block_slot(harness, tmp_path, *queued, python_task(50, last.touch))
+
+        # Record how many frames raftd reads from the slot per wake-up.
         pool = harness.executor._pool
         batches: list[int] = []
         handle = pool.on_frames
@@ -69,7 +77,7 @@ async def test_slot_drains_queue_autonomously_and_batches_reports(tmp_path: Path
         ]
         assert finished == [AttemptOutcome.SUCCEEDED] * 50
         assert [report.token.counter for report in harness.leader.finished] == list(range(1, 51))
-        assert len(batches) <= 2
+        assert len(batches) <= 2  # the last report may arrive after the event loop resumes
 
 
 @pytest.mark.ci
@@ -118,18 +126,22 @@ async def test_queued_attempts_survive_kill_of_running_attempt(tmp_path: Path) -
 @pytest.mark.ci
 async def test_output_is_attributed_to_correct_attempt(tmp_path: Path) -> None:
     async with make_harness_without_renewals(tmp_path) as harness:
+        task_ids = range(3, 60)
+        silent_ids = task_ids[::3]  # the other tasks print their id
         queued = [
-            python_task(task_id, print, task_id) if task_id % 3 else make_assignment(task_id)
-            for task_id in range(3, 60)
+            make_assignment(task_id) if task_id in silent_ids else python_task(task_id, print, task_id)
+            for task_id in task_ids
         ]
         release_pipe = await block_slot(harness, tmp_path, *queued)
         release_pipe.write_bytes(b"x")
-        await harness.leader.wait_for_report(token(59))
-        for task_id in range(3, 60):
-            assert harness.output(task_id) == (b"%d\n" % task_id if task_id % 3 else b"")
+        await harness.leader.wait_for_report(token(task_ids[-1]))
+
+        for task_id in task_ids:
+            assert harness.output(task_id) == (b"" if task_id in silent_ids else b"%d\n" % task_id)
 
 
 async def test_request_too_large_for_queue_is_delivered(tmp_path: Path) -> None:
+    """A message in the queue holds at most 64 KiB."""
     async with ExecutorHarness(tmp_path) as harness:
         report = await harness.run(make_assignment(1, "shell", "wc", "-c", payload=bytes(200_000)))
         assert report.result == b"200000\n"
@@ -158,6 +170,7 @@ Queue = tuple[QueueWriter, QueueReader]
 def queue() -> Iterator[Queue]:
     """Both ends of a slot's queue. Teardown checks that the reader sees the writer close."""
     writer_end, reader_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    # The writer retracts (drains) requests by reading them from its own copy of the slot's end.
     writer = QueueWriter(writer_end, reader_end.dup())
     reader = QueueReader(reader_end.detach())
     yield writer, reader
@@ -177,7 +190,7 @@ def test_queued_request_is_either_popped_or_drained(queue: Queue) -> None:
 
 def test_large_request_is_queued_as_placeholder(queue: Queue) -> None:
     writer, reader = queue
-    assert writer.put(make_request(4, bytes(70_000)))
+    assert writer.put(make_request(4, bytes(70_000)))  # over the 64 KiB message limit
     assert reader.pop() == LargeRequest("1.4")
 
 
@@ -186,7 +199,7 @@ def test_full_queue_can_be_drained(queue: Queue) -> None:
     sent = 0
     while writer.put(make_request(task_id=sent + 1)):
         sent += 1
-    assert sent > 50
+    assert sent > 50  # the exact capacity depends on the OS
     assert len(writer.drain_queue()) == sent
 
 

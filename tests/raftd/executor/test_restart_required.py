@@ -1,4 +1,9 @@
-"""An executor whose installation is replaced runs no code of the other version, and charges no task for it."""
+"""An executor whose installation is replaced runs no code of the other version, and charges no task for it.
+
+Tests simulate ``pip install`` by changing or deleting ``version_file``. The executor notices by polling, or when one of
+its processes is about to import raftd code and exits with ``MISMATCH_STATUS`` instead. The outcomes NOT_STARTED and
+CANCELLED requeue a task for free; FAILED is charged to its retries.
+"""
 
 import asyncio
 import os
@@ -52,6 +57,7 @@ def version_file(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.M
 
 @pytest.fixture
 def _without_polling(version_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave it to the task's process to notice the replacement."""
     monkeypatch.setattr("raftd.executor.executor._INSTALLATION_POLL_S", 1e9)
 
 
@@ -72,6 +78,7 @@ def test_only_unstarted_attempts_are_requeued() -> None:
 def test_incomplete_installation_counts_as_replaced(
     version_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """pip and uv write the INSTALLER file last, so an installation is incomplete without it."""
     monkeypatch.setattr(installation, "_INSTALLER_FILE", str(tmp_path / "INSTALLER"))
     monkeypatch.setattr(installation, "_HAD_INSTALLER_FILE", True)
     assert installation.is_replaced()
@@ -90,6 +97,7 @@ async def test_failure_is_charged_and_reinstalling_clears_the_state(
     version_file: Path, tmp_path: Path
 ) -> None:
     async with ExecutorHarness(tmp_path) as harness:
+        # The task removes the installation, waits until the executor has noticed, and then fails by itself.
         script = f"rm '{version_file}'; until [ -f '{tmp_path}/finish' ]; do sleep 0.02; done; false"
         running = asyncio.create_task(harness.run(make_assignment(1, "shell", "sh", "-c", script)))
         await eventually(lambda: harness.executor.slots.restart_required, WAIT_S, "restart required")
@@ -111,6 +119,7 @@ async def test_late_import_requeues_the_call(version_file: Path, tmp_path: Path)
         report = await harness.run(exec_task(2, "import colorsys"))
         assert report.outcome is AttemptOutcome.SUCCEEDED
 
+        # An import from the installation ends the process, even if the task catches every exception.
         report = await harness.run(exec_task(3, IMPORT_AND_SWALLOW_ERRORS))
         assert report.outcome is AttemptOutcome.CANCELLED
         assert code_of(report.reason) == ReasonCode.RESTART_REQUIRED
@@ -125,6 +134,7 @@ async def test_late_import_requeues_the_call(version_file: Path, tmp_path: Path)
 async def test_spawn_that_loses_the_race_requeues_the_call(
     version_file: Path, tmp_path: Path, content: str
 ) -> None:
+    """A new interpreter starts after the replacement, but before the executor has noticed it."""
     async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
         report = await harness.run(exec_task(1, "pass"))
         assert report.outcome is AttemptOutcome.SUCCEEDED

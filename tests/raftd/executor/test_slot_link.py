@@ -56,5 +56,5 @@ async def test_frames_for_a_dead_slot_are_dropped() -> None:
     with open_link() as (link, slot):
         slot.close()
         link.send(Continue())
-    link.send(Continue())
+    link.send(Continue())  # now the link is closed too
     assert not link._send_buffer

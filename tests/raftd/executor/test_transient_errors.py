@@ -18,6 +18,7 @@ from tests.raftd.executor.fakes import ExecutorHarness, FakeStore, make_assignme
 
 async def test_slot_that_sends_a_torn_frame_is_replaced(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
+        # Act as if the slot had sent a truncated frame, which corrupts whatever it sends next.
         link = harness.executor._pool._links[0]
         torn_frame = encode(Continue())[:-1]
         link._decoder.feed(torn_frame)
@@ -45,18 +46,19 @@ def test_process_queries_survive_a_descriptor_shortage() -> None:
 
 
 def test_cleanup_survives_a_broken_directory(tmp_path: Path) -> None:
-    store = OutputStore(tmp_path / "attempts", limit_bytes=2048, max_attempts=0)
+    store = OutputStore(tmp_path / "attempts", limit_bytes=2048, max_attempts=0)  # evicts finished output
     store.load()
     output = store.begin(task_id=1, attempt=1)
     output.write("stdout", b"text")
 
+    # If the free space cannot be measured, the disk counts as nearly full.
     store.directory.rename(tmp_path / "moved")
     assert store.disk_is_nearly_full()
 
     # A file now takes the directory's place. Neither cleanup may raise.
     store.directory.touch()
     output.end()
-    assert store.get((1, 1)) is None
+    assert store.get(output.key) is None
     BlobTransfers(FakeStore(tmp_path), fetch_timeout_ms=0).remove_file(bytes(store.directory / "result"))
 
 

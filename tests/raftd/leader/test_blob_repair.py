@@ -1,4 +1,7 @@
-"""Under-replicated blobs are repaired when members join, fail or leave."""
+"""Under-replicated blobs are repaired when members join, fail or leave.
+
+The repairer runs continuously in the background. Its target is a majority of the five voters: three replicas.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,7 @@ from tests.support.waiting import eventually
 
 WAIT_S = 60
 NAMES = ("n1", "n2", "n3", "n4", "n5")
+NEVER_MS = 3_600_000
 
 
 class RepairCluster:
@@ -70,7 +74,8 @@ def blob_size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
 
 
 @asynccontextmanager
-async def running_repair(path: Path, *, lost_after_ms: int = 3_600_000) -> AsyncIterator[RepairCluster]:
+async def running_repair(path: Path, *, lost_after_ms: int = NEVER_MS) -> AsyncIterator[RepairCluster]:
+    """Run the repairer, which replaces a node's replicas once the node has been lost for ``lost_after_ms``."""
     cluster = RepairCluster(path, lost_after_ms)
     running = asyncio.create_task(cluster.repair.run())
     try:
@@ -108,7 +113,7 @@ async def test_only_leader_repairs_blobs(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
         cluster.member.is_leader = False
         ref = await cluster.put(b"tile", "n2")
-        for _ in range(100):
+        for _ in range(100):  # give the repairer a chance to run
             await asyncio.sleep(0)
         assert cluster.locations(ref) == {"n2"}
         cluster.member.is_leader = True
@@ -117,7 +122,7 @@ async def test_only_leader_repairs_blobs(tmp_path: Path) -> None:
 
 async def test_small_blob_repairs_are_batched(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
-        cluster.member.is_leader = False
+        cluster.member.is_leader = False  # pauses the repairer until all blobs exist
         cluster.padding_bytes = 0
         refs = [await cluster.put(b"%d" % number, "n2", "n3") for number in range(20)]
 
@@ -127,7 +132,7 @@ async def test_small_blob_repairs_are_batched(tmp_path: Path) -> None:
         )
         assert len(cluster.network.pulls) == 1
         assert not cluster.network.pushes
-        assert cluster.directory.entry_count == 1
+        assert cluster.directory.entry_count == 1  # one log entry records all new replicas
 
 
 async def test_partial_repair_is_recorded_and_does_not_block_others(tmp_path: Path) -> None:
@@ -138,6 +143,7 @@ async def test_partial_repair_is_recorded_and_does_not_block_others(tmp_path: Pa
 
         other = await cluster.put(b"other", "n2", "n3")
         await eventually(lambda: len(cluster.locations(other)) == 3, WAIT_S, "a third replica")
+        # The first blob still has only two replicas.
         assert blob_health(cluster.member.state, now_ms=0) == BlobHealth(
             degraded_count=1, unreadable_count=0, lost_count=0
         )
@@ -146,12 +152,13 @@ async def test_partial_repair_is_recorded_and_does_not_block_others(tmp_path: Pa
 async def test_lost_blob_is_recovered_from_member_cache(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
         ref = cluster.network.nodes["n4"].disk.put(b"tile" + bytes(cluster.padding_bytes), pinned=False)
-        cluster.directory.set_locations(ref)
+        cluster.directory.set_locations(ref)  # no recorded replica, only the cached copy on n4
         await eventually(lambda: len(cluster.locations(ref)) == 3, WAIT_S, "three replicas")
 
 
 async def test_small_inputs_are_replicated_to_all_voters(tmp_path: Path) -> None:
     async with running_repair(tmp_path) as cluster:
+        # Only `environment` is both small and a task input.
         result = await cluster.put(b"result", *NAMES[:3])
         large = await cluster.put(bytes(SMALL_BLOB_BYTES + 1), *NAMES[:3])
         cluster.padding_bytes = 0

@@ -1,4 +1,8 @@
-"""A member is decommissioned only once other voters hold verified replicas of its blobs."""
+"""A member is decommissioned only once other voters hold verified replicas of its blobs.
+
+In every test, n3 is leaving. Each of its blobs needs two replicas among the next voters: n1, n2 and n4. Nodes in
+``network.full`` have a full disk, and clearing ``network.pull_gate`` pauses replication.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,7 @@ class DecommissionCluster:
         self.directory.set_locations(compute_ref(data), *locations)
 
     async def check(self, successor: str = "n4", wait_s: float | None = None) -> DecommissionProgress:
+        """Verify and replicate n3's blobs. Raises ``InvalidChange`` if removing n3 is unsafe."""
         return await self.decommissioner.check("n3", successor, wait_s)
 
     async def remaining_replicas(self, data: bytes) -> set[str]:
@@ -74,6 +79,8 @@ async def test_successor_substitutes_for_unreachable_voter(tmp_path: Path, data:
     cluster.network.partitioned = {"n2"}
     assert await cluster.check() == DONE
     assert await cluster.remaining_replicas(data) >= {"n1", "n4"}
+
+    # Without a successor, the next voters are n1 and n2, and both need a replica.
     with pytest.raises(InvalidChange, match="n2 is not responding"):
         await cluster.check(successor="")
 
@@ -94,6 +101,8 @@ async def test_rejection_names_blob_and_suggests_force(tmp_path: Path, data: byt
     with pytest.raises(InvalidChange, match=f"{compute_ref(data).digest[:12]}.*no space") as exc_info:
         await cluster.check()
     assert "raftctl node replace n3 n4 --force" in exc_info.value.hint
+
+    # Space on n4 is enough for the second replica.
     cluster.network.full = {"n1"}
     assert await cluster.check() == DONE
 
@@ -101,7 +110,7 @@ async def test_rejection_names_blob_and_suggests_force(tmp_path: Path, data: byt
 async def test_unreachable_member_can_leave_with_one_verified_replica(tmp_path: Path, data: bytes) -> None:
     cluster = DecommissionCluster(tmp_path)
     await cluster.put(data, "n2", "n3")
-    await cluster.put(data + b"never on n3", "n2")
+    await cluster.put(data + b"never on n3", "n2")  # under-replicated too, but must not be counted
     cluster.network.partitioned = {"n3"}
     cluster.network.full = {"n1", "n4"}
     assert await cluster.check() == DONE
@@ -155,7 +164,7 @@ async def test_check_continues_in_background_and_covers_new_blobs(tmp_path: Path
     cluster.network.pull_gate.set()
     assert await cluster.check() == DONE
     assert len(await cluster.remaining_replicas(data + b"late")) == 2
-    assert len(cluster.network.pulls) == 2
+    assert len(cluster.network.pulls) == 2  # the first blob and the late one
 
 
 async def test_leadership_change_aborts_decommission(tmp_path: Path, data: bytes) -> None:
@@ -183,14 +192,16 @@ async def test_leadership_change_aborts_decommission(tmp_path: Path, data: bytes
 async def test_blobs_are_rechecked_after_slow_failed_handoff(
     tmp_path: Path, data: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """After the blobs are verified, n3 hands off its task output. n2 fails during that handoff."""
+
     async def hand_off(*_: object, **__: object) -> int:
         cluster.network.partitioned = {"n2"}
         raise PeerUnreachable("n3 is not responding")
 
     cluster = DecommissionCluster(tmp_path)
     await cluster.put(data, "n1", "n2", "n3")
-    monkeypatch.setattr("raftd.leader.decommission.SLOW_HANDOFF_S", -1)
+    monkeypatch.setattr("raftd.leader.decommission.SLOW_HANDOFF_S", -1)  # every handoff counts as slow
     monkeypatch.setattr(cluster.member, "hand_off_output", hand_off)
     assert await cluster.check() == DONE
     assert "n4" in await cluster.remaining_replicas(data)
-    assert "n3" not in cluster.member.state.under_replicated_output
+    assert "n3" not in cluster.member.state.under_replicated_output  # only completed handoffs are recorded

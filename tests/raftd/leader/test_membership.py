@@ -95,6 +95,7 @@ async def test_learner_is_promoted_on_reaching_previous_commit_index() -> None:
         make_status(commit=120, learner=replace(LEARNER, match_index=60)),
         make_status(commit=140, learner=replace(LEARNER, match_index=70)),
     ]
+    # The learner still trails the leader, but has reached the commit index of the previous check.
     caught_up = make_status(commit=160, learner=replace(LEARNER, match_index=140))
     assert await count_checks_until_promotion(*behind, caught_up) == len(behind) + 1
 
@@ -129,7 +130,7 @@ async def test_replacement_waits_for_blob_replication(
     node = ScriptedLeader()
     decommissioner = FakeDecommissioner()
     monkeypatch.setattr(node, "status", lambda: make_status(commit=50, learner=LEARNER))
-    decommissioner.sole_locations.add("n2")
+    decommissioner.sole_locations.add("n2")  # n2 holds the only replica of a blob, so it cannot leave
     member = SimpleNamespace(node=node, members=MemberDirectory(StateMachine(state), local_id=1), client=None)
 
     promoting = asyncio.create_task(

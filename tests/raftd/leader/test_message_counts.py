@@ -56,6 +56,7 @@ async def test_task_costs_two_entries_and_no_commit_broadcasts() -> None:
         for number in range(task_count):
             await run_task(f"r{number}")
 
+        # One entry submits and starts the task, and the other records its result.
         assert leader.node.status().last_index - first_index == 2 * task_count
         assert counts["AppendEntries"] == 2 * task_count * len(peers)
         assert counts["AttachDown"] == 2 * task_count, "one assignment and one acknowledgement per task"

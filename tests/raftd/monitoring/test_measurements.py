@@ -19,7 +19,7 @@ def test_histogram_bucket_bounds_are_inclusive() -> None:
     histogram = Histogram([1, 2])
     for value in (0.5, 1, 1.5, 2, 3):
         histogram.add(value)
-    assert histogram.counts == [2, 2, 1]
+    assert histogram.counts == [2, 2, 1]  # up to 1, up to 2, above 2
     assert histogram.total == 8
 
 
@@ -29,7 +29,10 @@ class RoundTrips(NamedTuple):
 
 
 class FakeNode:
-    """Node 1 with its metrics and a manual clock. It sends heartbeats to node 2."""
+    """Node 1 with its metrics and a manual clock. It sends heartbeats to node 2.
+
+    It also stands in for its own loop and applier, to capture the two callbacks that ``LeaderStats`` registers.
+    """
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -118,6 +121,7 @@ def test_only_leader_counts_task_starts_and_completions() -> None:
         for node in nodes:
             node.apply(world.state.applied_index, world.effects)
 
+    # The first attempt starts after 2 s and fails, which does not finish the task.
     task_id = world.submit(retries=1)
     publish_effects()
     world.advance(2_000)
@@ -129,7 +133,7 @@ def test_only_leader_counts_task_starts_and_completions() -> None:
     assert sum(leader.start_delays_s.counts) == 1
     assert leader.finished == {}
 
-    world.advance(100_000)
+    world.advance(100_000)  # past the retry delay
     world.occupy(task_id)
     publish_effects()
     world.vacate(task_id)

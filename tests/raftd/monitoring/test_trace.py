@@ -17,6 +17,7 @@ from raftd.raft.types import Config, Configuration, Event, HardState, Role
 from tests.raftd.raft.memory_log import MemoryLog
 
 NAMES = {1: "n1", 2: "n2"}
+"""Store 3 has no name, so the trace shows its id as 16 hex digits."""
 
 
 def make_transition(event: Event = Event.ELECTION_STARTED, **fields: Any) -> Transition:
@@ -129,6 +130,7 @@ def test_full_disk_drops_whole_lines_and_warns_once(tmp_path: Path, caplog: pyte
     trace = make_writer(file)
     trace.on_transition(make_transition(term=1))
 
+    # Simulate a full disk: only the first 10 bytes of the next line fit.
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (file.stat().st_size + 10, limits[1]))
     try:

@@ -1,4 +1,8 @@
-"""Cluster time advances while the cluster runs, even when it is idle."""
+"""Cluster time advances while the cluster runs, even when it is idle.
+
+While tasks are waiting, an idle leader persists the time in a log entry every ``TIMESTAMP_INTERVAL_MS``. Tests skip
+ahead by adding to a member's ``clock.shift_ms``. Client leases, which the leader times, are tested here too.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +49,7 @@ async def test_no_timestamp_entries_without_waiting_tasks() -> None:
         leader = await cluster.leader()
         applied = leader.applier.last_applied
         leader.clock.shift_ms += TIMESTAMP_INTERVAL_MS
+        # Run the node's loop, which would append a timestamp entry if one were due.
         await leader.node.read_barrier(timeout=10)
         assert leader.applier.last_applied == applied
 
@@ -54,6 +59,7 @@ def test_client_lease_expires_after_timeout() -> None:
     expired = partial(leases.expired, timeout_ms=500)
 
     # A new leader gives each client the full timeout.
+    # The list names the clients that have tasks.
     assert expired(["a", "b"], now_ms=1_000) == ()
     leases.renew("b", now_ms=1_400)
     assert expired(["a", "b"], now_ms=1_500) == ()
@@ -75,6 +81,7 @@ async def test_committing_old_leaders_entry_does_not_rewind_clock() -> None:
         await old_leader.node.propose([make_register()], timeout=10)
         await cluster.converge()
 
+        # The followers receive the entry, but their replies are lost, so it stays uncommitted.
         followers = [member for member in cluster.members if member is not old_leader]
         cluster.network.blocked_links |= {(member.store_id, old_leader.store_id) for member in followers}
         proposal = asyncio.create_task(old_leader.node.propose([make_submit("left over")], timeout=10))
@@ -85,12 +92,13 @@ async def test_committing_old_leaders_entry_does_not_rewind_clock() -> None:
             what="the entry",
         )
 
+        # Three seconds pass before the next leader commits the entry with its old timestamp.
         cluster.network.isolate(old_leader.store_id)
         start_ms = old_leader.cluster_clock.now_ms()
         for member in cluster.members:
             member.clock.shift_ms += 3_000
         leader = await cluster.leader(exclude=old_leader.store_id)
-        assert leader.state.tasks.get(1) is not None, "the new leader has committed the entry"
+        assert len(leader.state.tasks) == 1, "the new leader has committed the entry"
         assert leader.cluster_clock.now_ms() >= start_ms + 3_000 - LATENCY_MS
         with pytest.raises(OutcomeUnknown):
             await proposal

@@ -1,4 +1,9 @@
-"""Tests for the online consistency check, with real cores and states but no network."""
+"""Tests for the online consistency check, with real cores and states but no network.
+
+On applying a ``CheckConsistency`` entry, the members exchange digests of their state. Each checker lists the peers that
+differ in ``diverged``, and a member that a majority contradicts halts. Tests remove the expected error from
+``fatal_errors``, because the cluster's teardown fails if any is left.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +40,7 @@ class CheckerGroup(dict[int, ConsistencyChecker]):
         self._running: list[asyncio.Task[None]] = []
 
     def start(self, member: Member, interval_s: float = 0) -> None:
-        """Start a member's checker."""
+        """Start a member's checker. An interval of 0 disables periodic checks."""
         config = replace(member.context.config, consistency_check_interval=Duration(1000 * interval_s))
         checker = ConsistencyChecker(dataclasses.replace(member.context, config=config))
         self[member.store_id] = checker
@@ -51,6 +56,7 @@ class CheckerGroup(dict[int, ConsistencyChecker]):
 
     def digest(self, store_id: int) -> StateDigest | None:
         """Return a member's latest digest, as its peers receive it."""
+        # `receive` replies with the local digest, so send it an empty one from no member.
         digest = self[store_id].receive(store_id=0, digest=StateDigest())
         return digest if digest.index else None
 
@@ -140,11 +146,15 @@ async def test_digests_from_other_versions_are_ignored() -> None:
         await trigger_check(cluster)
         digest = await eventually(lambda: checkers.digest(1), WAIT_S, "a digest")
         assert digest is not None
-        for version, expected in (("another version", set()), (digest.version, {2, 3})):
-            for store_id in (2, 3):
-                checkers[1].receive(store_id, StateDigest(digest.index, version, b"another digest"))
-            assert checkers[1].diverged == expected
 
+        for store_id in (2, 3):
+            checkers[1].receive(store_id, StateDigest(digest.index, "another version", b"another digest"))
+        assert checkers[1].diverged == set()
+
+        # The same digests count if they come from this version.
+        for store_id in (2, 3):
+            checkers[1].receive(store_id, StateDigest(digest.index, digest.version, b"another digest"))
+        assert checkers[1].diverged == {2, 3}
         member = cluster.network.members[1]
         await eventually(lambda: member.fatal_errors, WAIT_S, "a fatal error")
         member.fatal_errors.clear()
@@ -168,6 +178,6 @@ def test_code_version_covers_subpackages(tmp_path: Path, monkeypatch: pytest.Mon
     rule = tmp_path / "rules" / "retention.py"
     rule.parent.mkdir()
     rule.write_text("LIMIT = 1")
-    before = code_version.__wrapped__()
+    before = code_version.__wrapped__()  # bypasses the cache
     rule.write_text("LIMIT = 2")
     assert code_version.__wrapped__() != before

@@ -12,6 +12,7 @@ RETRY_TICKS = RETRY_ELECTIONS * 10  # the election timeout is 10 ticks
 
 
 def test_successor_is_found_right_after_quorum_check() -> None:
+    """A quorum check resets every follower's ``recent_active`` flag, on which the choice normally relies."""
     cluster = CoreCluster(3).elect(FIRST_LEADER)
     cluster.propose(FIRST_LEADER, b"x")
     leader = cluster[1].raw
@@ -23,7 +24,7 @@ def test_successor_is_found_right_after_quorum_check() -> None:
 def test_responsive_voter_is_preferred_as_successor() -> None:
     cluster = CoreCluster(3).elect(FIRST_LEADER)
     cluster.isolate(2)
-    cluster.tick(30)
+    cluster.tick(30)  # long enough for a quorum check to mark node 2 inactive
     assert cluster.leaders() == [1]
     cluster.propose(FIRST_LEADER, b"x")
     assert DiskFailover(cluster[1].raw).successor() == 3
@@ -51,7 +52,8 @@ def test_transfers_back_off_when_all_disks_are_full() -> None:
         cluster.tick()
         for failover in failovers:
             failover.check(disk_full=True, stalled_ms=0)
-    assert cluster.terms()[FIRST_LEADER] < 20  # each transfer starts a new term
+    # Each transfer starts a new term. Without backoff, there would be at least one every RETRY_TICKS: over 37.
+    assert cluster.terms()[FIRST_LEADER] < 20
 
 
 def test_leadership_reaches_voter_with_free_space() -> None:
@@ -70,11 +72,15 @@ def test_leadership_reaches_voter_with_free_space() -> None:
 def test_transfers_resume_when_a_voter_regains_space() -> None:
     cluster = CoreCluster(3).elect(FIRST_LEADER)
     failovers = {node: DiskFailover(peer.raw) for node, peer in cluster.peers.items()}
-    for ticks, full_nodes in ((1_000, (1, 2, 3)), (3_000, (1, 2))):
+
+    def run(ticks: int, full_nodes: set[int]) -> None:
         for _ in range(ticks):
             cluster.tick()
             for node, failover in failovers.items():
                 failover.check(disk_full=node in full_nodes, stalled_ms=0)
+
+    run(ticks=1_000, full_nodes={1, 2, 3})
+    run(ticks=3_000, full_nodes={1, 2})  # outlasts the backoff that has built up
     assert cluster.leaders() == [3]
 
 
@@ -92,11 +98,15 @@ def test_transfers_resume_when_a_voter_regains_space() -> None:
 def test_slow_leader_transfers_only_to_much_faster_followers(
     writes: list[tuple[int, int]], leader: int
 ) -> None:
-    """Each write is a pair of latencies in milliseconds: the leader's and the followers'."""
+    """Each write is a pair of latencies in milliseconds: the leader's and the followers'.
+
+    Node 1 transfers to node 2 if its write takes over 1 s, and over three times as long as the followers' writes.
+    """
     cluster = CoreCluster(3).elect(FIRST_LEADER)
     failover = DiskFailover(cluster[1].raw)
     for leader_ms, followers_ms in writes:
         cluster.propose(FIRST_LEADER, b"x")
+        # Check every 50 ms during the leader's write. `quorum_ms` is infinite until the followers have finished.
         for age_ms in range(0, leader_ms, 50):
             quorum_ms = age_ms if age_ms >= followers_ms else math.inf
             failover.check(disk_full=False, stalled_ms=age_ms, quorum_ms=quorum_ms)

@@ -1,4 +1,8 @@
-"""Tests for write ordering: what is persisted, which messages wait for it, and when the commit index is written."""
+"""Tests for write ordering: what is persisted, which messages wait for it, and when the commit index is written.
+
+``writer.write`` submits a numbered ``Ready`` to storage, and ``writer.durable(n)`` reports that storage has completed
+all writes up to number n. Only then does ``drain`` make their entries visible in the log and send their replies.
+"""
 
 from __future__ import annotations
 
@@ -76,6 +80,7 @@ class CallRecorder:
 def make_ready(
     number: int, *, commit: int = 0, entry: int = 0, reply: bool = False, sync: bool = False
 ) -> Ready:
+    """Return a ``Ready`` with, optionally, a new commit index, one entry at index ``entry``, and a reply to a peer."""
     return Ready(
         number=number,
         soft_state=None,
@@ -164,6 +169,7 @@ def test_reply_without_write_waits_only_for_earlier_writes() -> None:
 
 def test_vote_is_persisted_before_reply() -> None:
     writer, recorder = make_writer()
+    # To the writer, a vote is a hard state that must be synced.
     writer.write(make_ready(1, commit=1, reply=True, sync=True))
     assert drain(writer) == 0
     assert recorder.take_calls() == [Write(ready=1, commit=1, entry_count=0, must_sync=True)]

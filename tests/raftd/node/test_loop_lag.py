@@ -13,6 +13,7 @@ def block_event_loop(duration_s: float) -> None:
 
 
 def test_maximum_lag_is_retained_for_two_windows() -> None:
+    """Windows are 10 s long: 100 to 110, 110 to 120, and so on."""
     lag = LoopLag()
     lag.record(due_s=100.0, now_s=100.3)
     lag.record(due_s=101.0, now_s=101.0)
@@ -40,6 +41,8 @@ async def test_lag_is_recorded_if_another_event_precedes_the_timer() -> None:
     ticker = Ticker(clock, tick_ms=10, wake=lambda: None)
     ticker.schedule(quiet=0)
     block_event_loop(0.2)
+
+    # Do what the node's loop does when a message wakes it. This cancels the overdue timer before it can fire.
     ticker.advance()
     ticker.schedule(quiet=0)
     ticker.stop()

@@ -1,4 +1,8 @@
-"""The node's main loop with the real Raft core: proposals, reads, loss of leadership, restarts."""
+"""The node's main loop with the real Raft core: proposals, reads, loss of leadership, restarts.
+
+Tests propose ``make_register()`` first, because a task is rejected until some node has registered its kind. The strings
+passed to ``submit`` and ``propose_with_retry`` are request ids.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ async def test_follower_rejects_proposals_and_serves_linearizable_reads() -> Non
         await follower.node.read_barrier(timeout=10)
         assert reply.first_task_id in follower.state.tasks
 
-        # A follower cannot confirm a read without the leader.
+        # Only the leader hands out read indexes, and a follower's read barrier needs one.
         with pytest.raises(Unavailable):
             await follower.node.read_index(timeout=1)
         cluster.network.isolate(follower.store_id)

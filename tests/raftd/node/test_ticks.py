@@ -1,4 +1,8 @@
-"""Tests for tick accounting after a planned sleep, a stall or an early wakeup."""
+"""Tests for tick accounting after a planned sleep, a stall or an early wakeup.
+
+The node plans to sleep through the *quiet* ticks, at which Raft has no work. Later ticks are *due*. If more than two
+are due (``MAX_CATCH_UP_TICKS``), the loop has stalled: two ticks count, and all other elapsed time is the stall.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ async def test_planned_sleep_counts_as_ticks_but_stall_does_not(
     quiet_ticks: int, elapsed_ticks: int, expected: ElapsedTicks
 ) -> None:
     clock = ShiftedClock()
-    ticker = Ticker(clock, TICK_MS, lambda: None)
+    ticker = Ticker(clock, TICK_MS, wake=lambda: None)
     ticker.schedule(quiet_ticks)
     clock.shift_ms += elapsed_ticks * TICK_MS
     assert ticker.advance() == expected

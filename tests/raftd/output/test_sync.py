@@ -1,4 +1,9 @@
-"""Tests for the group commit of finished task output."""
+"""Tests for the group commit of finished task output.
+
+An attempt writes its output to unsynced segment files. ``store.sync()`` moves all finished output into durable batch
+files of about ``BATCH_BYTES`` each. Output with ``complete=True`` is waiting for a client to read all of it, and is
+synced in place. Opening a second store on the same directory simulates a restart.
+"""
 
 import asyncio
 import errno
@@ -16,11 +21,14 @@ from tests.support.syncs import SyncRecorder
 
 @pytest.fixture
 def syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SyncRecorder:
+    """Records the sync calls under ``tmp_path``, and fails them while ``errno`` is set."""
     return SyncRecorder(tmp_path, monkeypatch)
 
 
 def open_store(directory: Path, max_attempts: int = 1000, max_bytes: int = 1 << 30) -> OutputStore:
-    store = OutputStore(directory, 4 * BATCH_BYTES, max_attempts, max_bytes)
+    store = OutputStore(
+        directory, limit_bytes=4 * BATCH_BYTES, max_attempts=max_attempts, max_bytes=max_bytes
+    )
     store.load()
     return store
 
@@ -79,6 +87,8 @@ def test_file_emptied_by_power_failure_is_reported_lost(tmp_path: Path, syncs: S
 
 
 async def test_reboot_trims_unsynced_files_at_zero_bytes(tmp_path: Path) -> None:
+    """After a power failure, unwritten data may read as zeros, so unsynced files are trusted only up to the first."""
+
     def restart(boot_id: str) -> OutputStore:
         trim_after_reboot(tmp_path, boot_id)
         return open_store(tmp_path)
@@ -95,7 +105,7 @@ async def test_reboot_trims_unsynced_files_at_zero_bytes(tmp_path: Path) -> None
     assert read(restart("first"), task_id=3) == data
 
     # After a reboot, only task 3 is trimmed: it is unsynced and contains zero bytes.
-    for _ in range(2):
+    for _ in range(2):  # another restart changes nothing
         store = restart("second")
         assert [read(store, task_id) for task_id in (1, 2, 3, 4)] == [data, data, b"te", b"text"]
 
@@ -103,7 +113,10 @@ async def test_reboot_trims_unsynced_files_at_zero_bytes(tmp_path: Path) -> None
 async def test_crash_between_two_batches_loses_nothing(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     finish(store, task_id=1, stdout=bytes(2 * BATCH_BYTES))
-    await store.batches.add(next(make_batches(store.unsynced)).read())
+
+    # Do only the first step of a sync, and then restart.
+    first_batch = next(make_batches(store.unsynced))
+    await store.batches.add(first_batch.read())
     store = open_store(tmp_path)
     await store.sync()
     assert [output.size_bytes for output in store.batches.outputs()] == [2 * BATCH_BYTES]
@@ -122,6 +135,7 @@ async def test_leftover_segment_does_not_hide_its_batch(tmp_path: Path) -> None:
 
 async def test_reader_follows_output_into_batches(tmp_path: Path) -> None:
     store = open_store(tmp_path)
+    # About 2.5 batches. The prime period exposes reads at a wrong offset.
     text = bytes(range(251)) * (BATCH_BYTES // 100)
     output = store.begin(task_id=1, attempt=1)
     reader = store.open(task_id=1, attempt=1)
@@ -149,8 +163,8 @@ async def test_failed_sync_keeps_output_and_is_retried(
 
     assert read(store, task_id=1) == b"text"
     assert len(store.unsynced) == 1
-    assert store.batches.newest_id == 0
-    assert len(caplog.records) == 1
+    assert store.batches.newest_id == 0  # there is no batch
+    assert len(caplog.records) == 1  # the repeated failure is logged once
 
     syncs.errno = 0
     await store.sync()
@@ -189,6 +203,7 @@ async def test_retention_evicts_part_of_a_batch(tmp_path: Path) -> None:
 async def test_size_limit_evicts_oldest_despite_clock_steps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Batch ids derive from the wall clock, which runs backwards here. Two of the three outputs fit."""
     for task_id, now_ns in ((1, 300), (2, 200), (3, 100)):
         monkeypatch.setattr(
             "raftd.output.batches.time", SimpleNamespace(time_ns=lambda now_ns=now_ns: now_ns)

@@ -1,4 +1,9 @@
-"""Tests for commit index propagation and the number of messages per commit."""
+"""Tests for commit index propagation and the number of messages per commit.
+
+Entry 1 is the leader's no-op, so the first proposal is entry 2. Methods of the cluster, such as ``propose``, deliver
+all resulting messages; methods of one node, ``cluster[n]``, leave that to ``settle``. Every tick sends a heartbeat.
+``auto_persist = False`` stalls a node's disk.
+"""
 
 from collections import Counter
 from collections.abc import Callable
@@ -17,13 +22,14 @@ def count_messages(cluster: CoreCluster, work: Callable[[], None]) -> Counter[st
         counts[type(message).__name__] += 1
         return False
 
-    cluster.should_drop = count
+    cluster.should_drop = count  # sees every message, and drops none
     work()
     cluster.heal()
     return counts
 
 
 def commit_indexes(cluster: CoreCluster) -> list[int]:
+    """Return the commit indexes of nodes 1, 2, 3 and so on."""
     return [peer.commit for peer in cluster.peers.values()]
 
 
@@ -62,6 +68,7 @@ def test_commit_index_piggybacks_on_next_append_or_heartbeat() -> None:
 
 
 def test_follower_with_pending_read_is_notified_once() -> None:
+    """``want_commit`` tells the leader that a read on that follower is waiting for the index."""
     cluster = make_idle_cluster()
     cluster.propose(1, b"x")
     cluster[1].raw.want_commit(node=2, index=2)
@@ -94,6 +101,7 @@ def test_read_round_carries_commit_index() -> None:
 
 
 def test_watched_follower_is_notified_of_every_commit() -> None:
+    """A node is watched while clients are subscribed to its changes."""
     cluster = make_idle_cluster()
     cluster.propose(1, b"x")
     cluster[2].raw.watch(watched=True)
@@ -112,6 +120,7 @@ def test_watched_follower_is_notified_of_every_commit() -> None:
 
 
 def test_only_uninformative_heartbeat_replies_can_wait() -> None:
+    """A reply can wait if the leader need not wake up to process it."""
     cluster = make_idle_cluster()
     leader = cluster[1]
     replies = [message for message in send_heartbeat(cluster) if message.receiver == 1]
@@ -121,7 +130,7 @@ def test_only_uninformative_heartbeat_replies_can_wait() -> None:
     # A pending read needs the replies.
     leader.raw.read_index(b"r")
     assert not any(map(leader.raw.can_wait, replies))
-    cluster.oracle.on_read_requested(leader, b"r")
+    cluster.oracle.on_read_requested(leader, b"r")  # the safety checker must know of every read
     cluster.settle()
 
     # Node 2's reply carries news: it is now watched.
@@ -186,10 +195,10 @@ def test_new_leader_learns_watched_followers() -> None:
     cluster.settle()
     cluster.propose(2, b"x")
 
-    assert commit_indexes(cluster) == [2, 3, 3]
+    assert commit_indexes(cluster) == [2, 3, 3]  # entry 2 is the new leader's no-op
 
 
 def test_committed_membership_change_is_broadcast_immediately() -> None:
     cluster = make_idle_cluster(voters=4)
-    cluster.change(1, "-4")
+    cluster.change(1, "-4")  # removes node 4
     assert commit_indexes(cluster) == [2, 2, 2, 2]

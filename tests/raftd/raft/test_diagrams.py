@@ -49,6 +49,7 @@ def test_progress_diagram_shows_every_transition() -> None:
 def test_undrawn_ready_field_raises(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    # Remove the lane that draws `Ready.messages`.
     monkeypatch.setattr(diagrams, "LANES", diagrams.LANES[1:])
     with pytest.raises(ValueError, match="messages"):
         diagrams.draw_ready()

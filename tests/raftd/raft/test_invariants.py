@@ -15,6 +15,8 @@ def make_setter(name: str, value: object) -> Callable[[RaftState], None]:
     return lambda state: setattr(state, name, value)
 
 
+# Maps each invariant's message to a change that violates it. The state belongs to node 1, which leads term 1 and has
+# committed and applied two entries.
 CORRUPTIONS: dict[str, Callable[[RaftState], None]] = {
     "durable term <= term": make_setter("term", 0),
     "role and leader id agree": make_setter("leader", 2),

@@ -1,4 +1,8 @@
-"""Tests for dropped proposals: too much uncommitted data, oversized entries, and proposals to followers."""
+"""Tests for dropped proposals: too much uncommitted data, oversized entries, and proposals to followers.
+
+Also covers the validation of ``Config`` and ``Configuration``. Tests isolate the leader to keep its proposals
+uncommitted. Entry 1 is always the leader's no-op.
+"""
 
 import pytest
 
@@ -40,6 +44,8 @@ def test_reelection_resets_uncommitted_bytes() -> None:
     cluster = CoreCluster(voters=3, max_uncommitted_bytes=100).elect(1)
     cluster.isolate(1)
     cluster.propose(1, b"x" * 100)
+
+    # Node 1 steps down without a quorum. With node 2 down, only node 1 can win, as its log is longer than node 3's.
     cluster.tick(20, only=[1])
     cluster.heal()
     cluster.crash(2)
@@ -55,7 +61,7 @@ def test_oversized_entry_rejects_whole_batch() -> None:
         cluster.propose(1, b"x", b"y" * 11)
     assert exc_info.value.size_bytes == 11
     assert exc_info.value.limit_bytes == 10
-    assert cluster[1].terms == [1]
+    assert cluster[1].terms == [1]  # the log holds only the no-op
     cluster.propose(1, b"y" * 10)
 
 
@@ -107,13 +113,14 @@ def test_committed_entries_per_ready_are_limited() -> None:
     [
         {"id": 0},
         {"heartbeat_ticks": 0},
-        {"election_ticks": 2},
+        {"election_ticks": 2},  # must exceed heartbeat_ticks, which defaults to 2
         {"max_message_bytes": 0},
         {"disk_stall_ticks": -1},
     ],
 )
 def test_invalid_config_is_rejected(settings: dict[str, int]) -> None:
-    with pytest.raises(ValueError, match=next(iter(settings))):
+    (name,) = settings
+    with pytest.raises(ValueError, match=name):
         Config(**{"id": 1, "jitter": lambda n: 0, **settings})  # type: ignore[arg-type]  # jitter is not among the settings
 
 

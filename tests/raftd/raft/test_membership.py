@@ -1,4 +1,8 @@
-"""Model-based tests for configuration changes."""
+"""Model-based tests for configuration changes.
+
+In ``parse_change`` shorthand, "+4" makes node 4 a voter, "~4" makes it a learner, and "-4" removes it. An empty change
+leaves the joint configuration. A configuration is joint while it has ``outgoing`` voters.
+"""
 
 import pytest
 from hypothesis import assume, given
@@ -105,6 +109,7 @@ def test_change_matches_model_and_quorums_overlap(before: Configuration, change:
         raise
     final = next_configuration(after, LEAVE_JOINT) if after.outgoing else after
 
+    # The model applies each step to plain sets.
     voters, learners = set(before.voters), set(before.learners)
     for step in change.changes:
         voters.discard(step.node)
@@ -122,4 +127,7 @@ def test_change_matches_model_and_quorums_overlap(before: Configuration, change:
             f"{old} and {new} have disjoint quorums"
         )
 
+
+@given(change=CHANGES)
+def test_change_round_trip(change: ConfChange) -> None:
     assert decode_change(encode_change(change)) == change

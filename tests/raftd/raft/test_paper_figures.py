@@ -1,4 +1,8 @@
-"""Figures 7 and 8 of the paper, and their rule: only entries of the leader's own term commit by counting (§5.4.2)."""
+"""Figures 7 and 8 of the paper, and their rule: only entries of the leader's own term commit by counting (§5.4.2).
+
+As in the figures, a log is written as the terms of its entries: see ``make_log`` and ``peer.terms``. A new leader
+appends a no-op of its own term. ``max_message_bytes=1`` limits each append to one entry, so that it can be lost alone.
+"""
 
 import pytest
 
@@ -162,7 +166,7 @@ def test_figure_8_with_commit_learned_from_pre_vote() -> None:
         term=2,
         prev_index=1,
         prev_term=1,
-        entries=tuple(cluster[5].disk.entries.held[1:]),
+        entries=tuple(cluster[5].disk.entries.held[1:]),  # S5's entry 2
     )
 
     # S1 leads term 3 and commits entry 2 of term 1. S5 catches up only to that entry.

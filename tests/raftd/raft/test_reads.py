@@ -1,10 +1,27 @@
-"""Tests for ReadIndex (thesis §6.4): when linearizable reads are confirmed, and how many messages that takes."""
+"""Tests for ReadIndex (thesis §6.4): when linearizable reads are confirmed, and how many messages that takes.
+
+A read is identified by an arbitrary context, such as ``b"r"``. ``cluster[n].reads`` maps each confirmed context to its
+read index, which is 1, the leader's no-op, unless a proposal has committed. The leader confirms reads in heartbeat
+rounds, numbered from 1. Every tick sends a heartbeat, and the election timeout is 10 to 20 ticks.
+"""
 
 import pytest
 
 from raftd.raft.messages import AppendEntries, AppendEntriesReply
-from raftd.raft.types import NotLeader, ReadContextInUse, Role
+from raftd.raft.types import NotLeader, ReadContext, ReadContextInUse, Role
 from tests.raftd.raft.cluster import CoreCluster
+
+
+def start_read(cluster: CoreCluster, context: ReadContext, *, urgent: bool = True) -> None:
+    """Request a read on node 1. Unlike ``cluster.read``, this sends and delivers no messages."""
+    cluster[1].raw.read_index(context, urgent=urgent)
+    cluster.oracle.on_read_requested(cluster[1], context)  # the safety checker must know of every read
+
+
+def heartbeat_reply(read_round: int) -> AppendEntriesReply:
+    return AppendEntriesReply(
+        sender=2, receiver=1, term=1, success=True, match_index=1, round=read_round, heartbeat=True
+    )
 
 
 def test_read_is_confirmed_at_commit_index() -> None:
@@ -42,7 +59,7 @@ def test_deposed_leader_confirms_no_reads() -> None:
     cluster = CoreCluster(voters=3, check_quorum=False).elect(1)
     cluster.isolate(1)
     cluster.tick(30, only=[2, 3])
-    new_leader = cluster.leaders()[-1]
+    new_leader = cluster.leaders()[-1]  # the one with the highest term
     cluster.propose(new_leader, b"news")
     assert cluster[1].role is Role.LEADER
 
@@ -56,8 +73,7 @@ def test_deposed_leader_confirms_no_reads() -> None:
 def test_reads_in_one_ready_share_round() -> None:
     cluster = CoreCluster(voters=3).elect(1)
     for context in range(100):
-        cluster[1].raw.read_index(context)
-        cluster.oracle.on_read_requested(cluster[1], context)
+        start_read(cluster, context)
     cluster[1].process_ready()
     assert len(cluster.network) == 2  # one heartbeat per follower
     cluster.settle()
@@ -66,8 +82,7 @@ def test_reads_in_one_ready_share_round() -> None:
 
 def test_non_urgent_read_piggybacks_on_heartbeat() -> None:
     cluster = CoreCluster(voters=3, learners=[4]).elect(1)
-    cluster[1].raw.read_index(b"r", urgent=False)
-    cluster.oracle.on_read_requested(cluster[1], b"r")
+    start_read(cluster, b"r", urgent=False)
     assert cluster[1].process_ready() == []
     assert cluster.network == []
 
@@ -79,8 +94,7 @@ def test_non_urgent_read_piggybacks_on_heartbeat() -> None:
 
 def test_urgent_read_also_confirms_pending_reads() -> None:
     cluster = CoreCluster(voters=3).elect(1)
-    cluster[1].raw.read_index(b"later", urgent=False)
-    cluster.oracle.on_read_requested(cluster[1], b"later")
+    start_read(cluster, b"later", urgent=False)
     cluster.read(1, b"now")
     assert cluster[1].reads == {b"later": 1, b"now": 1}
 
@@ -89,21 +103,15 @@ def test_reply_for_other_round_does_not_confirm_read() -> None:
     cluster = CoreCluster(voters=3).elect(1)
     cluster.read(1, b"before")
     cluster.isolate(1)
-    cluster[1].raw.read_index(b"after")
-    cluster.oracle.on_read_requested(cluster[1], b"after")
+    start_read(cluster, b"after")
     cluster[1].process_ready()
 
+    # "before" used round 1, so "after" is waiting for round 2.
     for wrong_round in (1, 3, 99):
-        cluster[1].step(
-            AppendEntriesReply(
-                sender=2, receiver=1, term=1, success=True, match_index=1, round=wrong_round, heartbeat=True
-            )
-        )
+        cluster[1].step(heartbeat_reply(read_round=wrong_round))
     assert b"after" not in cluster[1].reads
 
-    cluster[1].step(
-        AppendEntriesReply(sender=2, receiver=1, term=1, success=True, match_index=1, round=2, heartbeat=True)
-    )
+    cluster[1].step(heartbeat_reply(read_round=2))
     assert b"after" in cluster[1].reads
 
 
@@ -111,12 +119,9 @@ def test_late_reply_confirms_only_its_own_round() -> None:
     cluster = CoreCluster(voters=3).elect(1)
     cluster.isolate(1)
     for context in (b"before", b"after"):
-        cluster[1].raw.read_index(context)
-        cluster.oracle.on_read_requested(cluster[1], context)
-        cluster[1].process_ready()
-    cluster[1].step(
-        AppendEntriesReply(sender=2, receiver=1, term=1, success=True, match_index=1, round=1, heartbeat=True)
-    )
+        start_read(cluster, context)
+        cluster[1].process_ready()  # starts a round
+    cluster[1].step(heartbeat_reply(read_round=1))
     assert cluster[1].reads == {b"before": 1}
 
 
@@ -162,9 +167,10 @@ def test_follower_rejects_read() -> None:
 
 def test_pending_read_context_cannot_be_reused() -> None:
     cluster = CoreCluster(voters=3).elect(1)
-    cluster[1].raw.read_index(b"r")
+    start_read(cluster, b"r")
     with pytest.raises(ReadContextInUse):
         cluster[1].raw.read_index(b"r")
-    cluster.oracle.on_read_requested(cluster[1], b"r")
+
+    # The context is free again once the read is confirmed.
     cluster.settle()
     cluster.read(1, b"r")

@@ -1,4 +1,8 @@
-"""Tests for RPCs and streams that outlive their token."""
+"""Tests for RPCs and streams that outlive their token.
+
+``invite`` returns a token for the user anna, which ``revoke_invitation`` invalidates. Tests that submit tasks attach an
+executor first, because a task is rejected until some node offers its kind.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +41,7 @@ async def test_request_body_sent_after_revocation_is_rejected(tmp_path: Path) ->
     async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
         async with channel_to(leader.address, await invite(leader, role="operator")) as channel:
+            # Open a unary RPC as a stream, so that its token is sent now and its body later.
             call: Any = channel.stream_unary("/raftd.v2.Admin/TakeSnapshot")()
             await SchedulerStub(channel).ListTasks(pb.ListTasksRequest())  # ensures that the RPC has started
             await revoke_invitation(leader)
@@ -71,6 +76,7 @@ async def test_follower_unaware_of_revocation_cannot_forward_writes(tmp_path: Pa
         async with channel_to(follower.address, token) as channel:
             stub = SchedulerStub(channel)
             stream = Stream(stub.Run())
+            # t99 does not exist, so the watch is idle after its first message. Request "a" creates t1.
             watch = stub.Watch(pb.WatchRequest(task_ids=["t99"]))
             await watch.read()
             await stream.write(pb.RunRequest(correlation_id=1, submit=make_request("a")))

@@ -1,4 +1,8 @@
-"""Every RPC rejects callers with the wrong identity, and clients handle the rejection."""
+"""Every RPC rejects callers with the wrong identity, and clients handle the rejection.
+
+The server is n1 (store 1), and the caller has the certificate of n2 (store 2). ``peer_metadata()`` describes exactly
+that, and each argument changes one claim. A store id of 0 means none.
+"""
 
 from __future__ import annotations
 
@@ -62,10 +66,15 @@ async def invoke(channel: grpc.aio.Channel, method: MethodDescriptor, metadata: 
 @pytest.mark.ci
 async def test_every_rpc_rejects_wrong_identity(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     cases = [
+        # another cluster
         (peer_metadata(cluster=0xBAD), Code.PERMISSION_DENIED, WrongIdentity.code),
+        # addressed to another store
         (peer_metadata(receiver=9), Code.PERMISSION_DENIED, WrongIdentity.code),
+        # no sender store
         (peer_metadata(store_id=0), Code.PERMISSION_DENIED, WrongIdentity.code),
+        # n2's store under another name
         (peer_metadata("n8", store_id=2), Code.PERMISSION_DENIED, WrongIdentity.code),
+        # a removed store
         (peer_metadata("n7", store_id=7), Code.FAILED_PRECONDITION, StoreRemoved.code),
     ]
     host = make_host(tmp_path)
@@ -98,6 +107,7 @@ async def test_consensus_rpcs_require_receiver_store_id(tmp_path: Path) -> None:
 async def test_removed_node_returns_unavailable_to_clients(
     tmp_path: Path,
 ) -> None:
+    """n2 forwards to the leader n1, which knows that n2 was removed. Clients should simply try another node."""
     n1, n2 = make_host(tmp_path, number=1), make_host(tmp_path, number=2)
     n1.node.set_leader(1, is_self=True)
     n2.node.set_leader(1)

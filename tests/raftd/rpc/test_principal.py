@@ -1,4 +1,9 @@
-"""Tests for the principal that RPC handlers see."""
+"""Tests for the principal that RPC handlers see.
+
+A caller can claim a user name (``USER_KEY``) or a whole principal (``PRINCIPAL_KEY``) in its metadata. ``channel_to``
+authenticates with the cluster token, and ``node_channel`` with a node's certificate. Comparisons ignore
+``Principal.key``, which identifies the cluster's signing key.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +46,8 @@ async def test_cluster_token_holder_chooses_name_but_not_role(tmp_path: Path) ->
 
 
 async def test_only_members_can_forward_a_principal(tmp_path: Path) -> None:
-    forwarded = Principal(AccessRole.ATTEMPT, "t17", "änna", attempt=ATTEMPT)
+    forwarded = Principal(AccessRole.ATTEMPT, user="t17", owner="änna", attempt=ATTEMPT)
+    # The member n2 is believed. The worker stays who its certificate says it is, including the invitation id.
     worker_principal = Principal(AccessRole.WORKER, invitation="0" * 32, node="w9", store_id=9)
     cases = [(N2, forwarded), (worker_node(CLUSTER, store_id=9, name="w9"), worker_principal)]
     admin = RecordingAdmin()

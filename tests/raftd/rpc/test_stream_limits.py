@@ -70,6 +70,7 @@ def cluster() -> Iterator[ThreadedCluster]:
 
 
 def allow_one_large_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lower the limits so that two large messages, with their overhead, just exceed them."""
     for name in ("MAX_UNREAD_BYTES", "MAX_UNREAD_DATA_BYTES"):
         monkeypatch.setattr(stream_limits, name, 2 * LARGE_BYTES)
 
@@ -78,6 +79,7 @@ def allow_one_large_message(monkeypatch: pytest.MonkeyPatch) -> None:
 async def stream_opener(cluster: ThreadedCluster, kind: str) -> AsyncIterator[Callable[[str], Any]]:
     """Yield a function that takes a token and opens a stream containing a large message."""
     digest = cluster.put_blob(bytes(LARGE_BYTES))
+    # Without BDP probing, gRPC does not grow its flow control window, so a large write blocks until it is read.
     options = [("grpc.ssl_target_name_override", cluster_name(CLUSTER_ID)), ("grpc.http2.bdp_probe", 0)]
     credentials = grpc.ssl_channel_credentials(get_signer(CLUSTER_ID).certificate)
     async with grpc.aio.secure_channel(cluster.nodes["n1"].address, credentials, options) as channel:
@@ -124,15 +126,18 @@ async def test_unread_bytes_are_charged_to_owner_until_released(
 
         # So does cancelling it.
         dropped.cancel()
-        while await read_outcome(open_stream(anna)) != "read":
-            pass
+
+        async def anna_can_read() -> bool:
+            return await read_outcome(open_stream(anna)) == "read"
+
+        await eventually(anna_can_read, timeout_s=30, what="the budget to be released")
 
 
 @pytest.mark.ci
 async def test_default_limit_allows_200_slow_output_readers(
     cluster: ThreadedCluster, writes: WriteObserver
 ) -> None:
-    cluster.write_output("t1", bytes(LARGE_BYTES))
+    cluster.write_output("t1", bytes(LARGE_BYTES))  # now there is enough for a full 256 KiB message
     anna = cluster.invite("anna", "submitter").token
     async with stream_opener(cluster, "output") as open_stream:
         calls = [open_stream(anna) for _ in range(200)]

@@ -67,9 +67,9 @@ def test_rules_tolerate_command_that_fails_validation(command: Command) -> None:
     """A leader that runs another version may propose commands that this version considers invalid."""
     assert validate_command(command) is not None
     world = SchedulerWorld(["n1"])
-    world.submit()
+    world.submit()  # t1, which some cases refer to; a submission under test becomes t2
 
-    [reply] = world.apply(command).replies
+    [reply] = world.apply(command).replies  # apply() skips validation
     assert not isinstance(reply, Rejection)
 
     # Later entries must neither raise nor violate an invariant.

@@ -1,4 +1,8 @@
-"""A small request must not cause so much work that members stall or run out of memory."""
+"""A small request must not cause so much work that members stall or run out of memory.
+
+A task's ``changed_index`` is the index of the log entry that last changed it. It shows how work was split into
+entries.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +15,19 @@ import pytest
 
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
+from raftd.rpc import authorization
 from raftd.scheduler.state import commands
 from raftd.security.tls import store_name
 from raftd.services.scheduler import submissions
 from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
+from tests.raftd.services.scheduler.pending import KEEP_PENDING_MS
 from tests.raftd.services.servers import channel_to
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ThreadedCluster]:
+    """Yield a cluster with a finished job, so that submissions can name its task t1 as an input."""
     with ThreadedCluster(size=1) as cluster:
         cluster.submit(array=ArrayRange(0, 2))
         cluster.propose(commands.Cancel(job_id=1))
@@ -41,6 +48,7 @@ def call_rpc(cluster: ThreadedCluster, method: str, request: object) -> Any:
 
 
 def make_sweep(*values: str, **fields: Any) -> pb.Submission:
+    """Return an array of one task, in which ``{p0}``, ``{p1}``, ... expand to these values."""
     parameters = [pb.Parameter(name=f"p{index}", values=[value]) for index, value in enumerate(values)]
     return pb.Submission(kind="noop", array=pb.Array(parameters=parameters), **fields)
 
@@ -52,35 +60,45 @@ def make_noop(**fields: Any) -> pb.Submission:
 @pytest.mark.parametrize(
     ("submission", "reason"),
     [
+        # After placeholder expansion, a task's text is limited to 64 KiB (max_args_bytes).
         pytest.param(make_sweep("x" * 1000, name="{p0}" * 100), "expanded arguments", id="name"),
         pytest.param(
-            make_sweep("\U0001f600" * 1000, args=["{p0}" * 20]), "expanded arguments", id="wide characters"
+            make_sweep("\U0001f600" * 1000, args=["{p0}" * 20]),
+            "expanded arguments",
+            id="four-byte characters",
         ),
         pytest.param(
-            make_noop(args=["{}" * 30_000], array=pb.Array(last_index=999)), "expanded arguments", id="index"
-        ),
-        pytest.param(make_noop(name="x" * 2_000), "1024 bytes", id="long name"),
-        pytest.param(make_noop(require={"a": "x" * 2_000}), "1024 bytes", id="long label"),
-        pytest.param(
-            make_noop(array=pb.Array(parameters=[pb.Parameter(zipped=True)])),
-            "0 combinations",
-            id="empty column",
+            make_noop(args=["{}" * 30_000], array=pb.Array(last_index=999)),
+            "expanded arguments",
+            id="three-digit index",
         ),
         pytest.param(
             make_sweep("x" * 1000, inputs=["t1:" + "{p0}" * 1000]), "expanded arguments", id="input"
         ),
         pytest.param(make_sweep("x" * 100_000), "expanded arguments", id="unused value"),
+        # Names and label constraints are limited to 1024 bytes.
+        pytest.param(make_noop(name="x" * 2_000), "1024 bytes", id="long name"),
+        pytest.param(make_noop(require={"a": "x" * 2_000}), "1024 bytes", id="long label"),
+        # An array has at most 32 parameters (MAX_PARAMETERS), each with a short name and at least one value.
         pytest.param(make_sweep(*[""] * 100), "parameters", id="many parameters"),
         pytest.param(
             make_noop(array=pb.Array(parameters=[pb.Parameter(name="p" * 1000)])),
             "parameters",
-            id="long parameter",
+            id="long parameter name",
         ),
+        pytest.param(
+            make_noop(array=pb.Array(parameters=[pb.Parameter(zipped=True)])),
+            "0 combinations",
+            id="parameter without values",
+        ),
+        # The input patterns of all tasks are limited to 2 million characters (MAX_SEARCHED_CHARS).
         pytest.param(
             make_noop(inputs=["t1:{}" + "*" * 999], array=pb.Array(last_index=9999)),
             "too long",
             id="patterns",
         ),
+        # An array is limited to 10 million items (rules.limits.MAX_ITEMS). An argument counts as one, and an input as
+        # ten. The error says how many tasks would fit.
         pytest.param(
             make_noop(inputs=["t1:a"] * 500, array=pb.Array(last_index=9999)), "2000 tasks", id="many inputs"
         ),
@@ -99,8 +117,11 @@ def test_submission_that_expands_too_much_is_rejected(
 def test_submissions_reading_many_tasks_get_separate_entries(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Let an entry read five records. Each reader below counts as four: its input, and the job's three tasks.
     monkeypatch.setattr(submissions, "MAX_TASKS", 5)
-    array = pb.Submission(kind="noop", delay_ms=10**9, array=pb.Array(last_index=2))
+
+    # A submission reads the tasks of a job only if that has finished, so cancel it.
+    array = pb.Submission(kind="noop", delay_ms=KEEP_PENDING_MS, array=pb.Array(last_index=2))
     job = call_rpc(cluster, "Submit", pb.SubmitRequest(submissions=[array])).replies[0].accepted
     call_rpc(cluster, "Cancel", pb.CancelRequest(ids=[job.job_id]))
 
@@ -116,7 +137,7 @@ def test_purge_of_running_state_is_rejected(cluster: ThreadedCluster) -> None:
         call_rpc(cluster, "Purge", pb.PurgeRequest(older_than_ms=1, states=[pb.TASK_STATE_RUNNING]))
 
 
-ITEM_COUNT = 200_000
+ITEM_COUNT = 2 * authorization.MAX_ITEMS
 
 
 @pytest.mark.parametrize("method", ["Watch", "Submit", "Run"])
@@ -133,8 +154,10 @@ def test_very_long_repeated_field_is_rejected(cluster: ThreadedCluster, method: 
 def test_commands_on_large_retried_array_span_several_entries() -> None:
     with ThreadedCluster(size=1) as cluster:
         cluster.propose(commands.SetSettings((("array_window", 2),)))
-        array = pb.Submission(kind="noop", delay_ms=10**9, array=pb.Array(last_index=5))
+        array = pb.Submission(kind="noop", delay_ms=KEEP_PENDING_MS, array=pb.Array(last_index=5))
         call_rpc(cluster, "Submit", pb.SubmitRequest(submissions=[array]))
+        # Cancelling the six tasks one by one gives each a record. After the retry, all six are pending, although an
+        # array normally has only `array_window` pending records.
         for task_id in range(1, 7):
             cluster.propose(commands.Cancel(task_id))
         call_rpc(cluster, "Retry", pb.RetryRequest(items=[pb.RetryItem(job_id="j1")]))

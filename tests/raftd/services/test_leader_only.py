@@ -44,8 +44,9 @@ HELLO = pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", address="w9:1",
             [pb.AttachUp(hello=pb.Hello(incarnation=1, role="none"))],
             Code.INVALID_ARGUMENT,
             "invalid_request",
-            id="role",
+            id="unknown-role",
         ),
+        # The unset outcome is treated like one from a newer version.
         pytest.param(
             [HELLO, pb.AttachUp(finished=[pb.AttemptFinished(task_id="t1")])],
             Code.UNIMPLEMENTED,
@@ -56,7 +57,7 @@ HELLO = pb.AttachUp(hello=pb.Hello(incarnation=1, role="worker", address="w9:1",
             [HELLO, pb.AttachUp(finished=[pb.AttemptFinished(task_id="x")])],
             Code.INVALID_ARGUMENT,
             "invalid_request",
-            id="task",
+            id="malformed-task-id",
         ),
     ],
 )
@@ -74,6 +75,7 @@ async def test_invalid_attach_message_closes_stream(
 
 async def attach(node: GrpcMember, *messages: pb.AttachUp) -> Stream[pb.AttachUp, pb.AttachDown]:
     """Open an Attach stream as the worker w9, and send these messages."""
+    # Admit the worker by editing the state, since a follower cannot propose an invitation.
     node.member.state.invitations = (Invitation("workers", "worker", INVITE_WORKERS.token_digest),)
     worker = worker_node(CLUSTER_ID, store_id=9, name="w9")
     stream = Stream(
@@ -145,7 +147,7 @@ async def test_isolated_leader_fails_requests_and_forwards_after_heal(tmp_path: 
         elected = await cluster.raft.leader(exclude=old_leader.member.store_id)
         new_leader = cluster.nodes[elected.store_id]
         (reply,) = await submit(new_leader, make_task("after"))
-        assert reply.accepted.task_id == "t2"
+        assert reply.accepted.task_id == "t2"  # "lost" used up no id
 
         # The old leader fails the pending requests, but still serves stale reads.
         _, write_trailing = await write
@@ -155,7 +157,7 @@ async def test_isolated_leader_fails_requests_and_forwards_after_heal(tmp_path: 
         stale = await old_leader.stub.Status(pb.StatusRequest(options=STALE), timeout=20)
         assert stale.read.stale
         assert not stale.quorum.ok
-        assert stale.pending + stale.running == 1
+        assert stale.pending + stale.running == 1  # only "before"
 
         cluster.network.heal()
         fresh = await old_leader.stub.Status(pb.StatusRequest(), timeout=30)

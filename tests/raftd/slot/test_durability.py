@@ -1,4 +1,8 @@
-"""Project environments and ``--stdout`` files survive a power failure."""
+"""Project environments and ``--stdout`` files survive a power failure.
+
+An environment is usable once it has a *marker*, the file ``complete``. The ``syncs`` fixture replaces fsync and
+syncfs. It records each call with the paths that existed at that moment, or fails it if ``errno`` is set.
+"""
 
 import errno
 import os
@@ -18,6 +22,7 @@ from tests.support.syncs import SyncRecorder
 
 PACKAGES = "lib/python3/site-packages"
 SOURCE = "RATE = 7"
+CACHED_SOURCE = "# cached"  # as long as SOURCE, so it does not look truncated
 
 
 @pytest.fixture
@@ -29,6 +34,7 @@ def use_environment(root: Path, cached_source: str = SOURCE) -> Path:
     """Return an environment with one module, which has the contents `cached_source` in uv's cache."""
 
     def run_uv(command: Sequence[str], variables: dict[str, str]) -> None:
+        """Fake uv. RECORD lists the expected file size, from which raftd detects truncation."""
         if command[1] == "venv":
             source = SOURCE if "UV_NO_CACHE" in variables else cached_source
             files = {"prices.py": source, "prices-1.dist-info/RECORD": f"prices.py,,{len(SOURCE)}\n"}
@@ -41,7 +47,7 @@ def use_environment(root: Path, cached_source: str = SOURCE) -> Path:
 
 def test_environment_is_synced_once_before_its_marker(tmp_path: Path, syncs: SyncRecorder) -> None:
     use_environment(tmp_path)
-    directory = use_environment(tmp_path)
+    directory = use_environment(tmp_path)  # reuses the environment
     assert syncs.names == ["syncfs"]
     _, synced_paths = syncs.calls[0]
     assert set(directory.rglob("*")) - set(synced_paths) == {directory / "complete"}
@@ -59,10 +65,11 @@ def test_eviction_durably_removes_the_marker_first(
 ) -> None:
     evicted = use_environment(tmp_path)
     monkeypatch.setattr(projects, "MAX_ENVIRONMENTS", 0)
+    # New requirements need a second environment, which evicts the first.
     write_files(tmp_path, {"project/requirements.txt": "other"})
     use_environment(tmp_path)
 
-    assert syncs.names == ["syncfs", "syncfs", "fsync"]
+    assert syncs.names == ["syncfs", "syncfs", "fsync"]  # two builds, then the eviction
     _, paths_at_fsync = syncs.calls[-1]
     # The marker is gone, while the rest of the environment still exists.
     assert {path.name for path in paths_at_fsync if path.parent == evicted} == {"lib", "local"}
@@ -76,14 +83,14 @@ def test_truncated_module_in_uv_cache_is_not_used(tmp_path: Path) -> None:
     ("metadata", "expected"),
     [
         pytest.param("", SOURCE, id="empty metadata"),
-        pytest.param("Wheel-Version: 1.0", "# cached", id="intact metadata"),
+        pytest.param("Wheel-Version: 1.0", CACHED_SOURCE, id="intact metadata"),
     ],
 )
 def test_uv_cache_is_bypassed_only_if_its_metadata_is_empty(
     tmp_path: Path, metadata: str, expected: str
 ) -> None:
     write_files(tmp_path, {".cache/uv/archive-v0/id/prices-1.dist-info/WHEEL": metadata})
-    assert (use_environment(tmp_path, "# cached") / PACKAGES / "prices.py").read_text() == expected
+    assert (use_environment(tmp_path, CACHED_SOURCE) / PACKAGES / "prices.py").read_text() == expected
 
 
 def write_logs(directory: Path, stdout: str, stderr: str = "") -> None:

@@ -1,4 +1,8 @@
-"""Tests for the cache of shared inputs. They count fetches, each of which makes raftd hash the blob."""
+"""Tests for the cache of shared inputs. They count fetches, each of which makes raftd hash the blob.
+
+A blob is cached when a second consecutive attempt fetches it, so the third is the first to need no fetch. It is
+evicted as soon as an attempt does not use it.
+"""
 
 import resource
 from pathlib import Path
@@ -11,61 +15,119 @@ from raftctl.client.parts import pickle_call
 from raftd.base import capacity
 from raftd.slot import input_cache, syscalls
 from raftd.slot.input_cache import InputCache, has_spare_memory
-from tests.raftd.executor.fakes import ExecutorHarness
-from tests.raftd.slot.assignments import make_harness, python_task, run_call
+from raftd.tasks.builtin import PYTHON_VERSION
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
+from tests.raftd.slot.assignments import make_harness, run_call
 
-TABLE_BYTES = 5_000_000
+TABLE_BYTES = 5_000_000  # large enough to be sent as a blob
+BLOB_BYTES = 10
+HUGE = 1 << 40
 
 
-def run_attempts(cache: InputCache, directory: Path, attempts: str) -> str:
-    """Run one attempt per word, with one 10-byte input per letter. Return the fetches, with ``-`` for none."""
-    fetches: list[str] = []
+class CacheHarness:
+    """A cache with capacity for two blobs, whose digests are single letters."""
 
-    def fetch(digest: str) -> Path:
-        fetches[-1] += digest
-        (directory / digest).write_text(digest + "123456789")
-        return directory / digest
+    def __init__(self, directory: Path) -> None:
+        self.has_spare_memory = True
+        self._directory = directory
+        self._cache = InputCache(max_bytes=2 * BLOB_BYTES, is_allowed=lambda: self.has_spare_memory)
 
-    for digests in attempts.split():
-        fetches.append("")
-        cache.retain(digests)
+    def fetches_for(self, *digests: str) -> list[str]:
+        """Run one attempt that reads these blobs, and return those that it had to fetch."""
+        fetched: list[str] = []
+
+        def fetch(digest: str) -> Path:
+            fetched.append(digest)
+            path = self._directory / digest
+            path.write_text(digest + "123456789")
+            return path
+
+        self._cache.retain(digests)
         for digest in digests:
-            with cache.open(digest, fetch) as file:
+            with self._cache.open(digest, fetch) as file:
                 assert file.read(4) == f"{digest}123".encode()
                 assert file.read() == b"456789"
-            (directory / digest).write_text("corrupt")
-    return " ".join(digests or "-" for digests in fetches)
+            (self._directory / digest).write_text("corrupt")  # a cache hit must not depend on the file
+        return fetched
 
 
-@pytest.mark.parametrize(
-    ("attempts", "fetches"),
-    [
-        pytest.param("a a a a", "a a - -", id="shared"),
-        pytest.param("xya zwa uva", "xya zwa uv", id="single-use-inputs-take-no-space"),
-        pytest.param("abc abc abc abc", "abc abc c c", id="over-capacity"),
-        pytest.param("ab ab cd cd cd ab", "ab ab cd cd - ab", id="evicted"),
-    ],
-)
-def test_caches_inputs_of_consecutive_attempts(tmp_path: Path, attempts: str, fetches: str) -> None:
-    assert run_attempts(InputCache(max_bytes=20, is_allowed=lambda: True), tmp_path, attempts) == fetches
+@pytest.fixture
+def cache(tmp_path: Path) -> CacheHarness:
+    return CacheHarness(tmp_path)
 
 
-def test_memory_pressure_empties_the_cache(tmp_path: Path) -> None:
-    is_allowed = True
-    cache = InputCache(max_bytes=20, is_allowed=lambda: is_allowed)
-    assert run_attempts(cache, tmp_path, "a a a") == "a a -"
-    is_allowed = False
-    assert run_attempts(cache, tmp_path, "a a a") == "a a a"
+def test_caches_inputs_of_consecutive_attempts(cache: CacheHarness) -> None:
+    assert cache.fetches_for("a") == ["a"]
+    assert cache.fetches_for("a") == ["a"]
+    assert cache.fetches_for("a") == []
+    assert cache.fetches_for("a") == []
 
 
-@pytest.mark.parametrize("limit", [None, "rlimit", "cgroup", "pressure"])
-def test_any_memory_limit_disables_caching(monkeypatch: pytest.MonkeyPatch, limit: str | None) -> None:
-    soft_limit = 1 << 40 if limit == "rlimit" else resource.RLIM_INFINITY
-    monkeypatch.setattr(resource, "getrlimit", lambda _: (soft_limit, resource.RLIM_INFINITY))
-    monkeypatch.setattr(capacity, "memory_mib", lambda: 100 if limit == "cgroup" else 1 << 40)
-    monkeypatch.setattr(syscalls, "is_memory_low", lambda: limit == "pressure")
+def test_single_use_inputs_take_no_space(cache: CacheHarness) -> None:
+    assert cache.fetches_for("u", "v", "a") == ["u", "v", "a"]
+    assert cache.fetches_for("w", "x", "a") == ["w", "x", "a"]
+    assert cache.fetches_for("y", "z", "a") == ["y", "z"]
+
+
+def test_input_beyond_capacity_is_always_fetched(cache: CacheHarness) -> None:
+    assert cache.fetches_for("a", "b", "c") == ["a", "b", "c"]
+    assert cache.fetches_for("a", "b", "c") == ["a", "b", "c"]
+    assert cache.fetches_for("a", "b", "c") == ["c"]
+    assert cache.fetches_for("a", "b", "c") == ["c"]
+
+
+def test_unused_inputs_are_evicted(cache: CacheHarness) -> None:
+    assert cache.fetches_for("a", "b") == ["a", "b"]
+    assert cache.fetches_for("a", "b") == ["a", "b"]
+
+    assert cache.fetches_for("c", "d") == ["c", "d"]
+    assert cache.fetches_for("c", "d") == ["c", "d"]
+    assert cache.fetches_for("c", "d") == []
+
+    assert cache.fetches_for("a", "b") == ["a", "b"]
+
+
+def test_memory_pressure_empties_the_cache(cache: CacheHarness) -> None:
+    assert cache.fetches_for("a") == ["a"]
+    assert cache.fetches_for("a") == ["a"]
+    assert cache.fetches_for("a") == []
+
+    cache.has_spare_memory = False
+    for _ in range(3):
+        assert cache.fetches_for("a") == ["a"]
+
+
+@pytest.fixture
+def unrestricted_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulate a machine without an rlimit, a cgroup limit or memory pressure."""
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+    monkeypatch.setattr(capacity, "memory_mib", lambda: HUGE)
+    monkeypatch.setattr(syscalls, "is_memory_low", lambda: False)
+    # Bypass functools.cache, which would carry one test's result over to the next.
     monkeypatch.setattr(input_cache, "_may_use_all_memory", input_cache._may_use_all_memory.__wrapped__)
-    assert has_spare_memory() == (limit is None)
+
+
+@pytest.mark.usefixtures("unrestricted_machine")
+def test_unrestricted_machine_allows_caching() -> None:
+    assert has_spare_memory()
+
+
+@pytest.mark.usefixtures("unrestricted_machine")
+def test_even_huge_rlimit_disables_caching(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (HUGE, resource.RLIM_INFINITY))
+    assert not has_spare_memory()
+
+
+@pytest.mark.usefixtures("unrestricted_machine")
+def test_cgroup_limit_disables_caching(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(capacity, "memory_mib", lambda: 100)
+    assert not has_spare_memory()
+
+
+@pytest.mark.usefixtures("unrestricted_machine")
+def test_memory_pressure_disables_caching(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(syscalls, "is_memory_low", lambda: True)
+    assert not has_spare_memory()
 
 
 async def is_cache_hit(harness: ExecutorHarness, program: str = "program", **options: Any) -> bool:
@@ -78,20 +140,28 @@ async def is_cache_hit(harness: ExecutorHarness, program: str = "program", **opt
     pickled = pickle_call(increment, (bytearray(TABLE_BYTES),), {})
     files = {digest: harness.store.add(part.data) for digest, part in pickled.parts.items()}
     task_id = len(harness.leader.finished) + 1
-    task = replace(python_task(task_id, int), payload=pickled.payload(), files=files, **options)
+    task = make_assignment(task_id, "python", PYTHON_VERSION, payload=pickled.payload())
+    task = replace(task, files=files, **options)
 
     fetches = harness.store.fetches
-    assert await run_call(harness, task, program) == 1
+    last_byte = await run_call(harness, task, program)
+    assert last_byte == 1  # each call increments its own copy of the zeroed table
     return harness.store.fetches == fetches
+
+
+async def expect_cache_hit(harness: ExecutorHarness) -> None:
+    """Repeat the call until it hits the cache, unless this machine has no memory for caching."""
+    for _ in range(200):  # on a busy machine, the interpreter may go idle between calls and empty its cache
+        if not has_spare_memory() or await is_cache_hit(harness):
+            return
+    pytest.fail("the input was never cached")
 
 
 @pytest.mark.ci
 async def test_only_active_interpreter_without_memory_limit_caches(tmp_path: Path) -> None:
     async with make_harness(tmp_path) as harness:
-        hits = 0
-        while hits < 2 and has_spare_memory():  # on a busy machine, the interpreter may go idle between calls
-            if await is_cache_hit(harness):
-                hits += 1
+        await expect_cache_hit(harness)
+        await expect_cache_hit(harness)  # the first hit did not modify the cached bytes
 
         # Another program's call makes the first interpreter idle, which empties its cache.
         assert not await is_cache_hit(harness, "other")

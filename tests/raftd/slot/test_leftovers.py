@@ -1,4 +1,8 @@
-"""Tests for leaked threads, child processes and shared memory: their lifetime and where their output goes."""
+"""Tests for leaked threads, child processes and shared memory: their lifetime and where their output goes.
+
+Each submitter's calls share an interpreter; ``run_call`` submits as "program" by default. The first argument of
+``python_task`` is the task id. ``leak_thread_and_daemon`` returns the pids of its interpreter and of the daemon.
+"""
 
 import mmap
 import os
@@ -37,6 +41,7 @@ async def test_threads_and_children_live_until_submitter_exits(
     tmp_path: Path, program: subprocess.Popen[bytes], concurrent_task: str
 ) -> None:
     async with ExecutorHarness(tmp_path, kinds=("python", "shell"), task_env=dict(os.environ)) as harness:
+        # `program` stands in for a submitter on this host. The node finds its pid in the submitter id.
         submitter_id = f"name.{program.pid}"
         runtime_env = RuntimeEnv(env=dict(os.environb))
         task = with_runtime_env(harness, python_task(1, leak_thread_and_daemon), runtime_env)
@@ -46,7 +51,8 @@ async def test_threads_and_children_live_until_submitter_exits(
         failed = await harness.run(replace(python_task(2, int, "no number"), submitter_id=submitter_id))
         assert failed.outcome is AttemptOutcome.FAILED
         await run_call(harness, python_task(3, os.getpid), submitter_id="another")
-        assert await run_call(harness, python_task(4, threading.active_count), submitter_id) == 2
+        thread_count = await run_call(harness, python_task(4, threading.active_count), submitter_id)
+        assert thread_count == 2  # the main thread and the leaked one
         assert alive(pids) == pids
 
         if concurrent_task != "nothing":
@@ -58,6 +64,7 @@ async def test_threads_and_children_live_until_submitter_exits(
 
         program.kill()
         await eventually(lambda: not alive(pids), WAIT_S, "the interpreter and the daemon to exit")
+        # The concurrent task, if any, is still running.
         assert bool(harness.executor.slots.tokens()) == (concurrent_task != "nothing")
 
 
@@ -80,9 +87,10 @@ async def test_leftovers_are_killed_before_retryable_attempt_is_reported(
             await wait_until_started(harness, 2)
             harness.leader.stop(token(2))
         else:
+            # This call fails with retries left.
             harness.leader.start(replace(python_task(2, int, "no number"), is_last=False))
         await harness.leader.wait_for_report(token(2))
-        assert survivors == [set()]
+        assert survivors == [set()]  # one report, at which no process was alive
 
 
 @pytest.mark.ci
@@ -132,15 +140,15 @@ async def test_leftover_child_output_does_not_affect_other_submitters(tmp_path: 
         assert harness.output(2, "stderr") == b""
 
         # With queued calls, the child's parent interpreter dequeues the other submitter's calls too.
+        submitters = dict(enumerate(["program", "another"] * 4, start=4))  # by task id
         calls = [
-            replace(
-                python_task(task_id, print, "hello"), submitter_id="another" if task_id % 2 else "program"
-            )
-            for task_id in range(4, 12)
+            replace(python_task(task_id, print, "hello"), submitter_id=submitter_id)
+            for task_id, submitter_id in submitters.items()
         ]
         harness.leader.start(*calls)
-        await harness.leader.wait_for_report(token(11))
-        assert {harness.output(task_id) for task_id in range(5, 12, 2)} == {b"hello\n"}
+        await harness.leader.wait_for_report(calls[-1].token)
+        outputs = {harness.output(call.task_id) for call in calls if call.submitter_id == "another"}
+        assert outputs == {b"hello\n"}
 
 
 @pytest.mark.ci
@@ -167,6 +175,7 @@ async def test_leftover_thread_keeps_cwd_but_cannot_report_progress(
 
         (tmp_path / "go").touch()
         await eventually((tmp_path / "done").exists, WAIT_S, "the thread to write its file")
+        # A progress message from the thread would arrive before the result of this call.
         await run_call(harness, python_task(2, os.getpid))
         assert not progress_reports
 
@@ -183,6 +192,12 @@ def prefix() -> Iterator[str]:
 @pytest.mark.ci
 @pytest.mark.parametrize("terminated", ["interpreter", "slot", "node"])
 async def test_only_orphaned_shared_memory_is_removed(tmp_path: Path, prefix: str, terminated: str) -> None:
+    """A segment is orphaned if the dead interpreter created it and still had it open, and nobody else maps it.
+
+    The call creates "own", "used", "replaced" and a semaphore, and keeps them open. It also creates and closes
+    "returned", and attaches to the existing "submitter".
+    """
+
     def remaining_segments() -> set[str]:
         return {path.name.removeprefix(prefix) for path in SHM.glob(f"{prefix}*")}
 
@@ -201,7 +216,7 @@ async def test_only_orphaned_shared_memory_is_removed(tmp_path: Path, prefix: st
             assert (await harness.run(python_task(2, lambda: os._exit(1)))).outcome is AttemptOutcome.CRASHED
         elif terminated == "slot":
             os.kill(slot_pid(harness), signal.SIGKILL)
-        if terminated != "node":
+        if terminated != "node":  # the node stops at the end of this block
             await eventually(lambda: "own" not in remaining_segments(), WAIT_S, "the memory to be removed")
 
     mapping.close()

@@ -1,5 +1,10 @@
-"""Tests for programs on real slot processes: orphaned processes, environment variables and the shell."""
+"""Tests for programs on real slot processes: orphaned processes, environment variables and the shell.
 
+An orphan is a process that outlives the program that started it. The slot waits up to ``leftover_wait_ms`` for orphans
+before it reports the attempt. A program's result is its stdout.
+"""
+
+import itertools
 import os
 import shutil
 import signal
@@ -7,7 +12,6 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-import cloudpickle
 import pytest
 from msgspec.structs import replace
 
@@ -18,7 +22,7 @@ from raftd.slot.syscalls import process_table
 from raftd.spec.file_names import SHELL_VARIABLE
 from raftd.tasks.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
-from tests.raftd.slot.assignments import python_task, with_runtime_env
+from tests.raftd.slot.assignments import python_task, run_call, with_runtime_env
 from tests.support.waiting import eventually
 
 FOREVER_MS = 600_000
@@ -47,13 +51,16 @@ def orphaning_program(task_id: int, script: str, status: int = 0) -> Assignment:
 async def test_output_is_collected_after_all_processes_exit(tmp_path: Path) -> None:
     script = "sleep 0.1; echo late | tee file"
     async with ExecutorHarness(tmp_path, leftover_wait_ms=FOREVER_MS) as harness:
-        await harness.run(make_assignment(1))  # its interpreter stays, and the slot must not wait for it
+        # This leaves an idle interpreter in the slot, which must not be mistaken for an orphan.
+        await harness.run(make_assignment(1, "noop"))
+
         report = await harness.run(replace(orphaning_program(2, script), outputs=("file",)))
         assert report.outcome is AttemptOutcome.SUCCEEDED
         assert describe_reason(report.reason) == ""
         assert report.result == b"late\n"
         assert harness.store.blobs[dict(report.output_files)["file"].digest] == b"late\n"
 
+        # The slot also waits for the orphans of a failed program.
         report = await harness.run(orphaning_program(3, script, status=3))
         assert describe_reason(report.reason) == "exit status 3"
         assert harness.output(3) == b"late\n"
@@ -64,6 +71,7 @@ async def test_interrupted_wait_for_orphans_does_not_succeed(tmp_path: Path) -> 
     async with ExecutorHarness(tmp_path, leftover_wait_ms=FOREVER_MS, task_memory_bytes=50 << 20) as harness:
 
         async def outcome_after(task_id: int, interrupt: Callable[[], object]) -> AttemptOutcome:
+            """Interrupt the wait for an orphan, and check that the orphan is killed and reported."""
             harness.leader.start(orphaning_program(task_id, "exec sh -c 'echo $$; exec sleep 600'"))
             await eventually(lambda: harness.find_running(token(task_id)), WAIT_S, "the attempt")
             pid = int(await eventually(lambda: harness.output(task_id), WAIT_S, "the orphan's pid"))
@@ -101,32 +109,32 @@ async def test_pwd_matches_working_directory(tmp_path: Path) -> None:
     real.mkdir()
     link.symlink_to(real)
     work_root = tmp_path / "node" / "work"
-    cases: list[tuple[RuntimeEnv, Path]] = [
-        (RuntimeEnv(cwd=str(real), env={b"PWD": bytes(link)}), link),
-        (RuntimeEnv(cwd=f"{link}/../real", env={b"PWD": bytes(tmp_path)}), real),
-        (RuntimeEnv(cwd=str(real), env={b"PWD": b"/nowhere"}), real),
-        (RuntimeEnv(env={b"PWD": bytes(real)}), work_root),
-        (RuntimeEnv(with_node_env=True), work_root),
-    ]
+    task_ids = itertools.count(1)
 
     async with ExecutorHarness(tmp_path / "node", kinds=("shell", "python")) as harness:
-        for number, (runtime_env, expected) in enumerate(cases, 1):
-            task = with_runtime_env(
-                harness, make_assignment(2 * number, "shell", "printenv", "PWD"), runtime_env
-            )
-            report = await harness.run(task)
-            assert isinstance(report.result, bytes)
-            program_pwd = Path(report.result.decode().strip())
 
-            task = with_runtime_env(
-                harness, python_task(2 * number + 1, lambda: os.environ["PWD"]), runtime_env
-            )
-            report = await harness.run(task)
-            for path in (program_pwd, Path(cloudpickle.loads(report.result))):
-                if expected == work_root:
-                    assert path.is_relative_to(work_root)
-                else:
-                    assert path == expected
+        async def read_pwds(runtime_env: RuntimeEnv) -> set[Path]:
+            """Return the values of $PWD that a program and a Python function see."""
+            program = make_assignment(next(task_ids), "shell", "printenv", "PWD")
+            report = await harness.run(with_runtime_env(harness, program, runtime_env))
+            assert isinstance(report.result, bytes)
+            program_pwd = report.result.decode().strip()
+
+            function = python_task(next(task_ids), lambda: os.environ["PWD"])
+            function_pwd = await run_call(harness, with_runtime_env(harness, function, runtime_env))
+            return {Path(program_pwd), Path(function_pwd)}
+
+        # The submitter's PWD is kept if it resolves to the working directory.
+        assert await read_pwds(RuntimeEnv(cwd=str(real), env={b"PWD": bytes(link)})) == {link}
+
+        # Otherwise it is replaced, by a path without "..".
+        assert await read_pwds(RuntimeEnv(cwd=f"{link}/../real", env={b"PWD": bytes(tmp_path)})) == {real}
+        assert await read_pwds(RuntimeEnv(cwd=str(real), env={b"PWD": b"/nowhere"})) == {real}
+
+        # Without `cwd`, PWD is the task's private directory, rather than the submitter's or the node's value.
+        for runtime_env in (RuntimeEnv(env={b"PWD": bytes(real)}), RuntimeEnv(with_node_env=True)):
+            for pwd in await read_pwds(runtime_env):
+                assert pwd.is_relative_to(work_root)
 
 
 @pytest.mark.ci
@@ -138,11 +146,12 @@ async def test_process_specific_variables_are_dropped_unless_explicit(tmp_path: 
         await harness.run(with_runtime_env(harness, task, RuntimeEnv(env=submitter_env, with_node_env=True)))
         env = dict(line.split("=", 1) for line in harness.output(1).decode().splitlines() if "=" in line)
         assert env.keys().isdisjoint(("NOTIFY_SOCKET", "OLDPWD", "_"))
+        # make's jobserver options refer to a pipe that the task does not inherit.
         assert env["MAKEFLAGS"].split() == ["k", "--", "A=1"]
         assert env["RAFTD_NODE"] == "n1"
         assert env["RAFTD_SLOT"] == "1"
 
-        # Variables that the task names explicitly are kept.
+        # Variables set with --env are kept. The task lists their names; the runtime environment has their values.
         explicit = {"PWD": "/a", "OLDPWD": "/b", "PYTHONUNBUFFERED": ""}
         task = make_assignment(2, "shell", "printenv", *explicit)
         task = with_runtime_env(
@@ -165,14 +174,16 @@ async def test_command_line_uses_user_shell_if_available(tmp_path: Path) -> None
     programs.mkdir()
     for name in ("sh", "bash", "env"):
         (programs / name).symlink_to(str(shutil.which(name)))
-    (programs / "fish").symlink_to("bash")
-    (tmp_path / ".bashrc").write_text("echo from .bashrc")
+    (programs / "fish").symlink_to("bash")  # installed, but not a supported shell
+    (tmp_path / ".bashrc").write_text("echo from .bashrc")  # would show up in the result if sourced
+
+    print_shell_name = "echo ${0##*/}"
 
     # The user's shell, a command prefix, and the shell that must run the command.
     cases = [
-        ("/elsewhere/bash", (), "bash"),
-        (f"{programs}/bash", ("env", "SSH_CLIENT=far"), "bash"),
-        ("/elsewhere/zsh", (), "sh"),
+        ("/elsewhere/bash", (), "bash"),  # found on the node's PATH
+        (f"{programs}/bash", ("env", "SSH_CLIENT=far"), "bash"),  # this normally makes bash source .bashrc
+        ("/elsewhere/zsh", (), "sh"),  # not installed
         (f"{programs}/fish", (), "sh"),
         ("", (), "sh"),
     ]
@@ -180,6 +191,6 @@ async def test_command_line_uses_user_shell_if_available(tmp_path: Path) -> None
         for task_id, (shell, prefix, expected) in enumerate(cases, 1):
             env = {SHELL_VARIABLE: shell, "PATH": str(programs), "HOME": str(tmp_path)}
             report = await harness.run(
-                make_assignment(task_id, "shell", *prefix, "sh", "-c", "echo ${0##*/}", env=env)
+                make_assignment(task_id, "shell", *prefix, "sh", "-c", print_shell_name, env=env)
             )
             assert report.result == f"{expected}\n".encode()

@@ -1,4 +1,7 @@
-"""Python functions as tasks: arguments, results, exceptions, the task's context, and other Python versions."""
+"""Python functions as tasks: arguments, results, exceptions, the task's context, and other Python versions.
+
+A call is a pickled ``(function, args, kwargs)``. It is the task's payload or, if large, its `STDIN` file.
+"""
 
 import os
 import signal
@@ -28,6 +31,7 @@ from tests.support.waiting import eventually
 
 
 def decode_error(report: AttemptFinished) -> tuple[BaseException, str]:
+    """Return a failed call's exception and formatted traceback."""
     assert report.outcome is AttemptOutcome.FAILED
     assert isinstance(report.result, bytes)
     error, text = cloudpickle.loads(report.result)
@@ -49,6 +53,8 @@ async def test_function_receives_arguments_and_returns_value(tmp_path: Path) -> 
         report = await harness.run(python_task(3, bytes, 100_000))
         assert isinstance(report.result, BlobRef)
         assert cloudpickle.loads(harness.store.blobs[report.result.digest]) == bytes(100_000)
+
+        # One interpreter ran all three calls.
         assert has_first_interpreter(harness)
 
 
@@ -121,15 +127,18 @@ async def test_exception_is_returned_with_its_traceback(tmp_path: Path) -> None:
         error, _ = decode_error(await harness.run(python_task(2, raise_system_exit)))
         assert isinstance(error, SystemExit)
 
+        # RemoteError stands in for an exception that cannot be unpickled.
         error, text = decode_error(await harness.run(python_task(3, raise_unloadable)))
         assert isinstance(error, RemoteError)
         assert error.name.endswith("TwoArgumentError")
         assert str(error).endswith("TwoArgumentError: 1 and 2")
         assert "1 and 2" in text
 
+        # An unpicklable result fails the call.
         error, _ = decode_error(await harness.run(python_task(4, return_unpicklable)))
         assert "pickle" in str(error)
 
+        # RemoteError also stands in for an exception that cannot be pickled.
         error, _ = decode_error(await harness.run(python_task(5, raise_unpicklable)))
         assert isinstance(error, RemoteError)
         assert "ValueError: ('with a lock'" in str(error)
@@ -141,6 +150,7 @@ async def test_call_that_cannot_be_unpickled_fails(tmp_path: Path) -> None:
         error, _ = decode_error(await harness.run(task))
         assert isinstance(error, Exception)
 
+        # A call from another Python version is rejected before it is unpickled.
         report = await harness.run(make_assignment(2, "python", "2.7", payload=b""))
         assert describe_reason(report.reason).startswith(
             "InvalidArguments: the function was pickled by Python 2.7"
@@ -151,6 +161,7 @@ async def test_call_that_cannot_be_unpickled_fails(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "payload",
     [
+        # Pickled references to raftd.tasks.newer.function and raftctl.NewerClass.
         pytest.param(b"craftd.tasks.newer\nfunction\n.", id="unknown module"),
         pytest.param(b"craftctl\nNewerClass\n.", id="unknown class"),
     ],
@@ -172,7 +183,7 @@ async def test_function_can_poll_cancellation_and_report_progress(tmp_path: Path
         while not context.cancelled:
             try:
                 sleep(0.01)
-            except Exception:
+            except Exception:  # must not catch the cancellation
                 context.log("never")
 
     async with make_harness(tmp_path, progress_ms=10) as harness:
@@ -201,10 +212,14 @@ async def test_memory_limit_failure_mentions_setting(tmp_path: Path) -> None:
     async with make_harness(tmp_path, task_memory_bytes=200 * 1024 * 1024) as harness:
         report = await harness.run(python_task(1, grow))
         assert "bytes of memory (task_memory_bytes)" in describe_reason(report.reason)
-        assert (await harness.run(python_task(3, abs, -1))).outcome is AttemptOutcome.SUCCEEDED
+
+        # The slot stays usable.
+        assert (await harness.run(python_task(2, abs, -1))).outcome is AttemptOutcome.SUCCEEDED
 
 
-@pytest.mark.parametrize("finish", [int, sys.exit, partial(os._exit, 3)], ids=["return", "raise", "crash"])
+@pytest.mark.parametrize(
+    "finish", [lambda: None, sys.exit, partial(os._exit, 3)], ids=["return", "raise", "crash"]
+)
 async def test_output_is_not_reported_to_the_leader(tmp_path: Path, finish: Callable[[], object]) -> None:
     def leak(secret: str) -> None:
         print(secret)

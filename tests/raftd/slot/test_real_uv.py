@@ -21,6 +21,7 @@ ENV = {
     "PATH": f"{Path(UV).parent}:{os.defpath}",
     "UV_PYTHON": sys.executable,
 }
+# The package "app" depends on the local package "common", which depends on humanize from PyPI.
 WORKSPACE = """
 uv init --package
 uv init --lib libs/common
@@ -40,12 +41,13 @@ def run_shell(script: str, directory: Path) -> None:
     subprocess.run(["sh", "-ec", script], cwd=directory, env=ENV, check=True)
 
 
-@pytest.mark.parametrize("requirements", ["", "-e .", "./libs/common"])
+@pytest.mark.parametrize("requirements", [pytest.param("", id="uv.lock"), "-e .", "./libs/common"])
 async def test_next_task_sees_edit_in_local_package(tmp_path: Path, requirements: str) -> None:
     project = tmp_path / "app"
     run_shell(WORKSPACE, project)
     if requirements:
         run_shell(f"rm uv.lock; printf %s '{requirements}' >requirements.txt", project)
+    # The command `app` calls this main().
     write_files(project, {"src/app/__init__.py": "from common import main"})
 
     async with ExecutorHarness(tmp_path / "a node", task_env=ENV) as harness:
@@ -56,30 +58,36 @@ async def test_next_task_sees_edit_in_local_package(tmp_path: Path, requirements
             report = await harness.run(task)
             assert report.result == b"%d 4.9.0\n" % task_id, report.reason
 
+    # Both tasks used one environment, which contains no local package.
     [installed] = tmp_path.glob("**/environments/*/lib/*/site-packages/*.dist-info")
     assert installed.name.startswith("humanize")
 
 
 async def test_sdk_requirement_is_satisfied_by_node(tmp_path: Path) -> None:
-    # Project p1 locks an SDK wheel that no longer exists.
+    # One project locks an SDK wheel that no longer exists.
     run_shell(f"uv build -q --wheel --out-dir dist '{ROOT}'", tmp_path)
     [wheel] = tmp_path.glob("dist/*.whl")
-    run_shell(f"uv init; uv add --no-sync {wheel}", tmp_path / "p1")
+    run_shell(f"uv init; uv add --no-sync {wheel}", tmp_path / "locked")
     shutil.rmtree(wheel.parent)
 
-    # Projects p2 to p5 each have one line in requirements.txt.
-    lines = wheel, f"raft-scheduler @ {wheel.as_uri()}", "raft_scheduler==0.3.0", "/a-1-py3-none-any.whl"
-    for task_id, line in enumerate(lines, 2):
-        write_files(tmp_path, {f"p{task_id}/requirements.txt": str(line)})
+    # The other projects each have one line in requirements.txt.
+    requirements = {
+        "path": str(wheel),
+        "url": f"raft-scheduler @ {wheel.as_uri()}",
+        "version": "raft_scheduler==0.3.0",
+        "unrelated": "/a-1-py3-none-any.whl",
+    }
+    for project, line in requirements.items():
+        write_files(tmp_path, {f"{project}/requirements.txt": line})
 
     async with ExecutorHarness(tmp_path / "a node", task_env=ENV) as harness:
-        reasons = []
-        for task_id in range(1, 6):
+        errors = {}
+        for task_id, project in enumerate(["locked", *requirements], 1):
             task = make_assignment(task_id, "shell", "python", "-c", "from raftctl import RaftExecutor")
-            report = await harness.run(await with_project(harness, tmp_path / f"p{task_id}", task))
-            reasons.append(describe_reason(report.reason))
+            report = await harness.run(await with_project(harness, tmp_path / project, task))
+            errors[project] = describe_reason(report.reason)
 
-    # Only the last project, which requires an unrelated missing wheel, fails.
-    *sdk_reasons, unrelated_reason = reasons
-    assert "Distribution not found" in unrelated_reason
-    assert not any(sdk_reasons), "\n".join(sdk_reasons)
+    # A missing wheel is an error only if it is not the SDK's.
+    unrelated_error = errors.pop("unrelated")
+    assert "Distribution not found" in unrelated_error
+    assert errors == {"locked": "", "path": "", "url": "", "version": ""}

@@ -1,4 +1,8 @@
-"""An attempt that exceeds the node's memory limit fails with that reason, and its slot stays usable."""
+"""An attempt that exceeds the node's memory limit fails with that reason, and its slot stays usable.
+
+The task kind ``test-greedy MODE BYTES`` allocates memory in the slot's shared interpreter, either briefly (mode
+"memory") or until it is killed ("held"). ``test-greedy-isolated`` does so in its own process.
+"""
 
 from pathlib import Path
 
@@ -43,7 +47,7 @@ async def test_python_kind_over_the_limit_fails(tmp_path: Path, kind: str) -> No
         report = await harness.run(make_assignment(1, kind, "held", str(110 * MIB)))
         assert report.outcome is AttemptOutcome.FAILED
         assert "task_memory_bytes" in describe_reason(report.reason)
-        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+        assert (await harness.run(make_assignment(2, "noop"))).outcome is AttemptOutcome.SUCCEEDED
 
 
 async def test_limit_applies_per_attempt(tmp_path: Path) -> None:
@@ -51,6 +55,7 @@ async def test_limit_applies_per_attempt(tmp_path: Path) -> None:
         for task_id in range(1, 4):
             report = await harness.run(make_assignment(task_id, "test-greedy", "memory", str(100 * MIB)))
             assert report.outcome is AttemptOutcome.SUCCEEDED
+        # One interpreter ran all three attempts, which together allocated more than the limit.
         assert has_first_interpreter(harness)
 
 
@@ -63,5 +68,5 @@ async def test_limit_applies_to_the_whole_process_tree(tmp_path: Path) -> None:
             assert "task_memory_bytes" in describe_reason(report.reason)
 
         # The slot stays usable and keeps its process.
-        assert (await harness.run(make_assignment(3))).outcome is AttemptOutcome.SUCCEEDED
+        assert (await harness.run(make_assignment(3, "noop"))).outcome is AttemptOutcome.SUCCEEDED
         assert slot_pid(harness) == pid

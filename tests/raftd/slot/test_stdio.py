@@ -1,4 +1,8 @@
-"""Tests for tasks that close, replace or write to file descriptors that they do not own."""
+"""Tests for tasks that close, replace or write to file descriptors that they do not own.
+
+An interpreter restores descriptors 0 to 2 after each task. If the task closed or replaced the interpreter's other
+descriptors, such as its socket, the interpreter exits and the next task gets a new one.
+"""
 
 import os
 import signal
@@ -87,7 +91,6 @@ def make_stdout_nonblocking() -> str:
         (close_all_in_child, True),
         (make_stdout_nonblocking, True),
     ],
-    ids=lambda value: getattr(value, "__name__", ""),
 )
 async def test_descriptor_changes_do_not_affect_next_task(
     tmp_path: Path, task: Callable[[], str], keeps_interpreter: bool
@@ -111,6 +114,7 @@ async def test_descriptor_changes_do_not_affect_next_task(
 async def test_isolated_task_can_close_all_descriptors(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path, kinds=("test-isolated",), task_env=plugin_env()) as harness:
         for task_id in (1, 2):
+            # This test kind closes all descriptors in its own process.
             report = await harness.run(make_assignment(task_id, "test-isolated", "close"))
             assert report.outcome is AttemptOutcome.SUCCEEDED
             assert describe_reason(report.reason) == ""
@@ -131,11 +135,14 @@ async def test_task_that_closed_its_socket_fails_cleanly_and_can_be_stopped(tmp_
         while True:  # a signal that arrives just before an unbounded wait would not interrupt it
             threading.Event().wait(0.05)
 
+    # With this grace period, the task must stop by itself instead of being killed.
     async with make_harness(tmp_path, stop_grace_ms=60_000) as harness:
+        # Storing a blob needs the socket.
         report = await harness.run(python_task(1, close_and_put_blob))
         assert report.outcome is AttemptOutcome.FAILED
         assert "closed" in describe_reason(report.reason)
 
+        # Stopping the task does not.
         harness.leader.start(python_task(2, close_and_wait))
         await wait_until_started(harness, 2)
         await eventually(
@@ -178,6 +185,8 @@ async def test_forged_slot_directory_is_not_removed(tmp_path: Path, forged_path:
     async with make_harness(tmp_path / "node") as harness:
         (run_dir,) = (tmp_path / "node" / "work").iterdir()
         await harness.run(python_task(1, forge_ready_frame))
+
+        # When a slot dies, the node removes its directory: the real one, not the forged one.
         os.kill(slot_pid(harness), signal.SIGKILL)
         await eventually(lambda: not run_dir.exists(), WAIT_S, "the dead slot's directory to be removed")
         assert (tmp_path / "node" / "attempts").exists()

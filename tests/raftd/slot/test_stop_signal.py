@@ -54,7 +54,7 @@ async def test_waiting_call_with_threads_stops_gracefully(tmp_path: Path, code: 
         pid = int(node.output(task.task_id))
         await eventually(lambda: read_thread_states(pid) == {SLEEPING}, WAIT_S, "all threads wait")
 
-        # When the process resumes, all its threads compete for a pending signal.
+        # The stop request also resumes a suspended process, whose threads then all compete for the pending SIGTERM.
         os.kill(pid, signal.SIGSTOP)
         await eventually(lambda: read_thread_states(pid) == {SUSPENDED}, WAIT_S, "all threads are suspended")
         node.leader.stop(task.token, StopReason.CANCELLED)

@@ -1,6 +1,10 @@
-"""Input and output files of tasks, on real slot processes with a fake leader and a fake blob store."""
+"""Input and output files of tasks, on real slot processes with a fake leader and a fake blob store.
+
+A program's result is its stdout.
+"""
 
 import stat
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import cloudpickle
@@ -11,6 +15,7 @@ from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.log_files import LogFiles
+from raftd.spec.file_names import STDIN
 from raftd.spec.records import BlobRef
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
@@ -20,18 +25,26 @@ from tests.raftd.slot.assignments import with_runtime_env
 
 pytestmark = pytest.mark.ci
 
+MISSING_DIGEST = "1" * 64
+
 
 def script_task(
-    task_id: int, script: str, files: dict[str, str], *outputs: str, **options: object
+    task_id: int, script: str, *, inputs: Mapping[str, str] = {}, outputs: Sequence[str] = ()
 ) -> Assignment:
-    task = make_assignment(task_id, "shell", "sh", "-c", script, **options)  # type: ignore[arg-type]  # any of its arguments
-    return replace(task, files=files, outputs=outputs)
+    """Return a shell task. ``inputs`` maps file names to blob digests, and ``outputs`` are glob patterns."""
+    task = make_assignment(task_id, "shell", "sh", "-c", script)
+    return replace(task, files=dict(inputs), outputs=tuple(outputs))
 
 
 async def test_program_reads_inputs_and_returns_outputs(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
-        digests = {name: (await harness.store.put(name.encode())).digest for name in ("input", "stdin")}
-        files = {"a dir/data.csv": digests["input"], "-": digests["stdin"], f"blob:{'0' * 64}": "0" * 64}
+        input_digest = (await harness.store.put(b"input")).digest
+        stdin_digest = (await harness.store.put(b"stdin")).digest
+        files = {
+            "a dir/data.csv": input_digest,
+            STDIN: stdin_digest,
+            f"blob:{MISSING_DIGEST}": MISSING_DIGEST,  # only pins the blob, which is not fetched
+        }
 
         script = """
             cat 'a dir/data.csv' - > all.txt
@@ -40,7 +53,7 @@ async def test_program_reads_inputs_and_returns_outputs(tmp_path: Path) -> None:
             ls
             touch private
         """
-        report = await harness.run(script_task(1, script, files, "all.txt", "plot*"))
+        report = await harness.run(script_task(1, script, inputs=files, outputs=["all.txt", "plot*"]))
         assert report.outcome is AttemptOutcome.SUCCEEDED
         assert describe_reason(report.reason) == ""
         assert report.result == b"a dir\nall.txt\nplots\n"
@@ -52,13 +65,13 @@ async def test_program_reads_inputs_and_returns_outputs(tmp_path: Path) -> None:
         assert isinstance(archive, BlobRef)
 
         # An output pattern without a match fails the task.
-        report = await harness.run(script_task(2, "ls; touch b", {}, "*.png"))
+        report = await harness.run(script_task(2, "ls; touch b", outputs=["*.png"]))
         assert report.outcome is AttemptOutcome.FAILED
         assert report.output_files == ()
         assert "'*.png'" in describe_reason(report.reason)
 
         # A failed task returns no files.
-        report = await harness.run(script_task(3, "touch b.png; exit 3", {}, "*.png"))
+        report = await harness.run(script_task(3, "touch b.png; exit 3", outputs=["*.png"]))
         assert report.outcome is AttemptOutcome.FAILED
         assert describe_reason(report.reason) == "exit status 3"
         assert report.output_files == ()
@@ -72,13 +85,13 @@ async def test_program_reads_inputs_and_returns_outputs(tmp_path: Path) -> None:
             echo '#!' > private
             chmod +x private
         """
-        report = await harness.run(script_task(4, script, {"in": digests["input"]}, "*"))
+        report = await harness.run(script_task(4, script, inputs={"in": input_digest}, outputs=["*"]))
         assert [name for name, ref in report.output_files if ref.mode & stat.S_IXUSR] == ["private", "tool"]
 
         # A missing input blob fails the task.
-        report = await harness.run(script_task(5, "cat x", {"x": "1" * 64}))
+        report = await harness.run(script_task(5, "cat x", inputs={"x": MISSING_DIGEST}))
         assert report.outcome is AttemptOutcome.FAILED
-        assert "1" * 64 in describe_reason(report.reason)
+        assert MISSING_DIGEST in describe_reason(report.reason)
 
 
 async def test_task_with_files_runs_in_private_directory(tmp_path: Path) -> None:
@@ -94,16 +107,17 @@ async def test_task_with_files_runs_in_private_directory(tmp_path: Path) -> None
     async with ExecutorHarness(tmp_path, kinds=("shell", "python")) as harness:
         digest = (await harness.store.put(b"input")).digest
         task = with_runtime_env(
-            harness, script_task(1, "cat data; echo changed > data", {"data": digest}), runtime_env
+            harness, script_task(1, "cat data; echo changed > data", inputs={"data": digest}), runtime_env
         )
         report = await harness.run(task)
         assert report.result == b"input"
         assert report.output_files == ()
 
         # A task without files runs in the submitter's directory.
-        report = await harness.run(with_runtime_env(harness, script_task(2, "cat data", {}), runtime_env))
+        report = await harness.run(with_runtime_env(harness, script_task(2, "cat data"), runtime_env))
         assert report.result == b"unchanged"
 
+        # A Python function with files gets a private directory too.
         def use_files() -> str:
             """Return one file under two names, and read an input file."""
             files = current_context().files
@@ -137,7 +151,7 @@ async def test_redirected_output_goes_to_files_and_logs(tmp_path: Path) -> None:
     )
     async with ExecutorHarness(tmp_path) as harness:
         # Each stream goes to its own file, created with the submitter's umask.
-        task = replace(script_task(1, "seq 300000; echo err >&2", {}), stdout="new dir/out", stderr="err")
+        task = replace(script_task(1, "seq 300000; echo err >&2"), stdout="new dir/out", stderr="err")
         report = await harness.run(with_runtime_env(harness, task, runtime_env))
         assert isinstance(report.result, bytes)
         assert report.result.endswith(b"\n300000\n")
@@ -147,24 +161,25 @@ async def test_redirected_output_goes_to_files_and_logs(tmp_path: Path) -> None:
 
         # Two spellings of one path share a file.
         task = replace(
-            script_task(2, "echo 1; echo 2 >&2; echo 3", {}), stdout="new dir/out", stderr="./new dir/out"
+            script_task(2, "echo 1; echo 2 >&2; echo 3"), stdout="new dir/out", stderr="./new dir/out"
         )
         report = await harness.run(with_runtime_env(harness, task, runtime_env))
         assert report.result == (submitter_dir / "new dir/out").read_bytes() == b"1\n2\n3\n"
 
-        # A path that cannot be created fails the task.
-        task = with_runtime_env(harness, replace(script_task(3, "true", {}), stdout="err/below"), runtime_env)
+        # A path that cannot be created ("err" is a file) fails the task.
+        task = with_runtime_env(harness, replace(script_task(3, "true"), stdout="err/below"), runtime_env)
         report = await harness.run(task)
         assert report.outcome is AttemptOutcome.FAILED
         assert "err/below" in describe_reason(report.reason)
 
         # A relative path needs the submitter's directory.
-        report = await harness.run(replace(script_task(4, "true", {}), stderr="lost"))
+        report = await harness.run(replace(script_task(4, "true"), stderr="lost"))
         assert report.outcome is AttemptOutcome.FAILED
         assert "--cwd" in describe_reason(report.reason)
 
 
 def test_log_copy_continues_after_truncation(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    """A slot copies a program's redirected output from the file to its own stdout (descriptor 1)."""
     with (tmp_path / "log").open("a+b") as file:
         logs = LogFiles({1: file.fileno()})
         for text in ("a long line\n", "short\n"):
@@ -174,13 +189,21 @@ def test_log_copy_continues_after_truncation(tmp_path: Path, capfd: pytest.Captu
 
 
 async def test_deleted_undeclared_files_are_reported(tmp_path: Path) -> None:
+    """Files that a task creates without declaring them as outputs are deleted with its private directory."""
     async with ExecutorHarness(tmp_path) as harness:
         files = {"data/in": (await harness.store.put(b"input")).digest}
-        for task, is_reported in (
-            (script_task(1, "touch new", {}), True),
-            (script_task(2, "true", {}), False),
-            (script_task(3, "sort data/in >data/sorted", files), True),
-            (script_task(4, "mkdir __pycache__ .venv; touch __pycache__/a .venv/b .c", files), False),
-            (script_task(5, "touch new other", files, "new"), False),
-        ):
-            assert (await harness.run(task)).stats.undeclared_files_deleted == is_reported, task.args
+
+        async def reports_deletion(task: Assignment) -> bool:
+            report = await harness.run(task)
+            return report.stats.undeclared_files_deleted
+
+        assert await reports_deletion(script_task(1, "touch new"))
+        assert not await reports_deletion(script_task(2, "true"))
+        assert await reports_deletion(script_task(3, "sort data/in >data/sorted", inputs=files))
+
+        # Inputs, hidden files and bytecode caches do not count.
+        script = "mkdir __pycache__ .venv; touch __pycache__/a .venv/b .c"
+        assert not await reports_deletion(script_task(4, script, inputs=files))
+
+        # A task that declares any outputs is not checked.
+        assert not await reports_deletion(script_task(5, "touch new other", inputs=files, outputs=["new"]))

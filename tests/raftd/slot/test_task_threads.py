@@ -16,6 +16,7 @@ from tests.support.threads import races
 
 
 def test_two_threads_get_the_same_working_directory(tmp_path: Path) -> None:
+    # Each race preempts the first thread at a different line of the method.
     for number, race in enumerate(races(WorkDir.get_or_create)):
         token = f"1.{number}"
         get_workdir = partial(WorkDir(tmp_path).get_or_create, token)
@@ -35,7 +36,7 @@ def test_rejected_put_from_other_thread_keeps_main_blob_intact(tmp_path: Path) -
         request = node.pop(StoreBlob)
         assert request is not None
         try:
-            with pytest.raises(RuntimeError):
+            with pytest.raises(RuntimeError):  # only the main thread may store blobs
                 link.store_blob(b"other")
             return Path(os.fsdecode(request.path)).read_bytes()
         finally:

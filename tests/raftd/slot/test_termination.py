@@ -1,6 +1,10 @@
-"""A stop request determines a Python task's outcome, however the task handles SIGTERM."""
+"""A stop request determines a Python task's outcome, however the task handles SIGTERM.
+
+The node has one slot, number 0. It stops a task with SIGTERM, and kills it only after a grace period.
+"""
 
 import asyncio
+import itertools
 import os
 import select
 import signal
@@ -18,15 +22,16 @@ from msgspec.structs import replace
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.syscalls import descendants, process_table
-from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.chunks import EachRow, run_chunk
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
+from tests.raftd.executor.slot_processes import plugin_env
 from tests.raftd.slot.assignments import python_task, run_call
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.ci
 
-PLUGIN = Path(__file__).parents[1] / "executor" / "plugin"
+NEVER_MS = 60_000
+"""A timeout that does not expire during a test."""
 
 
 def reactions() -> dict[str, Callable[[], object]]:
@@ -68,6 +73,7 @@ def reactions() -> dict[str, Callable[[], object]]:
 
     def ignore_signal() -> str:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        # A blocked signal stays pending, which tells the task when to return.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         return work(signal.sigpending)
 
@@ -76,6 +82,15 @@ def reactions() -> dict[str, Callable[[], object]]:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, received.set)
         print("up", flush=True)
         await received.wait()
+
+    def return_early_in_automatic_chunk() -> object:
+        """Run like a ``map`` chunk that consists of one call without arguments."""
+        return run_chunk(load_function=lambda: (return_early, (), {}), rows=[cloudpickle.dumps(())])
+
+    def return_early_in_explicit_chunk() -> object:
+        """Run like ``map(..., chunksize=3)``, where the signal arrives during the second call."""
+        chunk = EachRow(lambda step: step(), name="steps")
+        return chunk(start=0, rows=[(lambda: None,), (return_early,), (lambda: None,)])
 
     return {
         "return": return_early,
@@ -89,24 +104,28 @@ def reactions() -> dict[str, Callable[[], object]]:
         "raise": partial(run_with_handler, lambda *_: 1 / 0),
         "default action": partial(run_with_handler, signal.SIG_DFL),
         "close descriptors": close_descriptors,
-        "automatic chunk": partial(run_chunk, lambda: (return_early, (), {}), [cloudpickle.dumps(())]),
-        "explicit chunk": partial(
-            EachRow(lambda step: step(), "steps"), 0, [(int,), (return_early,), (int,)]
-        ),
+        "automatic chunk": return_early_in_automatic_chunk,
+        "explicit chunk": return_early_in_explicit_chunk,
     }
 
 
 def make_task(task_id: int, reaction: str) -> Assignment:
-    if reaction.startswith("isolated"):
-        return make_assignment(task_id, "test-isolated", "trap", reaction.split()[1])
-    payload = cloudpickle.dumps((reactions()[reaction], (), {}))
-    return replace(make_assignment(task_id, "python", PYTHON_VERSION, payload=payload), is_last=True)
+    return python_task(task_id, reactions()[reaction])
+
+
+def make_all_tasks() -> dict[str, Assignment]:
+    """Return a labelled task for every reaction to SIGTERM."""
+    task_ids = itertools.count(1)
+    tasks = {reaction: make_task(next(task_ids), reaction) for reaction in reactions()}
+    # This test kind runs in its own process, with a SIGTERM handler that calls sys.exit or os._exit.
+    tasks["isolated exit"] = make_assignment(next(task_ids), "test-isolated", "trap", "exit")
+    tasks["isolated _exit"] = make_assignment(next(task_ids), "test-isolated", "trap", "_exit")
+    return tasks
 
 
 def make_harness(directory: Path) -> ExecutorHarness:
-    env = {**os.environ, "PYTHONPATH": str(PLUGIN)}
     return ExecutorHarness(
-        directory, kinds=("python", "shell", "test-isolated"), task_env=env, stop_grace_ms=60_000
+        directory, kinds=("python", "shell", "test-isolated"), task_env=plugin_env(), stop_grace_ms=NEVER_MS
     )
 
 
@@ -120,8 +139,8 @@ async def start_task(harness: ExecutorHarness, task: Assignment) -> None:
     ("reason", "outcome"),
     [
         (StopReason.DRAINED, AttemptOutcome.CANCELLED),
-        pytest.param(StopReason.CANCELLED, AttemptOutcome.CANCELLED, marks=pytest.mark.ci),
-        pytest.param(StopReason.TIMED_OUT, AttemptOutcome.TIMED_OUT, marks=pytest.mark.ci),
+        (StopReason.CANCELLED, AttemptOutcome.CANCELLED),
+        (StopReason.TIMED_OUT, AttemptOutcome.TIMED_OUT),
     ],
 )
 async def test_stop_reason_determines_outcome(
@@ -129,11 +148,11 @@ async def test_stop_reason_determines_outcome(
 ) -> None:
     mismatches = []
     async with make_harness(tmp_path) as harness:
-        for task_id, reaction in enumerate([*reactions(), "isolated exit", "isolated _exit"], 1):
-            await start_task(harness, make_task(task_id, reaction))
-            harness.leader.stop(token(task_id), reason)
-            report = await harness.leader.wait_for_report(token(task_id))
-            if (report.outcome, report.result) != (outcome, None):
+        for reaction, task in make_all_tasks().items():
+            await start_task(harness, task)
+            harness.leader.stop(task.token, reason)
+            report = await harness.leader.wait_for_report(task.token)
+            if report.outcome is not outcome or report.result is not None:
                 mismatches.append(f"{reaction}: {report.outcome.name}")
     assert not mismatches, ", ".join(mismatches)
 
@@ -142,6 +161,7 @@ async def test_node_shutdown_discards_partial_work(tmp_path: Path) -> None:
     async with make_harness(tmp_path) as harness:
         await start_task(harness, make_task(1, "return"))
 
+    # Leaving the block has shut the node down.
     [report] = harness.leader.finished
     assert report.outcome is AttemptOutcome.CANCELLED
     assert report.result is None
@@ -151,30 +171,34 @@ async def test_node_shutdown_discards_partial_work(tmp_path: Path) -> None:
 async def test_sigterm_from_a_service_manager_just_before_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reaction: str
 ) -> None:
-    monkeypatch.setattr("raftd.executor.slot_core.SIGTERM_WAIT_MS", 60_000)
+    """After an external SIGTERM, the node defers the task's outcome in case it is about to shut down too."""
+    monkeypatch.setattr("raftd.executor.slot_core.SIGTERM_WAIT_MS", NEVER_MS)
     async with make_harness(tmp_path) as harness:
         await start_task(harness, make_task(1, reaction))
         slot = harness.executor._pool._links[0].pid
         for pid in (slot, *descendants((slot,), process_table())):
             os.kill(pid, signal.SIGTERM)
-        await eventually(lambda: not harness.executor.slots.current(0), WAIT_S, "the report")
+        await eventually(lambda: not harness.executor.slots.current(0), WAIT_S, "the slot's report")
 
+    # Leaving the block has shut the node down.
     [report] = harness.leader.finished
     assert report.outcome is AttemptOutcome.CANCELLED
     assert report.result is None
 
 
 async def test_next_attempt_waits_for_a_delayed_stop_signal(tmp_path: Path) -> None:
+    """Otherwise the signal that is meant for task 1 could hit task 2."""
     async with make_harness(tmp_path) as harness:
         await start_task(harness, make_assignment(1, "shell", "sh", "-c", "echo up; exec sleep 600"))
-        harness.leader.start(make_task(2, "return"))
+        harness.leader.start(make_task(2, "return"))  # queued behind task 1
 
+        # Suspend the supervisor, which relays the signal. The stop request goes to the slot directly.
         supervisor = harness.executor.supervisor.pid
-        os.kill(supervisor, signal.SIGSTOP)  # it relays the signal, whereas the stop request goes directly
+        os.kill(supervisor, signal.SIGSTOP)
         try:
             harness.leader.stop(token(1))
             await harness.leader.wait_for_report(token(1))
-            assert harness.executor.slots.sent_count(0) == 0
+            assert harness.executor.slots.sent_count(0) == 0  # task 2 has not been sent to the slot
         finally:
             os.kill(supervisor, signal.SIGCONT)
         await eventually(lambda: harness.executor.slots.current(0), WAIT_S, "the next attempt to be sent")
@@ -182,15 +206,16 @@ async def test_next_attempt_waits_for_a_delayed_stop_signal(tmp_path: Path) -> N
 
 async def test_late_stop_retires_only_the_signalled_interpreter(tmp_path: Path) -> None:
     async with make_harness(tmp_path) as harness:
-        bystander = await run_call(harness, python_task(1, os.getpid), submitter_id="other")
-        signalled = await run_call(harness, python_task(2, os.getpid))
+        # Each submitter has its own interpreter.
+        bystander_pid = await run_call(harness, python_task(1, os.getpid), submitter_id="other")
+        signalled_pid = await run_call(harness, python_task(2, os.getpid), submitter_id="program")
 
-        harness.executor.slots.assign(replace(python_task(3, int), submitter_id="program"))
+        harness.executor.slots.assign(replace(python_task(3, lambda: None), submitter_id="program"))
         # Block the event loop, so that the stop is issued while the report is in flight.
         slot_socket = harness.executor._pool._links[0]._sock
         readable, _, _ = select.select([slot_socket], [], [], WAIT_S)
         assert readable
         harness.executor.slots.stop(token(3), StopReason.TIMED_OUT)
 
-        assert await run_call(harness, python_task(4, os.getpid)) != signalled
-        assert await run_call(harness, python_task(5, os.getpid), submitter_id="other") == bystander
+        assert await run_call(harness, python_task(4, os.getpid), submitter_id="program") != signalled_pid
+        assert await run_call(harness, python_task(5, os.getpid), submitter_id="other") == bystander_pid

@@ -73,10 +73,12 @@ def test_chunk_keeps_the_calls_that_finished_before_a_read_error(context: TaskCo
 
     outcomes, _ = run_chunk(lambda: (function, (), {}), rows)
 
+    # The second call has no outcome, because it counts as not started.
     assert [succeeded for succeeded, _ in outcomes] == [True]
 
 
 async def test_unreadable_input_does_not_consume_free_attempts(tmp_path: Path) -> None:
+    """After `MAX_FREE_ATTEMPTS`, setup failures count as crashes. Waiting for an unreadable input is exempt."""
     attempt = MAX_FREE_ATTEMPTS + 1
     async with ExecutorHarness(tmp_path) as harness:
         for task_id, name in enumerate(("file", "directory/", STDIN), 1):

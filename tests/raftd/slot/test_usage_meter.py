@@ -19,7 +19,7 @@ shared = b"x" * (50 << 20)
 if os.fork():
     os.wait()
 while True:
-    print(os.getppid(), flush=True)
+    print(os.getppid(), flush=True)  # tells the test that the child is idle
     input()
     deadline = time.process_time() + 0.1
     while time.process_time() < deadline:
@@ -30,6 +30,7 @@ while True:
 @pytest.fixture
 def slot() -> Iterator[subprocess.Popen[bytes]]:
     """A stand-in slot whose task shares 50 MiB with a child, which uses 0.1 s of CPU time per input line."""
+    # The shell plays the slot. The trailing `exit` keeps it from replacing itself with the task.
     argv = ["sh", "-c", '"$@"; exit', "sh", sys.executable, "-c", TASK]
     with subprocess.Popen(
         argv, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
@@ -66,7 +67,8 @@ def test_usage_includes_children_and_counts_shared_pages_once(slot: subprocess.P
 def test_idle_interpreters_and_their_children_are_excluded(slot: subprocess.Popen[bytes]) -> None:
     assert slot.stdout is not None
     interpreter_pid = int(slot.stdout.readline())
-    assert read_trees([SlotProcesses(slot.pid, {interpreter_pid})]) == {slot.pid: {}}
+    idle_pids = {interpreter_pid}
+    assert read_trees([SlotProcesses(slot.pid, idle_pids)]) == {slot.pid: {}}
 
 
 def test_usage_without_processes_is_unknown() -> None:

@@ -28,6 +28,7 @@ def test_rounding_adds_at_most_one_eighth_and_is_idempotent(mib: int) -> None:
 
 
 def test_rounding_yields_few_distinct_sizes() -> None:
+    # There are eight steps per power of two, and this range spans six.
     assert len({rounded_up(mib) for mib in range(1024, 65_536)}) < 50
 
 
@@ -51,7 +52,14 @@ def test_invalid_resource_request_is_rejected(resources: Resources) -> None:
 
 
 @pytest.mark.parametrize(
-    "label", [("mem", "lots"), ("mem", "8"), ("gpus", "yes"), ("gpus", "0,0"), ("gpus", "0,")]
+    "label",
+    [
+        pytest.param(("mem", "lots"), id="not a size"),
+        pytest.param(("mem", "8"), id="no unit"),
+        pytest.param(("gpus", "yes"), id="not a GPU index"),
+        pytest.param(("gpus", "0,0"), id="duplicate GPU"),
+        pytest.param(("gpus", "0,"), id="trailing comma"),
+    ],
 )
 def test_invalid_resource_label_is_rejected(label: tuple[str, str]) -> None:
     world = SchedulerWorld(["n1"])

@@ -1,11 +1,15 @@
 """Tests for the end mark, a file that records how much of the log a node has acknowledged.
 
 Startup rejects a log that has lost acknowledged data, and accepts all others.
+
+Each small record occupies one sector, so losing N sectors loses the last N records. In ``disk.power_off``, ``choose``
+selects the unsynced sectors that survive, and ``names`` says how many unsynced directory operations do.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import pytest
 
@@ -92,17 +96,25 @@ def test_log_shortened_by_overwrite_is_accepted() -> None:
     assert recovered.last_index == 2
 
 
-@pytest.mark.parametrize("defect", ["missing", "torn", "empty"])
-def test_invalid_mark_is_ignored_and_rewritten(defect: str) -> None:
+def delete_mark(disk: SimulatedDisk) -> None:
+    disk.remove(MARK_PATH)
+
+
+def tear_mark(disk: SimulatedDisk) -> None:
+    """Keep the start of the mark and replace the rest with zeros."""
+    disk.put(MARK_PATH, disk.read(MARK_PATH)[:20] + bytes(16))
+
+
+def empty_mark(disk: SimulatedDisk) -> None:
+    disk.put(MARK_PATH, b"")
+
+
+@pytest.mark.parametrize("invalidate", [delete_mark, tear_mark, empty_mark])
+def test_invalid_mark_is_ignored_and_rewritten(invalidate: Callable[[SimulatedDisk], None]) -> None:
     disk, wal = make_log_with(2, 3)
     wal.acknowledge()
     disk.kill_process()
-    if defect == "missing":
-        disk.remove(MARK_PATH)
-    elif defect == "empty":
-        disk.put(MARK_PATH, b"")
-    else:
-        disk.put(MARK_PATH, disk.read(MARK_PATH)[:20] + bytes(16))
+    invalidate(disk)
 
     # Without a valid mark, the loss of entry 3 goes unnoticed.
     lose_sectors(disk, count=1)
@@ -135,7 +147,7 @@ def test_lost_last_record_is_detected_at_every_workload_step() -> None:
 def test_crash_between_log_and_mark_writes_is_safe() -> None:
     disk, wal = make_log_with(2)
     wal.append(None, [entry(3)], sync=True)
-    disk.crash_at = disk.step_count
+    disk.crash_at = disk.step_count  # before the next disk operation
     with pytest.raises(SimulatedCrash):
         wal.acknowledge()
     disk.power_off(choose=lambda _: True, names=lambda count: count)
@@ -152,4 +164,4 @@ def test_preallocated_mark_is_writable_on_full_disk() -> None:
 
     disk.free_bytes = 0
     wal.append(None, [entry(3)], sync=True)
-    wal.acknowledge()
+    wal.acknowledge()  # writes the mark, and must not raise

@@ -21,6 +21,7 @@ def test_implements_log_reader() -> None:
 
 @given(appends=st.lists(st.tuples(st.integers(0, 4), st.integers(1, 5)), max_size=8), base=st.integers(0, 3))
 def test_append_overwrites_conflicting_suffix(appends: list[tuple[int, int]], base: int) -> None:
+    """Each append replaces the last ``overlap`` entries with ``count`` new ones. The log is compacted to ``base``."""
     store = LogStore(base_index=base, base_term=1)
     model: list[Entry] = []
     for term, (overlap, count) in enumerate(appends, start=2):
@@ -49,6 +50,7 @@ def test_entries_respects_byte_limit_but_returns_at_least_one(
     assert [item.index for item in entries] == list(range(low, low + len(entries)))
     size = sum(map(entry_bytes, entries))
     assert len(entries) == 1 or size <= limit
+    # The result ends early only if the next entry would not fit.
     if entries[-1].index < high - 1:
         assert size + entry_bytes(store.entry(entries[-1].index + 1)) > limit
 

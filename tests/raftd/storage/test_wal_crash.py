@@ -1,7 +1,13 @@
-"""No acknowledged record is lost in a crash at any workload step, whichever sectors survive."""
+"""No acknowledged record is lost in a crash at any workload step, whichever sectors survive.
+
+A step is one disk operation, and `WORKLOAD` is a fixed series of appends. A new log contains only entry 1.
+``disk.power_off()`` discards everything unsynced, except for the sectors that ``choose`` selects and the directory
+operations (create, rename, unlink) that ``names`` keeps.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 
 import pytest
@@ -20,13 +26,21 @@ from tests.raftd.storage.logs import (
     reopen,
     run_workload,
 )
-from tests.verification.sim.disk import SimulatedCrash, SimulatedDisk
+from tests.verification.sim.disk import Choose, SimulatedCrash, SimulatedDisk
+
+
+def keep_all(operation_count: int) -> int:
+    return operation_count
+
+
+def keep_none(_operation_count: int) -> int:
+    return 0
 
 
 def run_until_crash(step: int | None) -> tuple[SimulatedDisk, list[LogContent], int]:
     """Run the workload and crash before disk operation ``step``.
 
-    Return the disk, the acknowledged contents and the number of the workload's first disk operation.
+    Return the disk, the log's content initially and after each acknowledged append, and the workload's first step.
     """
     disk = SimulatedDisk()
     make_log(disk)
@@ -45,8 +59,10 @@ def run_until_crash(step: int | None) -> tuple[SimulatedDisk, list[LogContent], 
 def allowed_contents(acknowledged: list[LogContent]) -> list[LogContent]:
     """Return the allowed contents: everything acknowledged, with or without the unfinished append."""
     allowed = [acknowledged[-1]]
-    if len(acknowledged) <= len(WORKLOAD):
-        allowed.append(acknowledged[-1].after(*WORKLOAD[len(acknowledged) - 1]))
+    finished_count = len(acknowledged) - 1
+    if finished_count < len(WORKLOAD):
+        hard_state, entries = WORKLOAD[finished_count]
+        allowed.append(acknowledged[-1].after(hard_state, entries))
     return allowed
 
 
@@ -60,15 +76,19 @@ def all_steps() -> range:
     return range(first_step, disk.step_count + 1)
 
 
-@pytest.mark.parametrize("surviving_names", ["none", "all"])
-def test_crash_at_any_step_preserves_acknowledged_records(surviving_names: str) -> None:
+def sector_subsets(step: int) -> list[Choose]:
+    """Return subsets of the sectors that are unsynced at this step, as predicates."""
+    disk, _, _ = run_until_crash(step)
+    return list(surviving_sectors(disk.pending_sectors(), seed=step))
+
+
+@pytest.mark.parametrize("surviving_names", [keep_none, keep_all])
+def test_crash_at_any_step_preserves_acknowledged_records(surviving_names: Callable[[int], int]) -> None:
     torn_count = 0
     for step in all_steps():
-        crashed_disk, _, _ = run_until_crash(step)
-        pending = crashed_disk.pending_sectors()
-        for keep_sector in surviving_sectors(pending, step):
+        for keep_sector in sector_subsets(step):
             disk, acknowledged, _ = run_until_crash(step)
-            disk.power_off(choose=keep_sector, names=lambda count: count if surviving_names == "all" else 0)
+            disk.power_off(choose=keep_sector, names=surviving_names)
             _, recovered = reopen(disk)
             assert content(recovered) in allowed_contents(acknowledged), disk.trace[-3:]
             if recovered.torn_tail is not None:
@@ -78,11 +98,9 @@ def test_crash_at_any_step_preserves_acknowledged_records(surviving_names: str) 
 
 def test_recovered_log_accepts_durable_appends() -> None:
     for step in all_steps():
-        crashed_disk, _, _ = run_until_crash(step)
-        pending = crashed_disk.pending_sectors()
-        for keep_sector in list(surviving_sectors(pending, step))[:12]:
+        for keep_sector in sector_subsets(step)[:12]:  # a sample
             disk, _, _ = run_until_crash(step)
-            disk.power_off(choose=keep_sector, names=lambda count: count)
+            disk.power_off(choose=keep_sector, names=keep_all)
             wal, recovered = reopen(disk)
             before = content(recovered)
 
@@ -109,8 +127,9 @@ def test_recovered_records_survive_second_crash() -> None:
 def test_crash_during_recovery_loses_nothing() -> None:
     for step in all_steps():
         disk, acknowledged, _ = run_until_crash(step)
-        disk.power_off(choose=lambda sector: sector % 2 == 0, names=lambda count: count)
+        disk.power_off(choose=lambda sector: sector % 2 == 0, names=keep_all)
 
+        # Crash the recovery too, one step later each time, until it completes.
         recovered = None
         for steps in range(20):
             disk.crash_at = disk.step_count + steps
@@ -118,7 +137,7 @@ def test_crash_during_recovery_loses_nothing() -> None:
                 _, recovered = reopen(disk)
                 break
             except SimulatedCrash:
-                disk.power_off(choose=lambda sector: sector % 2 == 1, names=lambda count: count)
+                disk.power_off(choose=lambda sector: sector % 2 == 1, names=keep_all)
         assert recovered is not None
         assert content(recovered) in allowed_contents(acknowledged)
 
@@ -146,13 +165,14 @@ def test_torn_tail_is_truncated_and_reported() -> None:
 
 def test_log_creation_is_atomic() -> None:
     is_created = False
+    # Steps 0 and 1 create the directory. The range extends past the last step, so the final runs do not crash.
     for step in range(2, 40):
         disk = SimulatedDisk()
         disk.crash_at = step
         with suppress(SimulatedCrash):
             make_log(disk)
             is_created = True
-        disk.power_off(choose=lambda sector: sector % 2 == 0, names=lambda count: count)
+        disk.power_off(choose=lambda sector: sector % 2 == 0, names=keep_all)
 
         names = disk.listdir("/log") if disk.exists("/log") else []
         if any(name.endswith(".wal") for name in names):
@@ -199,15 +219,16 @@ def test_rollover_uses_preallocated_segment() -> None:
     def count_creates() -> int:
         return sum(operation == "create" for operation, _ in disk.trace)
 
+    # Append until the log rolls over. The append that causes the rollover must not create a file.
     index = 2
-    creates = 0
+    creates_before_append = 0
     while wal.segment_sequence == 1:
         while wal.preallocate_step():
             pass
-        creates = count_creates()
+        creates_before_append = count_creates()
         wal.append(None, [entry(index)], sync=True)
         index += 1
-    assert count_creates() == creates, "the next segment must be prepared before it is needed"
+    assert count_creates() == creates_before_append, "the next segment must be prepared before it is needed"
 
 
 def test_append_after_gap_is_rejected() -> None:

@@ -62,6 +62,7 @@ def test_open_directory_is_locked(tmp_path: Path) -> None:
     path = str(tmp_path / "w1")
     init_worker(path, IDENTITY, b"key")
     with closing(WorkerDirectory.open(path)) as directory:
+        # Replacing files in the directory must not release the lock.
         directory.save_nodes(MEMBERS)
         directory.next_incarnation()
         with pytest.raises(DataDirectoryLocked):
@@ -78,9 +79,10 @@ def test_tombstoned_directory_is_rejected(tmp_path: Path) -> None:
 
 
 def test_tombstone_holds_even_if_reason_cannot_be_written(tmp_path: Path) -> None:
+    """The fallback is to delete the incarnation file, which also prevents startup."""
     init_worker(str(tmp_path / "w1"), IDENTITY, b"key")
     directory = WorkerDirectory.open(str(tmp_path / "w1"))
-    (tmp_path / "w1" / "tombstone.json.tmp").mkdir()
+    (tmp_path / "w1" / "tombstone.json.tmp").mkdir()  # makes the write fail
     directory.tombstone("it was copied")
     directory.close()
     with pytest.raises(CorruptStore, match="missing"):
@@ -146,6 +148,7 @@ def test_concurrent_member_list_writes_do_not_collide(tmp_path: Path) -> None:
     """The thread of a cancelled write keeps running while the next write starts."""
     init_worker(str(tmp_path / "w1"), IDENTITY, b"key")
     with closing(WorkerDirectory.open(str(tmp_path / "w1"))) as directory:
+        # Each race preempts the first write at a different line of replace_file.
         for race in races(replace_file):
             race.run(lambda: directory.save_nodes(MEMBERS[:1]), lambda: directory.save_nodes(MEMBERS))
             assert directory.nodes() == MEMBERS

@@ -1,4 +1,4 @@
-"""Tests for the built-in task kinds: validation, behavior and import cost."""
+"""Tests for the built-in task kinds and their registry: validation, behavior, discovery and import cost."""
 
 import os
 import re
@@ -25,7 +25,7 @@ def make_context(directory: Path) -> TaskContext:
 
 
 def test_render_tile_rejects_environment_variables() -> None:
-    REGISTRY.check("noop", (), {"DRJIT_LIBLLVM_PATH": "x"})
+    REGISTRY.check("noop", (), {"DRJIT_LIBLLVM_PATH": "x"})  # other kinds accept them
     with pytest.raises(InvalidArguments, match="accepts no environment variables, got DRJIT_LIBLLVM_PATH"):
         REGISTRY.check("render-tile", ("1",), {"DRJIT_LIBLLVM_PATH": "x"})
 
@@ -36,7 +36,7 @@ def test_render_tile_rejects_environment_variables() -> None:
         ("noop", ()),
         ("sleep", ("0",)),
         ("sleep", ("2.5",)),
-        ("sleep", ("604800",)),
+        ("sleep", ("604800",)),  # the maximum: one week
         ("shell", ("echo", "", "a b")),
         ("render-tile", ("42",)),
         ("python", (VERSION,)),
@@ -152,6 +152,13 @@ print([name for name in heavy if name in sys.modules])
 
 
 def test_plugin_kinds_are_discovered_and_broken_ones_reported() -> None:
+    """The test plugin has four broken entry points.
+
+    - noop conflicts with the built-in kind.
+    - test-broken refers to a missing function.
+    - test-exits calls ``sys.exit`` on import.
+    - test-misnamed refers to the function of test-blob.
+    """
     plugin = str(Path(__file__).parent.parent / "executor" / "plugin")
     code = """
 from raftd.tasks import registry

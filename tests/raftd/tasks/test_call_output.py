@@ -1,4 +1,7 @@
-"""The encoding of log records and diagnostics in a call's stderr."""
+"""The encoding of log records and diagnostics in a call's stderr.
+
+A message is encoded as one or more marked lines, each short enough for an atomic pipe write.
+"""
 
 import logging
 import select
@@ -12,7 +15,7 @@ from raftd.tasks import call_output
 from raftd.tasks.call_logging import decode_record, encode_record
 from raftd.tasks.call_output import MARK, Decoder, Diagnostic, Message, Record, encode, plain_text
 
-LONG = Diagnostic("é\n" * 1_500)
+LONG = Diagnostic("é\n" * 1_500)  # encoded as several lines
 # Ordinary output that resembles the framing of a message.
 LOOKALIKES = [b"\x1e", MARK + b"x", MARK + b"1 1/1 [oops\x1f\n", b'\x1e{"a": 1}\n', b"\x1f\n", b"\xff", b"\n"]
 
@@ -36,6 +39,7 @@ def test_decoding_is_independent_of_chunk_boundaries(items: list[bytes | Message
 
 def test_concurrent_writers_can_interleave_lines() -> None:
     other = Diagnostic(LONG.text.upper())
+    # Each line identifies the thread that encoded it.
     with ThreadPoolExecutor() as pool:
         other_lines = pool.submit(encode, other).result()
     pairs = zip(encode(LONG), other_lines, strict=True)
@@ -55,6 +59,7 @@ def test_concurrent_writers_can_interleave_lines() -> None:
     ],
 )
 def test_message_torn_by_a_gap_is_dropped(start: int, end: int) -> None:
+    """The message is sent twice, and bytes ``start:end`` of the first copy are lost."""
     data = b"".join(encode(LONG))
     decoder = Decoder()
 
@@ -86,12 +91,14 @@ def test_log_record_keeps_its_attributes() -> None:
         func="work",
         sinfo="stack",
     )
-    vars(record).update(loss=float("inf"), kind=int)
+    vars(record).update(loss=float("inf"), kind=int)  # as with `extra=`
     text = logging.Formatter(logging.BASIC_FORMAT).format(record)
 
     (message,) = decode(b"".join(encode(encode_record(record))))
     assert isinstance(message, Record)
     assert message.text == text + "\n"
+
+    # Arguments are merged into the message, the traceback stays only as text, and arbitrary objects become strings.
     times = {name: pytest.approx(getattr(record, name), abs=1) for name in ("msecs", "relativeCreated")}
     converted = {"msg": "\udcff%", "args": None, "exc_info": None, "kind": str(int)}
     assert vars(decode_record(message)) == vars(record) | times | converted

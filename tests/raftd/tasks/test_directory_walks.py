@@ -11,7 +11,7 @@ import pytest
 from raftd.tasks import files
 
 
-def link_mutually(root: Path, names: str) -> None:
+def link_mutually(root: Path, *names: str) -> None:
     """Create directories that each contain a file and a symlink to every other one."""
     for name in names:
         (root / name).mkdir()
@@ -21,27 +21,30 @@ def link_mutually(root: Path, names: str) -> None:
 
 
 def walk(root: Path, limit: int = 5000) -> set[str]:
+    """Return the file names under ``root``. The limit keeps an endless walk from hanging the test."""
     return {name for name, _ in islice(files.iter_files(root), limit)}
 
 
 def test_symlink_cycle_is_followed_once(tmp_path: Path) -> None:
-    link_mutually(tmp_path, "abc")
+    link_mutually(tmp_path, "a", "b", "c")
     (tmp_path / "a/up").symlink_to("../..")
     expected = {"file", "b/file", "c/file", "b/c/file", "c/b/file"}
     assert walk(tmp_path / "a", limit=10) == expected
     assert files.find_outputs(["**/file"], tmp_path / "a").keys() == expected
+    # Links that lead back to an ancestor are reported instead of followed.
     assert files.list_special_files(tmp_path / "a").keys() >= {"up", "b/a", "b/c/b"}
 
 
 @pytest.mark.ci
 def test_factorial_path_explosion_raises(tmp_path: Path) -> None:
-    link_mutually(tmp_path, "abcdefghij")
+    link_mutually(tmp_path, *(f"dir{number}" for number in range(10)))
     with pytest.raises(OSError, match="symlinks"):
         walk(tmp_path)
 
 
 @pytest.mark.ci
 def test_acyclic_exponential_path_explosion_raises(tmp_path: Path) -> None:
+    # Each level has two links to the next, which doubles the number of paths.
     for level in range(16):
         (tmp_path / str(level)).mkdir()
         for name in "ab":
@@ -51,14 +54,16 @@ def test_acyclic_exponential_path_explosion_raises(tmp_path: Path) -> None:
 
 
 def test_many_links_to_one_directory_are_all_followed(tmp_path: Path) -> None:
-    link_mutually(tmp_path, "a")
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/file").touch()
     for number in range(200):
         (tmp_path / str(number)).symlink_to("a")
     assert len(walk(tmp_path)) == 200 + 1  # once through each link, and once directly
 
 
 def test_unreadable_directory_raises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    link_mutually(tmp_path, "a")
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/file").touch()
     scandir = os.scandir
 
     def deny(path: Any) -> Any:  # permissions would not stop root

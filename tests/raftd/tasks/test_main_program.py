@@ -10,12 +10,14 @@ import subprocess
 import sys
 from ast import literal_eval
 from pathlib import Path
+from textwrap import indent
 from typing import Any
 
 import pytest
 
 from raftd.tasks.main_program import load
 
+# Appended to each program, under `if __name__ == "__main__"`.
 CLIENT = """
 import sys
 from msgspec import msgpack
@@ -42,9 +44,7 @@ print(repr(function(*args, **kwargs)))
 
 def run_function(directory: Path, program: str, *argv: str) -> Any:
     """Run a program with these arguments and return the result of its ``function``."""
-    (directory / "program.py").write_text(
-        program + "\nif __name__ == '__main__':" + CLIENT.replace("\n", "\n    ")
-    )
+    (directory / "program.py").write_text(program + "\nif __name__ == '__main__':" + indent(CLIENT, "    "))
     client = subprocess.run(
         [sys.executable, directory / "program.py", *argv], cwd=directory, stdout=subprocess.PIPE, check=True
     )
@@ -90,13 +90,13 @@ class Base:
 class Point(Base):
     x: int
 
-Base.child = Point
+Base.child = Point  # a reference cycle between classes
 
 def helper(x):
     return Point(x * RATE + other())
 
 def other():
-    return helper.__code__.co_argcount
+    return helper.__code__.co_argcount  # 1, through a reference cycle between functions
 
 @cache
 def cached():

@@ -1,4 +1,9 @@
-"""Memory-mapped arrays in joblib calls and results."""
+"""Memory-mapped arrays in joblib calls and results.
+
+In joblib calls on a local cluster, a memmap is pickled as a reference to its file. Other calls get a copy, so pickling
+warns if writes to it would be lost. The test suite turns warnings into errors: a bare `dump_call` checks that there
+is none. The called function, `id`, is a placeholder.
+"""
 
 import mmap
 import multiprocessing
@@ -19,6 +24,7 @@ from raftd.tasks.pickles import dump_definition, dump_result
 
 
 def serialize(array: Any) -> bytes:
+    """Pickle a joblib call for a local cluster, with the array as its argument."""
     with memmaps.in_calls(is_local=True):
         return dump_call(id, args=(array,), kwargs={})
 
@@ -34,9 +40,9 @@ def test_views_share_memory_after_round_trip(tmp_path: Path) -> None:
     for view in (
         array.T,
         array[::-1, ::-2],
-        array[1, 2, ...],
-        array.view("i2,i4")["f1"],
-        np.asarray(array)[1:],
+        array[1, 2, ...],  # zero-dimensional
+        array.view("i2,i4")["f1"],  # one field of a structured view
+        np.asarray(array)[1:],  # a plain ndarray
     ):
         array.flat = range(24)
         first_hop = round_trip(view)
@@ -72,7 +78,7 @@ def test_replaced_file_is_rejected_on_load(tmp_path: Path) -> None:
 
 def test_copying_writable_memmap_warns(tmp_path: Path) -> None:
     array = np.memmap(tmp_path / "file", mode="w+", shape=2)
-    # These must not warn; the test suite turns warnings into errors.
+    # Copies and read-only memmaps do not warn.
     dump_call(id, args=(array.copy(), np.memmap(tmp_path / "file", mode="r")), kwargs={})
     assert dump_definition(array)  # a global that calls might never use
     with pytest.warns(RuntimeWarning, match="mode='r'"):
@@ -114,6 +120,7 @@ class FakeTensor:
 
 def test_shared_tensor_warns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(Tensor=FakeTensor))
+    # CUDA tensors always claim to be shared, so they do not warn.
     dump_call(id, args=(FakeTensor(shared=False), FakeTensor(shared=True, is_cpu=False)), kwargs={})
     with pytest.warns(RuntimeWarning, match="tensor"):
         dump_call(id, args=([FakeTensor(shared=True)],), kwargs={})

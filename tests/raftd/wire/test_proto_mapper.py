@@ -1,4 +1,9 @@
-"""Tests for mapping between records and protobuf messages."""
+"""Tests for mapping between records and protobuf messages.
+
+Every `ProtoMapper` adds itself to the registry ``_MAPPERS``, and checks its fields on first use. `validate_mappers`
+checks all registered mappers immediately. ``only_message=None`` lets the message have fields that the record lacks.
+The message ``pb.Quorum`` has the fields voters, up and ok.
+"""
 
 import importlib
 
@@ -11,6 +16,7 @@ from tests.support.proto_mappers import validate_mappers
 
 
 def test_all_records_and_messages_have_the_same_fields() -> None:
+    # Importing these modules registers their mappers.
     for name in (
         "raftctl.client.wire",
         "raftd.codec.api",

@@ -55,7 +55,9 @@ def test_measure_fails_if_no_bytecodes_are_counted(checkout: Path) -> None:
 def test_read_budget_fails_if_baseline_is_unavailable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(measurement, "BUDGET_PYTHON", (2, 7))
+    monkeypatch.setattr(
+        measurement, "BUDGET_PYTHON", (2, 7)
+    )  # on other versions, the baseline commit is measured
     monkeypatch.setenv("PATH", str(tmp_path))  # no git
     with pytest.raises(measurement.MeasurementError):
         measurement.read_budget()
@@ -64,6 +66,7 @@ def test_read_budget_fails_if_baseline_is_unavailable(
 @pytest.mark.ci
 def test_large_blob_hash_count_is_unchanged() -> None:
     """An extra pass costs time, and a missing one means that an integrity check was dropped."""
+    # How often each byte is hashed between the client and a slot: whenever it is received or read.
     assert measurement.count_hashes() == {"input": 7, "result": 8}
 
 

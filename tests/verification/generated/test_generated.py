@@ -1,4 +1,7 @@
-"""Fuzz tests: no command or request may crash a node, make replicas diverge, or leave the state unreadable."""
+"""Fuzz tests: no command or request may crash a node, make replicas diverge, or leave the state unreadable.
+
+A history is a seeded random sequence of commands and requests. `GeneratedHistory` raises if an invariant breaks.
+"""
 
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -55,6 +58,7 @@ def test_generated_history_preserves_invariants(cluster: ThreadedCluster, seed: 
 @pytest.mark.timeout(3_600)  # a history that hangs fails much earlier, in `cluster.run`
 def test_generated_histories_cover_every_command_field(cluster: ThreadedCluster) -> None:
     uncovered = declared_fields(Command) - INTERNAL_FIELDS
+    # Run at least HISTORY_COUNT histories, and more while a field is uncovered.
     for seed in range(10 * HISTORY_COUNT):
         uncovered -= run_history(cluster, seed)
         if not uncovered and seed >= HISTORY_COUNT:
@@ -66,11 +70,12 @@ def test_generated_histories_cover_every_command_field(cluster: ThreadedCluster)
 @pytest.mark.ci
 @pytest.mark.parametrize("number", [-1, 2**31, 2**32, 2**63 - 1, 2**64 - 1])
 def test_stored_integers_fit_their_protobuf_fields(cluster: ThreadedCluster, number: int) -> None:
+    """Set each integer field of each example command to ``number``, one at a time, and read the state back."""
     member = cluster.nodes["n1"].member
     for example in GeneratedHistory(seed=0, real=member).prepare_examples():
         for command in with_number(type(example), example, number):
             history = GeneratedHistory(seed=0, real=member)
-            history.prepare_examples()
+            history.prepare_examples()  # creates the tasks that the examples refer to
             try:
                 cluster.run(history.check_readable_after(command))
             except Exception as error:

@@ -63,7 +63,8 @@ def test_mutant_names_are_unique() -> None:
 def test_every_mutant_has_runnable_check() -> None:
     for mutant in MUTANTS:
         assert mutant.checks, mutant.name
-        assert mutant.tests or mutant.checks != (TESTS,), mutant.name
+        if mutant.checks == (TESTS,):
+            assert mutant.tests, mutant.name
         assert all((ROOT / path).is_file() for path in mutant.tests), mutant.name
 
 
@@ -92,9 +93,14 @@ def test_check_kills_mutant(
 
 def run_quorum_patch(campaign: Campaign, replacement: str) -> Result:
     edit = Edit("raftd/raft/quorum.py", "return voter_count // 2 + 1", replacement)
-    checks = (SOAK, TESTS)
     return campaign.run_mutant(
-        Mutant("test mutant", "", (edit,), checks, ("tests/raftd/raft/test_quorum.py",))
+        Mutant(
+            "test mutant",
+            breaks="",
+            edits=(edit,),
+            checks=(SOAK, TESTS),
+            tests=("tests/raftd/raft/test_quorum.py",),
+        )
     )
 
 
@@ -122,6 +128,6 @@ def test_invalid_patch_does_not_count_as_kill(campaign: Campaign, patch: str, er
 
 def test_apply_rejects_stale_patch(tmp_path: Path) -> None:
     copy_tree(ROOT, tmp_path / "tree")
-    mutant = Mutant("test mutant", "", (Edit("raftd/raft/quorum.py", "no such text", ""),))
+    mutant = Mutant("test mutant", breaks="", edits=(Edit("raftd/raft/quorum.py", "no such text", ""),))
     with pytest.raises(StalePatch, match="test mutant"):
         apply(mutant, tmp_path / "tree")

@@ -1,4 +1,8 @@
-"""Real power failures. POWER_CUTS sets the total number of cuts, which the cluster sizes share."""
+"""Real power failures. POWER_CUTS sets the total number of cuts, which the cluster sizes share.
+
+The cluster runs in a User-mode Linux guest. Each ``machine.boot(module, ...)`` runs a module of this package there,
+and ends with a power cut. A ledger on the host records what the cluster has acknowledged, for later boots to audit.
+"""
 
 import compileall
 import itertools
@@ -53,6 +57,7 @@ def create_cluster(directory: Path, member_count: int) -> Machine:
 
 
 def test_cut_loses_only_unsynced_writes(tmp_path: Path) -> None:
+    """The guest writes three files, named after how far their data gets. Each boot prints the intact ones."""
     machine = Machine(tmp_path)
     machine.create(disk_count=1)
     assert machine.boot("control", "write").split() == ["disk-cache", "page-cache", "synced"]

@@ -1,4 +1,7 @@
-"""Job arrays on a simulated cluster where one node fails everything, or some inputs fail everywhere."""
+"""Job arrays on a simulated cluster where one node fails everything, or some inputs fail everywhere.
+
+A node that fails tasks quickly is always free, so it would consume the queue. The leader excludes it for a while.
+"""
 
 from collections.abc import Callable
 from random import Random
@@ -14,6 +17,7 @@ from tests.verification.sim.scenario import Scenario
 pytestmark = [pytest.mark.ci, pytest.mark.parametrize("seed", range(min(EFFORT, 5)))]
 
 TASK_COUNT = 60
+ALL_NODES = ["n1", "n2", "n3"]
 
 
 @pytest.fixture(autouse=True)
@@ -23,13 +27,18 @@ def exact_run_times(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Sweep(Scenario):
-    """Runs an array on single-slot nodes. The inputs selected by ``fails`` fail on ``nodes``."""
+    """Runs 500 ms tasks on three single-slot nodes. The task ids selected by ``fails`` fail on ``faulty_nodes``."""
 
     def __init__(
-        self, seed: int, nodes: str, fails: Callable[[int], bool], retries: int = 0, failure_s: float = 0.001
+        self,
+        seed: int,
+        faulty_nodes: list[str],
+        fails: Callable[[int], bool],
+        retries: int = 0,
+        failure_s: float = 0.001,
     ) -> None:
         super().__init__(seed, slots=1)
-        self._faulty = nodes.split()
+        self._faulty = faulty_nodes
         self._fails = fails
         self._failure_s = failure_s
         self._spec = TaskSpec("sleep", ("500",), retries=retries)
@@ -47,14 +56,14 @@ class Sweep(Scenario):
 
 
 def test_failing_node_does_not_drain_queue(seed: int) -> None:
-    sweep = Sweep(seed, "n1", fails=lambda _: True)
+    sweep = Sweep(seed, faulty_nodes=["n1"], fails=lambda _: True)
     sweep.run().check()
     assert 0 < sweep.failed <= TASK_COUNT // 10
 
 
-@pytest.mark.parametrize("nodes", ["n1", "n1 n2"])
-def test_single_retry_avoids_failing_nodes(seed: int, nodes: str) -> None:
-    sweep = Sweep(seed, nodes, fails=lambda _: True, retries=1)
+@pytest.mark.parametrize("nodes", [["n1"], ["n1", "n2"]], ids=["one node", "two nodes"])
+def test_single_retry_avoids_failing_nodes(seed: int, nodes: list[str]) -> None:
+    sweep = Sweep(seed, faulty_nodes=nodes, fails=lambda _: True, retries=1)
     sweep.run().check()
     assert sweep.failed == 0
 
@@ -74,12 +83,12 @@ def test_failing_inputs_do_not_slow_down_sweep(
         "second half": task_ids[TASK_COUNT // 2 :],
         "blocks": [task_id for task_id in task_ids if task_id % 10 < 5],
     }[inputs]
-    sweep = Sweep(seed, "n1 n2 n3", lambda task_id: task_id in failing_ids, retries, failure_s)
+    sweep = Sweep(seed, ALL_NODES, lambda task_id: task_id in failing_ids, retries, failure_s)
     sweep.run().check()
 
     # The baseline never excludes a node.
     monkeypatch.setattr(Exclusions, "observe", lambda _self, _state, report, _now_ms: report)
-    baseline = Sweep(seed, "n1 n2 n3", lambda task_id: task_id in failing_ids, retries, failure_s)
+    baseline = Sweep(seed, ALL_NODES, lambda task_id: task_id in failing_ids, retries, failure_s)
     baseline.run().check()
 
     assert sweep.failed == len(failing_ids)

@@ -1,4 +1,7 @@
-"""Fair share and starvation freedom for large and nested tasks on a saturated simulated cluster."""
+"""Fair share and starvation freedom for large and nested tasks on a saturated simulated cluster.
+
+The cluster has three nodes, each with four slots, 8192 MiB and two GPUs. Each scenario's ``play`` has its assertions.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ SMALL_REQUESTS = (
     Resources(limits=(("a", 2),)),
     Resources(limits=(("b", 1),)),
 )
-# (slots, resources)
+# (slots, resources). Each needs something that small tasks keep occupied, so it starts only if they are held back.
 LARGE_REQUESTS = (
     (4, None),
     (1, Resources(memory_mib=8192)),
@@ -41,6 +44,7 @@ class LargeTasks(Scenario):
     """Large tasks run despite a backlog of small tasks and a failover."""
 
     async def play(self) -> None:
+        # Different run times keep the small tasks from freeing their resources all at once.
         for number, resources in enumerate(SMALL_REQUESTS):
             await self.submit(
                 sleep_spec(ms=170 + 60 * number, owner=f"owner {number}", resources=resources), count=600
@@ -57,6 +61,7 @@ class LargeTasks(Scenario):
 
         for task_id in large:
             await self.wait_for_state(task_id, TaskState.SUCCEEDED, timeout_s=15)
+        # The queue has one entry for each class of identical tasks.
         queue = (await self.leader()).state.indexes.queue
         assert len(queue) == len(SMALL_REQUESTS), "the backlog of small tasks ran out too early"
 
@@ -65,6 +70,7 @@ class NestedTasks(Scenario):
     """The child of a waiting task may use a node that is held for a large task."""
 
     async def play(self) -> None:
+        # One parent runs on each node, since two do not fit. The large task does not fit beside one.
         parents = [
             await self.submit(
                 sleep_spec(ms=600_000, owner="anna", resources=Resources(memory_mib=5120, milli_gpus=1000))
@@ -90,15 +96,20 @@ class NestedTasks(Scenario):
                 require=(("home", ""),),
             )
         )
+
+        # The child fits beside its parent, but the hold keeps it out.
         await sleep(2)
         assert not self.task(child).attempts
 
-        async def wait() -> None:
+        # Once the parent waits, the child must run. Otherwise all three tasks would deadlock.
+        async def wait_as_parent() -> None:
             with host.pool.core.declare_waiting(attempt.token):
                 await sleep(60)
 
-        host.process.start(wait)
+        host.process.start(wait_as_parent)
         await self.wait_for_state(child, TaskState.SUCCEEDED, timeout_s=5)
+
+        # The large task runs when a parent releases its node.
         await self.propose(Cancel(parents[0]))
         await self.wait_for_state(large, TaskState.SUCCEEDED, timeout_s=10)
 

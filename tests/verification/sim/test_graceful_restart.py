@@ -27,7 +27,7 @@ class RestartDuringPlacement(Scenario):
                 assert AttemptOutcome.LOST not in [attempt.outcome for attempt in task.attempts]
                 assert task.failures == 0
                 assert task.crashes == 0
-                assert task.not_before_ms == 0
+                assert task.not_before_ms == 0  # no retry delay
             await sleep(2 * DOWNTIME_S)
 
 
@@ -47,6 +47,7 @@ class RestartWithUnkillableAttempts(Scenario):
 
         for task_id in range(first, first + count):
             await self.wait_for_state(task_id, TaskState.SUCCEEDED, timeout_s=30)
+        # These attempts did start, so they must count as lost rather than as not started.
         assert {self.task(task_id).attempts[0].outcome for task_id in task_ids} == {AttemptOutcome.LOST}
 
 

@@ -30,6 +30,7 @@ class HeterogeneousNodes(Scenario):
         for task_id in calls:
             await self.wait_for_state(task_id, TaskState.SUCCEEDED, timeout_s=30)
         nodes = [attempt.node for task_id in calls for attempt in self.task(task_id).attempts]
+        # The leader knows n2's Python from its label, but learns of the missing module only from attempts on n1.
         assert "n2" not in nodes
         assert 0 < nodes.count("n1") < CALL_COUNT // 2
 

@@ -1,4 +1,7 @@
-"""Jobs finish even if a node's disk hangs."""
+"""Jobs finish even if a node's disk hangs.
+
+The cluster has three nodes with four slots each.
+"""
 
 import pytest
 
@@ -9,7 +12,7 @@ from tests.support import EFFORT
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.scenario import Scenario
 
-SLEEP = TaskSpec("sleep", ("1000",))
+SLEEP = TaskSpec("sleep", ("1000",))  # milliseconds
 
 
 class HungDisk(Scenario):

@@ -1,4 +1,8 @@
-"""Long partitions and outages on an otherwise healthy simulated cluster."""
+"""Long partitions and outages on an otherwise healthy simulated cluster.
+
+Each scenario and its assertions are in a world's ``_run_phases``. With ``blobs=1.0``, every attempt returns a blob and
+an output file. The blob GC may delete a blob that is still unrecorded after `GRACE_S`.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ class PartitionedFromLeader(ThreeTaskWorld):
         await sleep(5 * GRACE_S)
         self.network.heal()
         await self._wait_until_drained()
-        await sleep(2 * GRACE_S)
+        await sleep(2 * GRACE_S)  # give the GC time to run
 
         [task] = [task for task in leader.state.tasks.values() if task.attempts[0].node == follower.name]
         assert task.state is TaskState.SUCCEEDED
@@ -61,6 +65,7 @@ class PartitionedFromLeader(ThreeTaskWorld):
 
 
 def test_result_and_output_files_survive_late_report() -> None:
+    # The lease outlasts the partition, so the attempt is not declared lost.
     settings = Settings(lease_ms=60_000, blob_retention_ms=1_000)
     PartitionedFromLeader(Plan(seed=1, faults=(), fault_s=0, blobs=1.0, settings=settings)).run().check()
 
@@ -81,7 +86,8 @@ def test_replicas_survive_late_location_record(monkeypatch: pytest.MonkeyPatch) 
     record_blob = NodeBlobs._record_blob
 
     async def record_late(blobs: NodeBlobs, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
-        await sleep(5 * GRACE_S if locations and task_id else 0)
+        records_task_replicas = bool(locations and task_id)
+        await sleep(5 * GRACE_S if records_task_replicas else 0)
         await record_blob(blobs, ref, locations, task_id)
 
     monkeypatch.setattr(NodeBlobs, "_record_blob", record_late)
@@ -93,7 +99,7 @@ class ElectionsWhileNodeIsDead(ThreeTaskWorld):
 
     async def _run_phases(self) -> None:
         leader, dead, follower = await self.start_tasks(task_ms=600_000)
-        await sleep(60)  # now the attempts have leases of 6 s
+        await sleep(60)  # an attempt's lease is a tenth of its run time, so now 6 s
         dead.machine.kill(power=True)
         await self._wait_until(
             lambda: leader.state.nodes[dead.name].health is Health.UNREACHABLE,
@@ -102,6 +108,7 @@ class ElectionsWhileNodeIsDead(ThreeTaskWorld):
             description="the node to become unreachable",
         )
 
+        # Each leader lasts 2 s. Only together do they outlast the attempt lease.
         for _ in range(4):
             await sleep(2)
             await leader.process.spawn(leader.membership.transfer(follower.name, timeout=5))

@@ -8,6 +8,7 @@ from tests.verification.sim.loop import sleep
 from tests.verification.sim.scenario import Scenario
 
 TASK_COUNT = 24
+"""Fills the cluster's 12 slots twice with 1 s tasks, so a job takes at least 2 s."""
 
 
 class ReplacedInstallation(Scenario):

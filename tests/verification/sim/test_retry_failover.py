@@ -11,6 +11,7 @@ from tests.support import EFFORT
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.scenario import Scenario
 
+# Ten tasks, each depending on the previous one. The delay keeps the first pending until it is cancelled.
 CHAIN = (
     GraphTask(TaskSpec("noop", delay_ms=1_000)),
     *(GraphTask(TaskSpec("noop"), (GraphEdge(position, Condition.OK),)) for position in range(9)),
@@ -41,4 +42,5 @@ class RetryFailover(Scenario):
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(2 * EFFORT))
 def test_new_leader_completes_pending_retry(seed: int) -> None:
+    # array_window also limits how many tasks a retry requeues per log entry.
     RetryFailover(seed, settings=Settings(array_window=1)).run().check()

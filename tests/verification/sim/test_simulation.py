@@ -1,4 +1,7 @@
-"""Fixed-seed simulator runs and determinism tests. Use ``scripts/simulate`` for longer campaigns."""
+"""Fixed-seed simulator runs and determinism tests. Use ``scripts/simulate`` for longer campaigns.
+
+A seed determines a plan: the cluster, its workload and its faults. ``check`` raises if the run broke an invariant.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +48,7 @@ def test_member_replacement_waits_for_blob_handoff() -> None:
 
 
 def test_crashed_rpc_handler_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The handlers that call this method now raise AttributeError.
     monkeypatch.delattr(RaftNode, "read_barrier")
     with pytest.raises(Violation, match="read_barrier"):
         run(generate_plan(0)).check()

@@ -1,4 +1,8 @@
-"""The simulated storage thread behaves like the real one on a full disk."""
+"""The simulated storage thread behaves like the real one on a full disk.
+
+The log starts with entry 1 in a preallocated 4 KiB segment, so only a write that needs a new segment needs free space.
+Writes are numbered by the first argument of ``submit``, and ``harness.completed`` collects the numbers reported done.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ def test_full_disk_completes_writes_that_fit_in_order() -> None:
         harness = StorageHarness(loop, free_bytes=0)
         harness.storage.submit(1, hard_state=HardState(term=1, vote=0, commit=1), entries=(), must_sync=True)
 
-        # The third entry needs a new segment. The fourth would fit, but must not overtake it.
+        # Writes 2 and 3 fit. Write 4 needs a new segment. Write 5 would fit, but must not overtake it.
         for number, size in enumerate((900, 900, 2000, 10), start=2):
             harness.storage.submit(
                 number, hard_state=None, entries=[entry(number, term=1, data=bytes(size))], must_sync=True
@@ -72,6 +76,7 @@ def test_full_disk_completes_writes_that_fit_in_order() -> None:
 def test_compaction_overtakes_write_blocked_on_full_disk() -> None:
     async def scenario(loop: SimulatedLoop) -> None:
         harness = StorageHarness(loop, free_bytes=5 * SEGMENT_BYTES)
+        # Write N appends entry N + 1. Two of these entries fit in a segment, so 16 exceed the free space.
         for number in range(1, 17):
             harness.storage.submit(
                 number, hard_state=None, entries=[entry(number + 1, term=1, data=bytes(1400))], must_sync=True
@@ -81,6 +86,7 @@ def test_compaction_overtakes_write_blocked_on_full_disk() -> None:
         assert harness.full_events == [True]
         assert harness.completed[-1] < 15, "several writes must be blocked"
 
+        # The compaction is queued behind the blocked writes, but must run first to free their space.
         harness.storage.submit(17, hard_state=None, entries=[entry(18)], must_sync=True)
         harness.storage.compact(harness.completed[-1])
         await sleep(3 * FULL_RETRY_S)

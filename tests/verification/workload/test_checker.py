@@ -1,4 +1,8 @@
-"""The mixed workload's checker detects every type of violation."""
+"""The mixed workload's checker detects every type of violation.
+
+The checker compares what clients saw with the ledger, in which tasks record their own execution. In every test, it has
+already seen a watch event for t1, which succeeded in attempt 2 with token 1.2. `LEDGER` matches that.
+"""
 
 import pytest
 from msgspec.structs import replace
@@ -49,6 +53,7 @@ def make_finished_task(
 
 def test_valid_run_has_no_violations() -> None:
     checker = RecordingChecker()
+    # Reading the same outcome or scheduled run again is allowed, and so is an earlier attempt that never ended.
     checker.check_finished(make_finished_task())
     checker.record_scheduled("t1", wall_ms=5)
     checker.record_scheduled("t1", wall_ms=5)
@@ -139,8 +144,8 @@ def test_growth_above_ten_percent_is_reported(
     checker = RecordingChecker()
     samples = [
         Sample(at_s=20, node="n1", age_s=20, memory_mib=1, disk_mib=1),  # the first half is ignored
-        Sample(at_s=40, node="n1", age_s=40, memory_mib=100, disk_mib=100),
-        Sample(at_s=50, node="n1", age_s=50, memory_mib=memory, disk_mib=disk),
+        Sample(at_s=40, node="n1", age_s=40, memory_mib=100, disk_mib=100),  # third quarter: the baseline
+        Sample(at_s=50, node="n1", age_s=50, memory_mib=memory, disk_mib=disk),  # last quarter
     ]
     checker.check_growth("n1", samples, duration_s=60, enforced=enforced)
     assert checker.violations == expected
@@ -192,7 +197,7 @@ def make_backup_task(
             id="wrong state",
         ),
         pytest.param(
-            BackupContents([make_backup_task()], set()),
+            BackupContents([make_backup_task()], blobs=set()),
             ["wrong or missing file in backup"],
             id="missing blob",
         ),

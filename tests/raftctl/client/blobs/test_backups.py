@@ -1,4 +1,7 @@
-"""Backups are written atomically and fail over to another node."""
+"""Backups are written atomically and fail over to another node.
+
+n1 is the leader, and the only node unless the cluster marker gives a size. The client tries followers first.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +25,8 @@ from tests.support.crash_points import kill_before_each_change, run_in_new_proce
 from tests.support.sample_archive import MANIFEST, VALID_ARCHIVE, build_archive
 
 pytestmark = pytest.mark.ci
+
+TRUNCATED_ARCHIVE = VALID_ARCHIVE[:-1]
 
 
 def is_valid_backup(path: Path) -> bool:
@@ -52,14 +57,23 @@ async def test_interrupted_stream_fails_over(cluster: ThreadedCluster, tmp_path:
 
 
 @pytest.mark.cluster(2)
-@pytest.mark.parametrize("code", ["storage", "blob_not_found", "error", "corrupt stream"])
+@pytest.mark.parametrize("code", ["storage", "blob_not_found", "error"])
 async def test_node_error_fails_over_with_a_warning(
     cluster: ThreadedCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture, code: str
 ) -> None:
-    if code == "corrupt stream":
-        cluster.nodes["n2"].override_response("Backup", data=VALID_ARCHIVE[:-1])
-    else:
-        cluster.nodes["n2"].persistent_failures["Backup"] = Failure(code)
+    cluster.nodes["n2"].persistent_failures["Backup"] = Failure(code)
+
+    await take_backup(cluster, tmp_path / "a.backup")
+    assert is_valid_backup(tmp_path / "a.backup")
+    [warning] = [record.message for record in caplog.records if record.name.startswith("raftctl")]
+    assert "n2" in warning
+
+
+@pytest.mark.cluster(2)
+async def test_corrupt_stream_fails_over_with_a_warning(
+    cluster: ThreadedCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.nodes["n2"].override_response("Backup", data=TRUNCATED_ARCHIVE)
 
     await take_backup(cluster, tmp_path / "a.backup")
     assert is_valid_backup(tmp_path / "a.backup")
@@ -86,17 +100,25 @@ async def test_denied_permission_does_not_fail_over(cluster: ThreadedCluster, tm
     assert cluster.rpc_count("Backup") == 1
 
 
-@pytest.mark.parametrize("is_corrupt", [False, True])
-async def test_incomplete_backup_does_not_replace_existing_file(
-    cluster: ThreadedCluster, tmp_path: Path, is_corrupt: bool
+async def test_corrupt_backup_does_not_replace_existing_file(
+    cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
-    if is_corrupt:
-        cluster.nodes["n1"].override_response("Backup", data=VALID_ARCHIVE[:-1])
-    else:
-        cluster.fail_rpcs("Backup", Failure("unavailable", after_messages=1))
+    cluster.nodes["n1"].override_response("Backup", data=TRUNCATED_ARCHIVE)
     (tmp_path / "a.backup").write_bytes(b"earlier")
 
-    with pytest.raises(StorageError if is_corrupt else errors.Unavailable):
+    with pytest.raises(StorageError):
+        await take_backup(cluster, tmp_path / "a.backup", force=True)
+    assert [path.name for path in tmp_path.iterdir()] == ["a.backup"]
+    assert (tmp_path / "a.backup").read_bytes() == b"earlier"
+
+
+async def test_incomplete_backup_does_not_replace_existing_file(
+    cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    cluster.fail_rpcs("Backup", Failure("unavailable", after_messages=1))
+    (tmp_path / "a.backup").write_bytes(b"earlier")
+
+    with pytest.raises(errors.Unavailable):
         await take_backup(cluster, tmp_path / "a.backup", force=True)
     assert [path.name for path in tmp_path.iterdir()] == ["a.backup"]
     assert (tmp_path / "a.backup").read_bytes() == b"earlier"
@@ -123,8 +145,12 @@ async def test_only_backup_of_same_cluster_is_replaced_without_force(
     await take_backup(cluster, path, force=True)
     assert is_valid_backup(path)
 
-    # An earlier backup of this cluster needs no force.
-    path.write_bytes(build_archive(encode_manifest(MANIFEST)))
+
+async def test_earlier_backup_of_same_cluster_needs_no_force(
+    cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    path = tmp_path / "a.backup"
+    path.write_bytes(build_archive(encode_manifest(MANIFEST)))  # the sample manifest has this cluster's id
     await take_backup(cluster, path)
     assert is_valid_backup(path)
 
@@ -138,6 +164,7 @@ async def test_fifo_is_never_replaced(cluster: ThreadedCluster, tmp_path: Path) 
 
 
 def write_to_full_disk(endpoints: Endpoints, path: Path) -> None:
+    """Assert that a failed backup and a failed blob download both name the target file."""
     with Client(endpoints) as client:
         digest = client.blobs.put(VALID_ARCHIVE).digest
         soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -155,6 +182,8 @@ def test_write_error_includes_filename(cluster: ThreadedCluster, tmp_path: Path)
 
 
 def write_with_crashes(path: Path) -> None:
+    """Kill the writer at successive file system changes. Each time, the file must be the old or the whole new one."""
+
     def write() -> None:
         with create_backup(path) as file:
             for offset in range(0, len(VALID_ARCHIVE), 500):

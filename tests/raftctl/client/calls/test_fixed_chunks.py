@@ -1,4 +1,8 @@
-"""``Client.map`` with ``chunksize`` returns one future per item, whether or not the map is named."""
+"""``Client.map`` with ``chunksize`` returns one future per item, whether or not the map is named.
+
+Each chunk is one task: t1, t2 and so on. Without the `task_runner` fixture, tasks stay pending until the test finishes
+them.
+"""
 
 import concurrent.futures
 import pickle
@@ -28,6 +32,7 @@ def client(cluster: ThreadedCluster) -> Iterator[Client]:
 async def test_results_are_in_input_order(cluster: ThreadedCluster, name: str) -> None:
     async with make_client(cluster) as client:
         futures = client.with_options(name=name).map(pow, range(5), [2] * 5, chunksize=2)
+        # A blocking wait on the client's own event loop is refused.
         with pytest.raises(RuntimeError, match="deadlock"):
             futures[0].result(timeout=0)
         assert await client.gather(futures, timeout=TIMEOUT_S) == [0, 1, 4, 9, 16]
@@ -36,6 +41,7 @@ async def test_results_are_in_input_order(cluster: ThreadedCluster, name: str) -
 
 @pytest.mark.usefixtures("task_runner")
 def test_exception_fails_only_its_item(client: Client, name: str) -> None:
+    # bytes(-1) raises. The last result is so large that the failed chunk's results are stored as a blob.
     futures = client.with_options(name=name).map(bytes, [0, 1, 2, 3, -1, 300_000], chunksize=3)
     negative_size = futures.pop(4)
 

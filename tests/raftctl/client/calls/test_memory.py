@@ -1,4 +1,8 @@
-"""The client releases finished calls, even while other calls are still running."""
+"""The client releases finished calls, even while other calls are still running.
+
+Calls become the tasks t1, t2 and so on. Without the `task_runner` fixture, the function (``id``) never runs: the test
+finishes a task with a pickled result, and the others stay pending.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +61,7 @@ def pop_result(futures: list[Future[Any]], position: int = -1) -> weakref.ref[An
 def test_health_check_does_not_retain_results(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The client sends Explain for calls that seem stalled. Keep that health check in progress while t1 finishes.
     monkeypatch.setattr("raftctl.client.calls.wait_monitor.STALL_S", 0.01)
     cluster.nodes["n1"].hangs.add("Explain")
     futures = client.map(id, range(2))
@@ -70,7 +75,8 @@ def test_health_check_does_not_retain_results(
 def test_map_releases_finished_calls(
     cluster: ThreadedCluster, client: Client, name: str, blob: bytes | None
 ) -> None:
-    importlib.import_module("multiprocessing.managers")  # makes calls hold their arguments
+    # Once this module is loaded, unfinished calls keep their arguments alive, because those may be manager proxies.
+    importlib.import_module("multiprocessing.managers")
     values = [Value() for _ in range(3)]
     futures = client.with_options(name=name).map(id, values)
 
@@ -117,7 +123,7 @@ def test_future_argument_does_not_retain_dependent_results(client: Client) -> No
 @pytest.mark.usefixtures("task_runner")
 def test_callback_thread_and_gather_do_not_retain_results(client: Client) -> None:
     futures = [client.call(Value)]
-    futures[0].add_done_callback(id)
+    futures[0].add_done_callback(lambda _: None)  # passes the future through the callback thread
     results = client.gather([futures.pop()])
     assert_released(weakref.ref(results.pop()))
 

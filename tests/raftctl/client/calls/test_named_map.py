@@ -1,4 +1,9 @@
-"""A named ``map`` is a single job that ``Client.futures`` can reattach to."""
+"""A named ``map`` is a single job that ``Client.futures`` can reattach to.
+
+The first map is the job j1, with one task per item or chunk: t1, t2 and so on. Tasks stay pending unless the test
+finishes them, or runs them with `FunctionRunner` or the `task_runner` fixture. The setting `array_window` limits how
+many unfinished tasks of a job exist at once; the rest are created (materialized) later.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +32,7 @@ TIMEOUT_S = 20
 
 @pytest.fixture
 def client(cluster: ThreadedCluster) -> Iterator[Client]:
+    """A client that treats any outage as a lost cluster, which a named map must survive."""
     with Client(cluster.endpoints, unreachable_timeout=0) as client:
         yield client
 
@@ -39,7 +45,8 @@ def gather_results(client: Client) -> list[object]:
 
 def test_job_outlives_its_client(cluster: ThreadedCluster, client: Client) -> None:
     with Client(cluster.endpoints) as submitter:
-        submitter.with_options(name="vec").map(abs, [7])  # an older map with the same name
+        submitter.with_options(name="vec").map(abs, [7])  # t1: an older map with the same name
+        # A small result, a ValueError, and a result large enough to be a blob.
         futures = submitter.with_options(name="vec").map(bytes, [1, -1, 300_000])
     assert [future.task_id for future in futures] == ["t2", "t3", "t4"]
     assert isinstance(futures[0].exception(), errors.ClientClosed)
@@ -48,6 +55,7 @@ def test_job_outlives_its_client(cluster: ThreadedCluster, client: Client) -> No
     with FunctionRunner(cluster):
         assert gather_results(client) == [bytes(1), ValueError, bytes(300_000)]
 
+    # Purged tasks keep their positions.
     client.purge("t2", "t4")
     assert gather_results(client) == [errors.TaskNotFound, ValueError, errors.TaskNotFound]
 
@@ -73,7 +81,7 @@ def test_maps_of_other_users_are_not_found(cluster: ThreadedCluster, client: Cli
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("array_window", [2, 100])
+@pytest.mark.parametrize("array_window", [2, 100], ids=["window smaller than job", "whole job fits"])
 def test_reattached_futures_reflect_retries(
     cluster: ThreadedCluster, client: Client, array_window: int
 ) -> None:
@@ -83,6 +91,7 @@ def test_reattached_futures_reflect_retries(
     for number in range(2, 7):
         cluster.finish_task(f"t{number}", pb.TASK_STATE_FAILED)
 
+    # Retry one failed task alone, and the rest through the job. A rerun of t1 would return 0 instead of "first".
     client.retry("t2")
     client.retry("j1")
     futures = client.futures("vec")
@@ -93,26 +102,37 @@ def test_reattached_futures_reflect_retries(
 @pytest.mark.usefixtures("task_runner")
 def test_map_above_retention_limit_requires_chunks(cluster: ThreadedCluster, client: Client) -> None:
     client.admin.set_settings({"max_finished_tasks": 2})
-    with Client(cluster.endpoints, max_in_flight=1) as submitter:
+    with Client(cluster.endpoints) as submitter:
         caller = submitter.with_options(name="vec")
 
-        # A rejected map submits nothing.
+        # The cluster could not retain the results of three tasks.
         with pytest.raises(errors.InvalidRequest, match="chunksize"):
             caller.map(abs, range(3))
-        with pytest.raises(TypeError, match="pickle"):
-            caller.map(id, [1, threading.Lock()])
         assert not cluster.tasks
 
         # Two chunks fit the limit.
         caller.map(abs, range(3), chunksize=2)
-    assert client.job("j1").max_running == 1
     assert gather_results(client) == [0, 1, 2]
+
+
+def test_unpicklable_item_rejects_the_whole_map(cluster: ThreadedCluster, client: Client) -> None:
+    with pytest.raises(TypeError, match="pickle"):
+        client.with_options(name="vec").map(id, [1, threading.Lock()])
+    assert not cluster.tasks
+
+
+@pytest.mark.usefixtures("task_runner")
+def test_max_in_flight_limits_the_jobs_running_tasks(cluster: ThreadedCluster) -> None:
+    with Client(cluster.endpoints, max_in_flight=1) as client:
+        client.with_options(name="vec").map(abs, range(3), chunksize=2)
+        assert client.job("j1").max_running == 1
+        assert gather_results(client) == [0, 1, 2]
 
 
 @pytest.mark.usefixtures("task_runner")
 def test_evicted_chunks_keep_their_positions(client: Client) -> None:
     client.gather(client.with_options(name="vec").map(abs, range(5), chunksize=2), timeout=TIMEOUT_S)
-    client.purge("t1", "t3")
+    client.purge("t1", "t3")  # the chunks [0, 1] and [4]
     assert gather_results(client) == [errors.TaskNotFound, errors.TaskNotFound, 2, 3, errors.TaskNotFound]
 
 
@@ -126,7 +146,7 @@ def test_retry_reruns_only_chunks_with_failed_items(client: Client, tmp_path: Pa
     missing.write_text("b")
     present.write_text("c")
     client.retry("j1")
-    assert gather_results(client) == ["b", "c", "a"]
+    assert gather_results(client) == ["b", "c", "a"]  # the second chunk keeps its old result
 
 
 @pytest.mark.usefixtures("task_runner")
@@ -164,6 +184,7 @@ def test_executor_name_only_labels_tasks(cluster: ThreadedCluster, client: Clien
 def test_input_is_packed_into_few_deduplicated_blobs(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # With this part size, each of the ten items would get its own blob, were it not for MAX_BLOBS.
     monkeypatch.setattr(map_input, "PART_BYTES", 1)
     monkeypatch.setattr(map_input, "MAX_BLOBS", 4)
     texts = [str(number) * 20_000 for number in range(10)]
@@ -178,6 +199,8 @@ def test_input_is_packed_into_few_deduplicated_blobs(
 
     sizes = [len(blob) for blob in cluster.blobs.values() if contains_input(blob)]
     assert 1 < len(sizes) <= map_input.MAX_BLOBS
+
+    # The shared argument is stored once, not once per item.
     max_overhead_bytes = 10_000
     assert sum(sizes) < sum(map(len, texts)) + len(shared) + max_overhead_bytes
 
@@ -185,13 +208,14 @@ def test_input_is_packed_into_few_deduplicated_blobs(
 def test_futures_survive_disconnect_but_fail_on_auth_error(
     cluster: ThreadedCluster, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
+    # A named map learns of finished tasks through the Watch RPC.
     cluster.fail_rpcs("Watch", Failure("unavailable"))
     [future] = client.with_options(name="vec").map(abs, [1])
     wait_until(lambda: "job j1" in caplog.text, TIMEOUT_S, "the warning")
 
     # The result arrives after a reconnect, although its event was missed.
     cluster.finish_task("t1", inline=pickle.dumps(1))
-    cluster.reset_change_feeds()
+    cluster.reset_change_feeds()  # discards the event
     cluster.fail_rpcs("Watch", None)
     assert future.result(TIMEOUT_S) == 1
 
@@ -203,10 +227,13 @@ def test_futures_survive_disconnect_but_fail_on_auth_error(
 
 def test_interrupted_submission_cancels_the_job(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     class InterruptedWait(concurrent.futures.Future[None]):
+        """Simulates Ctrl-C just after the cluster has accepted the job."""
+
         def result(self, timeout: float | None = None) -> None:
             super().result(timeout)
             raise KeyboardInterrupt
 
+    # Run the two steps of map() separately, to replace the future on which submit() waits for acceptance.
     named_map = client.with_options(name="vec")._submitter._prepare_named_map(
         abs, rows=[(1,), (2,)], chunksize=1
     )

@@ -1,4 +1,8 @@
-"""The progress line that counts finished tasks."""
+"""The progress line that counts finished tasks.
+
+The estimate extrapolates the rate since the first update. Once it is overdue, the line names a straggler instead: a
+task that is still running.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +53,7 @@ def test_line_shows_counts_and_estimate() -> None:
     progress.update(finished=0, running=3, failed=0)
     assert render(progress) == "j1 ──────────────────── 0/20, 3 running, 0 failed"
 
+    # Twelve tasks take 5 s each, and eight remain.
     clock.now_s += 60
     progress.update(finished=12, running=3, failed=0)
     assert render(progress) == "j1 ━━━━━━━━━━━━──────── 12/20, 3 running, 0 failed, 40 s left"
@@ -118,10 +123,13 @@ def test_notebook_line_is_updated_in_place(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_forwarded_output_does_not_share_a_line_with_the_bar(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The bar, stdout and log records all go to one fake terminal.
     terminal = io.StringIO()
     monkeypatch.setattr(sys, "stdout", terminal)
     monkeypatch.setattr(rich, "_console", rich.console.Console(force_terminal=True, _environ={}))
     monkeypatch.setattr(logging.root, "handlers", [logging.StreamHandler(terminal)])
+
+    # A task sends its log records encoded in its stderr.
     record = encode_record(
         logging.LogRecord(
             "app", logging.ERROR, pathname="job.py", lineno=1, msg="record", args=None, exc_info=None
@@ -133,6 +141,7 @@ def test_forwarded_output_does_not_share_a_line_with_the_bar(monkeypatch: pytest
     with show_progress(CallProgress([Future()])):
         wait_until(lambda: "1 call" in terminal.getvalue(), TIMEOUT_S, "the bar")
         with hide_progress_bars():
+            # Rich would reject "[/markup]" if it parsed the task's output.
             for stream, data in (OutputStream.STDOUT, b"[/markup]"), (OutputStream.STDERR, stderr):
                 printer.write(LogChunk(stream=stream, data=data, node="n1", attempt=1, offset=0))
                 printer.flush()
@@ -162,13 +171,13 @@ def test_straggler_replaces_overdue_estimate() -> None:
     progress.update(finished=2, running=1, failed=0)
     assert render(progress).endswith("10 s left")
 
-    clock.now_s = 40.0
+    clock.now_s = 40.0  # 10 s past the estimated finish
     assert render(progress).endswith("t7")
 
 
 def test_straggler_hint_fits_in_80_columns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TaskProgress, "is_overdue", True)
-    futures = [Future[None]() for _ in range(5000)]
+    futures = [Future[None]() for _ in range(5000)]  # a large count and a long id widen the line
     futures[0].task_id = "t123456"
     futures[0].set_running_or_notify_cancel()
 

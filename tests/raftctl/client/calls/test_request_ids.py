@@ -1,4 +1,8 @@
-"""Request ids are unique, and their age does not depend on the wall clock."""
+"""Request ids are unique, and their age does not depend on the wall clock.
+
+A generated id is ``<Unix time in ms, 12 hex digits>-<counter, 20 hex digits>``. It belongs to this process unless its
+timestamp predates the process.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,8 @@ def test_new_ids_are_unique_and_recent() -> None:
 
 def test_wall_clock_jump_does_not_change_age(monkeypatch: pytest.MonkeyPatch) -> None:
     request_id = new_request_id()
-    for wall_ns in (0, time.time_ns() + 2 * HOUR_MS * 1_000_000):
+    in_two_hours_ns = time.time_ns() + 2 * HOUR_MS * 1_000_000
+    for wall_ns in (0, in_two_hours_ns):
         monkeypatch.setattr(time, "time_ns", lambda wall_ns=wall_ns: wall_ns)
         assert_recent(request_id)
         assert_recent(new_request_id())
@@ -39,7 +44,7 @@ def test_wall_clock_jump_does_not_change_age(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_id_from_earlier_process_ages_by_wall_clock() -> None:
     earlier = shift_timestamp(new_request_id(), -HOUR_MS)
-    for request_id in (earlier, f"{earlier}-17"):
+    for request_id in (earlier, f"{earlier}-17"):  # the CLI appends an index if it submits several tasks
         age_ms = request_age_ms(request_id)
         assert age_ms is not None
         assert age_ms >= HOUR_MS

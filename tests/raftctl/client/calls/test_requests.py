@@ -1,4 +1,4 @@
-"""How the client splits a list of submissions into requests."""
+"""How the client builds requests: batching, submission encoding and request ids."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftctl.client.submission import Submission
 from raftd.errors import PayloadTooLarge
 
 ARRAY = Submission("noop", array=range(MAX_BATCH_TASKS))
-LARGE = "x" * 17_000
+LARGE = "x" * 17_000  # MAX_BATCH_SIZE of these far exceed MAX_BATCH_BYTES
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ LARGE = "x" * 17_000
         (Submission("noop", name=LARGE), MAX_BATCH_SIZE),
         (Submission("noop", require={"a": LARGE}), MAX_BATCH_SIZE),
     ],
-    ids=["array", "name", "require"],
+    ids=["too many array tasks", "too many bytes in names", "too many bytes in labels"],
 )
 def test_long_list_is_split_into_bounded_batches(submission: Submission, count: int) -> None:
     batches = list(split_batches([submission] * count))
@@ -50,7 +50,7 @@ def test_invalid_submissions_keep_their_position_in_a_batch() -> None:
     submissions = [
         Submission("noop", name="t1"),  # a name must not look like an id
         *[Submission("noop")] * (MAX_BATCH_SIZE + 1),
-        Submission("noop", cron="never"),
+        Submission("noop", cron="never"),  # not a cron expression
     ]
     batches = split_batches(submissions)
     assert list(itertools.chain.from_iterable(batches)) == submissions
@@ -63,11 +63,11 @@ def test_empty_list_has_no_batches() -> None:
 def test_oversized_submission_is_rejected_individually() -> None:
     """Sending it would make the node close the stream that other submissions share."""
     large = Submission("noop", stdin=bytes(MAX_SUBMISSION_BYTES))
-    messages, invalid, _ = encode_submissions(
+    messages, errors_by_position, _blobs = encode_submissions(
         [Submission("noop"), large], RuntimeEnvPacker(state_dir=None, cluster="")
     )
-    assert [len(message.payload) for message in messages] == [0]
-    assert isinstance(invalid[1], PayloadTooLarge)
+    assert [len(message.payload) for message in messages] == [0]  # only the small submission
+    assert isinstance(errors_by_position[1], PayloadTooLarge)
 
 
 def test_blob_arguments_become_file_references() -> None:
@@ -84,11 +84,13 @@ def test_request_ids_are_unique_across_forks() -> None:
         child_suffixes = {_suffix(request_id) for request_id in pool.map(_new_request_id, range(20))}
     assert len(child_suffixes) == 20
 
+    # Had the children inherited the parent's counter, the parent's next ids would repeat theirs.
     ids.update(new_request_id() for _ in range(100))
     assert child_suffixes.isdisjoint(map(_suffix, ids))
 
 
 def _suffix(request_id: str) -> str:
+    """Return an id's counter without its timestamp, which could hide a collision."""
     return request_id.partition("-")[2]
 
 

@@ -1,4 +1,4 @@
-"""The client identity that a program attaches to all its tasks."""
+"""The submitter id, ``<random hex>.<pid>``, that a program attaches to all its tasks."""
 
 from __future__ import annotations
 
@@ -17,27 +17,28 @@ from tests.raftctl.harness.functions import FunctionRunner
 TIMEOUT_S = 20
 
 
-def test_every_submission_carries_submitter_id(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def submit() -> set[str]:
-        """Submit tasks through every API and return their submitter ids."""
-        earlier = cluster.tasks.keys()
+def submit_through_every_api(cluster: ThreadedCluster) -> set[str]:
+    """Submit tasks through every API and return their submitter ids."""
+    with FunctionRunner(cluster), Client(cluster.endpoints) as client:
         client.submit(Submission("noop"))
         client.submit(Submission("sleep", ("1",), array=range(1, 3)))
         client.submit_many([Submission("noop"), Submission("shell", ("true",), env={"A": "1"})])
         client.call(abs, -1).result(TIMEOUT_S)
-        submitter_ids = [cluster.spec(task_id).submitter_id for task_id in cluster.tasks.keys() - earlier]
+        submitter_ids = [cluster.spec(task_id).submitter_id for task_id in cluster.tasks]
         assert len(submitter_ids) == 6  # one task, an array of two, a batch of two and a call
         return set(submitter_ids)
 
-    with FunctionRunner(cluster), Client(cluster.endpoints) as client:
-        assert submit() == {current_submitter_id()}
 
-    # Nested calls inherit the submitter id of the enclosing call.
+def test_every_submission_carries_submitter_id(cluster: ThreadedCluster) -> None:
+    assert submit_through_every_api(cluster) == {current_submitter_id()}
+
+
+def test_nested_submissions_inherit_submitter_id(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Pretend that this process runs a call that "program.7" submitted.
     monkeypatch.setattr(runtime_env._program, "name", "program.7")
-    with FunctionRunner(cluster), Client(cluster.endpoints) as client:
-        assert submit() == {"program.7"}
+    assert submit_through_every_api(cluster) == {"program.7"}
 
 
 FORK_SCRIPT = """

@@ -1,4 +1,4 @@
-"""Introspection of the client's main program."""
+"""`MainTracker` captures what calls need from the main program: small globals, argv and interpreter options."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ def main_globals(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """The globals of an empty main program."""
     module = ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", module)
-    monkeypatch.setattr(sys, "argv", ["program.py", "caf\udce9"])
     return vars(module)
 
 
@@ -32,8 +31,7 @@ def test_refresh_detects_new_and_redefined_globals(main_globals: dict[str, Any])
     define(main_globals, "def helper(): return RATE")
     first = tracker.refresh()
     assert first.definitions.keys() == {"RATE", "helper"}
-    assert first.argv == (b"program.py", b"caf\xe9")
-    assert tracker.refresh() is first
+    assert tracker.refresh() is first  # cached while nothing changes
 
     define(main_globals, "def helper(): return 5")
     define(main_globals, "_i2 = ''")  # IPython adds such a name for each cell
@@ -42,15 +40,26 @@ def test_refresh_detects_new_and_redefined_globals(main_globals: dict[str, Any])
     assert second.definitions["RATE"] == first.definitions["RATE"]
 
 
+@pytest.mark.usefixtures("main_globals")
+def test_argv_keeps_bytes_that_are_not_utf8(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "argv", ["program.py", "caf\udce9"])
+    assert MainTracker().refresh().argv == (b"program.py", b"caf\xe9")
+
+
 def test_large_unpicklable_and_ipython_globals_are_skipped(main_globals: dict[str, Any]) -> None:
     class ExitsWhenPickled:
         def __reduce__(self) -> str:
             raise SystemExit
 
+    # IPython lists the globals that it injected in user_ns_hidden.
     shell = SimpleNamespace(user_ns_hidden={"get_ipython": None, "_i1": "RATE = 3"})
     main_globals.update(get_ipython=lambda: shell, _i1="RATE = 3")
-    main_globals.update(RATE=3, table=[0.5] * 100_000, text="x" * 1_000_000, unpicklable=ExitsWhenPickled())
-    main_globals["nested"] = {"rows": [[0] * 1000 for _ in range(1000)]}
+
+    main_globals["RATE"] = 3
+    main_globals["large_list"] = [0.5] * 100_000
+    main_globals["large_text"] = "x" * 1_000_000
+    main_globals["large_nested"] = {"rows": [[0] * 1000 for _ in range(1000)]}
+    main_globals["unpicklable"] = ExitsWhenPickled()
     with open(__file__) as file:
         main_globals["file"] = file  # cloudpickle would send its content
         assert MainTracker().refresh().definitions.keys() == {"RATE"}

@@ -1,4 +1,7 @@
-"""Tasks inherit the submitter's umask and resource limits."""
+"""Reading the submitter's umask and resource limits.
+
+The umask comes from the process's status file in /proc, through a cached file descriptor.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +45,7 @@ def test_rlimit_change_is_detected() -> None:
 
 
 def test_umask_is_read_without_procfs(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The status file is missing, and no descriptor is cached.
     monkeypatch.setattr(module, "_STATUS", "/nowhere")
     monkeypatch.setattr(module, "_status_fds", {})
     os.umask(0o026)
@@ -60,14 +64,19 @@ def show(umask):
     set_umask(umask)
     print(oct(process_limits().umask), flush=True)
 
-show(0o021)
+show(0o021)  # caches the descriptor
+
+# A child must not read its parent's status file.
 if not os.fork():
     show(0o023)
     os._exit(0)
 os.wait()
 
+# The program closes the cached descriptor.
 os.closerange(3, 100)
 show(0o024)
+
+# The descriptor now refers to another file.
 os.closerange(3, 100)
 other = os.open(os.devnull, os.O_RDONLY)  # reuses the cached descriptor's number
 show(0o025)

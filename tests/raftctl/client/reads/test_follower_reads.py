@@ -1,4 +1,4 @@
-"""Reads stay on a follower as long as one responds."""
+"""A follower read fails instead of hanging when no node responds."""
 
 from __future__ import annotations
 

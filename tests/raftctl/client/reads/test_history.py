@@ -1,4 +1,7 @@
-"""Attempt history is streamed from a follower in columnar batches."""
+"""Attempt history is streamed from a follower in columnar batches.
+
+n1 is the leader and n2 the follower.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,9 @@ def populated_cluster(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch)
     cluster.start_worker("w1")
     with Client(cluster.endpoints) as client:
         client.submit(Submission("noop", name="train", array=range(7, 7 + 1024)))  # t1 to t1024
-        client.submit(Submission("noop"))
+        client.submit(Submission("noop"))  # t1025
+
+    # t1, whose array index is 7, is lost with its worker and reruns in n2's first slot. t1025 takes the second slot.
     cluster.start_task("t1", on="w1")
     cluster.lose_node("w1")
     cluster.start_task("t1", on="n2")

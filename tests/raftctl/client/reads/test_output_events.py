@@ -1,4 +1,9 @@
-"""The per-task state machine of `OutputFollower`."""
+"""The per-task state machine of `OutputFollower`.
+
+A `TaskReader` turns poll responses into events: `Rerun` when the task restarts, `Missing` when it gives up on an
+attempt's output, and finally `Done`. In a response, `complete` means that the attempt has no more output, and
+`next_attempt` names the attempt that follows it.
+"""
 
 from typing import Any
 
@@ -13,12 +18,17 @@ FINAL: dict[str, Any] = {"outcome": AttemptOutcome.SUCCEEDED, "complete": True, 
 
 
 def make_finished_reader() -> TaskReader:
+    """Return a reader at attempt 1 of a task that the client knows to have finished."""
     return TaskReader(LogCursor("t1", attempt=1), TIMEOUT_S, is_finished=True)
 
 
 def poll(reader: TaskReader, now_s: float = 0.0, node: str = "n1", **status: Any) -> list[type]:
-    """Feed the reader one update and return the types of the events that it emits."""
+    """Feed the reader one update and return the types of the events that it emits.
+
+    `status` holds `LogUpdate` fields. Without any, the attempt is running and has no new output.
+    """
     if status.get("outcome") not in (None, AttemptOutcome.LOST):
+        # A finished attempt reports its output lengths, unless it was lost.
         status |= {"stdout_bytes": 0, "stderr_bytes": 0}
     update = LogUpdate(reader.begin_poll(), node=node, **status)
     events = [*reader.on_update(update, now_s), *reader.end_poll(update.error, now_s)]
@@ -26,6 +36,7 @@ def poll(reader: TaskReader, now_s: float = 0.0, node: str = "n1", **status: Any
 
 
 def test_lagging_member_does_not_truncate_output() -> None:
+    """The task has succeeded in attempt 2, but the member catches up only one step per poll."""
     reader = make_finished_reader()
     assert poll(reader) == []
     assert poll(reader, outcome=AttemptOutcome.FAILED, complete=True) == []
@@ -40,6 +51,7 @@ def test_timeout_counts_from_the_first_failure() -> None:
 
 
 def test_lost_attempt_is_reported_once_and_not_awaited() -> None:
+    """A lost attempt's output is given up at the first failure, without waiting for `TIMEOUT_S`."""
     reader = TaskReader(LogCursor("t1", attempt=1), TIMEOUT_S)
     assert poll(reader, outcome=AttemptOutcome.LOST, error=UNREACHABLE) == [Missing]
     assert poll(reader, outcome=AttemptOutcome.LOST, error=UNREACHABLE, next_attempt=2) == []
@@ -54,6 +66,7 @@ def test_unreachable_attempt_delays_its_rerun_only_briefly() -> None:
 
 
 def test_retracted_attempt_is_not_a_rerun() -> None:
+    """A retracted attempt never ran, so the task does not restart."""
     reader = make_finished_reader()
     assert poll(reader, outcome=AttemptOutcome.RETRACTED, complete=True, next_attempt=2) == []
     assert poll(reader, **FINAL) == [Done]

@@ -1,4 +1,8 @@
-"""`OutputFollower` against real nodes."""
+"""`OutputFollower` against real nodes.
+
+`follow` polls a running task. `finish` reads the rest of a finished task and `fetch` one attempt's output so far; both
+end with `Done`.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -56,6 +60,7 @@ async def start_follower(
 
 
 def run_tasks(cluster: ThreadedCluster, count: int) -> list[str]:
+    """Run the tasks t1, t2, ... to completion, and return their ids. Each prints "x"."""
     cluster.submit(count)
     for task_id in cluster.tasks:
         cluster.write_output(task_id, b"x")
@@ -75,7 +80,7 @@ async def test_finished_tasks_share_one_rpc(cluster: ThreadedCluster) -> None:
 async def test_blocked_sink_bounds_reads_and_discard_takes_effect(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(output_follower, "MAX_LOG_CURSORS", 1)
+    monkeypatch.setattr(output_follower, "MAX_LOG_CURSORS", 1)  # one task per RPC
     task_ids = run_tasks(cluster, 2 * output_follower.READERS_PER_QUEUE)
 
     async with start_follower(cluster) as (follower, sink):
@@ -92,6 +97,8 @@ async def test_blocked_sink_bounds_reads_and_discard_takes_effect(
             follower.discard(task_id)
         sink.is_open.set()
         await follower.join()
+
+    # Each reader sent one RPC and then waited. Only the response that blocked the sink was delivered.
     assert sink.data == b"x"
     assert cluster.rpc_count("Logs") == output_follower.READERS_PER_QUEUE
 
@@ -127,11 +134,12 @@ async def test_dead_node_does_not_block_other_tasks(cluster: ThreadedCluster) ->
         follower.fetch("t1", attempt=1)
         follower.finish("t2")
         await eventually(lambda: Done("t2") in sink.events, TIMEOUT_S, "t2 is done")
-    assert sink.types("t1") == []
+    assert sink.types("t1") == []  # it is still being retried
     assert sink.types("t2") == [Output, Done]
 
 
 async def test_outage_gives_up_only_on_finished_tasks(cluster: ThreadedCluster) -> None:
+    """The timeout, here zero, applies only to t1. The follower takes t2 for running and keeps retrying it."""
     run_tasks(cluster, count=2)
     cluster.fail_rpcs("Logs", Failure("unavailable"))
     async with start_follower(cluster, timeout_s=0.0) as (follower, sink):
@@ -148,6 +156,6 @@ async def test_outage_gives_up_only_on_finished_tasks(cluster: ThreadedCluster) 
 
 async def test_evicted_task_is_not_retried(cluster: ThreadedCluster) -> None:
     async with start_follower(cluster) as (follower, sink):
-        follower.finish("t9")
+        follower.finish("t9")  # unknown to the cluster, like an evicted task
         await follower.join()
     assert sink.types("t9") == [Missing, Done]

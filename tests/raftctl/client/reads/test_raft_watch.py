@@ -43,6 +43,7 @@ async def test_events_are_merged_in_time_order(cluster: ThreadedCluster) -> None
     second = pb.RaftEvent(number=1, time_us=ahead_us - 30 * SECOND_US, message="second")
     third = pb.RaftEvent(number=2, time_us=now_us, message="third")
     cluster.nodes["n1"].override_response("WatchRaft", events=[first, third])
+    # `since_us` reports that n2 has dropped older events.
     cluster.nodes["n2"].override_response("WatchRaft", events=[second], now_us=ahead_us, since_us=ahead_us)
     cluster.stop("n3")
 
@@ -110,6 +111,7 @@ async def test_reader_exception_fails_watch(
         aclosing(diagnostics.watch_raft(client, follow=True)) as updates,
     ):
         await anext(updates)
+        # Simulate a bug in the background task that reads a node's events.
         monkeypatch.setattr(
             "raftctl.client.routing.probe.clock_correction_ms", Mock(side_effect=ZeroDivisionError)
         )

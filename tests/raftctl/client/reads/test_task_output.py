@@ -20,10 +20,12 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 
 @pytest.fixture(autouse=True)
 def no_peer_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a member from giving up on a slow peer when the machine is busy."""
     monkeypatch.setattr(handler, "FIRST_RESPONSE_S", 600.0)
 
 
 async def poll(cluster: ThreadedCluster, client: AsyncClient, *cursors: LogCursor) -> list[LogUpdate]:
+    """Send one Logs RPC to n1 and return all its updates."""
     responses = read_updates(get_connection(client).router, cluster.nodes["n1"].address, cursors, probe_s=0.5)
     return [update async for updates in responses for update in updates]
 
@@ -37,7 +39,7 @@ async def test_poll_resumes_at_cursor_offsets(cluster: ThreadedCluster) -> None:
     cluster.submit(count=2)
     for task_id in ("t1", "t2"):
         cluster.start_task(task_id, on="n2")
-        cluster.write_output(task_id, b"out", b"err")
+        cluster.write_output(task_id, stdout=b"out", stderr=b"err")
     async with make_client(cluster) as client:
         # Attempt 0 means the latest.
         updates = await poll(
@@ -56,8 +58,9 @@ async def test_poll_resumes_at_cursor_offsets(cluster: ThreadedCluster) -> None:
 
 
 async def test_cursors_are_authorized_and_fail_independently(cluster: ThreadedCluster) -> None:
-    for owner in ("anna", "bob", "anna"):
-        cluster.submit(owner=owner)
+    cluster.submit(owner="anna")  # t1
+    cluster.submit(owner="bob")  # t2, which anna may not read
+    cluster.submit(owner="anna")  # t3, which never runs; there is no t4
     for task_id in ("t1", "t2"):
         cluster.write_output(task_id, task_id.encode())
         cluster.finish_task(task_id)
@@ -97,6 +100,7 @@ async def test_poll_detects_a_frozen_member(
 async def test_followed_stream_fails_over_from_frozen_member(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, consume: bool
 ) -> None:
+    # The test would time out if a consumer waited this long for the frozen member to confirm an ack.
     monkeypatch.setattr(task_output, "ACK_TIMEOUT_S", 600.0)
     monkeypatch.setattr(timeouts, "OUTPUT_IDLE_S", 0.1)
     cluster.submit()
@@ -109,14 +113,14 @@ async def test_followed_stream_fails_over_from_frozen_member(
     ):
         assert (await anext(chunks)).data == b"one"
 
-        cluster.hang_node("n1")
+        cluster.hang_node("n1")  # the member that relays the output
         cluster.write_output("t1", b"two")
         assert (await asyncio.wait_for(anext(chunks), timeout=30)).data == b"two"
 
 
 @pytest.mark.parametrize("kind", ["python", "shell"])
 async def test_stderr_is_decoded_only_for_python_tasks(cluster: ThreadedCluster, kind: str) -> None:
-    incomplete_record = b"\x1e"
+    incomplete_record = b"\x1e"  # the start of a record, which must pass through unchanged
     [line] = call_output.encode(call_output.Diagnostic("warning\n"))
     cluster.submit(kind=kind)
     cluster.write_output("t1", stderr=line + incomplete_record)

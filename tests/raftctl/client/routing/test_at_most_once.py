@@ -95,6 +95,7 @@ def test_every_rpc_is_classified() -> None:
 async def test_mutation_is_not_retried_after_lost_response(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         for name, send in AT_MOST_ONCE.items():
+            # The harness prefixes the methods of the Blobs service.
             method = f"Blob{name}" if name in ("Name", "Remove") else name
             cluster.fail_rpcs(method, Failure(code="", message="connection reset"))
             with pytest.raises(errors.Unavailable):
@@ -110,6 +111,7 @@ async def test_mutation_fails_over_if_connection_is_refused(cluster: ThreadedClu
 
         cluster.stop("n1")
         cluster.make_leader("n2")
+        # Once the client has noticed the closed connection, it can tell that its request was never sent.
         channel = client._sender.router.stubs(cluster.nodes["n1"].address)._control
         await eventually(
             lambda: channel.get_state() is not ChannelConnectivity.READY,

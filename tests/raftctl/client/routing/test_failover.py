@@ -1,4 +1,7 @@
-"""The failover loop: backoff, timeouts and giving up."""
+"""The failover loop: backoff, timeouts and giving up.
+
+A round is one failed attempt per node, so three here. The client backs off after each round.
+"""
 
 import asyncio
 
@@ -47,7 +50,7 @@ async def fail_attempts(failover: Failover, *failures: errors.RaftdError) -> lis
 
 async def test_backoff_and_timeouts_grow_each_round(router: Router, delays_s: list[float]) -> None:
     failover = Failover(router)
-    rounds = 8
+    rounds = 8  # enough doublings for the timeouts and the backoff to reach their maximum
     failures = [errors.NoLeader("no")] * (rounds * len(ADDRESSES))
 
     tried = await fail_attempts(failover, *failures)
@@ -73,6 +76,7 @@ async def test_repeated_data_does_not_count_as_progress(router: Router) -> None:
     """A stream that always breaks at the same offset must not be reopened forever."""
     failover = Failover(router, rounds=1)
     error = errors.NodeUnreachable("broken")
+    # Each new highest position restarts the round.
     for position in (10, 20, 30, 40, 40):
         failover.progress(position)
         await fail_attempts(failover, error)

@@ -1,4 +1,8 @@
-"""A client detects a new leader while the old one is unresponsive."""
+"""A client detects a new leader while the old one is unresponsive.
+
+While a request is slow, the client opens a leader watch: a WatchMembers stream to another node. n1 is the initial
+leader. No task ever runs, so waits never end.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +70,7 @@ async def test_client_switches_from_frozen_leader_to_new_leader(
 async def test_request_to_slow_leader_is_not_resent(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The timeouts are long, so only the leader watch could cause a second GetTask."""
     monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 60.0)
     monkeypatch.setattr(timeouts, "ELECTION_S", 60.0)
     cluster.nodes["n1"].hangs.add("GetTask")
@@ -96,10 +101,11 @@ async def test_idle_waits_send_no_rpcs(cluster: ThreadedCluster, monkeypatch: py
         nonlocal idle_count
         idle_count += 1
 
+    # A stream calls `check` whenever it has been idle for `STREAM_IDLE_S`.
     monkeypatch.setattr(WaitNotifier, "check", check)
     async with make_client(cluster) as client:
-        await submit(client)
-        job = await client.submit(Submission("noop", array=range(2)))
+        await submit(client)  # t1
+        job = await client.submit(Submission("noop", array=range(2)))  # t2 and t3
         await call(client)
         waits = [
             asyncio.ensure_future(wait)
@@ -135,7 +141,7 @@ async def test_cancellation_during_stream_close_is_propagated(cluster: ThreadedC
         assert await anext(stream) is None  # a read is in progress
 
         closing = asyncio.ensure_future(stream.aclose())
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # let `aclose` begin
         assert closing.cancel()
         await asyncio.wait([closing])
         assert closing.cancelled()

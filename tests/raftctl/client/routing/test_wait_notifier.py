@@ -1,4 +1,8 @@
-"""A client inside a task notifies its node while it is blocked on other tasks."""
+"""A client inside a task notifies its node while it is blocked on other tasks.
+
+The task counts as waiting while its DeclareWaiting RPC is open. Its node can then run another task in its place, so
+nested calls do not deadlock. Calling `enter_task` again simulates a slot that reuses its process for the next task.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +21,14 @@ from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import eventually, wait_until
 
 TIMEOUT_S = 20
+PARENT_PRIORITY = 5
 
 
 def enter_task(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, priority: int) -> None:
     """Give this process the environment variables of a new task that runs on n1."""
     cluster.submit()
-    for name, value in cluster.start_task(f"t{len(cluster.tasks)}").credentials.items():
+    new_task_id = f"t{len(cluster.tasks)}"
+    for name, value in cluster.start_task(new_task_id).credentials.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("RAFTD_PRIORITY", str(priority))
 
@@ -30,7 +36,7 @@ def enter_task(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, priori
 @pytest.fixture
 def parent_cluster(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> ThreadedCluster:
     """A cluster in which this process is the task t1."""
-    enter_task(cluster, monkeypatch, priority=5)
+    enter_task(cluster, monkeypatch, priority=PARENT_PRIORITY)
     return cluster
 
 
@@ -45,9 +51,9 @@ def test_parent_is_waiting_while_calls_are_pending(parent_cluster: ThreadedClust
         wait_until(lambda: waiting_count(parent_cluster) == 1, TIMEOUT_S, "the task waits")
         task_id = wait_until(lambda: future.task_id or "", TIMEOUT_S, "the call is accepted")
         # A child's priority is its parent's, plus one, plus its own.
-        assert parent_cluster.tasks[task_id].priority == 5 + 1 + 2
+        assert parent_cluster.tasks[task_id].priority == PARENT_PRIORITY + 1 + 2
 
-        parent_cluster.finish_task(task_id, inline=None)
+        parent_cluster.finish_task(task_id, inline=None)  # no result to unpickle, so the call fails
         assert future.exception(TIMEOUT_S) is not None
         wait_until(lambda: waiting_count(parent_cluster) == 0, TIMEOUT_S, "the task resumes")
 
@@ -79,7 +85,7 @@ def test_reused_client_acts_for_current_attempt(
 
         future = client.call(abs, -2)
         task_id = wait_until(lambda: future.task_id, TIMEOUT_S, "the call is accepted")
-        assert client.task(str(task_id)).priority == 8 + 1
+        assert client.task(str(task_id)).priority == 8 + 1  # one above the new parent's
         assert parent_cluster.rpc_count("Run") == 2  # each attempt opens its own stream
 
 
@@ -91,6 +97,7 @@ def test_nested_calls_of_python_task_outlive_attempt(
         future = client.call(abs, -1)
         task_id = wait_until(lambda: future.task_id or "", TIMEOUT_S, "the call is accepted")
 
+        # The parent's token expires with it. The client retries until the next task provides a valid one.
         parent_cluster.finish_task("t1")
         wait_until(lambda: parent_cluster.rpc_count("Run") > 1, TIMEOUT_S, "the client reconnects")
         parent_cluster.finish_task(task_id, inline=pickle.dumps(1))

@@ -44,7 +44,7 @@ def test_non_operators_can_inspect_but_not_modify_cluster(
     for command in ("status", "events", "raft status", "raft log", "node list", "task list"):
         result = cli(*command.split())
         assert result.code == 0, (command, result.err)
-    assert "role" not in cli("doctor").err
+    assert "role" not in cli("doctor").err  # no permission error
 
     assert f"requires the role operator, not {role}" in cli("node", "cordon", "n1").err
 
@@ -147,6 +147,7 @@ def test_revoking_owner_invalidates_attempt_tokens(cluster: ThreadedCluster, cli
 def test_revoked_token_stays_invalid_during_log_replay(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """During replay, the state briefly has the invitation but not yet its revocation."""
     token = InvitationToken.parse(cluster.invite("anna", "viewer").token.encode())
     cluster.propose(RevokeInvitation("anna"))
     cluster.submit()  # persists a commit index that covers the revocation
@@ -154,6 +155,8 @@ def test_revoked_token_stays_invalid_during_log_replay(
     accepted_indexes: list[int] = []
 
     def make_verifier(member: ServingMember) -> MemberVerifier:
+        """Create the restarted node's verifier, and try the token whenever the node applies an entry."""
+
         def try_token(index: int, _: object) -> None:
             assert token is not None
             with suppress(RaftdError):

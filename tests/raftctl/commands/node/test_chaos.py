@@ -67,7 +67,7 @@ def test_freeze_thaw_and_kill(raftctl: Raftctl) -> None:
 def test_kill_leader_does_not_wait_for_an_election(raftctl: Raftctl, cluster: ThreadedCluster) -> None:
     cluster.clear_leader()
     assert raftctl("kill", "leader", "n2").code == ExitCode.UNAVAILABLE
-    assert raftctl("kill", "n2").out == "killed n2\n"
+    assert raftctl("kill", "n2").out == "killed n2\n"  # the failed command left it running
 
 
 def test_kill_leader_ignores_stale_leader(raftctl: Raftctl, cluster: ThreadedCluster) -> None:
@@ -124,13 +124,13 @@ def test_invalid_node_names_have_no_effect(raftctl: Raftctl, directory: ClusterD
     for argv in (
         ("heal", ""),
         ("kill", "n1", ""),
-        ("kill", "n1", "--address", "127.0.0.1:1"),
-        ("node", "logs", "n1,n2"),
-        ("partition", "--one-way", "n1,n2", "n3"),
-        ("partition", "--one-way", "n1", "leader"),
-        ("partition", "n1,n2", "n2,n3"),
-        ("partition", "--one-way", "n1"),
-        ("partition", "n1,n2,n3"),
+        ("kill", "n1", "--address", "127.0.0.1:1"),  # not a local cluster
+        ("node", "logs", "n1,n2"),  # takes a single node
+        ("partition", "--one-way", "n1,n2", "n3"),  # takes nodes, not groups
+        ("partition", "--one-way", "n1", "leader"),  # the same node twice
+        ("partition", "n1,n2", "n2,n3"),  # overlapping groups
+        ("partition", "--one-way", "n1"),  # no destination
+        ("partition", "n1,n2,n3"),  # nobody on the other side
     ):
         assert raftctl(*argv).code == ExitCode.USAGE, argv
     assert raftctl("partition", "n1", "n9").code == ExitCode.NOT_FOUND

@@ -1,4 +1,8 @@
-"""``node add``, ``replace``, ``promote`` and ``remove`` for remote hosts, where ``raftctl`` cannot start nodes."""
+"""``node add``, ``replace``, ``promote`` and ``remove`` for remote hosts, where ``raftctl`` cannot start nodes.
+
+The cluster has the single member n1 unless a test's marker gives another size; n1 is the leader. `cluster.start_node`
+stands in for the operator: it starts a node that waits to be added.
+"""
 
 from pathlib import Path
 
@@ -102,6 +106,7 @@ def test_unknown_removal_outcome_suggests_retry_by_name(cli: CliRunner, cluster:
 @pytest.mark.ci
 @pytest.mark.cluster(3)
 def test_remove_waits_until_majority_applies_change(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    # n2, one of the two remaining voters, appears to lag behind.
     cluster.nodes["n2"].override_response("NodeInfo", last_applied=1)
     result = cli("node", "remove", "n3", "--timeout", "1s")
     assert result.code == ExitCode.WAIT_TIMED_OUT

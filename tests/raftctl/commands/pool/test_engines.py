@@ -17,6 +17,7 @@ from raftctl.commands.pool.engines import SLURM, EngineClient, WorkerSpec
     ],
 )
 async def test_allocation_id_is_parsed_despite_site_notices(stdout: str, expected: str) -> None:
+    # Replace sbatch with a command that echoes its options, and pass the desired output as the only option.
     client = EngineClient(replace(SLURM, submit="echo {options}"), "cpu", [stdout])
     worker = WorkerSpec(
         pool="cpu",

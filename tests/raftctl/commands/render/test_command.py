@@ -1,4 +1,8 @@
-"""Detached renders, the preview, and tiles in ``raftctl result``."""
+"""Detached renders, the preview, and tiles in ``raftctl result``.
+
+`RENDER` submits the job j1, whose tasks t1 and t2 render the tiles 0 and 1. Its request id is fixed, so repeating it
+attaches to that job. On a terminal, images are drawn with the character ▀.
+"""
 
 import shlex
 from pathlib import Path
@@ -99,6 +103,7 @@ def test_tile_result_is_written_as_image(
 def test_other_results_are_not_mistaken_for_tiles(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The result starts with the magic bytes of the tile format, but is not a tile."""
     cli("submit", "noop")
     cluster.finish_task("t1", blob=b"RAFTTILE is the magic")
     assert cli("result", "t1", "-o", "a.jpg").code == 0
@@ -110,6 +115,7 @@ def test_other_results_are_not_mistaken_for_tiles(
 
 
 def test_partial_frame_is_not_written(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    # This job covers only the first of the frame's two tiles.
     cli("submit", "--array", "0-0", "render-tile", "--", "{}", *ARGS)
     finish_tiles(cluster, tiles=[0])
     assert "1 of 2 tiles" in cli("result", "last", "-o", "a.png").err
@@ -118,7 +124,11 @@ def test_partial_frame_is_not_written(cli: CliRunner, cluster: ThreadedCluster) 
 
 @pytest.mark.parametrize(
     ("args", "text"),
-    [(("a.xml", "--tiles", "8"), "8x8"), (("-o", "dir.png"), "directory"), (("B.XML",), "gone.xml")],
+    [
+        pytest.param(("a.xml", "--tiles", "8"), "8x8", id="tiles are not a grid"),
+        pytest.param(("-o", "dir.png"), "directory", id="output is a directory"),
+        pytest.param(("B.XML",), "gone.xml", id="missing include"),
+    ],
 )
 def test_invalid_arguments_are_rejected_before_submission(
     cli: CliRunner, cluster: ThreadedCluster, args: tuple[str, ...], text: str
@@ -133,7 +143,12 @@ def test_invalid_arguments_are_rejected_before_submission(
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("file", "name"),
-    [("a,b c.xml", "a,b c.xml"), ("last", "scene-last"), ("{}", "()"), ("a\n.xml", r"a\n.xml")],
+    [
+        pytest.param("a,b c.xml", "a,b c.xml", id="punctuation is kept"),
+        pytest.param("last", "scene-last", id="selector is prefixed"),
+        pytest.param("{}", "()", id="placeholder is replaced"),
+        pytest.param("a\n.xml", r"a\n.xml", id="newline is escaped"),
+    ],
 )
 def test_job_is_named_after_the_scene(cli: CliRunner, tmp_path: Path, file: str, name: str) -> None:
     Path(file).write_text(SCENE)
@@ -172,6 +187,7 @@ def test_preview_labels_show_task_failover(
         finish_tiles(cluster, tiles=[0, 1])
         assert command.result().code == 0
 
+    # The final image is five rows high. Only the tile that moved has a label, in the middle row.
     row_labels = [line.strip("▀") for line in terminal.screen() if "▀" in line]
     assert row_labels == ["", "", "w1→n1", "", ""]
 

@@ -1,4 +1,8 @@
-"""``raftctl render`` warnings about scenes that tiles cannot reproduce exactly."""
+"""``raftctl render`` warnings about scenes that tiles cannot reproduce exactly.
+
+Most cases replace the text `old` with `new` in the fully supported `SCENE`. A suggested Mitsuba command is recognized
+by its variant option, `` -m scalar_...``.
+"""
 
 import shlex
 import subprocess
@@ -73,6 +77,7 @@ def test_included_paths_resolve_relative_to_main_scene(tmp_path: Path) -> None:
 def test_render_prints_differences_and_mitsuba_command(
     cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
+    """The scene has two differences: no height and a polarizing material. A failure repeats the suggestion."""
     scene = write_scene(tmp_path, '<integer name="height" value="8"/>', "")
     options = ("-D", "material=polarizer", "--tiles", "2x1", "-o", str(tmp_path / "a.png"))
 
@@ -117,7 +122,8 @@ def test_unsupported_scene_is_rejected_with_mitsuba_hint(
 def test_suggested_command_renders_scene(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, integrator: str
 ) -> None:
-    monkeypatch.setenv("PATH", str(tmp_path))
+    """For a scene without an integrator, the hint is a Python script, because `mitsuba` has no default."""
+    monkeypatch.setenv("PATH", str(tmp_path))  # the hint must work without mitsuba on the PATH
     scene = write_scene(tmp_path, '<integrator type="path"></integrator>', integrator)
     scene.write_text(scene.read_text().replace("diffuse", "must be overridden"))
     parameters = {"material": "plastic"}

@@ -1,4 +1,7 @@
-"""Client-side scene rewriting: search paths, wrapper integrators and references."""
+"""Client-side scene rewriting: search paths, wrapper integrators and references.
+
+Scenes are Mitsuba XML. ``<path>`` adds a directory to the search path for the files that a scene refers to.
+"""
 
 import io
 from pathlib import Path
@@ -25,6 +28,7 @@ INTEGRATOR = '<integrator type="path" name="image"><boolean name="hide_emitters"
 
 
 def write_scene(directory: Path, body: str, part: str = "") -> Path:
+    """Write `body` to scene.xml, and `part` to the file that `PART` includes. Return the scene's path."""
     (directory / "parts").mkdir(exist_ok=True)
     (directory / "parts/part.xml").write_text(f'<scene version="3.0.0">{part}</scene>')
     (directory / "scene.xml").write_text(f'<scene version="3.0.0">{body}</scene>')
@@ -65,6 +69,7 @@ def write_scene(directory: Path, body: str, part: str = "") -> Path:
 def test_search_path_precedence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str, part: str, expected: str
 ) -> None:
+    """Every directory has a copy of each file, marked with its location. `expected` is the one to be bundled."""
     monkeypatch.chdir(tmp_path)
     for directory in ("common", "scene", "scene/a", "scene/a/c", "scene/b", "scene/parts"):
         Path(directory).mkdir()
@@ -74,6 +79,7 @@ def test_search_path_precedence(
     data = make_bundle(write_scene(tmp_path / "scene", body + SENSOR, part))
 
     assert f"[{expected}]".encode() in data
+    # Search paths cause no warning; only `SPECTRUM` does.
     assert find_differences(read_bundle(data)) in ([], [Difference("spectra are reduced to RGB")])
 
 
@@ -115,7 +121,7 @@ def test_wrapped_and_referenced_objects_keep_their_settings(
 
     # The client reads the settings and reports the differences.
     elements = read_bundle(data)
-    assert read_frame_settings(elements) == {"width": 6, "samples": 3}
+    assert read_frame_settings(elements) == {"width": 6, "samples": 3}  # from FILM and SAMPLER
     for word, difference in zip(notes, find_differences(elements), strict=True):
         assert word in difference.message
 
@@ -144,6 +150,7 @@ def test_includes_with_exponentially_many_search_paths_are_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bundle, "MAX_FILES", 50)
+    # Each file includes the next one twice, with different search paths, which makes 2**12 combinations.
     for level in range(12):
         body = "".join(f'<path value="{name}"/><include filename="{level + 1}.xml"/>' for name in (".", ".."))
         (tmp_path / f"{level}.xml").write_text(f"<scene>{body}</scene>")

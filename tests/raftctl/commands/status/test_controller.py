@@ -1,10 +1,20 @@
-"""Selection, confirmation and permissions in ``status --watch``."""
+"""Selection, confirmation and permissions in ``status --watch``.
+
+The screen has three panels: the node n1, the tasks t1 to t300, and the job j1. Nothing is selected at first; Down then
+selects t1, and Tab selects n1. The action keys depend on the selected row:
+
+- node: k (kill), r (restart), p (partition), h (heal)
+- task: l (logs pane), s (stack pane), c (cancel)
+- job: c (cancel), r (resume), p (pause)
+
+A destructive action opens a prompt, which y confirms.
+"""
 
 from dataclasses import dataclass, field
 
 import pytest
 
-from raftctl.commands.status.controller import Action, LoadPane, Scroll, handle_key
+from raftctl.commands.status.controller import PAGE_ROWS, Action, LoadPane, Scroll, handle_key
 from raftctl.views.bindings import BINDINGS, Access, Kind, Row, format_help
 from raftctl.views.ui_state import Command, UiState
 from tests.support import ROOT
@@ -12,7 +22,7 @@ from tests.support import ROOT
 NODE = Row(Kind.NODE, "n1")
 JOB = Row(Kind.JOB, "j1", owner="ada")
 TASKS = [Row(Kind.TASK, f"t{number}", owner="ada") for number in range(1, 301)]
-LOCAL = Access("operator", "ada", frozenset({"n1"}), fault_injection=True)
+LOCAL = Access(role="operator", user="ada", local_nodes=frozenset({"n1"}), fault_injection=True)
 
 
 @dataclass
@@ -37,7 +47,7 @@ class Driver:
     ("keys", "row"),
     [
         ("Down", TASKS[0]),
-        ("Down PgDn Up", TASKS[9]),
+        ("Down PgDn Up", TASKS[PAGE_ROWS - 1]),
         ("Down End", TASKS[-1]),
         ("Down End Home", TASKS[0]),
         ("Down End Down Down", JOB),
@@ -46,7 +56,7 @@ class Driver:
         ("Down Tab", JOB),
         ("Down Tab Tab", NODE),
         ("Down Esc", None),
-        ("Down s Esc", TASKS[0]),
+        ("Down s Esc", TASKS[0]),  # Esc only closes the pane
     ],
 )
 def test_navigation_keys_move_selection(keys: str, row: Row | None) -> None:
@@ -57,7 +67,8 @@ def test_navigation_keys_move_selection(keys: str, row: Row | None) -> None:
 
 def test_selection_follows_its_row() -> None:
     driver = Driver()
-    driver.press("Down Down")
+    driver.press("Down Down")  # selects t2
+    # The tasks are reordered, and a node with the same id appears.
     driver.rows = [Row(Kind.NODE, "t2"), *reversed(TASKS)]
     assert driver.press("c y Down c y") == ["cancel t2", "cancel t1"]
 
@@ -74,11 +85,21 @@ def test_action_targets_selected_row_after_it_disappears(before: str, after: str
     assert driver.press("Down c y") == ["cancel t3"]
 
 
-@pytest.mark.parametrize("keys", ["Down c", "Down Tab c", "Tab k", "Tab r", "Tab p"])
-def test_only_y_confirms_a_destructive_key(keys: str) -> None:
-    *navigation, key = keys.split()
+@pytest.mark.parametrize(
+    ("navigation", "key"),
+    [
+        pytest.param("Down", "c", id="cancel-task"),
+        pytest.param("Down Tab", "c", id="cancel-job"),
+        pytest.param("Tab", "k", id="kill-node"),
+        pytest.param("Tab", "r", id="restart-node"),
+        pytest.param("Tab", "p", id="partition-node"),
+    ],
+)
+def test_only_y_confirms_a_destructive_key(navigation: str, key: str) -> None:
     driver = Driver()
-    driver.press(" ".join(navigation))
+    driver.press(navigation)
+
+    # Any other key dismisses the prompt, so the y after it has nothing to confirm.
     for response in ("n", "Enter", "Esc", "Down", key):
         assert driver.press(f"{key} {response} y") == []
     assert len(driver.press(f"{key} y y")) == 1
@@ -93,10 +114,14 @@ def test_arrows_scroll_an_open_pane_and_keep_its_task() -> None:
     [
         pytest.param(LOCAL, "krph", "lsc", "crp", id="local-operator"),
         pytest.param(
-            Access("operator", "bob", frozenset({"n1"})), "kr", "lsc", "crp", id="no-fault-injection"
+            Access("operator", "bob", local_nodes=frozenset({"n1"})),
+            "kr",
+            "lsc",
+            "crp",
+            id="no-fault-injection",
         ),
         pytest.param(
-            Access("operator", "bob", frozenset({"n2"}), fault_injection=True),
+            Access("operator", "bob", local_nodes=frozenset({"n2"}), fault_injection=True),
             "",
             "lsc",
             "crp",
@@ -113,7 +138,13 @@ def test_keys_depend_on_role_owner_and_cluster(
     action_keys = "lsckrph"
 
     def enabled_keys(row: Row) -> str:
-        return "".join(key for key in action_keys if Driver(UiState(row), access).press(f"{key} y"))
+        """Return the keys that trigger an action while the row is selected."""
+        enabled = ""
+        for key in action_keys:
+            driver = Driver(UiState(selected=row), access)
+            if driver.press(f"{key} y"):
+                enabled += key
+        return enabled
 
     assert enabled_keys(NODE) == node_keys
     assert enabled_keys(TASKS[0]) == task_keys
@@ -122,7 +153,7 @@ def test_keys_depend_on_role_owner_and_cluster(
 
 def test_help_lists_only_permitted_commands() -> None:
     assert all(binding.usage in format_help(LOCAL) for binding in BINDINGS)
-    assert format_help(Access("viewer")).count("raftctl") == 1
+    assert format_help(Access("viewer")).count("raftctl") == 1  # only `raftctl logs`
 
 
 def test_docs_contain_the_key_table() -> None:

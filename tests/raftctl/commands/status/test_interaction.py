@@ -1,4 +1,8 @@
-"""Commands triggered by key presses in ``status --watch``."""
+"""Commands triggered by key presses in ``status --watch``.
+
+The sample view shows the task t17, which the cluster does not have. Down selects it, c asks to cancel it and y
+confirms, so the command fails if it reaches the cluster.
+"""
 
 import asyncio
 
@@ -23,11 +27,11 @@ async def test_command_reports_errors_from_the_watched_cluster(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.register("prod")
-    frame = Frame(make_view(), Details(), History(), "prod", NOW)  # shows t17, which does not exist
+    frame = Frame(make_view(), Details(), History(), "prod", NOW)
     async with AsyncClient(cluster.endpoints) as client, asyncio.TaskGroup() as group:
         monkeypatch.setenv("RAFTCTL_CLUSTER", "prod")
         interaction = Interaction(client, Target(), group, on_change=lambda: None)
-        monkeypatch.setenv("RAFTCTL_CLUSTER", "other")
+        monkeypatch.setenv("RAFTCTL_CLUSTER", "other")  # must not redirect the command
 
         for key in ("Down", "c", "y"):
             interaction.press(key, frame)

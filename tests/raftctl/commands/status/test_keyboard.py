@@ -1,4 +1,8 @@
-"""Decoding of terminal input."""
+"""Decoding of terminal input.
+
+Pasted text and terminal reports must not trigger actions. Not every terminal brackets a paste, so a read with more than
+two distinct characters also counts as one. `flush` signals a pause in the input.
+"""
 
 import pytest
 

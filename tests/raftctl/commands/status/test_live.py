@@ -105,6 +105,7 @@ def test_piped_watch_starts_without_a_leader(cluster: ThreadedCluster) -> None:
 
 
 def test_events_resume_from_initial_status_index(cluster: ThreadedCluster) -> None:
+    """t1 is part of the initial status. t2 is submitted after it, but before the Watch stream can open."""
     cluster.submit()
     cluster.fail_rpcs("Watch", Failure("unavailable"))
     with spawn_command(cluster, "status", "--watch", "-o", "json") as command:
@@ -118,14 +119,22 @@ def test_events_resume_from_initial_status_index(cluster: ThreadedCluster) -> No
         assert [(event["type"], event["task_id"]) for event in events] == [("submitted", "t2")]
 
 
-@pytest.mark.parametrize("argv", [("submit", "noop", "--wait"), ("task", "wait", "t1")])
-def test_interrupted_wait_leaves_task_running(cluster: ThreadedCluster, argv: tuple[str, ...]) -> None:
-    if argv[0] == "task":
+@pytest.mark.parametrize(
+    ("argv", "needs_task", "stdout"),
+    [
+        pytest.param(("submit", "noop", "--wait"), False, ["submitted t1\n"], id="submit"),
+        pytest.param(("task", "wait", "t1"), True, [], id="wait"),
+    ],
+)
+def test_interrupted_wait_leaves_task_running(
+    cluster: ThreadedCluster, argv: tuple[str, ...], needs_task: bool, stdout: list[str]
+) -> None:
+    if needs_task:
         cluster.submit()
     with spawn_command(cluster, *argv) as command:
         wait_until(cluster.watch_stream_count, timeout_s=60, what="the watch is open")
         assert command.interrupt() == ExitCode.INTERRUPTED
-        assert command.out == (["submitted t1\n"] if argv[0] == "submit" else [])
+        assert command.out == stdout
         [hint] = command.err
         assert "raftctl cancel t1" in hint
     assert cluster.nodes["n1"].rpc_counts["Cancel"] == 0
@@ -152,7 +161,7 @@ def test_streaming_command_exits_when_pipe_closes(cluster: ThreadedCluster, argv
     """As in ``raftctl status --watch | head -1``. Nothing changes, so no later write would fail."""
     cluster.submit()
     cluster.write_output("t1", b"first line\n")
-    with spawn_command(cluster, *argv, reads=1) as command:
+    with spawn_command(cluster, *argv, reads=1) as command:  # closes the pipe after one line
         assert command.wait() == ExitCode.ERROR
         assert len(command.out) == 1
         assert command.err == []
@@ -161,7 +170,7 @@ def test_streaming_command_exits_when_pipe_closes(cluster: ThreadedCluster, argv
 def test_finished_tasks_are_listed_after_change_feed_reset(cluster: ThreadedCluster) -> None:
     cluster.submit(name="earlier")
     cluster.finish_task("t1")
-    cluster.reset_change_feeds()
+    cluster.reset_change_feeds()  # discards t1's events, as an overflow would
 
     with spawn_command(cluster, "status", "--watch", terminal=(40, 120)) as command:
         assert "succeeded" in command.wait_for_line("earlier")

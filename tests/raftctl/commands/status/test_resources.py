@@ -9,12 +9,13 @@ from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.views.samples import make_view
 
-CAPACITY = {"mem": "8G", "gpus": "2,3"}
+CAPACITY = {"mem": "8G", "gpus": "2,3"}  # two GPUs, with the ids 2 and 3; a node also has two slots
 
 
 @pytest.mark.cluster(labels=CAPACITY)
 def test_memory_and_gpus_are_shown_only_when_requested(cli: CliRunner, cluster: ThreadedCluster) -> None:
     def get_free_row() -> list[str]:
+        """Return n1's row under Free Nodes: name, free slots, free/total memory and free/total GPUs."""
         return next(line for line in reversed(cli("status").out.splitlines()) if "n1" in line).split()
 
     assert "mem" not in cli("node", "label", "n1", "zone=a").out
@@ -31,7 +32,7 @@ def test_memory_and_gpus_are_shown_only_when_requested(cli: CliRunner, cluster: 
 
     lines = [line.strip().split(None, 1) for line in cli("task", "info", "t1").out.splitlines()]
     assert ["resources", "--mem 2G --gpus 0.5 --limit db=2"] in lines
-    assert ["gpus", "2"] in lines
+    assert ["gpus", "2"] in lines  # the assigned device id
     assert ["grace", "2m00s"] in lines
 
     with Client() as client:

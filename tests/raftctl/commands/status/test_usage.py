@@ -14,10 +14,11 @@ from tests.support.waiting import wait_until
 USAGE = (1.5, 120 * MIB)  # CPU cores, memory bytes
 UNKNOWN = (None, None)
 WAIT_S = 30
+HOUR_MS = 3_600_000
 
 
-def report_usage(cluster: ThreadedCluster, age_ms: int = -3_600_000) -> None:
-    """Send a heartbeat with a sample for the only attempt. By default, the sample stays fresh for an hour."""
+def report_usage(cluster: ThreadedCluster, age_ms: int) -> None:
+    """Send a heartbeat with a sample for the only attempt."""
     pool = cluster.nodes["n1"].slots
     [attempt] = cluster.call(pool.core.running)
     attempt.usage = UsageSample(milli_cores=1500, memory_bytes=120 * MIB)
@@ -32,11 +33,12 @@ def read_usage(client: Client) -> tuple[float | None, int | None]:
 
 @pytest.fixture(autouse=True)
 def _sampled_task(cluster: ThreadedCluster) -> None:
+    """Start anna's task t1, and wait until the leader reports `USAGE` for it."""
     cluster.submit(owner="anna")
     cluster.start_task("t1")
     with Client(cluster.endpoints) as client:
         assert read_usage(client) == UNKNOWN
-        report_usage(cluster)
+        report_usage(cluster, age_ms=-HOUR_MS)  # dated in the future, so it cannot expire during a test
         wait_until(lambda: read_usage(client) == USAGE, WAIT_S, "the sample")
 
 

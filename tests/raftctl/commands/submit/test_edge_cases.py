@@ -65,6 +65,7 @@ def test_misleading_options_are_rejected(
 def test_suspicious_file_content_triggers_warning(
     cli: CliRunner, tmp_path: Path, content: str, args: str, expected: str
 ) -> None:
+    """`{file}` stands for a file with this content. An empty `expected` means no warning."""
     file = tmp_path / "input"
     file.write_text(content)
 
@@ -90,6 +91,7 @@ def test_backoff_accepts_fractions() -> None:
 def test_result_is_complete_or_fails(
     cli: CliRunner, cluster: ThreadedCluster, size: int, is_complete: bool
 ) -> None:
+    """A program's stored result is only the tail of its stdout. `result` must read the rest from the task output."""
     cli("run", "-d", "cat")
     cluster.write_output("t1", b"x" * size, stderr=b"stderr")
     cluster.finish_task("t1", inline=b"x" * STDOUT_RESULT_BYTES, exit_status=0)
@@ -137,6 +139,8 @@ def test_only_broken_pipe_cancels_job(
     error: Exception,
     cancel_count: int,
 ) -> None:
+    """The error occurs while `run` prints the output of the job that it has submitted."""
+
     async def fail(*_: object) -> None:
         raise error
 

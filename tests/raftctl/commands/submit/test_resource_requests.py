@@ -42,10 +42,21 @@ def test_flags_and_json_request_same_resources(cli: CliRunner, tmp_path: Path) -
 @pytest.mark.parametrize(
     "options",
     [
-        "--mem 8", "--mem 8X", "--mem 0G", "--mem 9999T", "--gpus 1.5", "--gpus -1", "--gpus nan", "--gpus 0.0001",
-        "--limit db", "--limit db=0", "--limit =1", "--limit db=1 --limit db=2", "--grace 11m",
+        "--mem 8",  # no unit
+        "--mem 8X",
+        "--mem 0G",
+        "--mem 9999T",  # the maximum is 1024T
+        "--gpus 1.5",  # a fraction must be below 1
+        "--gpus -1",
+        "--gpus nan",
+        "--gpus 0.0001",  # the resolution is 0.001
+        "--limit db",
+        "--limit db=0",
+        "--limit =1",
+        "--limit db=1 --limit db=2",
+        "--grace 11m",  # the maximum is 10m
     ],
-)  # fmt: skip
+)
 def test_invalid_resource_request_is_rejected_with_hint(cli: CliRunner, options: str) -> None:
     result = cli("submit", *options.split(), "noop")
     assert result.code == ExitCode.USAGE
@@ -55,6 +66,7 @@ def test_invalid_resource_request_is_rejected_with_hint(cli: CliRunner, options:
 
 def test_info_shows_resource_usage(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop", "--array", "1-4")
+    # `usage` is the peak memory in bytes and the CPU time in milliseconds.
     cluster.finish_task("t1", pb.TASK_STATE_FAILED, usage=(3 * GIB, 1_500))
     cluster.finish_task("t2", usage=(500 * MIB, 2_000))
     cluster.finish_task("t3", usage=(0, 0))
@@ -100,6 +112,7 @@ def test_sdk_rejects_invalid_resource_requests(client: Client, options: dict[str
 def test_cancel_is_idempotent_during_grace_period(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The task ignores the request to stop, so it stays in its grace period.
     monkeypatch.setattr("tests.raftctl.harness.slots.FakeSlotPool.stop", lambda *_: None)
     cli("submit", "noop", "--grace", "2m")
     cluster.start_task("t1")
@@ -107,10 +120,11 @@ def test_cancel_is_idempotent_during_grace_period(
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("array_window", [2, 10], ids=["large", "small"])
+@pytest.mark.parametrize("array_window", [2, 10], ids=["tasks created lazily", "tasks created up front"])
 def test_out_of_memory_hint_retries_with_larger_request(
     cli: CliRunner, cluster: ThreadedCluster, array_window: int
 ) -> None:
+    """Three tasks exceed a request of 104M. The hint suggests their usage plus 25%, rounded up."""
     assert cli("settings", f"array_window={array_window}").code == 0
     cli("submit", "noop", "--array", "1-3", "--limit", "db=3")
     for task_id, used_mib in (("t1", 121), ("t2", 800), ("t3", 500)):
@@ -125,15 +139,21 @@ def test_out_of_memory_hint_retries_with_larger_request(
     assert cli(*hint.split()).code == 0
     assert cluster.tasks["t1"].resources == pb.Resources(memory_mib=1024, limits={"db": 3})
 
-    # A size without a unit is rejected.
+
+@pytest.mark.ci
+def test_retry_rejects_memory_without_unit(cli: CliRunner) -> None:
+    cli("submit", "noop")
     assert "and a unit" in cli("retry", "t1", "--mem", "8").err
 
-    # A schedule must be replaced to change its request.
+
+@pytest.mark.ci
+def test_schedule_must_be_replaced_to_change_its_request(cli: CliRunner) -> None:
     cli("submit", "--name", "yearly", "--cron", "0 0 1 1 *", "noop")
     assert "replace" in cli("retry", "yearly", "--mem", "1G").err
 
 
 def test_overridden_cuda_variables_trigger_warning(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`--gpus` overrides both variables: the inherited one and the one from `--env`."""
     monkeypatch.setenv("CUDA_DEVICE_ORDER", "FASTEST_FIRST")
     argv = ("--env", "CUDA_VISIBLE_DEVICES=7", "true")
     assert cli("run", "--dry-run", *argv).err == ""

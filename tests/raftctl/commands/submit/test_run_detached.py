@@ -58,19 +58,25 @@ def test_detached_run_prints_stdin_and_download_hints(
 
 
 def test_usage_error_exit_code_depends_on_detach(cli: CliRunner, submissions: list[Submission]) -> None:
+    """Without -d, `run` returns the program's exit status, so its own errors use the reserved `NOT_RUN`."""
     for argv in ("--cpus 0 true", "--nope true", "-o yaml true"):
         assert cli("run", "-d", *argv.split()).code == ExitCode.USAGE
+        # After the program name, -d is an argument of the program.
         assert cli("run", *argv.split(), "-d").code == ExitCode.NOT_RUN
     assert cli("run", "-d", "--wait", "true").code == ExitCode.USAGE
     assert not submissions
+
+
+def test_help_lists_detach(cli: CliRunner) -> None:
     assert "-d, --detach" in cli("run", "-h").out
 
 
 def test_after_and_in_accept_all_selectors(cli: CliRunner, submissions: list[Submission]) -> None:
+    # `map` is the job j1, with the tasks t1 and t2. `a:b` is t3, which is also `last`.
     cli("run", "-d", "--name", "map", "--out", "*", "--array", "1-2", "echo", "{}")
     cli("run", "-d", "--name", "a:b", "--out", "*", "true")
-    after = ("map", "t1,t2:any", "a:b:any,last")
-    inputs = ("map:*.csv", "a:b:c", "t1,last")
+    after = ("map", "t1,t2:any", "a:b:any,last")  # SELECTOR[:CONDITION], where the default is ok
+    inputs = ("map:*.csv", "a:b:c", "t1,last")  # SELECTOR[:FILES]
     options = [f"--after={selector}" for selector in after] + [f"--in={selector}" for selector in inputs]
 
     result = cli("run", "-d", *options, "true")
@@ -80,6 +86,9 @@ def test_after_and_in_accept_all_selectors(cli: CliRunner, submissions: list[Sub
     assert dependencies == ["j1:ok", "t1:any", "t2:any", "t3:any", "t3:ok"]
     assert submissions[-1].inputs == ("j1:*.csv", "t3:c", "t1", "t3")
 
+
+def test_after_and_in_reject_misspelled_name(cli: CliRunner) -> None:
+    cli("run", "-d", "--name", "map", "--out", "*", "true")
     for option in ("--after=mpa", "--in=mpa:*.csv"):
         result = cli("run", "-d", option, "true")
         assert result.code == ExitCode.NOT_FOUND
@@ -93,6 +102,9 @@ def test_submission_file_accepts_selectors(cli: CliRunner, submissions: list[Sub
     assert submissions[-1].after == (Dependency("t1", Condition.ANY),)
     assert submissions[-1].inputs == ("t1:out",)
 
+
+def test_misspelled_dependency_in_graph_file_is_located(cli: CliRunner) -> None:
+    cli("run", "-d", "--name", "map", "true")
     tasks = [
         {"id": "first", "kind": "noop", "after": ["map"]},
         {"id": "second", "kind": "noop", "after": ["frist"]},

@@ -1,4 +1,8 @@
-"""``--cron``, and what the other commands do with a schedule and its runs."""
+"""``--cron``, and what the other commands do with a schedule and its runs.
+
+A schedule is itself a task, usually t1 here. Each time it fires, it creates a run: a task with the next free id.
+`raftctl retry` fires a schedule by hand.
+"""
 
 import json
 from dataclasses import replace
@@ -18,10 +22,18 @@ RARE_CRON = "0 0 */28 2 1#5"
 """A 29 February that is a Monday. The next one is in 2044, so only the test fires this schedule."""
 
 
-def fire(cluster: ThreadedCluster, number: int = 1) -> None:
-    schedule = cluster.nodes["n1"].member.state.tasks[number].schedule
+def fire(cluster: ThreadedCluster) -> None:
+    """Create a run of the schedule t1 as if it were due, without changing its next fire time."""
+    schedule = cluster.nodes["n1"].member.state.tasks[1].schedule
     assert schedule is not None
-    cluster.propose(Fire(number, schedule.last_wall_ms, schedule.last_wall_ms + 1, schedule.next_wall_ms))
+    cluster.propose(
+        Fire(
+            task_id=1,
+            expected_wall_ms=schedule.last_wall_ms,
+            wall_ms=schedule.last_wall_ms + 1,
+            next_wall_ms=schedule.next_wall_ms,
+        )
+    )
 
 
 @pytest.mark.ci
@@ -31,7 +43,7 @@ def test_schedule_shows_fire_times_and_is_not_pending(
     monkeypatch.setattr("raftd.base.cron.local_timezone", lambda: "Asia/Tokyo")
     stderr = cli("run", "-d", "--cron", RARE_CRON, "--stdin", "/dev/null", "true").err
     assert "Asia/Tokyo" in stderr
-    assert stderr.count("-02-29 00:00 JST") == 3
+    assert stderr.count("-02-29 00:00 JST") == 3  # the next three fire times
 
     # A schedule does not count as pending.
     status = cli("status", "-o", "json").json()
@@ -56,7 +68,7 @@ def test_schedule_shows_fire_times_and_is_not_pending(
 
 def test_name_resolves_to_schedule_or_latest_run(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop", "--name", "backup", "--cron", RARE_CRON)
-    assert cli("logs", "backup").code == ExitCode.NOT_FOUND
+    assert cli("logs", "backup").code == ExitCode.NOT_FOUND  # there is no run yet
 
     # Read commands resolve the name to the latest run.
     for run in ("t2", "t3"):
@@ -65,6 +77,7 @@ def test_name_resolves_to_schedule_or_latest_run(cli: CliRunner, cluster: Thread
         cluster.finish_task(run, inline=run.encode())
     assert cli("logs", "backup").out == cli("logs", "-f", "t1").out == "from t3\n"
 
+    # These commands reject the schedule's id, and point to its latest run.
     for command in ("wait", "result"):
         assert cli(command, "backup").out.startswith("t3")
         result = cli(command, "t1")
@@ -72,12 +85,12 @@ def test_name_resolves_to_schedule_or_latest_run(cli: CliRunner, cluster: Thread
         assert "t3" in result.err
 
     # `cancel all` cancels the run but not the schedule.
-    fire(cluster)
+    fire(cluster)  # t4
     assert "raftctl cancel t1" in cli("cancel", "all").err
     assert cli("task", "list", "--state", "cancelled", "-q").out == "t4\n"
 
     # The name is not a valid dependency. Cancelling it cancels both the schedule and its run.
-    fire(cluster)
+    fire(cluster)  # t5
     assert cli("submit", "noop", "--after", "backup").code == ExitCode.USAGE
     assert cli("cancel", "backup").out == "t1 cancelled\nt5 cancelled\n"
 
@@ -88,9 +101,9 @@ def test_schedule_can_be_triggered_and_replaced_by_name(cli: CliRunner, cluster:
     assert "--replace" in cli(*argv).err
 
     # `retry` triggers the schedule, even if a newer task has the same name.
-    cli("submit", "noop", "--name", "backup")
+    cli("submit", "noop", "--name", "backup")  # t2
     assert cli("retry", "backup", "-q").out == "t3\n"
-    assert cli(*argv, "--replace", "-q").out == "t4\n"
+    assert cli(*argv, "--replace", "-q").out == "t4\n"  # the new schedule
     assert "t3 has not finished" in cli("retry", "backup").err
 
     # The replacement inherits the latest run.
@@ -104,7 +117,7 @@ def test_schedule_can_be_triggered_and_replaced_by_name(cli: CliRunner, cluster:
 def test_replacement_can_change_limit_once_unused(cli: CliRunner, cluster: ThreadedCluster) -> None:
     argv = ("submit", "noop", "-q", "--name", "backup", "--cron", RARE_CRON, "--replace", "--limit")
     cli(*argv, "db=1")
-    cli("retry", "backup")
+    cli("retry", "backup")  # creates the run t2, which uses db=1
     assert "=2 conflicts with t2 " in cli(*argv, "db=2").err
 
     cluster.finish_task("t2")
@@ -113,6 +126,7 @@ def test_replacement_can_change_limit_once_unused(cli: CliRunner, cluster: Threa
 
 
 def test_replacing_paused_schedule_suggests_resume(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The hint is omitted if its lookup times out, as it could on a busy machine.
     monkeypatch.setattr("raftctl.commands.waiting.messages.EXPLAIN_TIMEOUT_S", 30)
     argv = ("submit", "noop", "--name", "backup", "--cron", RARE_CRON, "--replace")
     cli(*argv)
@@ -128,6 +142,7 @@ def test_invalid_schedule_is_rejected_with_hint(
         json.dumps([{"kind": "noop", "cron": RARE_CRON, "timezone": "Europe/Berlin"}, {"kind": "noop"}])
     )
 
+    # The file is valid. It creates the schedule t1 and the ordinary task t2.
     assert "Europe/Berlin" in cli("submit", "--file", str(file)).err
     for argv in (
         ("noop", "--cron", "61 * * * *"),
@@ -136,7 +151,7 @@ def test_invalid_schedule_is_rejected_with_hint(
         ("noop", "--cron", RARE_CRON, "--wait"),
         ("noop", "--cron", RARE_CRON, "--after", "t2"),
         ("noop", "--cron", RARE_CRON, "--array", "1-3"),
-        ("noop", "--after", "t1"),
+        ("noop", "--after", "t1"),  # a schedule cannot be a dependency
         ("--file", str(file), "--wait"),
     ):
         result = cli("submit", *argv)
@@ -150,18 +165,19 @@ def test_leader_validates_cron_expression(cluster: ThreadedCluster, monkeypatch:
     # This disables only the client's validation, because the leader imports the function by name.
     monkeypatch.setattr("raftd.base.cron.fire_times", lambda *_: iter([0]))
     with Client(cluster.endpoints) as client, pytest.raises(InvalidRequest, match="day-of-month"):
-        client.submit(Submission("noop", cron="0 0 30 2 *"))
+        client.submit(Submission("noop", cron="0 0 30 2 *"))  # 30 February
     assert cluster.rpc_count("Submit") + cluster.rpc_count("Run") > 0
 
 
 def test_leader_fires_due_schedule(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints) as client:
-        client.submit(Submission("noop", cron="* * * * * *"))
+        client.submit(Submission("noop", cron="* * * * * *"))  # every second
         wait_until(lambda: "t2" in cluster.tasks, timeout_s=60, what="the first run")
         assert client.task("t2").schedule_id == "t1"
 
 
 def test_revocation_cancels_direct_and_nested_schedules(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    """anna submits the schedule t1 and the task t2, which in turn submits the schedule t3."""
     with Client(cluster.invite("anna", "submitter")) as client:
         client.submit_many([Submission("noop", cron=RARE_CRON), Submission("noop")])
     token = cluster.start_task("t2").credentials["RAFTCTL_TOKEN"]

@@ -1,4 +1,9 @@
-"""A value substituted into a shell command line stays a single argument, whatever it contains."""
+"""A value substituted into a shell command line stays a single argument, whatever it contains.
+
+The client's `build_shell_argv` returns a template. On the node, `fill` substitutes its placeholders and `with_shell`
+selects the shell. Plain values are substituted inline, and others are passed in the variables RAFTCTL_VALUE_1, ...
+``printf '<%s>'`` shows the argument boundaries.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ VALUE = """it's  "$(echo executed)" `echo too` * \\ {}"""
 
 
 def run_in_shell(shell: str, line: str, value: str) -> str:
-    """Return what a command line prints on a node."""
+    """Return what a command line prints on a node, where `{}` is `value` and `{n}` is 7."""
     argv: Sequence[str] = build_shell_argv(line, ArrayRange.each({"n": [7], "": [value]}))
     argv = [fill(arg, index=0, values=[Value("n", "7"), Value("", value)]) for arg in argv]
     argv = with_shell(argv, shell, os.environ["PATH"])
@@ -69,9 +74,10 @@ def test_shell_variable_may_share_placeholder_name(value: str) -> None:
 @pytest.mark.requires("zsh")
 def test_values_work_with_bash_and_zsh_extensions() -> None:
     assert run_in_shell("bash", "printf $'\\t'; cat <(cat <<< {})", VALUE) == f"\t{VALUE}\n"
-    assert run_in_shell("zsh", "echo {}", "=ls") == "=ls\n"
+    assert run_in_shell("zsh", "echo {}", "=ls") == "=ls\n"  # zsh would expand it to the path of ls
 
 
+# Contexts in which a shell might evaluate a value: arithmetic, subscripts, variable names, comments, here-documents.
 RISKY_LINES = [
     "echo $(( {v} * 2 ))",
     "(( {v}{w} ))",
@@ -107,15 +113,15 @@ RISKY_LINES = [
 ]
 # Values for {v} and {w} that create the file `ran` if the shell evaluates them.
 ATTACKS = [
-    ("path[$(>ran)]", "-v"),
+    ("path[$(>ran)]", "-v"),  # a command in an array subscript
     ("DIRSTACK[`>ran`]=1", "RAFTCTL_VALUE_1"),
-    ("path[$", "(>ran)]"),
-    (r"path[\0044(>ran)]", "1"),
-    ("(<", "(>ran))"),
-    ("($(>ran))", "1"),
-    ("a\n>ran\n", "1"),
-    ("E", "touch"),
-    ("{w}", "\n>ran\n"),
+    ("path[$", "(>ran)]"),  # split across adjacent values
+    (r"path[\0044(>ran)]", "1"),  # echo turns the octal escape into $
+    ("(<", "(>ran))"),  # a process substitution, split likewise
+    ("($(>ran))", "1"),  # an array literal
+    ("a\n>ran\n", "1"),  # ends a comment
+    ("E", "touch"),  # ends a here-document
+    ("{w}", "\n>ran\n"),  # a value that looks like a placeholder
 ]
 
 
@@ -123,7 +129,7 @@ ATTACKS = [
 @pytest.mark.parametrize("shell", SHELLS)
 def test_injection_is_rejected_or_inert(shell: str, tmp_path: Path) -> None:
     for line, (v, w) in itertools.product(RISKY_LINES, ATTACKS):
-        with suppress(UsageError):
+        with suppress(UsageError):  # a rejected line is safe
             argv = build_shell_argv(line, ArrayRange.each({"v": [v], "w": [w]}))
             expanded_argv = [fill(arg, index=0, values=[Value("v", v), Value("w", w)]) for arg in argv]
             command = with_shell(expanded_argv, shell, os.environ["PATH"])
@@ -141,21 +147,25 @@ def test_injection_is_rejected_or_inert(shell: str, tmp_path: Path) -> None:
     ],
 )
 def test_value_is_accepted_unless_line_is_also_risky(line: str, value: str) -> None:
+    """Rejection takes both a value that looks like code and syntax that evaluates it. No case has both."""
     program, *_ = build_shell_argv(line, ArrayRange.each({"": [value], "unused": ["a[$(id)]"]}))
     assert program == "env"  # the value is passed in an environment variable
 
 
 def test_rejection_names_value_and_syntax() -> None:
+    """`{/}` is the value's base name."""
     with pytest.raises(UsageError, match=r"'\(id\)' of \{/\}.*'declare'"):
         build_shell_argv("declare -a x={/}", ArrayRange.each(["1", "a/(id)"]))
 
 
 def test_injection_through_column_name_is_rejected() -> None:
+    """Once `{v}` becomes a variable reference, the outer braces spell the second column's placeholder."""
     with pytest.raises(UsageError):
         build_shell_argv("echo {a,{v}}", ArrayRange.each({"v": ["a b"], 'a,"${RAFTCTL_VALUE_1}"': ["$(id)"]}))
 
 
 def test_plain_value_does_not_merge_with_adjacent_syntax() -> None:
+    """Substituted inline, `$xb` would be another variable, and `7>&1` would redirect a file descriptor."""
     assert run_in_shell("sh", "x=a; echo $x{}; echo {n}>&1", "b") == "ab\n7\n"
 
 
@@ -188,6 +198,7 @@ def test_plain_values_are_substituted_inline() -> None:
 
 @pytest.mark.parametrize(("value", "expected"), [("$(id) x/a'.b", "<$(id) x><a'>"), (".bashrc", "<.><>")])
 def test_modified_placeholder_expands_to_one_argument(value: str, expected: str) -> None:
+    """`{//}` is the value's directory, and `{/.}` its base name without the extension."""
     argv = build_shell_argv("printf '<%s>' {//} {/.}", ArrayRange.each([value]))
     expanded_argv = [fill(arg, index=0, values=[Value("", value)]) for arg in argv]
     assert subprocess.run(expanded_argv, capture_output=True, text=True, check=True).stdout == expected

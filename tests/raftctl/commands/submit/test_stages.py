@@ -1,4 +1,14 @@
-"""The sample sheet recipe in docs/guide/recipes.md: three samples through three stages, with fake programs."""
+"""The sample sheet recipe in docs/guide/recipes.md: three samples through three stages, with fake programs.
+
+Each stage is a job with one task per sample, which depends on the same sample's task in the previous stage::
+
+    stage        a   b   c
+    map (j1)     t1  t2  t3
+    sort (j2)    t4  t5  t6
+    count (j3)   t7  t8  t9
+
+A final task, alarm (t10), runs if count fails. The tests finish the tasks by hand.
+"""
 
 import io
 import json
@@ -33,8 +43,14 @@ def test_retry_requeues_failed_sample_in_all_stages(cli: CliRunner, cluster: Thr
 
     Path(csv_file.name).write_text(csv_file.content)
     # Also pass files between stages, as hosts without a shared disk must.
-    files = ("--out *", "--out * --in map:{sample}.out", "--out * --in sort", "")
-    for command, options in zip(commands, files, strict=False):
+    file_options = {
+        "map": "--out *",
+        "sort": "--out * --in map:{sample}.out",
+        "count": "--out * --in sort",
+        "alarm": "",
+    }
+    run_commands = commands[: len(file_options)]  # the rest of the recipe waits and retries
+    for command, options in zip(run_commands, file_options.values(), strict=True):
         assert isinstance(command, Command)
         _raftctl, _run, *args = shlex.split(command.line.replace("logs/", f"{Path.cwd()}/logs/"))
         result = cli("run", *options.split(), *args)
@@ -55,7 +71,7 @@ def test_retry_requeues_failed_sample_in_all_stages(cli: CliRunner, cluster: Thr
     assert [task["task_id"] for task in cli("wait", "count", "-o", "json").json()] == ["t7", "t8", "t9"]
     assert cli("wait", "map", "sort", "count").code == 0
 
-    # A stage added later reads the outputs of both original and retried tasks.
+    # A stage added later (t11 to t13) reads the outputs of both original and retried tasks.
     submit_stage(cli, "later", "--after", "count:each", "--in", "count:{s}.out")
     assert list(cluster.tasks["t11"].inputs) == ["t7:a.out"]
     assert list(cluster.tasks["t12"].inputs) == ["t8:b.out"]

@@ -80,10 +80,11 @@ async def test_graph_key_may_resemble_an_id(key: str) -> None:
 
     _, dependent = await DependencyResolver(NO_CLIENT).link_graph(graph)
 
-    assert dependent.after == (Edge(0, Condition.OK),)
+    assert dependent.after == (Edge(position=0, condition=Condition.OK),)
 
 
 async def test_graph_keys_resolve_to_positions() -> None:
+    """The keys "a" and "a:v2" become positions 0 and 1, written ``#N`` in inputs. Task ids are kept."""
     last = Submission("noop", after=["a,t9:any", "a:v2"], inputs=["a:model.bin", "a:v2:x", "a", "t17:a:b"])
     graph = Graph({"a": Submission("noop"), "a:v2": Submission("noop"), "last": last})
 
@@ -158,6 +159,7 @@ def test_parse_array_rejects_invalid_syntax(text: str) -> None:
     ],
 )
 def test_each_accepts_dicts_rows_lists_and_strings(each: Any, expected: list[str]) -> None:
+    """`expected` has each task's values, concatenated. List items and quoted values are not expanded."""
     sweep = Submission("noop", each=each).each
     assert sweep is not None
     rows = [sweep.values_at(index) for index in sweep.indexes]

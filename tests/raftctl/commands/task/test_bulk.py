@@ -1,4 +1,12 @@
-"""Bulk operations on jobs that span several requests or contain failed tasks."""
+"""Bulk operations on jobs that span several requests or contain failed tasks.
+
+Tests that use `failed_ids` or `succeeded_ids` run on two variants of job j1, which has the tasks t1 to t6:
+
+* multi-page: no task fails, but a request covers at most two tasks, so every command needs several.
+* with-failures: t1 and t4 have failed.
+
+A task's output and result are its own id.
+"""
 
 import subprocess
 from pathlib import Path
@@ -19,18 +27,32 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 TASK_IDS = [f"t{number}" for number in range(1, 7)]
 
 
-@pytest.fixture(params=["large", "failed"])
+only_multi_page = pytest.mark.parametrize("failed_ids", ["multi-page"], indirect=True)
+only_with_failures = pytest.mark.parametrize("failed_ids", ["with-failures"], indirect=True)
+
+
+def limit_requests_to_two_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "MAX_PAGE", 2)
+    monkeypatch.setattr(service, "WATCH_PAGE", 2)
+    monkeypatch.setattr(service, "MAX_IDS", 2)
+    monkeypatch.setattr(retention, "MAX_PURGED", 2)
+    monkeypatch.setattr(async_client, "PURGE_BATCH_SIZE", 2)
+    monkeypatch.setattr(bulk_read, "PAGE_SIZE", 2)
+    monkeypatch.setattr(bulk_read, "MAX_CONCURRENT_READS", 2)
+
+
+def pending_ids(cluster: ThreadedCluster) -> list[str]:
+    return [task.task_id for task in cluster.tasks.values() if task.state == pb.TASK_STATE_PENDING]
+
+
+@pytest.fixture(params=["multi-page", "with-failures"])
 def failed_ids(
     request: pytest.FixtureRequest, cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> list[str]:
-    """Submit job j1 and return its failed tasks. If there are none, limit requests to two tasks."""
+    """Submit job j1 and return its failed tasks. The others stay pending."""
     cli("submit", "shell", "--array", "1-6", "--name", "six", "--out", "*.txt", "--", "echo", "a {}")
-    if request.param == "large":
-        for module, name in (
-            (service, "MAX_PAGE"), (service, "WATCH_PAGE"), (service, "MAX_IDS"), (retention, "MAX_PURGED"),
-            (async_client, "PURGE_BATCH_SIZE"), (bulk_read, "PAGE_SIZE"), (bulk_read, "MAX_CONCURRENT_READS"),
-        ):  # fmt: skip
-            monkeypatch.setattr(module, name, 2)
+    if request.param == "multi-page":
+        limit_requests_to_two_tasks(monkeypatch)
         return []
     for task_id in ("t1", "t4"):
         cluster.write_output(task_id, task_id.encode())
@@ -49,14 +71,29 @@ def succeeded_ids(cluster: ThreadedCluster, failed_ids: list[str]) -> list[str]:
 
 
 @pytest.mark.ci
+@pytest.mark.parametrize(
+    ("failed_ids", "code", "code_after_purge"),
+    [
+        ("multi-page", ExitCode.OK, ExitCode.NOT_FOUND),
+        ("with-failures", ExitCode.TASK_FAILED, ExitCode.TASK_FAILED),
+    ],
+    indirect=["failed_ids"],
+)
 def test_result_returns_all_available_results(
-    cli: CliRunner, cluster: ThreadedCluster, failed_ids: list[str], succeeded_ids: list[str], tmp_path: Path
+    cli: CliRunner,
+    cluster: ThreadedCluster,
+    failed_ids: list[str],
+    succeeded_ids: list[str],
+    tmp_path: Path,
+    *,
+    code: ExitCode,
+    code_after_purge: ExitCode,
 ) -> None:
     result = cli("result", "j1")
-    assert result.code == (ExitCode.TASK_FAILED if failed_ids else 0)
+    assert result.code == code
     assert result.out == "".join(succeeded_ids)
     assert ("t1 and 1 other task have no result" in result.err) == bool(failed_ids)
-    assert cluster.rpc_count("GetTask") == 0
+    assert cluster.rpc_count("GetTask") == 0, "tasks must not be read one by one"
 
     rows = cli("result", "j1", "-o", "json").json()
     assert [row["task_id"] for row in rows if not row["result"]] == failed_ids
@@ -66,16 +103,18 @@ def test_result_returns_all_available_results(
     # After a purge, the remaining results are still printed.
     cli("task", "purge", "t6")
     result = cli("result", "j1")
-    assert result.code == (ExitCode.TASK_FAILED if failed_ids else ExitCode.NOT_FOUND)
+    assert result.code == code_after_purge
     assert result.out == "".join(succeeded_ids[:-1])
+
+
+def test_client_purge_batch_matches_server_limit() -> None:
+    assert PURGE_BATCH_SIZE == MAX_PURGED
 
 
 @pytest.mark.ci
 @pytest.mark.usefixtures("succeeded_ids")
 @pytest.mark.parametrize("selection", ["j1", "t1-t6", "t6 j1", "--older-than 0s"])
 def test_purge_deletes_all_records(cli: CliRunner, cluster: ThreadedCluster, selection: str) -> None:
-    assert PURGE_BATCH_SIZE == MAX_PURGED
-
     result = cli("task", "purge", *selection.split())
     assert result.code == 0
     assert result.out == "deleted 6 records\n"
@@ -85,7 +124,7 @@ def test_purge_deletes_all_records(cli: CliRunner, cluster: ThreadedCluster, sel
 
 @pytest.mark.ci
 def test_explain_groups_tasks_by_reason(cli: CliRunner, failed_ids: list[str]) -> None:
-    cli("node", "cordon", "n1")
+    cli("node", "cordon", "n1")  # the only node, so all pending tasks wait for the same reason
     pending_line, *other_lines = cli("task", "explain", "j1").out.splitlines()
     assert pending_line.startswith(f"{len(TASK_IDS) - len(failed_ids)} tasks ")
     assert "cordoned" in pending_line
@@ -132,35 +171,54 @@ def test_mutating_commands_cover_all_unfinished_tasks(
 
 @pytest.mark.ci
 @pytest.mark.usefixtures("succeeded_ids")
-def test_retry_requeues_only_failed_tasks(
-    cli: CliRunner, cluster: ThreadedCluster, failed_ids: list[str]
-) -> None:
-    assert cli("retry", "j1").code == (0 if failed_ids else ExitCode.REJECTED)
-    pending_ids = [task.task_id for task in cluster.tasks.values() if task.state == pb.TASK_STATE_PENDING]
-    assert pending_ids == failed_ids
+@only_with_failures
+def test_retry_requeues_only_failed_tasks(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    assert cli("retry", "j1").code == 0
+    assert pending_ids(cluster) == ["t1", "t4"]
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("succeeded_ids")
+@only_multi_page
+def test_retry_rejects_job_without_failures(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    assert cli("retry", "j1").code == ExitCode.REJECTED
+    assert pending_ids(cluster) == []
 
 
 @pytest.mark.ci
 @pytest.mark.usefixtures("succeeded_ids")
 @pytest.mark.parametrize("option", ["--after=j1", "--after=j1:each", "--in=j1:*.txt"])
+@only_multi_page
+def test_job_can_depend_on_multi_page_job(cli: CliRunner, cluster: ThreadedCluster, option: str) -> None:
+    result = cli("submit", "shell", "--array", "1-6", option, "echo", "{}")
+    assert len(pending_ids(cluster)) == 6, result.err
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("succeeded_ids")
+@pytest.mark.parametrize(
+    ("option", "pending_count"),
+    [
+        pytest.param("--after=j1", 0, id="whole-job"),
+        pytest.param("--in=j1:*.txt", 0, id="files-of-whole-job"),
+        pytest.param("--after=j1:each", 4, id="per-element"),
+    ],
+)
+@only_with_failures
 def test_failures_propagate_to_dependent_job(
-    cli: CliRunner, cluster: ThreadedCluster, failed_ids: list[str], option: str
+    cli: CliRunner, cluster: ThreadedCluster, option: str, pending_count: int
 ) -> None:
     result = cli("submit", "shell", "--array", "1-6", option, "echo", "{}")
-    pending = [task for task in cluster.tasks.values() if task.state == pb.TASK_STATE_PENDING]
-    depends_on_whole_job = not option.endswith(":each")
-    if failed_ids and depends_on_whole_job:
-        assert not pending, result.err
-    else:
-        assert len(pending) == len(TASK_IDS) - len(failed_ids), result.err
+    assert len(pending_ids(cluster)) == pending_count, result.err
 
 
 def test_info_prints_shell_quoted_command(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COLUMNS", "60")
+    monkeypatch.setenv("COLUMNS", "60")  # narrower than the command, which must stay on one line
     argv = ["a  b" * 30, "", "it's $HOME", "it's\n\\n\x1bä"]
     cli("submit", "shell", "--", "printf", "%s|", *argv)
     [line] = [line for line in cli("task", "info", "t1").out.splitlines() if line.startswith("command ")]
     assert line.isprintable()
 
+    # Pasting the line into a shell reproduces the arguments.
     stdout = subprocess.check_output(["bash", "-c", line.removeprefix("command")]).decode()
     assert stdout == "|".join(argv) + "|"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from raftctl.client.process.user import current_user
@@ -18,7 +16,7 @@ FAILED = pb.TASK_STATE_FAILED
 
 @pytest.fixture
 def _failed_job(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    """Run an array of four tasks; two of them fail for the same reason, and one for another."""
+    """Run job j1, whose tasks t1 to t4 have the indexes 0 to 3. t1 and t4 fail alike, and t2 differently."""
     cli("submit", "noop", "--array", "0-3", "--name", "prices")
     for number, reason in ((1, "ValueError: price -1"), (2, "exit status 3"), (4, "ValueError: price -4")):
         cluster.write_output(f"t{number}", b"one\ntwo\n", stderr=b"Traceback\n%d\n" % number)
@@ -56,6 +54,7 @@ def test_job_info_groups_similar_failures(cli: CliRunner) -> None:
 @pytest.mark.usefixtures("_failed_job")
 def test_logs_failed_prints_only_failed_tasks(cli: CliRunner) -> None:
     result = cli("logs", "j1", "--failed", "--tail", "3")
+    # Each of the three failed tasks ends with one line of stdout and two of stderr.
     assert result.out == "two\n" * 3
 
     expected = ["==> t1 prices[0] <==", "Traceback", "1", "t1 failed on n1 in 0ms: ValueError: price -1"]
@@ -72,7 +71,7 @@ def test_logs_summarizes_tasks_that_never_ran(cli: CliRunner, cluster: ThreadedC
     assert summary.startswith("1 more task"), "pending tasks must not be counted"
 
     # Tasks that timed out in the queue are summarized in the same way.
-    cli("submit", "noop", "--array", "0-1", "--queue-timeout", "1ms")
+    cli("submit", "noop", "--array", "0-1", "--queue-timeout", "1ms")  # j2: t5, t6
     cli("wait", "j2")
     example, summary = cli("logs", "j2", "--failed").err.splitlines()
     assert example.startswith("t5 failed")
@@ -92,12 +91,12 @@ def test_task_cancelled_before_start_reports_no_lost_output(cli: CliRunner, clus
 
 @pytest.mark.ci
 @pytest.mark.usefixtures("_failed_job")
-def test_name_selects_newest_task_or_job(cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path) -> None:
+def test_name_selects_newest_task_or_job(cli: CliRunner, cluster: ThreadedCluster) -> None:
     assert cli("job", "info", "prices", "-q").out == "j1\n"
 
-    cli("submit", "noop", "--name", "exp1")
-    cli("submit", "noop", "--name", "exp1")
-    cli("submit", "noop")
+    cli("submit", "noop", "--name", "exp1")  # t5
+    cli("submit", "noop", "--name", "exp1")  # t6
+    cli("submit", "noop")  # t7
     cluster.finish_task("t5")
     assert cli("task", "info", "exp1", "-q").out == "t6\n"
     assert cli("task", "list", "--name", "exp1", "-q").out == "t5\nt6\n"
@@ -113,11 +112,11 @@ def test_name_selects_newest_task_or_job(cli: CliRunner, cluster: ThreadedCluste
 
 def test_last_prefers_submission_from_same_terminal(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop")
-    cluster.submit(owner=current_user())  # from another terminal
+    cluster.submit(owner=current_user())  # t2, from another terminal
     assert cli("task", "info", "last", "-q").out == "t1\n"
 
-    cli("submit", "noop", "--array", "0-1")
-    cluster.submit(owner=current_user())
+    cli("submit", "noop", "--array", "0-1")  # j1: t3, t4
+    cluster.submit(owner=current_user())  # t5, from another terminal
     assert cli("task", "info", "last", "-q").out == "t3\nt4\n"
     assert cli("job", "info", "last", "-q").out == "j1\n"
 

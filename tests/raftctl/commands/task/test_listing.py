@@ -8,9 +8,9 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 
 
 def test_list_filters_by_name_text_and_age(cluster: ThreadedCluster, cli: CliRunner) -> None:
-    for name in ("exp1", "exp[2]", "my-exp"):
+    for name in ("exp1", "exp[2]", "my-exp"):  # t1, t2, t3
         cluster.submit(name=name)
-    cluster.submit(array=ArrayRange.each({"lr": [0.1, 0.5]}), args=("--rate", "{lr}"))
+    cluster.submit(array=ArrayRange.each({"lr": [0.1, 0.5]}), args=("--rate", "{lr}"))  # t4, t5
     cluster.finish_task("t3", pb.TASK_STATE_FAILED, reason="OSError: disk /data is full")
 
     for options, expected in (

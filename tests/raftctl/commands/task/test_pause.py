@@ -48,10 +48,15 @@ def test_paused_state_is_shown_until_resume(
 ) -> None:
     cluster.pause_scheduling()
     cli("submit", "--name", "conv", *options, "noop")
-    for verb in ("pause", "resume"):
-        assert f"{verb}d" in cli(verb, "conv").out
-        for line in ("status", "task list", "task explain t1", "job info conv"):
-            assert ("paused" in cli(*line.split()).out) == (verb == "pause"), line
+    views = ("status", "task list", "task explain t1", "job info conv")
+
+    assert "paused" in cli("pause", "conv").out
+    for view in views:
+        assert "paused" in cli(*view.split()).out, view
+
+    assert "resumed" in cli("resume", "conv").out
+    for view in views:
+        assert "paused" not in cli(*view.split()).out, view
 
 
 @pytest.mark.parametrize("selector", ["j1", "t1"])
@@ -65,7 +70,7 @@ def test_waiting_for_paused_work_suggests_resume(
     cli("pause", selector)
     command = BackgroundCommand(cli, "wait", selector)
     wait_until(lambda: notices, timeout_s=30, what="a notice is printed")
-    cluster.propose(Cancel(job_id=1))
+    cluster.propose(Cancel(job_id=1))  # ends the wait
     command.result()
 
     assert notices[0].endswith(f" resume {selector}")

@@ -1,4 +1,8 @@
-"""``raftctl retry``, and the commands that race with it."""
+"""``raftctl retry``, and the commands that race with it.
+
+Tasks are numbered t1, t2, ... in submission order, and stay pending until a test finishes them. `cluster.propose`
+commits commands as one log entry; here it stands for another user who cancels or retries.
+"""
 
 import asyncio
 import io
@@ -57,8 +61,10 @@ def test_last_selects_all_requeued_work(cli: CliRunner, cluster: ThreadedCluster
 
     result = cli("retry", "-q", *targets.split())
     assert result.code == 0
+    # The dependents are requeued too. t3 is part of j2, so it does not matter whether it is also listed.
     assert set(result.out.split()) - {"t3"} == {"j1", "j2", "t5"}
 
+    # Only t5 fails this time, so the exit code shows that `last` includes it.
     cluster.finish_task("t1")
     cluster.finish_task("t3")
     cluster.finish_task("t5", pb.TASK_STATE_FAILED)
@@ -70,6 +76,7 @@ def test_rejected_target_does_not_stop_the_others(cli: CliRunner, cluster: Threa
     cluster.finish_task("t1")
     cluster.finish_task("t2", pb.TASK_STATE_FAILED)
 
+    # t1 has succeeded, and t99 does not exist.
     result = cli("retry", "-q", "t1", "t99", "t2")
     assert result.code == ExitCode.REJECTED
     assert result.out == "t2\n"
@@ -78,8 +85,8 @@ def test_rejected_target_does_not_stop_the_others(cli: CliRunner, cluster: Threa
 def test_retry_reports_blocked_and_paused_tasks(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop")
     cli("submit", "noop")
-    cli("submit", "noop", "--after", "t1,t2")
-    cli("submit", "noop", "--after", "t1")
+    cli("submit", "noop", "--after", "t1,t2")  # t3: blocked, because t2 is not retried
+    cli("submit", "noop", "--after", "t1")  # t4: requeued, but still paused
     cli("pause", "t4")
     cli("cancel", "t1", "t2")
 
@@ -94,7 +101,7 @@ async def test_partial_retry_raises_after_requeuing_the_rest(cluster: ThreadedCl
     cluster.submit(array=ArrayRange(1, 2))
     cluster.propose(Cancel(job_id=1))
     async with make_client(cluster) as client:
-        await client.purge("t1")
+        await client.purge("t1")  # a purged task cannot be requeued
         with pytest.raises(Rejected, match="1 task"):
             await client.retry("j1")
         assert (await client.task("t2")).state is TaskState.PENDING
@@ -127,7 +134,14 @@ def test_failed_run_suggests_working_retry_and_download(
     assert [path.read_text() for path in Path("my dir").glob("*/a")] == ["done"]
 
 
-@pytest.mark.parametrize(("after", "targets"), [("t1", ["t1"]), ("j1", ["j1"]), ("t2:failed", [])])
+@pytest.mark.parametrize(
+    ("after", "targets"),
+    [
+        pytest.param("t1", ["t1"], id="failed-task"),
+        pytest.param("j1", ["j1"], id="failed-job"),
+        pytest.param("t2:failed", [], id="dependency-succeeded"),
+    ],
+)
 def test_run_suggests_retrying_its_failed_dependency(
     cli: CliRunner, cluster: ThreadedCluster, after: str, targets: list[str]
 ) -> None:
@@ -151,6 +165,7 @@ def test_wait_suggests_no_retry_of_purged_failures(cli: CliRunner, cluster: Thre
 
 
 def test_run_fails_if_it_missed_the_output_of_a_retry(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    """The job succeeds, but ``run`` has already seen t1 fail and does not download the retry's file."""
     command = BackgroundCommand(cli, "run", "--array", "1-2", "--out", "{}.txt", "true")
     wait_until(cluster.watch_stream_count, DEADLINE_S, "the watch")
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)
@@ -176,7 +191,7 @@ def test_run_fails_if_it_missed_the_output_of_a_retry(cli: CliRunner, cluster: T
 def test_task_watch_reports_failure_despite_immediate_retry(
     cli: CliRunner, cluster: ThreadedCluster, line: str, code: ExitCode
 ) -> None:
-    if "t1" in line:
+    if not line.startswith("submit"):  # `submit` creates t1 itself
         cluster.submit()
     command = BackgroundCommand(cli, *line.split())
     wait_until(cluster.watch_stream_count, DEADLINE_S, "the watch")
@@ -217,11 +232,12 @@ async def test_wait_does_not_omit_a_task_whose_failure_it_missed(cluster: Thread
         await eventually(lambda: cluster.rpc_count("Watch"), DEADLINE_S, "the first watch")
 
         cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+        # Drop the failure event while the watch is down.
         cluster.reset_change_feeds()
         cluster.finish_task("t2")  # the watch replays the job's completion, but not the failure
         cluster.propose(make_retry(task_id=1))
 
         cluster.fail_rpcs("Watch", None)
-        await finished.wait()
+        await finished.wait()  # t2 is reported; the wait must continue for the requeued t1
         cluster.finish_task("t1")
         assert [task.task_id for task in await waiter] == ["t1", "t2"]

@@ -15,37 +15,46 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 pytestmark = pytest.mark.ci
 
 
-def test_commands_accept_last_and_ranges(cli: CliRunner, cluster: ThreadedCluster) -> None:
+@pytest.fixture
+def _job_then_task(cli: CliRunner) -> None:
+    cli("submit", "noop", "--array", "0-3")  # j1: t1 to t4
+    cli("submit", "noop")  # t5
+
+
+@pytest.mark.usefixtures("_job_then_task")
+def test_info_accepts_last_and_ranges(cli: CliRunner) -> None:
     def get_ids(*argv: str) -> list[str]:
         return cli(*argv, "-o", "name").out.split()
-
-    cli("submit", "noop", "--array", "0-3")
-    cli("submit", "noop")
 
     assert get_ids("task", "info", "last") == ["t5"]
     assert get_ids("task", "info", "t2-t4", "3") == ["t2", "t3", "t4"]
     assert get_ids("task", "info", "1-2", "j1") == ["t1", "t2", "t3", "t4"]
     assert get_ids("job", "info", "last") == ["j1"]
 
-    # Output and results.
+
+@pytest.mark.usefixtures("_job_then_task")
+def test_commands_accept_last_and_ranges(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.write_output("t5", b"out\n")
     cluster.finish_task("t5", inline=b"five")
     cluster.finish_task("t4", inline=b"four")
     assert cli("logs", "last").out == "out\n"
     assert cli("task", "result", "t4-5").out == "fourfive"
+    # Two results cannot be written to one file.
+    assert cli("task", "result", "t4-t5", "-o", "results.bin").code == ExitCode.USAGE
+
     assert cli("task", "explain", "t1", "t2").out.count(" pending ") == 2
     assert cli("task", "cancel", "t1-t2").out == "t1 cancelled\nt2 cancelled\n"
 
     # With `job`, last means the last job even if a task was submitted later.
     cli("submit", "noop")
     assert cli("task", "priority", "last", "7").out == "t6 has priority 7\n"
-    assert cli("job", "cancel", "last").out == "j1: 1 task cancelled\n"
+    assert cli("job", "cancel", "last").out == "j1: 1 task cancelled\n"  # only t3 was unfinished
 
-    # Invalid ranges and destinations.
+
+def test_reversed_range_is_rejected_with_hint(cli: CliRunner) -> None:
     result = cli("task", "cancel", "t9-t3")
     assert result.code == ExitCode.USAGE
     assert result.err.splitlines()[-1] == "try: t3-t9"
-    assert cli("task", "result", "t4-t5", "-o", "results.bin").code == ExitCode.USAGE
 
 
 def test_last_ignores_other_owners(
@@ -70,10 +79,10 @@ def test_last_ignores_other_owners(
 def test_cancel_all_respects_owner_scope(
     cli: CliRunner, cluster: ThreadedCluster, argv: list[str], expected_pending: set[str]
 ) -> None:
-    cli("submit", "noop")
-    cli("submit", "noop", "--array", "0-1")
-    cluster.submit(array=ArrayRange(0, 1), owner="somebody else")
-    cluster.submit(owner="somebody else")
+    cli("submit", "noop")  # t1
+    cli("submit", "noop", "--array", "0-1")  # j1: t2, t3
+    cluster.submit(array=ArrayRange(0, 1), owner="somebody else")  # j2: t4, t5
+    cluster.submit(owner="somebody else")  # t6
 
     result = cli("cancel", *argv)
     assert result.code == 0, result.err

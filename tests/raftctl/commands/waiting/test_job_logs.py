@@ -1,4 +1,7 @@
-"""``logs`` for jobs and multiple tasks."""
+"""``logs`` for jobs and multiple tasks.
+
+Job j1 has the tasks t1, t2, .... With ``-f``, each line is tagged with its task id and a tab.
+"""
 
 import pytest
 
@@ -16,6 +19,8 @@ def _fast_polls(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def wait_until_read(cluster: ThreadedCluster, task_id: str, offset: int) -> None:
+    """Wait until the command has read `offset` bytes of a task's stdout and asks for more."""
+
     def positions() -> set[tuple[str, int]]:
         requests = cluster.requests("Logs")
         return {(cursor.task_id, cursor.stdout_offset) for request in requests for cursor in request.cursors}
@@ -79,6 +84,7 @@ def test_follow_names_the_task_with_a_gap(cli: CliRunner, cluster: ThreadedClust
     cluster.finish_task("t1")
 
     result = cli("logs", "-qf", "j1")
+    # The middle of the output was dropped, which leaves one line before the gap and one after it.
     assert result.out.replace("x", "") == "t1\t\nt1\t\n"
     assert result.err.startswith("t1: ")
 
@@ -95,11 +101,12 @@ def test_job_is_read_in_one_rpc_and_printed_in_order(cli: CliRunner, cluster: Th
 
 @pytest.mark.parametrize("flags", ["-q", "-f", "-f -n 1"])
 def test_only_calls_are_decoded(cli: CliRunner, cluster: ThreadedCluster, flags: str) -> None:
+    """Python calls encode diagnostics in their stderr. The same bytes from another kind of task are plain output."""
     [line] = call_output.encode(call_output.Diagnostic("Traceback\n"))
     for task_id, kind in (("t1", call_output.KIND), ("t2", "noop")):
         cluster.submit(kind=kind)
         cluster.write_output(task_id, stderr=line)
         cluster.finish_task(task_id)
     stderr = cli("logs", "t1", "t2", *flags.split()).err
-    assert stderr.count("Traceback\n") == 1
-    assert stderr.count(line.decode()) == 1
+    assert stderr.count("Traceback\n") == 1  # from t1
+    assert stderr.count(line.decode()) == 1  # from t2

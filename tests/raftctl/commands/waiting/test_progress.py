@@ -24,12 +24,15 @@ async def test_progress_line_shows_node_and_percentage(cluster: ThreadedCluster)
             status.executing[0].progress = 0.5
 
         cluster.nodes["n1"].response_hooks["Status"] = set_progress
-        assert re.match("t1 .* 50%, n1, ", str(await progress._poll_task(client, "t1")))
+        line = await progress._poll_task(client, "t1")
+        assert re.match("t1 .* 50%, n1, ", str(line))
 
 
 async def test_refresh_reports_outage_and_stops_on_permanent_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(progress, "POLL_INTERVAL_S", 0)
-    failures = [errors.NoLeader("no leader"), errors.TaskNotFound("t1 was deleted")]
+    outage = errors.NoLeader("no leader")
+    permanent_error = errors.TaskNotFound("t1 was deleted")
+    failures = [outage, permanent_error]
     lines: list[object] = []
 
     async def poll() -> str:
@@ -44,7 +47,8 @@ async def test_pending_task_is_explained_while_wait_continues(
     cluster: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster.submit()
-    with pytest.MonkeyPatch.context() as patch:  # undo this before the cluster undoes its own change
+    # The cluster fixture patches the same delay, so this patch must be undone before its teardown.
+    with pytest.MonkeyPatch.context() as patch:
         patch.setattr(follow, "_PENDING_NOTICE_DELAY_S", 0)
         async with make_client(cluster, TIMEOUT_S) as client:
             watch = follow.TaskWatch(await client.task("t1"))
@@ -52,6 +56,8 @@ async def test_pending_task_is_explained_while_wait_continues(
                 follow._wait_for_attempt(GlobalOptions(), client, watch, last_printed=0)
             )
             await eventually(lambda: "task explain t1" in capsys.readouterr().err, TIMEOUT_S, "the reason")
+
+            # The wait ends once the watch reports an attempt.
             cluster.start_task("t1")
             watch.update(await client.task("t1"))
 

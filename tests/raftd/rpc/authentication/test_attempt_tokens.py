@@ -1,4 +1,8 @@
-"""Tests for the scope and lifetime of attempt tokens."""
+"""Tests for the scope and lifetime of attempt tokens.
+
+A running task authenticates with a token that is derived from a secret of its node. The members n1 to n3 accept it, and
+so does the worker that runs the task.
+"""
 
 from __future__ import annotations
 
@@ -116,6 +120,7 @@ async def test_lagging_node_uses_read_barrier_only_for_local_attempts() -> None:
     task_id = world.submit()
     token_verifier = new_token_verifier(b"secret")
     barrier_count = 0
+    # The next attempt: the executor already runs it, but the state learns of it only in `read_barrier`.
     attempt = AttemptId(task_id, FencingToken(world.state.epoch, world.state.token_counter + 1))
     token = derive_token(b"secret", token_verifier, task_id, attempt.token)
 
@@ -134,6 +139,7 @@ async def test_lagging_node_uses_read_barrier_only_for_local_attempts() -> None:
     )
     verifier = MemberVerifier(cast("Any", member))
 
+    # A lagging node cannot tell a forged token from a new one, so the error is retryable.
     forged_token = token[:-KEY_CHARS] + "0" * KEY_CHARS
     with pytest.raises(NoLeader, match="does not know this attempt"):
         await verifier.authenticate_attempt(attempt, forged_token)

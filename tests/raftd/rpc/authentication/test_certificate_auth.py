@@ -1,4 +1,8 @@
-"""Tests for TLS certificate authentication: which RPCs clients, workers and members may make."""
+"""Tests for TLS certificate authentication: which RPCs clients, workers and members may make.
+
+The server, ``make_host``, is the member n1. A member's certificate names its store and cluster, a worker's only its
+store, and a client has none. Also covers reconnects and the diagnosis of failed handshakes.
+"""
 
 from __future__ import annotations
 
@@ -97,9 +101,11 @@ async def test_cached_channel_reconnects_with_renewed_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By itself, gRPC reconnects with the channel's original certificate, which may have expired."""
+    # On a busy machine, the default is too short to find out why the handshake failed.
     monkeypatch.setattr("raftd.transport.peer_client.DIAGNOSE_TIMEOUT_S", 10)
     new_signer = create_signer(CLUSTER)
     listen = f"127.0.0.1:{free_port()}"
+    # The caller n2 trusts both signing keys, but its certificate is from the old one.
     tls = TlsConfig(SIGNER.certificate + new_signer.certificate, MEMBER.identity)
     local = replace(member_node(CLUSTER, store_id=2, name="n2"), tls=tls)
     client = PeerClient(local, FaultTable("n2", file=None))
@@ -122,7 +128,8 @@ async def test_cached_channel_reconnects_with_renewed_certificate(
 async def test_idle_channel_to_stopped_node_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftd.transport.peer_client.IDLE_TIMEOUT_S", -1)
+    """Each purpose has its own channel. Connecting one closes the others if they are both idle and disconnected."""
+    monkeypatch.setattr("raftd.transport.peer_client.IDLE_TIMEOUT_S", -1)  # every channel counts as idle
     listen = f"127.0.0.1:{free_port()}"
     client = PeerClient(member_node(CLUSTER, store_id=2, name="n2"), FaultTable("n2", file=None))
     remote = RemoteNode("n1", store_id=1, address=listen)
@@ -157,28 +164,26 @@ LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
 
 
 @pytest.mark.parametrize(
-    ("server_tls", "client_tls", "reason"),
+    ("server_tls", "reason"),
     [
         pytest.param(
             make_tls(CertificateSubject(store_id=1, cluster_id=CLUSTER), now=LONG_AGO),
-            CLIENT,
             "has an expired certificate",
             id="expired",
         ),
         pytest.param(
             make_tls(CertificateSubject(store_id=1, cluster_id=CLUSTER), create_signer(cluster_id=7)),
-            CLIENT,
             "belongs to another cluster",
             id="other cluster",
         ),
-        pytest.param(make_tls(CertificateSubject(store_id=1)), CLIENT, "is a worker", id="worker"),
+        pytest.param(make_tls(CertificateSubject(store_id=1)), "is a worker", id="worker"),
     ],
 )
 async def test_handshake_error_explains_certificate_problem(
-    tmp_path: Path, server_tls: TlsConfig, client_tls: TlsConfig, reason: str
+    tmp_path: Path, server_tls: TlsConfig, reason: str
 ) -> None:
     host = make_host(tmp_path, local=make_n1(server_tls), listen=f"127.0.0.1:{free_port()}")
-    certificates = client_tls.trusted.decode()
+    certificates = CLIENT.trusted.decode()
     endpoints = Endpoints((("n1", host.address),), token="", certificates=certificates)
     async with serving(host), AsyncClient(endpoints) as client:
         with pytest.raises(NodeUnreachable, match=f"^n1 .*{reason}") as exc_info:

@@ -1,13 +1,17 @@
-"""Tests for backing off from nodes on which a job keeps failing."""
+"""Tests for backing off from nodes on which a job keeps failing.
+
+After ``MAX_FAILURES`` consecutive failures, a node is excluded from the job for 2 s at first, provided that another
+node can take the work. Nodes have one slot.
+"""
 
 import pytest
-from msgspec.structs import replace
 
 from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.planning import exclusions
-from raftd.scheduler.planning.exclusions import MAX_FAILURES
+from raftd.scheduler.planning.exclusions import MAX_BACKOFF_MS, MAX_FAILURES
 from raftd.scheduler.reads.explain import explain
+from raftd.scheduler.rules.occupy_vacate import REQUEUE_BACKOFF_MAX_MS
 from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.commands import Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility
@@ -19,7 +23,7 @@ LAST_TASK_ID = 40
 
 
 class JobWorld(SchedulerWorld):
-    """Two nodes and a job array."""
+    """Nodes n1 and n2, and a job array of the tasks 1 to ``LAST_TASK_ID``. The last task never runs."""
 
     def __init__(self, retries: int = 0) -> None:
         super().__init__(("n1", "n2"))
@@ -28,10 +32,11 @@ class JobWorld(SchedulerWorld):
     def run_attempt(
         self,
         node: str,
-        outcome: AttemptOutcome = AttemptOutcome.FAILED,
+        outcome: AttemptOutcome,
         reason: Reason | None = None,
         task_id: int = 0,
     ) -> None:
+        """Run a task, by default the next in the queue, and report the outcome to the exclusion table."""
         task_id = task_id or self.queue()[0]
         occupied = self.occupy(task_id, node)
         report = AttemptFinished(
@@ -47,6 +52,12 @@ class JobWorld(SchedulerWorld):
         )
         self.planner_state.exclusions.observe(self.state, report, self.now_ms)
         self.vacate(task_id, outcome, reason=reason)
+
+    def return_unreadable(self, node: str, task_id: int) -> None:
+        """Place a task on a node that returns it unstarted, because it cannot read an input."""
+        occupied = self.occupy(task_id, node)
+        reason = Reason.of(ReasonCode.INPUT_UNREADABLE)
+        self.propose(Vacate(task_id, occupied.attempt, occupied.token, AttemptOutcome.NOT_STARTED, reason))
 
     def exclude_n1(
         self, outcome: AttemptOutcome = AttemptOutcome.FAILED, reason: Reason | None = None
@@ -80,7 +91,7 @@ def test_backoff_grows_with_successes_elsewhere_and_resets_on_success() -> None:
         backoffs_s.append(world.wait_for_expiry())
         if succeeds_elsewhere:
             world.run_attempt("n2", AttemptOutcome.SUCCEEDED)
-        world.run_attempt("n1")
+        world.run_attempt("n1", AttemptOutcome.FAILED)
     # The backoff quadruples after each success elsewhere, up to a minute.
     assert backoffs_s == [2, 2, 8, 8, 32, 60]
 
@@ -111,77 +122,71 @@ def test_only_usable_node_is_not_excluded(n2_status: str) -> None:
     if n2_status == "cordoned":
         world.set_eligibility("n2", Eligibility.CORDONED)
     elif n2_status == "busy":
-        world.occupy(world.submit(), "n2")
+        world.occupy(world.submit(), "n2")  # unrelated work, which may take hours
     elif n2_status == "failing":
-        world.run_attempt("n2")
+        world.run_attempt("n2", AttemptOutcome.FAILED)
     disconnected = ("n2",) if n2_status == "disconnected" else ()
     assert not world.is_excluded(disconnected=disconnected)
 
 
 def test_retry_prefers_another_node_after_failover() -> None:
+    """The failure bypasses the exclusion table, which thus stays as empty as that of a new leader."""
     world = SchedulerWorld(("n1", "n2"))
     task_id = world.submit(retries=1)
     world.run(task_id, AttemptOutcome.FAILED)
-    world.advance(1_000)
+    world.advance(1_000)  # the retry backoff
     world.place()
     assert world.executing() == {("n2", 0): task_id}
 
 
 def test_retry_waits_only_briefly_for_another_node() -> None:
     world = JobWorld(retries=1)
-    world.occupy(2, "n2")
-    world.run_attempt("n1")
+    world.occupy(2, "n2")  # a node that is busy with the same job is worth waiting for
+    world.run_attempt("n1", AttemptOutcome.FAILED)
     waited_s = world.wait_for_expiry(task_id=1)
-    assert waited_s == 3
+    assert waited_s == 3  # up to 1 s of retry backoff, then 2 s for n2
 
 
 def test_prefetched_tasks_are_retracted_from_failing_node() -> None:
     world = JobWorld()
     world.exclude_n1()
-    world.occupy(10, "n1")
-    world.prefetch(11, "n1")
-    world.occupy(20, "n2")
-    world.prefetch(21, "n2")
+    running_on_n1, prefetched_on_n1, running_on_n2, prefetched_on_n2 = world.queue(limit=4)
+    world.occupy(running_on_n1, "n1")
+    world.prefetch(prefetched_on_n1, "n1")
+    world.occupy(running_on_n2, "n2")
+    world.prefetch(prefetched_on_n2, "n2")
 
-    assert Leader(world).retractions() == [11]
+    assert Leader(world).retractions() == [prefetched_on_n1]
 
 
 def test_exclusion_table_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exclusions, "MAX_WORKLOADS", 1)
     world = JobWorld()
     world.exclude_n1()
-    world.run_attempt("n2", task_id=world.submit())
+    # The failure of an unrelated task evicts the job's entry.
+    world.run_attempt("n2", AttemptOutcome.FAILED, task_id=world.submit())
     assert not world.is_excluded()
 
 
 @pytest.mark.parametrize("outcome", [AttemptOutcome.CRASHED, AttemptOutcome.NOT_STARTED])
 def test_task_waits_for_another_node_after_disk_error(outcome: AttemptOutcome) -> None:
     world = JobWorld()
-    world.occupy(2, "n2")
-    world.advance(100_000)
+    world.occupy(2, "n2")  # a node that is busy with the same job is worth waiting for
+    world.advance(100_000)  # the wait must count from the error, not from the submission
     world.run_attempt("n1", outcome, Reason.of(ReasonCode.DISK_ERROR))
     assert not world.is_excluded(task_id=1, disconnected=("n2",))
 
     waited_s = world.wait_for_expiry(task_id=1)
-    assert waited_s == 60
+    assert waited_s == MAX_BACKOFF_MS / 1_000
 
 
 def test_unreadable_input_does_not_count_toward_missing_module_limit() -> None:
     world = JobWorld()
+    # Enough attempts to reach the limit even with only those that drop out of the attempt history.
     for _ in range(exclusions.MAX_UNCHARGED_ATTEMPTS + MAX_ATTEMPT_HISTORY):
-        occupied = world.occupy(1, "n1")
-        reason = Reason.of(ReasonCode.INPUT_UNREADABLE)
-        world.propose(
-            Vacate(
-                task_id=1,
-                attempt=occupied.attempt,
-                token=occupied.token,
-                outcome=AttemptOutcome.NOT_STARTED,
-                reason=reason,
-            )
-        )
+        world.return_unreadable("n1", task_id=1)
         assert explain(world.state, world.task(1), world.now_ms).unreadable_on == ("n1",)
-        world.advance(10_000)
+        world.advance(REQUEUE_BACKOFF_MAX_MS)
 
     occupied = world.occupy(1, "n1")
     report = AttemptFinished(
@@ -189,32 +194,23 @@ def test_unreadable_input_does_not_count_toward_missing_module_limit() -> None:
         attempt=occupied.attempt,
         token=occupied.token,
         outcome=AttemptOutcome.FAILED,
-        reason=None,
+        reason=Reason.of(ReasonCode.TASK_ERROR, module="numpy"),
         result=None,
         blob_locations=(),
         started_at_ms=0,
         finished_at_ms=0,
     )
-    report = replace(report, reason=Reason.of(ReasonCode.TASK_ERROR, module="numpy"))
+    # Below the limit, the failure is rewritten so that n2 can try. observe() does this only for Python calls.
     report = exclusions._Workload().record_missing_module(world.state, world.task(1), report, world.now_ms)
     assert report.outcome is AttemptOutcome.NOT_STARTED
 
 
 def test_input_unreadable_everywhere_avoids_only_latest_node() -> None:
+    """Read errors are often transient, so n2 gets another chance once n1 has failed twice."""
     world = JobWorld()
     for node in ("n2", "n1", "n1"):
-        occupied = world.occupy(1, node)
-        reason = Reason.of(ReasonCode.INPUT_UNREADABLE)
-        world.propose(
-            Vacate(
-                task_id=1,
-                attempt=occupied.attempt,
-                token=occupied.token,
-                outcome=AttemptOutcome.NOT_STARTED,
-                reason=reason,
-            )
-        )
-        world.advance(10_000)
+        world.return_unreadable(node, task_id=1)
+        world.advance(REQUEUE_BACKOFF_MAX_MS)
     assert world.planner_state.exclusions.last_resorts(world.task(1)) == {"n1"}
 
 

@@ -1,4 +1,9 @@
-"""Planning work stays bounded with many nodes, many task classes or a lagging leader."""
+"""Planning work stays bounded with many nodes, many task classes or a lagging leader.
+
+Commands from ``leader.plan()`` stay in flight until ``leader.apply()``; ``leader.place()`` repeats both until nothing
+is left. Tasks with the same owner and requirements form a *task class*, and a *probe* checks one node or slot for a
+class. ``count_calls`` measures work in function calls.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,7 @@ def tasks_by_node(commands: tuple[Command, ...]) -> Counter[str]:
 def test_lagging_leader_limits_in_flight_placements() -> None:
     world, leader = make_trained_leader(nodes=100)
     submit_short(world, count=1_000)
+    # Placement pauses while two full plans are in flight.
     first, second = leader.plan(), leader.plan()
     assert len(first) == len(second) == MAX_PLACEMENTS
     assert not leader.plan()
@@ -54,6 +60,7 @@ def test_lagging_leader_limits_in_flight_placements() -> None:
 
 def test_lagging_leader_limits_in_flight_expirations() -> None:
     world, leader = make_leader()
+    # The tasks need two slots and the node has one, so they can only expire.
     world.accept(
         submission(
             "a",
@@ -74,6 +81,7 @@ def test_short_tasks_are_batched_per_node_and_eventually_spread() -> None:
     world, leader = make_trained_leader(nodes=100)
     submit_short(world, count=600)
     first = leader.plan()
+    # A plan covers 128 of the 600 tasks, so it uses the same share of the nodes: about 22.
     assert min(tasks_by_node(first).values()) >= 5
 
     leader.apply(*first)
@@ -86,11 +94,14 @@ def test_short_tasks_are_batched_per_node_and_eventually_spread() -> None:
 
 def test_long_tasks_are_spread_in_one_plan() -> None:
     world, leader = make_trained_leader(nodes=100)
+    # The leader has no run time estimate for `sleep`, so it does not batch these tasks.
     world.accept(submission("a", TaskSpec("sleep"), ArrayRange(first_index=1, last_index=600)))
     assert len(tasks_by_node(leader.plan())) == 100
 
 
 def test_overdue_slots_are_not_rescanned_per_task() -> None:
+    """A slot is overdue once its task has run too long for others to be prefetched behind it."""
+
     def count_plan_calls(overdue: int) -> int:
         world, leader = make_trained_leader(nodes=1, slots=overdue)
         submit_short(world, overdue)
@@ -116,18 +127,19 @@ def test_owner_with_many_task_classes_does_not_delay_others(monkeypatch: pytest.
     max_classes = 10
     monkeypatch.setattr(fair_share, "MAX_CLASSES", max_classes)
     world, leader = make_leader(slots=100)
+    # No node has a rack label, so 50 unplaceable classes precede eve's only placeable task.
     specs = [TaskSpec("noop", require=(("rack", str(number)),), owner="eve") for number in range(50)]
     world.apply(*[submission(f"r{number}", spec) for number, spec in enumerate(specs)])
     eve_task = world.submit(owner="eve")
 
     placed: list[int] = []
-    for _ in range(6):
+    for _ in range(6):  # enough plans to rotate through eve's 51 classes
         anna_task = world.submit(owner="anna")
         commands = leader.plan()
         leader.apply(*commands)
         placed += [command.task_id for command in commands if isinstance(command, Occupy)]
         assert anna_task in placed
-        assert world.planner_state.wasted_probes < 3 * max_classes
+        assert world.planner_state.wasted_probes < 3 * max_classes  # considering a class costs two probes
     assert eve_task in placed, "every class should eventually be considered"
 
 
@@ -137,23 +149,26 @@ def test_owner_with_many_task_classes_does_not_delay_others(monkeypatch: pytest.
         [TaskSpec("noop", slots=2 + number, owner="eve") for number in range(30)],
         [TaskSpec("noop", require=(("rack", str(number)),), owner="eve") for number in range(30)],
     ],
-    ids=["nodes", "prefetch slots"],
+    ids=["too many slots: probes nodes", "unknown label: probes prefetch slots"],
 )
 def test_probes_per_plan_are_bounded(specs: list[TaskSpec], monkeypatch: pytest.MonkeyPatch) -> None:
     max_probes = 100
     monkeypatch.setattr(planner, "MAX_PROBES", max_probes)
     world, leader = make_trained_leader(nodes=30, slots=1)
+    # Fill every slot, so that tasks can only be prefetched. None of `specs` fits on any node.
     submit_short(world, count=30)
     leader.place()
     world.apply(*[submission(f"many{number}", spec) for number, spec in enumerate(specs)])
     eve_task = world.submit(owner="eve")
 
     placed: list[int] = []
+    # Each plan spends eve's budget on a few classes, and the next one continues with the others.
     for _ in range(20):
         anna_task = world.submit(owner="anna")
         commands = leader.plan()
         leader.apply(*commands)
         placed += [command.task_id for command in commands if isinstance(command, Occupy)]
         assert anna_task in placed
+        # The last class may overshoot the budget, and every class adds a fixed overhead.
         assert world.planner_state.wasted_probes < 3 * max_probes
     assert eve_task in placed, "every class should eventually be considered"

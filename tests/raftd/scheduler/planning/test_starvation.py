@@ -1,4 +1,8 @@
-"""No task starves under a continuous random mix of owners and resource requests."""
+"""No task starves under a continuous random mix of owners and resource requests.
+
+Tasks finish one at a time, oldest first, except for the *endless* ones. A newly submitted task must start within
+``MAX_COMPLETIONS`` completions. Each node has 8 slots, 8 GiB and two GPUs.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,7 @@ MAX_COMPLETIONS = 400
 
 
 def random_spec(rng: Random, owner: str) -> TaskSpec:
+    """Return a task that fits on an empty node. It may use the named concurrency limits "a" and "b"."""
     limits = {name: limit for name, limit in (("a", 1), ("b", 2)) if rng.random() < 0.2}
     requested = resources(mem=rng.choice((0, 0, 0, 1, 3, 6)), gpus=rng.choice((0, 0, 0, 0.5, 1, 2)), **limits)
     slots = rng.choice((1, 1, 1, 2, 4))
@@ -27,6 +32,7 @@ def random_spec(rng: Random, owner: str) -> TaskSpec:
 
 
 def submit(world: SchedulerWorld, spec: TaskSpec) -> int:
+    """Submit a task without the slow invariant checks, and return its id."""
     apply_unchecked(world, submission(world.new_request_id(), spec))
     return len(world.state.tasks)
 
@@ -50,6 +56,7 @@ def finish_oldest(world: SchedulerWorld, task_ids: set[int]) -> None:
 
 
 def has_spare_slots(world: SchedulerWorld) -> bool:
+    """Return whether more slots are free than the planner holds back for blocked tasks."""
     view = PlanningView(world.state, InFlight(), memo=world.planner_state)
     held_slots = sum(
         hold.task_class.slots for hold in current_holds(view, Observations(), world.now_ms) if hold.node

@@ -1,4 +1,8 @@
-"""OOM victims rerun with backoff and fewer concurrent tasks on their machine."""
+"""OOM victims rerun with backoff and fewer concurrent tasks on their machine.
+
+The first kill limits a machine to half as many tasks as it was running, and at least one. A task that is killed again
+halves its limit. The limit lasts while a victim runs on the machine or could start there soon.
+"""
 
 import pytest
 from msgspec.structs import replace
@@ -6,6 +10,7 @@ from msgspec.structs import replace
 from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.scheduler.planning.throttle import DRAIN_TIMEOUT_MS, SIBLING_DRAIN_TIMEOUT_MS
 from raftd.scheduler.reads.explain import explain
+from raftd.scheduler.rules.crashes import MAX_OOM_MACHINES
 from raftd.scheduler.rules.occupy_vacate import REQUEUE_BACKOFF_MAX_MS
 from raftd.scheduler.state.commands import Cancel, Command, SetPaused
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
@@ -54,6 +59,7 @@ def test_burst_of_kills_halves_concurrency_until_victims_finish(node_count: int,
     world = make_busy_machine(node_count, slots, task_count=8)
     oom_kill(world, 1, 2, 3)
 
+    # Task 4 survived, so one more may start. A placement counts even before it is applied.
     leader = Leader(world)
     in_flight = leader.plan()
     assert not leader.plan()
@@ -73,17 +79,18 @@ def test_other_machines_are_not_throttled() -> None:
     oom_kill(world, 1)
     world.register("n2", slots=4)
     world.place()
-    assert world.free() == {"n1": 1}
+    assert world.free() == {"n1": 1}  # n2 is full, while n1 leaves a slot unused
 
 
 def test_victim_that_runs_elsewhere_lifts_limit() -> None:
     world = make_busy_machine(node_count=1, slots=2, task_count=4)
     oom_kill(world, 1)
     world.register("n2", slots=1)
-    world.place()
-    world.place()
+    world.place()  # moves the victim to n2
+    world.place()  # refills n1
     assert running(world) == [1, 2, 3]
 
+    # n1 may keep prefetched tasks again.
     world.prefetch(4, "n1", slot=0)
     assert not Leader(world).retractions()
 
@@ -95,11 +102,11 @@ def test_victim_in_long_retry_backoff_lifts_limit() -> None:
     world.place()
     oom_kill(world, victim)
     world.place()
-    world.vacate(victim, AttemptOutcome.FAILED)
+    world.vacate(victim, AttemptOutcome.FAILED)  # an ordinary failure starts the retry backoff
 
-    world.submit_array(count=2)
+    job = world.submit_array(count=2)
     world.place()
-    assert running(world) == [2, 3]
+    assert running(world) == list(job.task_ids)
 
 
 def test_victim_that_cannot_return_lifts_limit() -> None:
@@ -107,11 +114,11 @@ def test_victim_that_cannot_return_lifts_limit() -> None:
     victim = world.submit(slots=4)
     world.place()
     oom_kill(world, victim)
-    world.register("n1", slots=2, incarnation=2)
-    world.submit_array(count=2)
+    world.register("n1", slots=2, incarnation=2)  # restarts with too few slots for the victim
+    job = world.submit_array(count=2)
     world.place()
 
-    assert running(world) == [2, 3]
+    assert running(world) == list(job.task_ids)
 
 
 def test_large_node_reaches_limit_of_one_without_charging_crash() -> None:
@@ -128,14 +135,16 @@ def test_large_node_reaches_limit_of_one_without_charging_crash() -> None:
     [pytest.param(1, 3, id="one machine"), pytest.param(5, 4, id="several machines")],
 )
 def test_task_that_never_fits_fails(machine_count: int, attempt_count: int) -> None:
+    """The first kill on each of up to two machines only throttles it. Two further kills fail the task."""
     world = SchedulerWorld([f"n{number + 1}" for number in range(machine_count)], slots=4)
     task_id = world.submit()
     for _ in range(attempt_count):
         world.place()
         oom_kill(world, task_id)
     assert world.task(task_id).reason == OOM_KILL.with_fields(attempts=attempt_count)
-    assert len({attempt.node for attempt in world.task(task_id).attempts}) <= 2
+    assert len({attempt.node for attempt in world.task(task_id).attempts}) <= MAX_OOM_MACHINES
 
+    # A manual retry starts without the old limits.
     world.retry(task_id)
     assert not world.state.indexes.oom_limits
 
@@ -153,7 +162,7 @@ def test_kill_beyond_memory_request_is_ordinary_failure() -> None:
 
 def test_blocked_parent_does_not_count() -> None:
     world = make_busy_machine(node_count=1, slots=2, task_count=2)
-    world.wait(1)
+    world.wait(1)  # task 1 blocks on other tasks
     oom_kill(world, 2)
     world.place()
     assert running(world) == [1, 2]
@@ -167,8 +176,9 @@ def test_blocked_parent_does_not_count() -> None:
     ],
 )
 def test_long_running_task_does_not_starve_victim(job_size: int, timeout_ms: int) -> None:
+    """Task 2 uses up the limit of one task, but stops counting after a timeout."""
     world = make_busy_machine(node_count=1, slots=2, task_count=job_size)
-    world.submit()
+    world.submit()  # becomes task 2 if the job has only one task
     world.place()
     world.vacate(1, AttemptOutcome.FAILED, reason=OOM_KILL)
     world.advance(timeout_ms - 1)

@@ -33,7 +33,7 @@ def world() -> SchedulerWorld:
 
 
 @pytest.mark.parametrize(
-    ("fields", "expected"),
+    ("fields", "worker_count"),
     [
         pytest.param({}, 3, id="four tasks per worker"),
         pytest.param({"slots": 3}, 9, id="slots for one task"),
@@ -44,9 +44,9 @@ def world() -> SchedulerWorld:
         pytest.param({"run_timeout_ms": 60_000}, 3, id="timeout within time limit"),
     ],
 )
-def test_demand_accounts_for_each_requirement(world: SchedulerWorld, fields: Any, expected: int) -> None:
+def test_demand_accounts_for_each_requirement(world: SchedulerWorld, fields: Any, worker_count: int) -> None:
     submit(world, count=9, **fields)
-    assert estimate_workers(world) == expected
+    assert estimate_workers(world) == worker_count
 
 
 @pytest.mark.parametrize(

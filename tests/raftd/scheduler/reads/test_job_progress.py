@@ -1,4 +1,8 @@
-"""Tests for listing unfinished jobs and estimating their remaining time."""
+"""Tests for listing unfinished jobs and estimating their remaining time.
+
+``submit_array`` submits ``render-tile {}``. A job's title comes from the spec of one of its tasks. An array is large
+if it exceeds ``array_window``; its task records are then created lazily.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ def test_remaining_time_follows_completion_rate() -> None:
     assert remaining_times(world) == [5 * 2_000]
 
     world.occupy(job.task_ids[5])
-    # A running task counts as half done.
+    # A running task counts as half done: 5.5 tasks took 10 s, and 4.5 remain.
     assert remaining_times(world) == [round(10_000 * 4.5 / 5.5)]
 
 
@@ -68,5 +72,6 @@ def test_only_unfinished_jobs_are_listed() -> None:
     assert row.job.id == second.job_id
     assert job_progress.job_title(row.job, row.spec) == "render-tile {}"
 
+    # A snapshot restore rebuilds the index behind the list.
     restored = State.thaw(world.state.freeze())
     assert restored.indexes.unfinished_jobs == world.state.indexes.unfinished_jobs

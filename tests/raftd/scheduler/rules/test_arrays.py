@@ -1,4 +1,4 @@
-"""Tests for job arrays: indexes, concurrency limits and retrying failed tasks."""
+"""Tests for job arrays: indexes and concurrency limits."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ def test_array_has_exactly_given_indexes(indexes: set[int]) -> None:
     array = ArrayRange.of(indexes)
     assert array.indexes == tuple(sorted(indexes))
     assert array.size == len(indexes)
+    # Indexes after the initial contiguous range are stored in ascending order.
     assert all(before < after for before, after in pairwise((array.last_index, *array.extra_indexes)))
 
 

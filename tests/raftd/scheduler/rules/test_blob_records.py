@@ -1,4 +1,8 @@
-"""Tests for blob records: locations, names, references and eligibility for garbage collection."""
+"""Tests for blob records: locations, names, references and eligibility for garbage collection.
+
+``DeleteBlobs`` skips blobs that are referenced, and replies with the number that it deleted. Unless it is
+``immediate``, it also skips those used within the retention period.
+"""
 
 import pytest
 from msgspec.structs import replace
@@ -12,6 +16,7 @@ from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Affected, Named
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import name_for_index
+from raftd.spec.limits import MAX_FILES
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission
@@ -108,7 +113,9 @@ def test_array_file_can_target_one_index() -> None:
         pytest.param((("x", BlobRef("no", size_bytes=7)),), ReasonCode.INVALID_RESULT, id="invalid digest"),
         pytest.param((("", BlobRef(DIGEST, size_bytes=7)),), ReasonCode.INVALID_RESULT, id="empty name"),
         pytest.param(
-            (("x", BlobRef(DIGEST, size_bytes=7)),) * 501, ReasonCode.TOO_MANY_OUTPUTS, id="too many files"
+            (("x", BlobRef(DIGEST, size_bytes=7)),) * (MAX_FILES + 1),
+            ReasonCode.TOO_MANY_OUTPUTS,
+            id="too many files",
         ),
     ],
 )
@@ -139,6 +146,7 @@ def test_name_pins_blob_and_cannot_be_rebound() -> None:
     assert unused_digests(world) == [OTHER]
     assert world.expect_rejection(NameBlob("scene", OTHER)) == "name_taken"
 
+    # Removing the name releases the blob, but the name stays reserved.
     reply = world.propose(RemoveBlobName("scene"))
     assert reply == Affected(count=1, state=None)
     assert world.expect_rejection(RemoveBlobName("scene")) == "blob_not_found"
@@ -188,6 +196,7 @@ def test_blob_stored_by_attempt_is_pinned_until_it_finishes(outcome: AttemptOutc
     ref = BlobRef(DIGEST, size_bytes=7)
     task_id = world.submit()
     world.occupy(task_id)
+    # The attempt pins the blob before storing it.
     world.propose(RecordBlob(ref, locations=(), task_id=task_id))
     # No node has it yet, so no other task may rely on it.
     assert world.state.blob(DIGEST) is None
@@ -197,6 +206,7 @@ def test_blob_stored_by_attempt_is_pinned_until_it_finishes(outcome: AttemptOutc
     reply = world.propose(DeleteBlobs((DIGEST,), immediate=True))
     assert reply == Affected(count=0, state=None)
 
+    # The pin ends with the attempt. After a success, the output file still references the blob.
     world.vacate(task_id, outcome, output_files=(("plot.png", ref),))
     world.advance(RETENTION_MS)
     assert unused_digests(world) == ([] if outcome is AttemptOutcome.SUCCEEDED else [DIGEST])
@@ -212,6 +222,7 @@ def test_replica_does_not_retain_payload_after_task_succeeds() -> None:
     world.propose(RecordBlob(ref, ("n2",), is_replica=True))
     assert [record.locations for record in world.state.blobs.values()] == [("n1", "n2")]
 
+    # Success deletes the payload record, and a replica that is reported late must not recreate it.
     world.run(task_id)
     world.propose(RecordBlob(ref, ("n2",), is_replica=True))
     assert world.state.blob(DIGEST) is None

@@ -1,4 +1,8 @@
-"""Tests for task inputs: the total size limit, and retention of payload blobs."""
+"""Tests for task inputs: the total size limit, and retention of payload blobs.
+
+``max_queue_bytes`` limits all inputs of unfinished tasks, and ``max_queue_memory_bytes`` those that are not in blobs.
+An array has records for only ``array_window`` unfinished tasks; the rest are *unmaterialized*.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +41,7 @@ def assert_accepted(reply: Accepted | Rejection) -> int:
 
 
 def spec_with_payload(number: int, size_bytes: int = 50_000) -> TaskSpec:
+    """Return a task whose payload is a blob. Each number yields a different digest."""
     return TaskSpec("noop", payload_ref=BlobRef(f"{number:064x}", size_bytes))
 
 
@@ -55,7 +60,7 @@ def test_payload_is_retained_until_task_succeeds() -> None:
     world.vacate(task_id, AttemptOutcome.FAILED)
     assert world.state.blob(REF.digest) is not None
 
-    world.advance(60_000)
+    world.advance(60_000)  # past the retry backoff
     world.run(task_id)
     assert world.state.blob(REF.digest) is None
 
@@ -89,9 +94,10 @@ def test_cancelled_array_retains_payload_for_unmaterialized_tasks() -> None:
     first = assert_accepted(
         submit(world, TaskSpec("noop", payload_ref=REF), ArrayRange(first_index=0, last_index=2))
     )
-    world.machine.state = State.thaw(world.state.freeze())
+    world.machine.state = State.thaw(world.state.freeze())  # rebuilds the reference counts
     world.run(first)
     world.cancel_job(1)
+    # After this, only the third task, which never got a record, needs the payload.
     world.propose(Purge(task_ids=(first + 1,)))
 
     assert world.state.blob(REF.digest) is not None
@@ -112,6 +118,7 @@ def test_payload_also_stored_by_client_outlives_task() -> None:
 
 
 def test_max_queue_bytes_limits_unfinished_inputs() -> None:
+    # Enough for two payloads of 50 kB and their specs.
     world = SchedulerWorld(["n1", "n2"], settings=Settings(max_queue_bytes=101_000))
     first = assert_accepted(submit(world, spec_with_payload(1)))
     second = assert_accepted(submit(world, spec_with_payload(2)))
@@ -136,7 +143,7 @@ def test_max_queue_bytes_limits_unfinished_inputs() -> None:
     "large",
     [
         pytest.param({"args": (LONG_TEXT,)}, id="long argument"),
-        pytest.param({"args": ("",) * 1_000}, id="many arguments"),
+        pytest.param({"args": ("",) * 1_000}, id="many arguments"),  # about 64 bytes of overhead each
         pytest.param({"args": ("\U0001f600" * 15_000,)}, id="multi-byte argument"),
         pytest.param({"env": (("A", LONG_TEXT),)}, id="env"),
         pytest.param({"stdout": LONG_TEXT}, id="stdout"),
@@ -147,10 +154,11 @@ def test_max_queue_bytes_limits_unfinished_inputs() -> None:
     ],
 )
 def test_inline_inputs_count_toward_memory_limit(large: dict[str, Any]) -> None:
+    """Each case takes about 60 kB, so only one such task fits."""
     world = SchedulerWorld(settings=Settings(max_queue_memory_bytes=100_000))
     world.register("n1", kinds=("noop", "shell"))
     assert_accepted(submit(world, TaskSpec("shell", **large)))
-    assert_accepted(submit(world, spec_with_payload(1, size_bytes=200_000)))
+    assert_accepted(submit(world, spec_with_payload(1, size_bytes=200_000)))  # blobs do not count
 
     rejection = submit(world, TaskSpec("shell", **large))
     assert isinstance(rejection, Rejection)
@@ -158,6 +166,7 @@ def test_inline_inputs_count_toward_memory_limit(large: dict[str, Any]) -> None:
 
 
 def test_oversized_array_is_rejected_permanently() -> None:
+    """Each of the 100 tasks stores its own 60 kB value, so the array would not fit even into an empty queue."""
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=1_000_000))
     rejection = submit(world, TaskSpec("noop"), ArrayRange.each({"a": [LONG_TEXT], "b": range(100)}))
     assert isinstance(rejection, Rejection)
@@ -166,6 +175,7 @@ def test_oversized_array_is_rejected_permanently() -> None:
 
 
 def test_retry_skips_tasks_over_memory_limit() -> None:
+    """Each array takes 600 kB, so the second leaves too little memory to retry all of the first."""
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=1_000_000))
     assert_accepted(submit(world, TaskSpec("noop"), ArrayRange.each({"a": [LONG_TEXT], "b": range(10)})))
     world.cancel_job(1)
@@ -176,6 +186,7 @@ def test_retry_skips_tasks_over_memory_limit() -> None:
 def test_input_size_returns_to_zero_after_priority_change() -> None:
     world = SchedulerWorld(["n1"])
     first = assert_accepted(submit(world, TaskSpec("noop"), ArrayRange(first_index=0, last_index=2)))
+    # This gives one task a spec of its own, with a longer encoding than the array's.
     world.propose(SetPriority(priority=1_000_000, task_id=first + 2))
     for task_id in range(first, first + 3):
         world.run(task_id)
@@ -186,9 +197,10 @@ def test_shared_array_inputs_count_once() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
     spec = TaskSpec("noop", args=("x" * 60_000,))
     first = assert_accepted(submit(world, spec, ArrayRange(first_index=0, last_index=9)))
-    world.propose(SetPriority(priority=3, job_id=1))
+    world.propose(SetPriority(priority=3, job_id=1))  # the updated specs must still count once
     assert isinstance(submit(world, spec), Rejection)
 
+    # The 60 kB stay charged until the last task finishes.
     for task_id in range(first, first + 10):
         assert isinstance(submit(world, spec), Rejection)
         world.run(task_id)
@@ -207,6 +219,7 @@ def test_leader_rejects_payload_before_storing_it() -> None:
     small = TaskSpec("noop", payload=bytes(INLINE_PAYLOAD_BYTES + 1))
     assert validate_request(world.state, submission("a", small)) is None
 
+    # Together with the 50 kB in the queue, this exceeds max_queue_bytes.
     too_large = TaskSpec("noop", payload=bytes(60_000))
     rejection = validate_request(world.state, submission("b", too_large))
     assert rejection is not None

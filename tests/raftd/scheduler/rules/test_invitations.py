@@ -1,4 +1,8 @@
-"""Tests for invitations, which are valid until they expire or are revoked."""
+"""Tests for invitations, which are valid until they expire or are revoked.
+
+An invitation has a unique name, a role and a unique token digest. A worker that must leave the cluster is rejected
+with ``store_removed``. Registering with a higher incarnation means that the worker has restarted.
+"""
 
 from __future__ import annotations
 
@@ -100,16 +104,22 @@ def make_world_with_worker(duration_ms: int = 0) -> SchedulerWorld:
     return world
 
 
+def make_worker_unreachable(world: SchedulerWorld) -> None:
+    """Expire w7's lease while task 1 keeps running on its own. ``lose_node`` expires both."""
+    world.propose(NodeLost("w7", incarnation=1, kept=(world.attempt(1).token,)))
+
+
 def test_expired_invitation_admits_only_existing_workers() -> None:
     world = make_world_with_worker(duration_ms=5_000)
     world.advance(5_000)
     assert world.expect_rejection(worker("w8")) == "store_removed"
 
     world.propose(worker("w7", incarnation=2))
-    world.propose(Invite("anna", "viewer", b"anna"))
+    world.propose(Invite("anna", "viewer", b"anna"))  # deletes expired invitations, unless they have workers
     assert world.state.nodes["w7"].incarnation == 2
     assert invitation_names(world) == ["pool", "anna"]
 
+    # The expired invitation can still be revoked, which deletes its lost worker.
     world.lose_node("w7")
     reply = world.propose(RevokeInvitation("pool"))
     assert reply == InvitationRevoked((NodeUpdated("w7", running=0),))
@@ -122,16 +132,18 @@ def test_revoked_worker_finishes_its_tasks_but_gets_no_more() -> None:
     reply = world.propose(RevokeInvitation("pool"))
     assert reply == InvitationRevoked((NodeUpdated("w7", running=1),))
 
+    # A new invitation with the same name does not undo the revocation.
     world.propose(Invite("pool", "worker", b"new"))
     assert world.expect_rejection(Occupy(world.submit(), "w7", incarnation=1, slot=1))
 
     for command in (SetEligibility("w7", Eligibility.READY), worker("w8")):
         assert world.expect_rejection(command) == "store_removed"
+    # After a restart, the worker must wait for its old leases to expire, whichever token it has.
     for digest in (DIGEST, b"new"):
         assert world.expect_rejection(worker("w7", incarnation=2, digest=digest)) == "unavailable"
 
     # The worker may reconnect to finish its task.
-    world.propose(NodeLost("w7", incarnation=1, kept=(world.attempt(1).token,)))
+    make_worker_unreachable(world)
     world.propose(worker("w7"))
     assert not world.state.nodes["w7"].is_ready
     world.vacate(1)
@@ -159,7 +171,7 @@ def test_tasks_of_locked_out_worker_wait_for_lease_expiry(
 ) -> None:
     world = make_world_with_worker()
     world.apply(*commands)
-    world.propose(NodeLost("w7", incarnation=1, kept=(world.attempt(1).token,)))
+    make_worker_unreachable(world)
     for command in (worker("w7"), worker("w7", incarnation=2), SetEligibility("w7", Eligibility.READY)):
         assert world.expect_rejection(command) == "store_removed"
     assert world.task(1).state is TaskState.RUNNING

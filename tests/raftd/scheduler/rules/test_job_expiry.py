@@ -1,4 +1,8 @@
-"""Tests for job expiry: the retention period starts when the whole job finishes."""
+"""Tests for job expiry: the retention period starts when the whole job finishes.
+
+Task ids and job ids each count from 1, so a test's first array of two is j1, with t1 and t2. A *stage* is a task or
+job that depends on another: it is cancelled when its dependency fails, and requeued when that is retried.
+"""
 
 import pytest
 
@@ -27,6 +31,7 @@ def tasks_after(world: SchedulerWorld, delay_ms: int) -> list[int]:
 
 
 def assert_expire_together(world: SchedulerWorld, task_ids: list[int]) -> None:
+    """Assert that these tasks are retained for exactly one more retention period."""
     assert tasks_after(world, RETENTION_MS) == task_ids
     assert tasks_after(world, delay_ms=1) == []
     assert len(world.state.jobs) == 0
@@ -69,7 +74,7 @@ def test_late_retry_retains_job_and_releases_next_stage(world: SchedulerWorld, a
     world.advance(RETENTION_MS - 1)
     world.accept(job_retry("retry", job_id=1) if as_job else task_retry("retry", task_id=2))
     world.advance(2 * RETENTION_MS)
-    world.apply()
+    world.apply()  # an empty entry evicts whatever has expired
     world.run(2)
     assert world.queue() == [3]
 
@@ -98,6 +103,7 @@ def test_job_with_missing_task_records_still_expires(world: SchedulerWorld) -> N
 @pytest.mark.parametrize("restart", [False, True])
 def test_stages_cancelled_early_in_long_job_are_requeued(world: SchedulerWorld, restart: bool) -> None:
     world.submit_array(count=2)
+    # The second stage is j2, with the single task t3.
     world.accept(submission("stage 2", NOOP, ArrayRange(first_index=0, last_index=0), after=(Dependency(1),)))
     world.submit_after(Dependency(2, job=True))  # t4
     world.run(1, AttemptOutcome.FAILED)
@@ -118,8 +124,8 @@ def test_cancelled_stages_expire_with_their_dependency(world: SchedulerWorld) ->
     world.submit_after(Dependency(3))  # t4
     world.run(1, AttemptOutcome.FAILED)
     world.run(2, AttemptOutcome.FAILED)
-    world.accept(task_retry("retry", task_id=1))  # not enough to requeue them
+    world.accept(task_retry("retry", task_id=1))  # t2 stays failed, so t3 and t4 stay cancelled
     world.advance(2 * RETENTION_MS)
-    world.apply()
+    world.apply()  # an empty entry evicts whatever has expired
     world.run(1)
     assert_expire_together(world, [1, 2, 3, 4])

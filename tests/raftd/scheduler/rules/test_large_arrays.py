@@ -1,4 +1,7 @@
-"""Tests for large job arrays, whose task records are created lazily as earlier tasks finish."""
+"""Tests for large job arrays, whose task records are created lazily as earlier tasks finish.
+
+With ``SMALL_WINDOW``, three unfinished tasks of an array have records. The rest are *unmaterialized*.
+"""
 
 from msgspec.structs import replace
 
@@ -22,6 +25,7 @@ def make_world(
     settings: Settings = SMALL_WINDOW,
     upstream_count: int = 0,
 ) -> SchedulerWorld:
+    """Submit ``upstream_count`` single tasks and then the array, which is job 1. Task ids count from 1."""
     world = SchedulerWorld(["n1"], settings=settings)
     for _ in range(upstream_count):
         world.submit()
@@ -111,6 +115,7 @@ def test_queue_timeout_starts_when_dependencies_finish() -> None:
     world.advance(5_000)
     world.run(first)
 
+    # The timeout runs from here even for a task that gets its record 600 ms later, after a restart.
     world.advance(600)
     world.machine.state = decode_snapshot(encode_snapshot(world.state.freeze()))
     world.run(array.task_ids[0])
@@ -126,6 +131,8 @@ def test_failed_dependency_cancels_whole_array() -> None:
     world = make_world(ArrayRange(first_index=0, last_index=9), (Dependency(1),), upstream_count=1)
     world.cancel(1)
     assert job_counts(world) == {"cancelled": 10}
+
+    # The same applies to an array that is submitted afterwards.
     world.accept(
         submission("late", TaskSpec("noop"), ArrayRange(first_index=0, last_index=9), (Dependency(1),))
     )
@@ -154,7 +161,7 @@ def test_array_record_is_evicted_with_its_last_task() -> None:
         ArrayRange(first_index=0, last_index=9), settings=replace(SMALL_WINDOW, max_finished_tasks=0)
     )
     world.cancel_job(1)
-    world.submit()
+    world.submit()  # eviction proceeds with each entry
     assert not world.state.arrays
     assert 1 not in world.state.jobs
     assert world.state.tasks.get(1) is None or world.task(1).state is TaskState.CANCELLED

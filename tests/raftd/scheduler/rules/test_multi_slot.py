@@ -1,4 +1,8 @@
-"""Tests for tasks that occupy several slots of a node."""
+"""Tests for tasks that occupy several slots of a node.
+
+The numbers after the node name in ``world.occupy`` are slot indexes. ``world.free()`` counts free slots by node, and
+omits full nodes.
+"""
 
 import pytest
 

@@ -1,4 +1,8 @@
-"""Tests for nested waits: while a task waits for others, its node gains an extra slot."""
+"""Tests for nested waits: while a task waits for others, its node gains an extra slot.
+
+``world.wait(*ids)`` replaces the set of waiting tasks, so ``world.wait()`` resumes them all. Node n1 has one slot
+unless stated otherwise. ``node.executing`` has one item per slot: ``(None,)`` is a single idle slot.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ def test_recursion_completes_on_single_slot() -> None:
         world.wait(*chain)
     while chain:
         world.vacate(chain.pop())
-        world.wait(*chain[:-1])
+        world.wait(*chain[:-1])  # the finished task's parent resumes
 
     node = world.state.nodes["n1"]
     assert node.executing == (None,)
@@ -156,7 +160,8 @@ def test_stale_set_waiting_has_no_effect() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit()
     world.place()
-    world.propose(SetWaiting("n1", incarnation=1, attempts=(FencingToken(epoch=9, counter=9),)))
+    unknown_attempt = FencingToken(epoch=9, counter=9)
+    world.propose(SetWaiting("n1", incarnation=1, attempts=(unknown_attempt,)))
 
     assert world.free() == {}
     assert (
@@ -178,6 +183,7 @@ def test_occupy_is_rejected_for_slot_removed_in_same_entry() -> None:
         Vacate(outer, attempt.number, attempt.token, AttemptOutcome.SUCCEEDED),
         submission("a", TaskSpec("noop")),
         submission("b", TaskSpec("noop")),
+        # `position` refers to a submission in this entry. Slot 1 is the added one.
         OccupyNew(position=1, offset=0, node="n1", incarnation=1, slot=0),
         OccupyNew(position=2, offset=0, node="n1", incarnation=1, slot=1),
     )

@@ -125,6 +125,7 @@ def test_removed_node_cannot_be_made_ready() -> None:
     world = SchedulerWorld(["n1"])
     batch = Batch(Header(world.now_ms, random_u64=0), (SetEligibility("n1", READY),))
     world.set_eligibility("n1", DRAINING)
+    # Remove n1, which is the first member and has store id 1. Its node record remains until its lease expires.
     world.state.members = world.state.members[1:]
     world.state.removed_stores |= {1}
 
@@ -143,7 +144,7 @@ def test_deleting_lost_worker_frees_its_name_and_blob_locations() -> None:
     world = SchedulerWorld(["n1"])
     world.propose(worker("w7", store_id=77))
     world.propose(RecordBlob(BlobRef("ab" * 32, size_bytes=7), ("n1", "w7")))
-    assert world.expect_rejection(DeleteNode("w7")) == "rejected"
+    assert world.expect_rejection(DeleteNode("w7")) == "rejected"  # still up
 
     world.lose_node("w7")
     reply = world.propose(DeleteNode("w7"))
@@ -165,7 +166,18 @@ def test_lost_member_cannot_be_deleted() -> None:
     assert world.expect_rejection(DeleteNode("n1")) == "rejected"
 
 
-@pytest.mark.parametrize("outcome", list(AttemptOutcome))
+def test_drained_attempt_may_still_succeed() -> None:
+    world = SchedulerWorld(["n1"])
+    task_id = world.submit()
+    world.occupy(task_id)
+    world.stop(task_id, StopReason.DRAINED)
+    world.vacate(task_id, AttemptOutcome.SUCCEEDED)
+    assert world.task(task_id).state is TaskState.SUCCEEDED
+
+
+@pytest.mark.parametrize(
+    "outcome", [outcome for outcome in AttemptOutcome if outcome is not AttemptOutcome.SUCCEEDED]
+)
 def test_drained_attempt_is_not_charged(
     outcome: AttemptOutcome,
 ) -> None:
@@ -177,9 +189,6 @@ def test_drained_attempt_is_not_charged(
     world.vacate(task_id, outcome)
 
     task = world.task(task_id)
-    if outcome is AttemptOutcome.SUCCEEDED:
-        assert task.state is TaskState.SUCCEEDED
-        return
     assert task.state is TaskState.PENDING
     assert task.failures == 0
     assert task.crashes == 0

@@ -1,4 +1,4 @@
-"""Tests for pausing and reprioritizing work."""
+"""Tests for pausing and resuming tasks and jobs."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_resume_restarts_queue_timeout() -> None:
 
     world.propose(SetPaused(paused=False, job_id=1))
     world.expect_rejection(Expire(task_id=1))
-    world.run(1)
+    world.run(1)  # materializes t2, whose timeout also counts from the resume
     world.expect_rejection(Expire(task_id=2))
 
     world.advance(10)

@@ -1,4 +1,8 @@
-"""Tests for the request id table."""
+"""Tests for the request id table.
+
+Records are numbered on arrival and expire in that order. An expired record is either evicted, or *retained* until
+``evict_retained``.
+"""
 
 import pytest
 from hypothesis import given
@@ -9,6 +13,7 @@ from raftd.scheduler.state.model import RequestRecord
 from raftd.scheduler.state.tables import RequestTable, key_to_request_id, request_key, unpack_request
 from tests.raftd.scheduler.invariants import request_records
 
+# SDK ids (12 and 20 hex digits) have a compact key encoding. Lookalikes and leading NULs must not collide.
 ids = (
     st.sampled_from(("", "a", "\0a", "\0\0a", "sweep-1", "0" * 12 + "-" + "0" * 20, "0" * 32))
     | st.from_regex(r"\A[0-9a-f]{12}-[0-9a-f]{20}\Z")
@@ -32,6 +37,7 @@ def test_each_request_id_has_unique_key(first: str, second: str) -> None:
     assert (request_key(first) == request_key(second)) == (first == second)
 
 
+# "add" is listed twice so that the table tends to grow.
 operation_lists = st.lists(st.sampled_from(("add", "add", "evict", "retain", "evict retained")), max_size=60)
 
 
@@ -56,6 +62,7 @@ def test_request_table_matches_dict_model(requests: list[RequestRecord], operati
             number = min(unexpired)
             retained[number] = unexpired.pop(number)
         elif operation == "evict retained":
+            # Try every other id. Those that are unexpired or unknown must be ignored.
             dropped = {request.request_id for request in requests[::2]}
             for request_id in dropped:
                 table.evict_retained(request_id)

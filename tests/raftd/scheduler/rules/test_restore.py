@@ -1,4 +1,8 @@
-"""Tests for the initial state of a cluster restored from a backup."""
+"""Tests for the initial state of a cluster restored from a backup.
+
+A restore deletes all node records, and nodes then register as cordoned. To run a task afterwards, a test registers n1
+again and makes it ready.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +36,7 @@ def restore(world: SchedulerWorld, stored_blobs: tuple[str, ...] = ()) -> Schedu
 def test_restore_requeues_active_tasks_without_charging_crash() -> None:
     world = SchedulerWorld(["n1", "n6"])
     running, prefetched, pending = world.submit(), world.submit(), world.submit()
+    # One more crash would fail the task.
     for _ in range(world.state.settings.crash_limit - 1):
         world.occupy(running)
         world.vacate(running, AttemptOutcome.CRASHED)
@@ -115,10 +120,10 @@ def test_blob_missing_from_backup_can_be_uploaded_again() -> None:
         world.propose(RecordBlob(ref, locations=("n1", "n5")))
         world.propose(NameBlob(ref.digest[:2], ref.digest))
 
-    restore(world, (included.digest,))
+    restore(world, stored_blobs=(included.digest,))
     record = world.state.blob(included.digest)
     assert record is not None
-    assert record.locations == ("n1", "n2")
+    assert record.locations == ("n1", "n2")  # the members of the new cluster
     assert not is_missing_from_backup(world.state, included.digest)
     assert is_missing_from_backup(world.state, omitted.digest)
 

@@ -1,4 +1,9 @@
-"""Tests for the retention limits on finished tasks and request ids."""
+"""Tests for the retention limits on finished tasks and request ids.
+
+Eviction happens only while an entry is applied; ``world.apply()`` applies an empty one. The *count limit* is
+``max_finished_tasks``. The *byte limit* is ``max_queue_memory_bytes``, which applies to finished and unfinished tasks
+separately.
+"""
 
 from typing import Any
 
@@ -51,7 +56,7 @@ def test_evictions_per_entry_are_bounded() -> None:
         assert before - len(world.state.tasks) <= retention._BASE_BUDGET
         before = len(world.state.tasks)
         rounds += 1
-    assert rounds > 20
+    assert rounds > 20  # 500 tasks at 16 per entry
 
 
 def test_eviction_backlog_drains_over_later_entries() -> None:
@@ -97,7 +102,7 @@ def test_request_id_outlives_its_task() -> None:
 
 
 def submit_and_cancel(world: SchedulerWorld, owner: str, count: int = 1, **fields: Any) -> list[int]:
-    """Submit an array, cancel it, and return the ids of its tasks."""
+    """Create finished tasks that are newer than all previous ones, and return their ids."""
     world.advance(1)
     spec = TaskSpec("noop", owner=owner, **fields)
     job = world.accept(submission(world.new_request_id(), spec, ArrayRange(0, count - 1)))
@@ -116,6 +121,7 @@ def test_byte_limit_evicts_oldest_tasks_of_largest_owner() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
     anna_tasks = submit_and_cancel(world, "anna", args=("x" * 30_000,))
     sam_jobs = [submit_and_cancel(world, "sam", args=("x" * 20_000,)) for _ in range(9)]
+    # Beside anna's 30 kB, three of sam's 20 kB jobs fit.
     assert retained_ids(world) == [*anna_tasks, *sam_jobs[-3], *sam_jobs[-2], *sam_jobs[-1]]
 
 
@@ -145,6 +151,7 @@ def test_large_task_evicts_enough_small_tasks_immediately() -> None:
 
 def test_array_parameters_count_toward_byte_limit() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(array_window=1, max_queue_memory_bytes=100_000))
+    # The values take 600 * 100 bytes, so only one array fits.
     array = ArrayRange.each([f"{number:0100}" for number in range(600)])
     for job_id in (1, 2):
         world.accept(submission(world.new_request_id(), TaskSpec("noop"), array))
@@ -153,6 +160,7 @@ def test_array_parameters_count_toward_byte_limit() -> None:
 
 
 def test_retained_files_of_evicted_tasks_count_toward_byte_limit() -> None:
+    """A job that others depend on keeps its evicted tasks' output file names until it finishes."""
     world = SchedulerWorld(["n1"], settings=Settings(max_finished_tasks=0))
     job = world.submit_array(2)
     world.submit_after(Dependency(job.job_id or 0, job=True))
@@ -172,7 +180,7 @@ def test_retained_files_of_evicted_tasks_count_toward_byte_limit() -> None:
 
 def test_per_argument_overhead_counts_toward_byte_limit() -> None:
     world = SchedulerWorld(["n1"], settings=Settings(max_queue_memory_bytes=100_000))
-    args = ("ab",) * 1_000
+    args = ("ab",) * 1_000  # 2 kB of text, but about 60 kB with overhead
     first = world.submit(args=args)
     assert world.expect_rejection(submission("second", TaskSpec("noop", args=args))) == "queue_full"
 

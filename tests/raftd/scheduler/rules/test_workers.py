@@ -1,4 +1,8 @@
-"""Tests for the worker lifecycle: graceful shutdown, temporary workers and time limits."""
+"""Tests for the worker lifecycle: graceful shutdown, temporary workers and time limits.
+
+Worker w7 has one slot. If it has a time limit, it accepts only tasks whose timeout plus grace period fits into its
+remaining time, and tasks without a timeout.
+"""
 
 from __future__ import annotations
 
@@ -119,6 +123,7 @@ def test_task_exceeding_time_limit_does_not_block_shorter_tasks() -> None:
     assert world.plan() == ()
     assert world.queue() == [long, graceful]
 
+    # 50 minutes remain, and the 1 ms of grace rounds the task up to 51.
     (verdict,) = explain(world.state, world.task(graceful), world.now_ms).nodes
     (reason,) = verdict.reasons
     assert all(fact in reason for fact in ("time limit", "50m", "51m", "grace"))

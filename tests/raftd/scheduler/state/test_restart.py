@@ -21,6 +21,7 @@ from tests.support.profiling import count_calls
 
 @pytest.fixture(autouse=True)
 def pack_all_pending_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Store pending tasks encoded (packed), as a node otherwise does only in a long queue."""
     monkeypatch.setattr(tables, "_MAX_DECODED_PENDING", 0)
 
 
@@ -30,18 +31,26 @@ def snapshot_chunks(state: State) -> list[bytes]:
 
 def test_restore_rebuilds_indexes_for_varied_tasks() -> None:
     world = SchedulerWorld(["n1"])
+    # One array whose tasks differ in size, and one with a queue timeout and a concurrency limit.
     parameters = (Parameter(name="", values=tuple("x" * size for size in range(300))),)
     world.accept(submission("a", TaskSpec("noop", client="c"), ArrayRange(0, 299, parameters=parameters)))
     world.accept(submission("b", TaskSpec("noop", queue_timeout_ms=9), ArrayRange(0, 9, max_running=4)))
 
     # Single tasks whose size, priority and delay change at different points in the sequence.
-    specs = [TaskSpec("noop", args=("x" * n,), priority=n // 3 % 2, delay_ms=n // 9) for n in range(18)]
+    specs = []
+    for number in range(18):
+        priority = number // 3 % 2  # alternates every three tasks
+        delay_ms = 0 if number < 9 else 1
+        specs.append(TaskSpec("noop", args=("x" * number,), priority=priority, delay_ms=delay_ms))
     world.apply(*[submission(f"r{number}", spec) for number, spec in enumerate(specs)])
+
+    # Interrupt the first array's run of pending tasks at arbitrary points.
     world.occupy(7)
     world.cancel(20)
     world.cancel(21)
 
     restored = decode_snapshot(snapshot_chunks(world.state))
+    # The invariants compare the indexes with the task records.
     invariants.check(restored)
     invariants.check_entry(restored, (), last_token=world.attempt(7).token)
     assert len(restored.tasks) == 300 + 10 + len(specs)  # both arrays and the single tasks
@@ -77,6 +86,7 @@ def test_loading_array_tasks_from_log_or_snapshot_is_cheap() -> None:
     def apply_arrays() -> None:
         for number in range(4):
             array = submission(f"r{number}", TaskSpec("noop"), ArrayRange(1, count // 4))
+            # Bypass world.apply(), whose invariant checks would be counted too.
             world.machine.apply(
                 world.state.applied_index + 1, Batch(Header(world.now_ms, random_u64=0), (array,))
             )

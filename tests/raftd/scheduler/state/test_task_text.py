@@ -94,6 +94,7 @@ def test_zipped_parameters_must_have_equal_lengths() -> None:
 
 def test_malformed_zipped_array_is_rejected() -> None:
     world = SchedulerWorld(["n1"])
+    # The order is a, b, k. b is marked as zipped with its predecessor, so it cannot come first.
     first, second, third = ZIPPED_ARRAY.parameters
     too_long = replace(ZIPPED_ARRAY, last_index=4)
     reordered = replace(ZIPPED_ARRAY, parameters=(second, first, third))

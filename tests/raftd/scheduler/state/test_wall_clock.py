@@ -1,4 +1,8 @@
-"""Wall-clock times stay correct after downtime and clock corrections."""
+"""Wall-clock times stay correct after downtime and clock corrections.
+
+Cluster time stands still while the cluster is down. A sample pairs it with the leader's wall clock. If that clock is
+correct and there was no downtime, cluster time 5_000 is ``NOON + 4_000``.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,7 @@ def test_skewed_leader_clock_is_corrected_retroactively() -> None:
 
 
 def test_unset_clock_is_superseded_by_valid_sample() -> None:
-    unset = make_clock((1_000, 60_000))
+    unset = make_clock((1_000, 60_000))  # a host that booted in 1970
     assert unset.wall_ms(1_000) == 60_000
     assert unset.with_sample(5_000, NOON + 4_000).wall_ms(1_000) == NOON
 

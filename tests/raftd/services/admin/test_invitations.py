@@ -1,4 +1,7 @@
-"""Tests for invitations: their tokens, their permissions and worker admission."""
+"""Tests for invitations: their tokens, their permissions and worker admission.
+
+A token contains its role, its name, a secret and the log index at which it was created.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ async def token_error(node: GrpcMember, token: str) -> str:
 async def test_token_is_valid_until_revoked(tmp_path: Path) -> None:
     async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await cluster.leader()
-        token = await invite(leader)
+        token = await invite(leader, name="anna", role="viewer")
         assert await token_error(leader, token) == ""
 
         wrong_secret = InvitationToken.make_secret("viewer", "anna")
@@ -46,7 +49,7 @@ async def test_token_is_valid_until_revoked(tmp_path: Path) -> None:
 
         # Reusing the name of a revoked invitation does not make its token valid again.
         await leader.admin.RevokeInvitation(pb.RevokeInvitationRequest(name="anna"))
-        await invite(leader)
+        await invite(leader, name="anna", role="viewer")
         assert await token_error(leader, token) == "unauthenticated"
 
 
@@ -57,7 +60,7 @@ async def test_lagging_follower_redirects_token_newer_than_its_log(
         leader = await cluster.leader()
         follower = await cluster.follower()
         cluster.network.isolate(follower.member.store_id)
-        token = await invite(leader)
+        token = await invite(leader, name="anna", role="viewer")
         assert await token_error(follower, token) == "no_leader"
 
         old_token = InvitationToken.make_secret("viewer", "x") + "@0"  # claims to be from log index 0

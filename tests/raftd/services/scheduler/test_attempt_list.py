@@ -1,4 +1,8 @@
-"""Tests for the compact attempt listing."""
+"""Tests for the compact attempt listing.
+
+A response has one list per column. Node and task names are positions in a string table, which each response extends
+with ``new_strings``.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +56,7 @@ async def test_long_list_is_chunked_and_strings_are_sent_once(monkeypatch: pytes
     for task_id in (first, last):
         world.run(task_id)
 
+    # A response can end only between chunks. The final one carries the remainder, which is empty here.
     responses = await list_responses(world)
     assert [list(response.task_ids) for response in responses] == [[first], [last], []]
     assert [list(response.new_strings) for response in responses] == [["n1", world.task(1).spec.kind], [], []]

@@ -26,6 +26,8 @@ async def test_signals_and_acks_are_proxied_to_executing_node(tmp_path: Path) ->
     async with grpc_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         follower = await cluster.follower()
+        # The fake takes the task under the follower's name and address. Proxied RPCs thus reach `follower.executor`,
+        # a separate stub that records its calls.
         executor = FakeExecutor(follower.member.name, follower.member.store_id)
         executor.hello = replace(executor.hello, address=follower.address)
         executor.attach(leader.member)
@@ -46,7 +48,7 @@ async def test_signals_and_acks_are_proxied_to_executing_node(tmp_path: Path) ->
         signal = (1, "INT")  # task id, signal name
         ack = (1, 1, 7, 0)  # task id, attempt, stdout bytes, stderr bytes
         release = (1, 1)  # task id, attempt
-        assert follower.executor.calls == [signal, ack, release] * 2
+        assert follower.executor.calls == [signal, ack, release] * 2  # once through each node
 
         # Pending and unknown tasks cannot be signalled.
         (reply,) = await submit(leader, make_task("b"))  # the only slot is occupied
@@ -61,6 +63,7 @@ async def test_only_connected_consumer_counts_as_reader(tmp_path: Path) -> None:
     output = cast("CompleteOutput", store.begin(task_id=1, attempt=1, complete=True))
     output.write("stdout", b"hello")
 
+    # Serve this store from a stub worker. A local read needs none of the service's other dependencies.
     server = grpc.aio.server()
     worker = SimpleNamespace(
         local=worker_node(cluster_id=0xC1, store_id=9, name="w1"), executor=SimpleNamespace(logs=store)

@@ -10,7 +10,8 @@ import pytest
 
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftd.services.members import grpc_cluster
-from tests.raftd.services.scheduler.requests import STALE, attach_executor, make_array, make_task, submit
+from tests.raftd.services.scheduler.pending import leader_without_executor
+from tests.raftd.services.scheduler.requests import STALE, make_array, make_task, submit
 from tests.raftd.services.servers import rpc_error_code, rpc_failure
 from tests.support.logs_rpc import logs_request, read_error_code
 from tests.support.waiting import eventually
@@ -22,13 +23,13 @@ Code = grpc.StatusCode
 
 @pytest.fixture(autouse=True)
 def generous_barrier_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Logs waits only briefly for a read index, which could time out on a busy machine."""
     monkeypatch.setattr("raftd.services.scheduler.output_reads.handler.BARRIER_TIMEOUT_S", 20.0)
 
 
 async def test_follower_serves_linearizable_reads_locally(tmp_path: Path) -> None:
     async with grpc_cluster(tmp_path, size=3) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
+        leader = await leader_without_executor(cluster)
         follower = await cluster.follower()
         follower_name = follower.member.name
 
@@ -56,10 +57,10 @@ async def test_follower_serves_linearizable_reads_locally(tmp_path: Path) -> Non
 async def test_lagging_follower_blocks_read_until_caught_up(tmp_path: Path) -> None:
     """The follower must never report that an acknowledged task does not exist."""
     async with grpc_cluster(tmp_path, size=3) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
+        leader = await leader_without_executor(cluster)
         follower = await cluster.follower()
         network = cluster.network
+        # Block Raft replication only. The follower can still ask the leader for a read index over gRPC.
         network.blocked_links.add((leader.member.store_id, follower.member.store_id))
         (reply,) = await submit(leader, make_task("a"))
 
@@ -85,11 +86,11 @@ async def test_partitioned_follower_serves_only_stale_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, both_ways: bool
 ) -> None:
     async with grpc_cluster(tmp_path, size=3) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
+        leader = await leader_without_executor(cluster)
         (reply,) = await submit(leader, make_task("a"))
         task_id = reply.accepted.task_id
         follower = await cluster.follower()
+        # A linearizable read waits until the follower has applied the task.
         await follower.stub.GetTask(pb.GetTaskRequest(task_id=task_id), timeout=30)
 
         follower_name = follower.member.name
@@ -97,7 +98,7 @@ async def test_partitioned_follower_serves_only_stale_reads(
         blocked_links = [(leader_name, follower_name)]
         if both_ways:
             blocked_links.append((follower_name, leader_name))
-        monkeypatch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.2)
+        monkeypatch.setattr("raftd.services.forwarding.LEADER_WAIT_S", 0.2)  # give up on the leader quickly
         follower.faults.set_blocked(blocked_links)
 
         code, trailing = await rpc_failure(
@@ -115,8 +116,7 @@ async def test_partitioned_follower_serves_only_stale_reads(
 
 async def test_follower_reads_continue_after_failover(tmp_path: Path) -> None:
     async with grpc_cluster(tmp_path, size=3) as cluster:
-        old_leader, executor = await attach_executor(cluster)
-        await executor.detach()
+        old_leader = await leader_without_executor(cluster)
         (reply,) = await submit(old_leader, make_task("a"))
 
         cluster.network.isolate(old_leader.member.store_id)

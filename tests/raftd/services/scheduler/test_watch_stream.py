@@ -1,4 +1,8 @@
-"""Tests for the Watch stream: resumption, filtering and bounded response sizes."""
+"""Tests for the Watch stream: resumption, filtering and bounded response sizes.
+
+Every stream begins with a response that announces the leader. Without ``from_index``, it then sends only later
+changes. No executor is attached, so a task changes only when it is submitted or cancelled. Ids count from t1 and j1.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,8 @@ from raftd.scheduler.state.wall_clock import WallClock
 from raftd.services.scheduler import watch as watchers
 from raftd.services.scheduler.watch import WATCH_BYTES
 from tests.raftd.services.members import grpc_cluster
-from tests.raftd.services.scheduler.requests import attach_executor, make_array, make_task, submit
+from tests.raftd.services.scheduler.pending import leader_without_executor
+from tests.raftd.services.scheduler.requests import make_array, make_task, submit
 from tests.raftd.services.servers import rpc_failure
 from tests.support.waiting import eventually
 
@@ -30,6 +35,11 @@ def changed_task_ids(responses: Sequence[pb.WatchResponse]) -> list[str]:
     return [
         event.task.task_id for response in responses for event in response.events if event.HasField("task")
     ]
+
+
+async def wait_until_open(call: grpc.aio.UnaryStreamCall[pb.WatchRequest, pb.WatchResponse]) -> None:
+    """Consume the leader announcement, after which the stream misses no change."""
+    await call.read()
 
 
 async def read_changes(
@@ -46,10 +56,9 @@ async def read_changes(
 
 async def test_watch_resumes_on_any_node(tmp_path: Path) -> None:
     async with grpc_cluster(tmp_path, size=3) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
+        leader = await leader_without_executor(cluster)
         call = leader.stub.Watch(pb.WatchRequest())
-        await call.read()
+        await wait_until_open(call)
         await submit(leader, make_task("a"))
         last = (await read_changes(call, count=1))[-1]
         call.cancel()
@@ -65,20 +74,21 @@ async def test_watch_resumes_on_any_node(tmp_path: Path) -> None:
 
 async def test_change_wakes_only_matching_watchers(tmp_path: Path) -> None:
     async with grpc_cluster(tmp_path, size=1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
+        leader = await leader_without_executor(cluster)
         await submit(
             leader, *(make_task(f"awaited-{number}") for number in range(30)), make_array("j", count=2)
         )
-        watches = [leader.stub.Watch(pb.WatchRequest(task_ids=[f"t{task_id}"])) for task_id in range(1, 31)]
-        watches.append(leader.stub.Watch(pb.WatchRequest(job_id="j1")))
-        for watch in watches:
-            await watch.read()
+        task_ids = [f"t{number}" for number in range(1, 31)]
+        watches = {task_id: leader.stub.Watch(pb.WatchRequest(task_ids=[task_id])) for task_id in task_ids}
+        watches["j1"] = leader.stub.Watch(pb.WatchRequest(job_id="j1"))
+        for watch in watches.values():
+            await wait_until_open(watch)
 
         # Count how often a stream wakes up to read the feed.
         feed = leader.member.change_feed
         wakeups = 0
-        await eventually(lambda: len(feed._subscribers) >= 32, 10, "all streams to subscribe")
+        topic_count = len(task_ids) + 2  # a job watch subscribes to the job and to its tasks
+        await eventually(lambda: len(feed._subscribers) >= topic_count, 10, "all streams to subscribe")
         read_page = feed.page
 
         def page(from_index: int, limit: int) -> Page:
@@ -91,25 +101,25 @@ async def test_change_wakes_only_matching_watchers(tmp_path: Path) -> None:
             await submit(leader, make_task(f"other-{number}"))
 
         await leader.stub.Cancel(pb.CancelRequest(ids=["t7"]), timeout=30)
-        (response,) = await read_changes(watches[6], count=1)
+        (response,) = await read_changes(watches["t7"], count=1)
         assert response.events[0].task.task_id == "t7"
         # The stream may poll once more after it has sent the change.
         assert 1 <= wakeups <= 2
-        for watch in watches:
+        for watch in watches.values():
             watch.cancel()
 
 
 async def test_watch_throttles_only_after_sending(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise unrelated changes would delay the watched ones, and could evict them from the feed."""
+    # If the stream paused after skipping t1, the test would time out.
     monkeypatch.setattr(watchers, "PAUSE_S", 3600)
     monkeypatch.setattr(watchers, "MAX_PAUSE_S", 3600)
     async with grpc_cluster(tmp_path, size=1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
+        leader = await leader_without_executor(cluster)
         await submit(leader, make_task("other"))
         request = pb.WatchRequest(task_ids=["t2"], from_index=1)
         watch = leader.stub.Watch(request, timeout=10)
-        await watch.read()
+        await wait_until_open(watch)
         await submit(leader, make_task("awaited"))
         (response,) = await read_changes(watch, count=1)
         assert response.events[0].task.task_id == "t2"
@@ -127,8 +137,7 @@ async def test_change_is_encoded_once_for_all_watchers(
 
     monkeypatch.setattr(watchers, "encode_event", encode_and_record)
     async with grpc_cluster(tmp_path, size=1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
+        leader = await leader_without_executor(cluster)
 
         for number in range(5):
             await submit(leader, make_task(f"r{number}"))
@@ -143,13 +152,13 @@ async def test_change_is_encoded_once_for_all_watchers(
 async def test_large_entry_is_split_across_watch_responses(tmp_path: Path) -> None:
     """An array of 400 tasks with 60 KB of arguments makes 24 MB of changes in one entry."""
     async with grpc_cluster(tmp_path, size=1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
+        leader = await leader_without_executor(cluster)
         call = leader.stub.Watch(pb.WatchRequest())
-        await call.read()
+        await wait_until_open(call)
         await submit(leader, make_array("a", 400, "x" * 60_000))
         responses = await read_changes(call, count=400)
 
+        # The resume position stays at the entry until all of its changes have been sent.
         index = responses[0].events[0].index
         assert [response.next_index for response in responses[:-1]] == [index] * (len(responses) - 1)
         assert max(response.ByteSize() for response in responses) < 2 * WATCH_BYTES
@@ -165,9 +174,8 @@ async def test_large_entry_is_split_across_watch_responses(tmp_path: Path) -> No
 
 async def test_watch_from_evicted_index_reports_gap(tmp_path: Path) -> None:
     async with grpc_cluster(tmp_path, size=1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
-        leader.member.change_feed._max_changes = 3
+        leader = await leader_without_executor(cluster)
+        leader.member.change_feed._max_changes = 3  # evicts the first half of the six submissions
         for number in range(6):
             await submit(leader, make_task(f"r{number}"))
 
@@ -187,8 +195,7 @@ async def test_watch_from_evicted_index_reports_gap(tmp_path: Path) -> None:
 
 async def test_job_watch_can_omit_task_events(tmp_path: Path) -> None:
     async with grpc_cluster(tmp_path, size=1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
+        leader = await leader_without_executor(cluster)
         await submit(leader, make_array("a", count=3))
         await leader.stub.Cancel(pb.CancelRequest(ids=["t1"]), timeout=30)
         await leader.stub.Cancel(pb.CancelRequest(ids=["t2", "t3"]), timeout=30)
@@ -196,8 +203,10 @@ async def test_job_watch_can_omit_task_events(tmp_path: Path) -> None:
 
         async def read_events(*, without_tasks: bool) -> list[str]:
             request = pb.WatchRequest(from_index=1, to_index=last, job_id="j1", without_tasks=without_tasks)
-            changes = [change async for response in leader.stub.Watch(request) for change in response.events]
-            return [f"{event.type} {event.task.task_id or event.message}" for event in changes[1:]]
+            _announcement, *changes = [
+                change async for response in leader.stub.Watch(request) for change in response.events
+            ]
+            return [f"{event.type} {event.task.task_id or event.message}" for event in changes]
 
         assert await read_events(without_tasks=True) == ["job_submitted j1", "job_finished j1"]
         assert "cancelled t1" in await read_events(without_tasks=False)
@@ -214,13 +223,13 @@ async def test_watch_with_invalid_ids_is_rejected(tmp_path: Path, request_: pb.W
 
 async def test_stalled_watchers_do_not_block_others(tmp_path: Path) -> None:
     async with grpc_cluster(tmp_path, size=1) as cluster:
-        leader, executor = await attach_executor(cluster)
-        await executor.detach()
+        leader = await leader_without_executor(cluster)
         stalled = [leader.stub.Watch(pb.WatchRequest(from_index=1)) for _ in range(20)]
         active = leader.stub.Watch(pb.WatchRequest())
-        await active.read()
+        await wait_until_open(active)
+        # 10 MB of changes exceed the flow control windows of the streams that nobody reads.
         for number in range(40):
             await submit(leader, make_array(f"r{number}", 5, "x" * 50_000))
-        await read_changes(active, count=200)
+        await read_changes(active, count=40 * 5)
         for call in (*stalled, active):
             call.cancel()

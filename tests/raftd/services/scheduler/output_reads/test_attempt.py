@@ -1,4 +1,9 @@
-"""Tests for merging an attempt's output replicas and verifying them against the recorded lengths."""
+"""Tests for merging an attempt's output replicas and verifying them against the recorded lengths.
+
+The attempt printed ``TEXT``, and its stats record that length. A program's result, which is stored in the task
+record, is the tail of its stdout and thus one more source. A function has no exit status, and its result is not
+output.
+"""
 
 import re
 from collections.abc import Mapping
@@ -73,6 +78,7 @@ def merge(
 
 
 def keep_only(positions: set[int]) -> bytes:
+    """Return ``TEXT`` with the bytes at all other positions missing."""
     return bytes(byte if index in positions else ord(".") for index, byte in enumerate(TEXT))
 
 
