@@ -7,7 +7,6 @@ import os
 import signal
 import sys
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 import cloudpickle
@@ -121,7 +120,7 @@ async def test_exception_is_returned_with_its_traceback(tmp_path: Path) -> None:
         assert str(error) == "division by zero"
         assert describe_reason(report.reason) == "ZeroDivisionError: division by zero"
         assert "return 1 / value" in text or "in divide" in text
-        assert "pickled.py" not in text
+        assert "builtin.py" not in text  # the traceback omits our own frames
         assert Decoder().feed(harness.output(1, "stderr")) == [Diagnostic(text)]
 
         error, _ = decode_error(await harness.run(python_task(2, raise_system_exit)))
@@ -218,7 +217,7 @@ async def test_memory_limit_failure_mentions_setting(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "finish", [lambda: None, sys.exit, partial(os._exit, 3)], ids=["return", "raise", "crash"]
+    "finish", [lambda: None, sys.exit, lambda: os._exit(3)], ids=["return", "raise", "crash"]
 )
 async def test_output_is_not_reported_to_the_leader(tmp_path: Path, finish: Callable[[], object]) -> None:
     def leak(secret: str) -> None:
