@@ -118,9 +118,7 @@ def test_idle_nodes_wake_mostly_for_heartbeats() -> None:
     assert max(followers) < heartbeats_per_s + 2
 
 
-@pytest.mark.parametrize(
-    "max_running", [pytest.param(0, id="unlimited"), pytest.param(1_000, id="limited")]
-)
+@pytest.mark.parametrize("max_running", [pytest.param(0, id="unlimited"), pytest.param(1_000, id="limited")])
 def test_short_tasks_are_batched_into_few_log_entries(max_running: int) -> None:
     world = BurstWorld(Plan(seed=1, faults=(), fault_s=0, clients=0))
     world.max_running = max_running

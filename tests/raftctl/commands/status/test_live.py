@@ -16,7 +16,7 @@ from tests.raftctl.harness.command_process import spawn_command
 from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("join_path")]
+pytestmark = pytest.mark.usefixtures("join_path")
 
 SMALL_TERMINAL = (24, 80)  # rows, columns
 
@@ -52,6 +52,7 @@ def test_small_terminal_shows_leader_despite_long_queue(cluster: ThreadedCluster
         assert command.interrupt() == ExitCode.INTERRUPTED
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("trigger", "code"),
     [("q", 0), ("SIGINT", ExitCode.INTERRUPTED), ("SIGTERM", -signal.SIGTERM), ("SIGHUP", -signal.SIGHUP)],
@@ -148,6 +149,7 @@ def test_interrupted_run_cancels_its_tasks(cluster: ThreadedCluster) -> None:
     assert {task.state for task in cluster.tasks.values()} == {scheduler_pb2.TASK_STATE_CANCELLED}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "argv",
     [
@@ -180,6 +182,7 @@ def test_finished_tasks_are_listed_after_change_feed_reset(cluster: ThreadedClus
         assert not any("Gap" in line for line in command.out)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("terminal", [None, SMALL_TERMINAL])
 def test_submit_suggests_watching_only_in_a_terminal(
     cluster: ThreadedCluster, terminal: tuple[int, int] | None
