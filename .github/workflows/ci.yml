@@ -11,7 +11,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     container:
       image: debian:12
       # The tests create namespaces, rely on PID 1 to reap orphans, and keep their files in /dev/shm.
