@@ -27,7 +27,7 @@ from raftd.app.bootstrap import open_member, open_worker
 from raftd.app.components import FatalHandler
 from raftd.app.startup_retry import wait_for_network
 from raftd.base import capacity, last_error
-from raftd.base.background import halt_on_errors
+from raftd.base.background import BackgroundTasks, halt_on_errors
 from raftd.base.config import NodeConfig
 from raftd.base.fd_limits import raise_limit
 from raftd.errors import (
@@ -55,6 +55,8 @@ if TYPE_CHECKING:
     from raftd.app.worker_server import WorkerServer
 
 log = logging.getLogger("raftd")
+
+FULL_GC_INTERVAL_S = 60.0
 
 FATAL_EXIT_CODE = 1
 STORAGE_EXIT_CODE = 3
@@ -205,7 +207,23 @@ async def _serve(
         directory.close()
         raise
     with halt_on_errors(server.halt):
-        await _run_until_stopped(server, signals)
+        collector = BackgroundTasks().spawn(_collect_cycles())
+        try:
+            await _run_until_stopped(server, signals)
+        finally:
+            collector.cancel()
+
+
+async def _collect_cycles() -> None:
+    """Run a full garbage collection periodically.
+
+    gRPC leaves a reference cycle behind for a streaming or failed RPC, which can hold its request. Python schedules
+    collections by allocation count, so with ``raftd.app.cli.GC_THRESHOLD``, cycles in the oldest generation would
+    accumulate almost indefinitely. The pause is short, because the collector does not track task records.
+    """
+    while True:
+        await asyncio.sleep(FULL_GC_INTERVAL_S)
+        gc.collect()
 
 
 async def _run_until_stopped(server: MemberServer | WorkerServer, signals: _Signals) -> None:
