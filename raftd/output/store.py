@@ -59,6 +59,9 @@ a client machine may be asleep or offline for several minutes.
 ARRAY_STALL_S = 60.0
 """How long a job's tasks may be blocked on this node while their client reads none of them. See ``ArrayOutput``."""
 
+MAX_STALLED_JOBS = 1_000
+"""How many stall deadlines are kept. A node is not told when a job finishes, so it evicts the oldest."""
+
 MAX_UNREAD_OUTPUTS = 1_000
 UNREAD_FACTOR = 4
 """Limits on finished ``CompleteOutput`` buffers with no reader: count, and total size in per-attempt limits."""
@@ -531,6 +534,8 @@ class OutputStore:
     def on_finished(self, output: AttemptOutput) -> None:
         """Move a finished attempt's output to normal retention. Called by ``AttemptOutput.end``."""
         self._running.pop(output.key, None)
+        while len(self.stall_deadlines) > MAX_STALLED_JOBS:
+            del self.stall_deadlines[next(iter(self.stall_deadlines))]
         if not output.is_empty:
             self._add_unsynced(output.key, output.segments)
 

@@ -334,3 +334,16 @@ async def test_redirected_stream_is_not_buffered(disk: FakeDisk) -> None:
     assert not disk.is_blocked(output)
     output.write("stderr", 1000 * LINE)
     assert disk.is_blocked(output)
+
+
+async def test_stall_deadlines_of_abandoned_jobs_are_evicted(
+    disk: FakeDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_module, "MAX_STALLED_JOBS", 2)
+    store = disk.open_store()
+    for job_id in range(1, 5):
+        output = begin_array_task(store, job_id, UNREAD_LIMIT, job_id=job_id)
+        store.release(*output.key)
+        output.end()
+
+    assert list(store.stall_deadlines) == [3, 4]
