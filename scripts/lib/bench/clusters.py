@@ -44,9 +44,9 @@ def raftctl(*argv: str) -> str:
 
 
 @contextmanager
-def temporary_cluster(nodes: int) -> Iterator[None]:
-    """Run a local cluster for the duration of the block."""
-    raftctl("cluster", "up", "-n", str(nodes), "--slots", "1", "-q")
+def temporary_cluster(nodes: int, *options: str) -> Iterator[None]:
+    """Run a local cluster for the duration of the block. `options` are passed to ``cluster up``."""
+    raftctl("cluster", "up", "-n", str(nodes), "--slots", "1", "-q", *options)
     try:
         yield
     finally:

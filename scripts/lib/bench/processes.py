@@ -63,6 +63,16 @@ def memory_mib(pid: int) -> float:
     return next(int(line.split()[1]) for line in rollup.splitlines() if line.startswith("Pss:")) / 1024
 
 
+def resident_mib(pid: int) -> float:
+    """Return the resident set size (RSS). Unlike the PSS, it does not depend on which other processes are running."""
+    return int(_read_stat(pid)[_RESIDENT_PAGES]) * os.sysconf("SC_PAGE_SIZE") / 2**20
+
+
+def count_descriptors(pid: int) -> int:
+    """Return the number of open file descriptors."""
+    return len(os.listdir(f"/proc/{pid}/fd"))
+
+
 def adopt_orphans() -> None:
     """Become a subreaper, so that daemons started from this process remain its descendants."""
     if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):

@@ -325,6 +325,11 @@ def render_chart(comparison: Comparison) -> str:
             )
             top += ROW_HEIGHT
         top += 12
-    header = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {top}" {FONT}>'
-    background = f'<rect width="{WIDTH}" height="{top}" fill="white"/>'
+    return render_svg(parts, top)
+
+
+def render_svg(parts: Sequence[str], height: int) -> str:
+    """Wrap SVG elements in a document with a white background."""
+    header = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" {FONT}>'
+    background = f'<rect width="{WIDTH}" height="{height}" fill="white"/>'
     return "\n".join([header, background, *parts, "</svg>\n"])

@@ -36,7 +36,7 @@ class Observer:
                     pages = int(Path(f"/proc/{process.pid}/statm").read_text().split()[1])
                     age_s = at_s - self._first_seen_s.setdefault(process, at_s)
                     memory_mib = pages * os.sysconf("SC_PAGE_SIZE") / MIB
-                    yield Sample(at_s, node.name, age_s, memory_mib, _used_bytes(node / "data") / MIB)
+                    yield Sample(at_s, node.name, age_s, memory_mib, used_bytes(node / "data") / MIB)
 
     def copy_logs(self) -> None:
         """Copy new log output. A traceback is a violation."""
@@ -64,7 +64,8 @@ class Observer:
         return sorted(path for path in self._cluster.directory.glob("[nw][0-9]*") if path.is_dir())
 
 
-def _used_bytes(directory: Path) -> int:
+def used_bytes(directory: Path) -> int:
+    """Return the disk space allocated to a directory tree, whose files may vanish meanwhile."""
     total = 0
     for parent, directories, files in os.walk(directory):
         for name in (*directories, *files):
