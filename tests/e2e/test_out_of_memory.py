@@ -67,10 +67,10 @@ subprocess.run([sys.executable, "-m", "raftctl", *sys.argv[1:]], check=True, cap
     (cgroup / "memory.limit_in_bytes").write_text(str(int(usage["rss"]) + LIMIT_BYTES))
 
 
-def submit_allocations(cluster: ProcessCluster, kind: str, sizes_mb: list[int]) -> list[str]:
+def submit_allocations(cluster: ProcessCluster, kind: str, megabytes: list[int]) -> list[str]:
     """Submit one task per size, and return the task ids."""
     # `after_node_loss` tolerates the client's notes about reruns, which OOM kills also cause.
-    return run_python(cluster, "-c", PROGRAM, kind, *map(str, sizes_mb), after_node_loss=True).split()
+    return run_python(cluster, "-c", PROGRAM, kind, *map(str, megabytes), after_node_loss=True).split()
 
 
 @pytest.mark.parametrize("kind", ["calls", "programs"])
@@ -83,12 +83,12 @@ def test_only_oversized_tasks_fail_under_memory_pressure(
         start_in_cgroup(cluster, cgroup, node_count, slots)
 
         # Eight 400 MB tasks do not fit at once. Some are killed, but all eventually succeed.
-        task_ids = submit_allocations(cluster, kind, sizes_mb=[400] * 8)
+        task_ids = submit_allocations(cluster, kind, megabytes=[400] * 8)
         cluster.run("wait", *task_ids)
         attempts = [attempt for task_id in task_ids for attempt in cluster.task(task_id)["attempts"]]
         assert any(attempt["reason_code"] == "out_of_memory" for attempt in attempts)
 
         # A 2,000 MB task never fits, and fails after three attempts on the idle machine.
-        [oversized] = submit_allocations(cluster, kind, sizes_mb=[2000])
+        [oversized] = submit_allocations(cluster, kind, megabytes=[2000])
         cluster.run("wait", oversized, code=ExitCode.TASK_FAILED)
         assert cluster.task(oversized)["reason_fields"]["attempts"] == "3"
