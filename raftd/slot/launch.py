@@ -17,7 +17,7 @@ from functools import cache
 from msgspec.structs import replace
 
 from raftd.base import capacity
-from raftd.slot import syscalls
+from raftd.slot import environ, syscalls
 from raftd.slot.frames import RunRequest
 from raftd.spec.file_names import PROJECT, from_utf8
 from raftd.tasks import builtin, runtime_env
@@ -194,7 +194,7 @@ _LOCALE_VARIABLES = (b"TZ", b"LC_ALL", b"LC_CTYPE", b"LANG")
 class Environment:
     """Updates the process environment incrementally, since rewriting all of it takes 60 us.
 
-    It calls ``putenv`` and ``unsetenv`` directly, which is three times as fast as ``os.environb``.
+    It bypasses ``os.environb``, which is slower and leaks replaced values (see ``raftd.slot.environ``).
 
     Attributes:
         original: the environment at construction time.
@@ -214,7 +214,7 @@ class Environment:
         get = data.get
         # Compare by identity: consecutive attempts from one program share most value objects.
         for name in [name for name, value in env.items() if get(name) is not value]:
-            os.putenv(name, env[name])
+            environ.set_variable(name, env[name])
             data[name] = env[name]
         if len(data) > len(env):
             for name in data.keys() - env.keys():
