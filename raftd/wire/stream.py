@@ -156,7 +156,11 @@ def _preserve_cancellation() -> Iterator[None]:
     try:
         yield
     finally:
-        if task.cancelling() > cancel_count:
+        was_cancelled = task.cancelling() > cancel_count
+        # The task stores the exception, whose traceback holds this frame. That cycle would keep the RPC alive until the
+        # next GC run, and with it the connection, even if the channel is closed.
+        del task
+        if was_cancelled:
             raise asyncio.CancelledError
 
 

@@ -1,6 +1,8 @@
 """Tests for the client side of a long-lived stream."""
 
 import asyncio
+import gc
+import weakref
 from typing import Any
 
 import grpc
@@ -34,3 +36,19 @@ async def test_cancellation_wins_over_concurrent_rpc_failure(reads: bool) -> Non
     task.cancel()
     await asyncio.wait([task])
     assert task.cancelled()
+
+
+async def test_cancelled_read_releases_rpc_without_cycle_collection() -> None:
+    # gRPC keeps a closed channel's connection open for as long as one of its RPC objects exists.
+    call: Any = CancelSwallowingCall()
+    reference = weakref.ref(call)
+    task = asyncio.create_task(Stream(call).read())
+    await asyncio.sleep(0)
+    gc.disable()
+    try:
+        task.cancel()
+        await asyncio.wait([task])
+        del call, task
+        assert reference() is None
+    finally:
+        gc.enable()
