@@ -364,7 +364,7 @@ async def test_other_owners_tasks_are_redacted(cluster: ThreadedCluster) -> None
 
 
 REVIEWED_FIELD_COUNTS: dict[Any, int] = {
-    pb.Job: 24,
+    pb.Job: 23,
     pb.JobRow: 11,
     pb.ExecutingRow: 13,
     pb.StatusResponse: 27,
