@@ -166,7 +166,7 @@ class _Check:
         voters = [peer for peer in self._voters if peer not in unreachable]
         try:
             count = await member.client.hand_off_output(
-                leaving.remote, voters, quorum_size(self._voters), is_repeated=old_count is not None
+                leaving.remote, voters, quorum_size(self._voters), resume=old_count is not None
             )
         except RaftdError as error:
             log.warning("output handoff from %s failed: %s", name, error.message)

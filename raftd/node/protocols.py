@@ -72,7 +72,7 @@ class MemberClient(Protocol):
         """Verify the cluster id, name and store id of the node at an address."""
 
     async def hand_off_output(
-        self, remote: RemoteNode, voters: Sequence[str], replica_count: int, *, is_repeated: bool
+        self, remote: RemoteNode, voters: Sequence[str], replica_count: int, *, resume: bool
     ) -> int:
         """Have a member replicate its task output to these voters. Return how many outputs stay under-replicated."""
 

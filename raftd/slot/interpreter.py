@@ -295,7 +295,7 @@ class Interpreter:
         is_clean = self._finalize_report(report, kind.result, request, result)
         # A stop request can interrupt the task anywhere and leave its modules inconsistent. And if the task
         # will run again, this attempt's threads and children must not overlap with the next one.
-        is_final = report.outcome == "succeeded" or (report.outcome == "failed" and request.is_last)
+        is_final = report.outcome == "succeeded" or (report.outcome == "failed" and request.is_last_attempt)
         if missing_module or report.disk_error:
             # The task may be requeued, and a fresh interpreter will resend this result's warnings.
             is_final = False

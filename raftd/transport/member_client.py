@@ -97,20 +97,20 @@ class GrpcMemberClient:
             )
 
     async def hand_off_output(
-        self, remote: RemoteNode, voters: Sequence[str], replica_count: int, *, is_repeated: bool
+        self, remote: RemoteNode, voters: Sequence[str], replica_count: int, *, resume: bool
     ) -> int:
         """Have a member hand off its task output to ``voters``. Return how many outputs remain under-replicated.
 
         Args:
             replica_count: the number of replicas that each output needs.
-            is_repeated: resume the previous handoff instead of starting over.
+            resume: continue the previous handoff instead of starting over.
 
         Raises:
             PeerUnreachable: the member is unreachable, or the handoff stalled.
             RaftdError: the member rejected the RPC.
         """
         request = scheduler_pb2.HandOffOutputRequest(
-            voters=voters, replica_count=replica_count, is_repeated=is_repeated
+            voters=voters, replica_count=replica_count, resume=resume
         )
 
         async def consume() -> int:

@@ -35,7 +35,7 @@ class LogsHandler(MemberService):
         member = self._member
         if not all(map(member.members.by_name, request.voters)):
             await member.node.read_barrier(timeout=LOOKUP_TIMEOUT_S)
-        if self._handoff is None or not request.is_repeated:
+        if self._handoff is None or not request.resume:
             self._handoff = OutputHandoff(member.executor.logs, member.output_replicas, member.peer_client)
         voters = [node.remote for node in map(member.members.by_name, request.voters) if node is not None]
         async for response in self._handoff.run(voters, request.replica_count):

@@ -328,7 +328,7 @@ def make_assignment(
         array_index=array_index,
         stop=stop,
         submitter_id=submitter_id,
-        is_last=True,
+        is_last_attempt=True,
     )
 
 

@@ -88,7 +88,7 @@ async def test_leftovers_are_killed_before_retryable_attempt_is_reported(
             harness.leader.stop(token(2))
         else:
             # This call fails with retries left.
-            harness.leader.start(replace(python_task(2, int, "no number"), is_last=False))
+            harness.leader.start(replace(python_task(2, int, "no number"), is_last_attempt=False))
         await harness.leader.wait_for_report(token(2))
         assert survivors == [set()]  # one report, at which no process was alive
 

@@ -101,9 +101,9 @@ def test_assignment_carries_stop_reason() -> None:
 def test_assignment_flags_last_attempt() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(retries=1)
-    for is_last in (False, True):
+    for is_last_attempt in (False, True):
         world.occupy(task_id)
-        assert queries.build_assignment(world.task(task_id)).is_last is is_last
+        assert queries.build_assignment(world.task(task_id)).is_last_attempt is is_last_attempt
         world.vacate(task_id, AttemptOutcome.FAILED)
         world.advance(60_000)  # past the retry backoff
 

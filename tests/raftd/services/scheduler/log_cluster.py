@@ -147,7 +147,7 @@ class LogNode:
 
     async def hand_off(self, *voters: str) -> int:
         """Hand off all output to two of these voters. Return the number of under-replicated outputs."""
-        request = pb.HandOffOutputRequest(voters=voters, replica_count=2, is_repeated=True)
+        request = pb.HandOffOutputRequest(voters=voters, replica_count=2, resume=True)
         responses = [response async for response in self.handler.hand_off(request)]
         return responses[-1].under_replicated_count
 
