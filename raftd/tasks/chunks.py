@@ -14,7 +14,7 @@ from typing import Any
 
 from raftd.tasks import call_warnings, locations
 from raftd.tasks.context import AttemptCancelled, current_context
-from raftd.tasks.coroutines import invoke
+from raftd.tasks.coroutines import invoke, is_coroutine, run_coroutine
 from raftd.tasks.failure import NotStarted
 
 SLOW_CALL_S = 0.05
@@ -38,13 +38,21 @@ class EachRow:
         """Call the function with each argument tuple and return the results. `start` is the first one's map index."""
         if sys.byteorder != "little":
             return [invoke(self._function, *row) for row in rows]
-        # Calls can be so short that `encode_item` would dominate, so store the little-endian tag as a native integer.
+        # Calls can be so short that `encode_item` and `invoke` would dominate. So store the little-endian tag as a
+        # native integer, and check for a coroutine only when the result type changes.
         tag = locations.running_item.cast("Q")
+        plain_type: type | None = None
         results = []
         for index, row in enumerate(rows, start):
             tag[0] = index
             try:
-                results.append(invoke(self._function, *row))
+                result = self._function(*row)
+                if type(result) is not plain_type:
+                    if is_coroutine(result):
+                        result = run_coroutine(result)
+                    else:
+                        plain_type = type(result)
+                results.append(result)
             except BaseException as error:
                 vars(error)[locations.ITEM_ATTRIBUTE] = index
                 raise

@@ -19,18 +19,26 @@ if TYPE_CHECKING:
 
 
 def invoke(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Call a user's function and return its result. If that is a coroutine, run it to completion first.
+    """Call a user's function and return its result. If that is a coroutine, run it to completion first."""
+    result = function(*args, **kwargs)
+    return run_coroutine(result) if is_coroutine(result) else result
+
+
+def is_coroutine(value: object) -> bool:
+    """Return whether a value is a coroutine, judging by its type alone."""
+    return issubclass(type(value), Coroutine)
+
+
+def run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine on the interpreter's event loop and return its result.
 
     Raises:
-        AttemptCancelled: the attempt was stopped. A coroutine receives ``asyncio.CancelledError`` instead.
+        AttemptCancelled: the attempt was stopped. The coroutine receives ``asyncio.CancelledError`` instead.
     """
-    result = function(*args, **kwargs)
-    if not issubclass(type(result), Coroutine):
-        return result
     if _event_loop().is_closed():  # by an earlier call
         _event_loop.cache_clear()
     loop = _event_loop()
-    task = loop.create_task(_cancel_on_stop(result))
+    task = loop.create_task(_cancel_on_stop(coroutine))
     try:
         return loop.run_until_complete(task)
     finally:

@@ -44,6 +44,8 @@ with Executor() as executor:
         assert type(executor.submit(fail, error).exception()) is error
     for chunksize in (None, 50):
         assert list(executor.map(double, range(200), chunksize=chunksize)) == doubled
+    sometimes_async = lambda x: double(x) if x % 3 else 2 * x
+    assert list(executor.map(sometimes_async, range(200), chunksize=50)) == doubled
 
 # An async initializer shares its event loop with the calls.
 with Executor(initializer=connect) as executor:
