@@ -270,8 +270,8 @@ def test_cancelled_running_chunk_is_not_resubmitted(cluster: ThreadedCluster, ex
 
     with Client(cluster.endpoints) as client:
         client.cancel("t1")
-    gate.set()
 
+    # The gate stays closed: a chunk that finished before its node saw the cancellation would succeed.
     with pytest.raises(TaskCancelled):
         next(results)
     assert len(cluster.tasks) == 1
