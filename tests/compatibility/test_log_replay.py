@@ -6,9 +6,9 @@ they carry a digest of each state table, as the release computed it. Some carry 
 
 from __future__ import annotations
 
+import ast
 import inspect
 import lzma
-import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -192,14 +192,26 @@ def test_corpus_covers_every_membership_change_kind(release: Release) -> None:
     assert b"" in payloads, "no history leaves a joint configuration"
 
 
+def find_stored_codes(node: ast.AST) -> Iterator[str]:
+    """Yield the `ReasonCode` names that a syntax tree uses outside comparisons."""
+    match node:
+        case ast.Attribute(ast.Name("ReasonCode"), name):
+            yield name
+        case ast.Compare():
+            pass
+        case _:
+            for child in ast.iter_child_nodes(node):
+                yield from find_stored_codes(child)
+
+
 def test_corpus_covers_every_reason_code(release: Release) -> None:
-    """Each released code that the rules' source mentions must occur in the state of some history."""
+    """Each released code that a rule stores must occur in the state of some history."""
     unreleased_marker = f"# Since format {newest_format(release) + 1}"
     released_enum_source, _, _ = inspect.getsource(ReasonCode).partition(unreleased_marker)
     rules_source = "".join(path.read_text() for path in Path(rules.__file__).parent.glob("*.py"))
     expected_codes = {
         ReasonCode[name].value
-        for name in re.findall(r"(?<!== )ReasonCode\.(\w+)", rules_source)  # a comparison generates no reason
+        for name in find_stored_codes(ast.parse(rules_source))
         if f" {name} =" in released_enum_source
     }
     assert expected_codes
