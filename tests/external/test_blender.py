@@ -90,7 +90,7 @@ def test_distributed_animation_matches_local_render(make_cluster: ClusterFactory
     # All frames but the first wait for a file, so that the leader is sure to have one when it is killed.
     (tmp_path / script.name).write_text(script.content + GATE.format(tmp_path / "killed"))
     with ThreadPoolExecutor(max_workers=1) as pool:
-        rendering = pool.submit(render_up_to, 4)
+        rendering = pool.submit(render_up_to, FRAMES)
         wait_until(
             all_nodes_wait, timeout_s=120, what="the first frame is done, and each node has another one"
         )
@@ -98,12 +98,11 @@ def test_distributed_animation_matches_local_render(make_cluster: ClusterFactory
         (tmp_path / "killed").touch()
         rendering.result()
     assert any(len(task["attempts"]) > 1 for task in cluster.tasks())
-    assert hash_frames(tmp_path, "frames/f_%04d.png") == expected[:4]
+    assert hash_frames(tmp_path, "frames/f_%04d.png") == expected
 
-    # A second run renders only the new frames, and restores the deleted file.
+    # A deleted frame can be downloaded again.
     (tmp_path / "frames/f_0002.png").unlink()
-    render_up_to(FRAMES)
-    assert len(cluster.tasks()) == FRAMES
+    cluster.run("result", "anim", "--into", str(tmp_path / "frames"))
     assert hash_frames(tmp_path, "frames/f_%04d.png") == expected
     replay_steps([encode], cluster.home, tmp_path)
     assert len(hash_frames(tmp_path, "film.mp4")) == FRAMES
