@@ -60,5 +60,5 @@ def decode(data: bytes, expected: type[T], *, toml: bool = False, strict: bool =
         return msgspec.convert(document, expected, strict=strict)
     except RecursionError:
         raise ValueError("nested too deeply") from None
-    except (ValueError, msgspec.DecodeError) as error:
+    except ValueError as error:
         raise ValueError("".join(filter(str.isprintable, str(error)[:200]))) from None

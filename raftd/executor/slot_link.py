@@ -133,7 +133,7 @@ class SlotLink:
                 break
             try:
                 frames += self._decoder.feed(data)
-            except (DecodeError, UnicodeError) as error:
+            except DecodeError as error:
                 log.error("slot %d sent a corrupt frame; restarting it: %s", self.slot, error)
                 for fd in fds:
                     os.close(fd)

@@ -180,7 +180,7 @@ class Decoder:
 def _parse(data: bytes | bytearray) -> Message | None:
     try:
         message: Message = msgspec.convert(json.loads(data), Message)
-    except (ValueError, RecursionError, msgspec.ValidationError):
+    except (ValueError, RecursionError):
         return None
     return message
 
