@@ -86,7 +86,7 @@ class SafetyChecker:
         self._votes: dict[tuple[NodeId, int], NodeId] = {}  # (voter, term) -> candidate
         self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}  # (index, term) -> entry, previous term
         self._committed = [0]  # index -> term of the committed entry
-        self._committed_in = [0]  # index -> term of the leader that committed it
+        self._committed_in = [0]  # index -> earliest term whose leader committed it
         self._applied: dict[int, tuple[NodeId, object]] = {}  # index -> first node to apply it, its result
 
     @property
@@ -262,11 +262,15 @@ class SafetyChecker:
             self.fail("CommitsAgree", f"node {node.id} committed a conflicting entry at index {shared}")
         if commit > self.commit_index:
             self._record_commit(node)
+        is_own_commit = state.role is Role.LEADER and state.log.term(commit) == state.term
+        if is_own_commit:
+            # A paused leader may read its acknowledgements after a successor has committed the same entries.
+            for index in range(previous + 1, commit + 1):
+                self._committed_in[index] = min(self._committed_in[index], state.term)
         if self._committed_in[commit] > state.term:
             self.fail(
                 "CommitWithinTerm", f"node {node.id} has a commit index from after its term {state.term}"
             )
-        is_own_commit = state.role is Role.LEADER and state.log.term(commit) == state.term
         if is_own_commit or commit > shared:
             self._check_quorum(node, commit)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
 from itertools import chain
 from typing import TYPE_CHECKING
@@ -115,6 +116,17 @@ class BlobInvariants:
             if (locations or intact) and len(readable) <= len(self._voters) // 2:
                 return False
         return True
+
+    def stranded_digests(self) -> set[str]:
+        """Return the blobs whose only location is a lost disk, because faults also destroyed other replicas."""
+        destroyed_counts = Counter(digest for _, digest in self._destroyed_at_s)
+        return {
+            record.ref.digest
+            for record in self.records
+            if destroyed_counts[record.ref.digest] > 1
+            and record.locations
+            and all(self._world.by_name(name).lost for name in record.locations)
+        }
 
     def _intact_nodes(self, digest: str, names: Collection[str]) -> set[str]:
         return {name for name in names if self._world.by_name(name).blob_disk.is_intact(digest)}

@@ -514,7 +514,8 @@ class ReferenceScheduler:
         purged_ids = [task_id for task_id in command.task_ids if f"t{task_id}" not in rejected]
         for job_id in command.job_ids:
             if f"j{job_id}" not in rejected:
-                purged_ids += [task for task in self._jobs[job_id].task_ids if not self._tasks[task].purged]
+                remaining = [task for task in self._jobs[job_id].task_ids if not self._tasks[task].purged]
+                purged_ids += [task for task in remaining if task not in purged_ids]
         if command.finished_before_ms:
             purged_ids += self._purged_by_age(command, state)
         for task_id in purged_ids:

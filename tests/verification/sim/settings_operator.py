@@ -1,6 +1,6 @@
 """Simulated operator that changes node eligibility, labels and scheduler settings.
 
-Changes are random during fault injection. Afterwards, ``unblock`` makes every task runnable.
+Changes are random during fault injection. Afterwards, ``unblock`` makes every task runnable, or cancels it.
 """
 
 from __future__ import annotations
@@ -66,6 +66,7 @@ class SettingsOperator:
                     SetPaused(False, task_id) for task_id in tasks_for_job(state.indexes.paused, 0, limit=20)
                 ]
                 commands += [Cancel(task.id) for task, _ in state.schedules()][:20]
+                commands += self._cancel_stranded_tasks(state)[:20]
                 if commands or state.retries:  # even an empty entry advances a retry
                     await self._propose(tuple(commands))
             await sleep(0.5)
@@ -112,6 +113,17 @@ class SettingsOperator:
         if required_labels != {name: dict(node.all_labels).get(name) for name in required_labels}:
             commands.append(SetLabels(node.name, tuple(sorted(required_labels.items()))))
         return commands
+
+    def _cancel_stranded_tasks(self, state: State) -> list[Command]:
+        """Cancel tasks that wait for a payload on a lost disk. The cluster cannot know that it will never return."""
+        digests = self._world.blob_invariants.stranded_digests()
+        if not digests:
+            return []
+        return [
+            Cancel(task.id)
+            for task in state.tasks.values()
+            if not task.state.terminal and task.spec.payload_ref and task.spec.payload_ref.digest in digests
+        ]
 
     def _latest_state(self) -> State | None:
         """Return the most up-to-date node's state, or None if all nodes are down."""

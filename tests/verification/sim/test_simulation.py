@@ -47,6 +47,19 @@ def test_member_replacement_waits_for_blob_handoff() -> None:
     run(replace(generate_plan(124879663), job_control=False)).check()
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(20817240, id="paused leader commits after its successor"),
+        pytest.param(20817345, id="last replica of a payload is on a lost disk"),
+        pytest.param(20817589, id="purge names both a task and its job"),
+    ],
+)
+def test_checker_accepts_valid_history(seed: int) -> None:
+    run(generate_plan(seed)).check()
+
+
 def test_crashed_rpc_handler_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
     # The handlers that call this method now raise AttributeError.
     monkeypatch.delattr(RaftNode, "read_barrier")
