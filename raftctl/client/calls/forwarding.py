@@ -166,7 +166,8 @@ class OutputForwarder:
                     if chunk.gap_bytes:
                         reason = f"{chunk.gap_bytes} bytes of {chunk.stream} were truncated, lost or expired"
                         writes += self._record_missing(event.task_id, reason)
-                case Rerun():
+                case Rerun() if task.has_output:
+                    # The note explains repeated output. A lost node can hold hundreds of calls that printed nothing.
                     writes.append(
                         partial(task.printer.announce_rerun, f"{event.task_id}: {event.description}")
                     )

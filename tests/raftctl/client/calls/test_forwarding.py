@@ -187,6 +187,18 @@ def test_retry_is_announced_and_output_restarts(
     assert second_attempt == "start"
 
 
+def test_rerun_without_earlier_output_is_not_announced(
+    cluster: ThreadedCluster, client: Client, capsys: Capture
+) -> None:
+    future = client.with_options(retries=1, backoff=(0.001, 0.001)).call(abs, 7)
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+    cluster.write_output("t1", stderr=b"start\n")
+    cluster.finish_task("t1", inline=RESULT)
+    future.result(TIMEOUT_S)
+
+    assert capsys.readouterr().err == "start\n"
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("forward_output", "output", "expected"),
