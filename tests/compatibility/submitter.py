@@ -21,11 +21,32 @@ import numpy as np
 from raftctl import Client, TaskState
 from raftctl.client import map_input, parts, pickling
 from raftd import errors
-from raftd.tasks import builtin, call_warnings, chunks, coroutines, locations, memmaps, pickles
+from raftd.tasks import (
+    builtin,
+    call_warnings,
+    chunks,
+    coroutines,
+    library_settings,
+    locations,
+    main_program,
+    memmaps,
+    pickles,
+    type_hints,
+)
 from raftd.tasks.call_parts import FutureValue
 
 FACTOR = 3
 MISSING = object()
+
+UNSAMPLED_RECONSTRUCTORS = (
+    library_settings.load_jax_array,
+    main_program.define,
+    type_hints.annotate,
+    type_hints.make_alias,
+    type_hints.make_parameter,
+    type_hints.set_alias_value,
+)
+"""Functions that pickles may name, but that the samples do not reach on every Python version."""
 
 
 class Color(enum.Enum):
@@ -130,7 +151,7 @@ def main() -> None:
     with pickles.using({CodeType: reduce_code}):
         calls, blobs = portable_calls()
     names: dict[str, set[str]] = {}
-    for data in (*calls.values(), *other_pickles()):
+    for data in (*calls.values(), *other_pickles(), pickle.dumps(UNSAMPLED_RECONSTRUCTORS)):
         record_names(data, names)
 
     call_warnings.warn_once("compatibility", "a warning from the task")
