@@ -1,5 +1,6 @@
-"""Upgrades from this checkout to a synthetic next version, and rejection of the incompatible 0.5.0.
+"""Upgrades from the last release to this checkout, and rejection of the incompatible 0.5.0.
 
+The checkout poses as a later version with a newer format, so that every upgrade includes a format switch.
 Only ``scripts/nightly`` runs this file, because it takes minutes.
 
 A node runs the version of the `Installation` that last started it, so ``new.raftctl("node", "restart", "n1")`` upgrades
@@ -52,6 +53,9 @@ pytestmark = [
     pytest.mark.requires("git", files=[".git"]),
 ]
 
+RELEASED_VERSION = "1.0.0rc1"
+RELEASED_COMMIT = "34fc6cebe3"
+RELEASED_FORMAT = 8
 NEXT_VERSION = "1.99.0"
 NEXT_FORMAT = FORMAT + 1
 LEGACY_VERSION = "0.5.0"
@@ -151,6 +155,13 @@ def finish(process: subprocess.Popen[str], code: int = 0) -> str:
 
 
 @pytest.fixture(scope="module")
+def released_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The source code of the last release. Requires a full clone."""
+    source = tmp_path_factory.mktemp("released") / "source"
+    return export_source(RELEASED_COMMIT, source, *PACKAGES, "pyproject.toml")
+
+
+@pytest.fixture(scope="module")
 def next_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A copy of this checkout in which the current format has been released, and another one has been opened."""
     source = tmp_path_factory.mktemp("next")
@@ -163,7 +174,6 @@ def next_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
     # Releasing a format records its schema.
     schema_dir = source / SCHEMA_DIR.relative_to(ROOT)
-    schema_dir.mkdir(exist_ok=True)
     (schema_dir / f"{FORMAT}.json").write_text(json.dumps(describe()))
     return source
 
@@ -204,8 +214,8 @@ def assert_versions(cluster: ProcessCluster, *, upgraded: set[str]) -> None:
     """Check each node's version, and that the cluster uses the new format exactly if all nodes are upgraded."""
     cluster.run("cluster", "wait", "--for", "healthy", "--timeout", "120s")
     cluster.run("submit", "--wait", "noop")  # gives the leader a chance to switch too early
-    nodes = {name: NEXT_VERSION if name in upgraded else __version__ for name in cluster.nodes()}
-    expected = FORMAT if __version__ in nodes.values() else NEXT_FORMAT
+    nodes = {name: NEXT_VERSION if name in upgraded else RELEASED_VERSION for name in cluster.nodes()}
+    expected = RELEASED_FORMAT if RELEASED_VERSION in nodes.values() else NEXT_FORMAT
     assert cluster.json("version", "--timeout", "60s")["nodes"] == nodes
     wait_until(lambda: cluster.json("version")["format"] == expected, timeout_s=60, what=f"format {expected}")
 
@@ -257,11 +267,12 @@ def read_argv(pid: int) -> list[str]:
 def test_rolling_upgrade(
     make_cluster: ClusterFactory,
     tmp_path: Path,
+    released_version: Path,
     next_version: Path,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
     cluster = make_cluster(size=0)  # not started yet
-    old = Installation(cluster, tmp_path / "old", ROOT)
+    old = Installation(cluster, tmp_path / "old", released_version)
     new = Installation(cluster, tmp_path / "new", next_version)
     old.start_cluster(members=3)
     assert_versions(cluster, upgraded=set())
@@ -300,10 +311,12 @@ def test_rolling_upgrade(
     assert f"has format {NEXT_FORMAT}" in capfd.readouterr().err
 
 
-def test_install_over_busy_cluster(make_cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
+def test_install_over_busy_cluster(
+    make_cluster: ClusterFactory, tmp_path: Path, released_version: Path, next_version: Path
+) -> None:
     cluster = make_cluster(size=0)  # not started yet
-    nodes = Installation(cluster, tmp_path / "nodes", ROOT)
-    client = Installation(cluster, tmp_path / "client", ROOT)
+    nodes = Installation(cluster, tmp_path / "nodes", released_version)
+    client = Installation(cluster, tmp_path / "client", released_version)
     nodes.start_cluster(members=3)
 
     with under_load(cluster, client), client.python(client.client, "parents") as parents:
@@ -329,12 +342,12 @@ def test_install_over_busy_cluster(make_cluster: ClusterFactory, tmp_path: Path,
 
 
 def test_drain_requeues_parent_with_unschedulable_nested_call(
-    make_cluster: ClusterFactory, tmp_path: Path, next_version: Path
+    make_cluster: ClusterFactory, tmp_path: Path, released_version: Path, next_version: Path
 ) -> None:
     """The only node cannot run the nested call before it restarts, so waiting for the parent would deadlock."""
     cluster = make_cluster(size=0)  # not started yet
-    nodes = Installation(cluster, tmp_path / "nodes", ROOT)
-    client = Installation(cluster, tmp_path / "client", ROOT)
+    nodes = Installation(cluster, tmp_path / "nodes", released_version)
+    client = Installation(cluster, tmp_path / "client", released_version)
     nodes.start_cluster(members=1, workers=0)
     with client.python(client.client, "parents") as parents:
         install_over(cluster, nodes, next_version, parent_count=1)
@@ -347,9 +360,11 @@ def test_drain_requeues_parent_with_unschedulable_nested_call(
     assert not cluster.tasks("--state=failed")
 
 
-def test_restore_old_backup(make_cluster: ClusterFactory, tmp_path: Path, next_version: Path) -> None:
+def test_restore_old_backup(
+    make_cluster: ClusterFactory, tmp_path: Path, released_version: Path, next_version: Path
+) -> None:
     cluster = make_cluster(size=0)  # not started yet
-    old = Installation(cluster, tmp_path / "old", ROOT)
+    old = Installation(cluster, tmp_path / "old", released_version)
     new = Installation(cluster, tmp_path / "new", next_version)
     old.start_cluster(members=1)
     output = old.raftctl("run", "--name=finished", "seq", "100")
