@@ -145,7 +145,7 @@ AWAITED_TASKS = {
     "raftd.services.scheduler.output_reads.handler": {"_add_source"},
     "raftd.transport.leader_discovery": {"_watch"},
     "raftd.wire.stream": {"upload"},
-    "raftd.tasks.coroutines": {"invoke"},
+    "raftd.tasks.coroutines": {"run_coroutine"},
 }
 
 
