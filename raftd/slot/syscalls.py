@@ -289,17 +289,20 @@ def process_table() -> ProcessTable:
     return table or _table_from_ps()
 
 
-def read_stats() -> dict[int, bytes]:
-    """Read ``/proc/PID/stat`` (proc(5)) for every process. The result is empty without /proc (macOS)."""
+def read_stats(directory: str = "/proc") -> dict[int, bytes]:
+    """Read ``stat`` (proc(5)) for every process, or for every thread if ``directory`` is ``/proc/PID/task``.
+
+    The result is empty without /proc (macOS), or if that process has exited.
+    """
     stats: dict[int, bytes] = {}
     try:
-        names = os.listdir("/proc")
-    except FileNotFoundError:
+        names = os.listdir(directory)
+    except (FileNotFoundError, ProcessLookupError):
         return stats
     for name in names:
         if name.isdigit():
             try:
-                with open(f"/proc/{name}/stat", "rb", buffering=0) as file:
+                with open(f"{directory}/{name}/stat", "rb", buffering=0) as file:
                     stats[int(name)] = file.read(1024)
             except OSError:  # it just exited
                 continue
