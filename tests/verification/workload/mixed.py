@@ -1,6 +1,7 @@
 """Mixed workload: files, named maps, pauses, a schedule and backups, while nodes fail and lose their disks.
 
-Each activity runs in its own thread at a fixed rate. Timeouts outlast every fault, so any error is a violation.
+Each activity runs in its own thread at a fixed rate. Timeouts outlast every fault, so any error is a violation,
+except where the SDK leaves retries to its caller: backups, pauses and resumes.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from raftctl import AsyncClient, Client
 from raftctl.client import models
 from raftctl.client.submission import Submission
 from raftd.base.digests import digest_of
-from raftd.errors import BlobNotFound, RaftdError, Unavailable
+from raftd.errors import BlobNotFound, OutcomeUnknown, RaftdError, Unavailable
 from tests.raftd.backup.contents import read_contents
 from tests.support.process_cluster import ProcessCluster
 from tests.support.waiting import wait_until
@@ -202,16 +203,30 @@ class MixedRun:
                 attempt.fencing_token for task in client.tasks(job=job.job_id) for attempt in task.attempts
             }
 
-        [paused] = client.pause(job.job_id)
+        [paused] = self._retry_unknown_outcome(client.pause, job.job_id)
         self._record("pause", job.job_id, count=paused.count)
         try:
             before = attempts()
             self._stopping.wait(PAUSE_S)
             self._checker.check_pause(job.job_id, before, attempts())
         finally:
-            client.resume(job.job_id)
+            self._retry_unknown_outcome(client.resume, job.job_id)
             self._record("resume", job.job_id)
         client.wait(job.task_ids, timeout=TIMEOUT_S, on_finished=self._observe_task)
+
+    def _retry_unknown_outcome(
+        self, update: Callable[[str], list[models.Affected]], job_id: str
+    ) -> list[models.Affected]:
+        """Repeat an update that the SDK sends at most once. That is safe because nobody else modifies the job."""
+
+        def try_update() -> list[models.Affected]:
+            try:
+                return update(job_id)
+            except OutcomeUnknown:
+                self._checker.count("unknown outcomes")
+                return []
+
+        return wait_until(try_update, TIMEOUT_S, f"an update of {job_id} is acknowledged")
 
     def _backup(self, operator: Client, iteration: int) -> None:
         """Take a backup, and compare it with what was acknowledged before it started."""
