@@ -117,8 +117,8 @@ def _print_quarters(name: str, values: list[float]) -> None:
     print_result(name, ", ".join(f"{value:.1f}" for value in means), "mean of each quarter")
 
 
-def bench_steady(minutes: float = 18, chart: Path = CHART) -> None:
-    """Memory, descriptors and disk use over 18 minutes of mixed load; updates the chart in docs."""
+def bench_steady(minutes: float = 60, chart: Path = CHART) -> None:
+    """Memory, descriptors and disk use over an hour of mixed load; updates the chart in docs."""
     panels: dict[str, Panel] = defaultdict(lambda: defaultdict(list))
     rounds = 0
     with _cluster_with_low_limits():
