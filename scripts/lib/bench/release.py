@@ -11,8 +11,8 @@ from pathlib import Path
 
 from scripts.lib.bench import peers, report
 
-RELEASE = "e740964340cd65fd62a53c0945b6ebbe3efa7409"
-VERSION = "0.5.0"
+RELEASE = "73d5dbb741261e56d8c701a264e376f8c18787a2"
+VERSION = "1.0.0rc1"
 ROUNDS = 5
 TOLERANCE = 0.8
 """Minimum acceptable speed, as a fraction of the release's."""
