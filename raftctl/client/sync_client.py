@@ -179,7 +179,11 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
 
         self._earlier_interrupt = current_interrupt()
         self._thread = LoopThread()
-        self._async = self._thread.run(connect())
+        try:
+            self._async = self._thread.run(connect())
+        except BaseException:
+            self._thread.close()
+            raise
         self._connection = get_connection(self._async)
         self._connection.attach(
             self._thread, functools.partial(resolve_dependencies, weakref.proxy(self._async))

@@ -6,6 +6,7 @@ import os
 import socket
 import threading
 
+from raftctl.client.process.grpc_fork import FORK_HINT
 from raftd import errors
 from raftd.tasks import runtime_env
 
@@ -53,5 +54,5 @@ class ForkGuard:
         if os.getpid() != self._pid:
             raise errors.RaftdError(
                 f"a client cannot be used after fork(): it belongs to process {self._pid}",
-                "create a client in the child process",
+                FORK_HINT,
             )

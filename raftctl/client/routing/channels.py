@@ -7,12 +7,14 @@ import contextlib
 import logging
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from functools import cached_property
 from typing import Any, TypeAlias, TypeVar
 from urllib.parse import quote
 
 from grpc import aio
 from msgspec.structs import replace
 
+from raftctl.client.process.grpc_fork import FORK_MONITOR
 from raftctl.client.process.user import current_user
 from raftctl.client.routing.addresses import AddressBook
 from raftctl.client.routing.rpc_errors import from_rpc_error
@@ -118,6 +120,7 @@ class ChannelPool:
     """
 
     def __init__(self, endpoints: Endpoints) -> None:
+        FORK_MONITOR.check()
         self.endpoints = endpoints
         self.nodes = AddressBook(endpoints)
         self.tls_error: errors.NodeUnreachable | None = None
@@ -126,10 +129,14 @@ class ChannelPool:
         self._uses_attempt_token = bool(endpoints.token) and endpoints.token == attempt_token()
         self._outlives_attempts = self._uses_attempt_token and in_function_task()
         self._client_metadata = (("raftd-version", __version__), ("raftd-user", quote(current_user())))
-        self._tls = TlsConfig(endpoints.certificates.encode())
         self._stubs: dict[str, Stubs] = {}
         self._retired_stubs: list[Stubs] = []  # from before a key rotation; RPCs may still use them
         self._closed = False
+
+    @cached_property
+    def _tls(self) -> TlsConfig:
+        """Created on first use, because it starts gRPC's threads, and the process may still fork."""
+        return TlsConfig(self.endpoints.certificates.encode())
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
@@ -159,6 +166,7 @@ class ChannelPool:
         self._closed = True
         await asyncio.gather(*(stubs.close() for stubs in (*self._stubs.values(), *self._retired_stubs)))
         self._stubs.clear()
+        FORK_MONITOR.record_close()
 
     @contextlib.contextmanager
     def map_errors(self, address: str, token: str = "") -> Iterator[None]:

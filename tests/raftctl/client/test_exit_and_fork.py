@@ -101,3 +101,39 @@ def test_client_is_unusable_after_fork(cluster: ThreadedCluster, task_runner: Fu
     result = run_program(cluster, FORKING_PROGRAM, warnings="ignore")
     # All three operations are rejected. Status 3 shows that the child reached its last exit handler.
     assert result.stdout == "rejected\n" * 3 + "exited with 3\n", result.stderr
+
+
+CHILD_CLIENT_PROGRAM = """
+import contextlib, os, pickle, signal, sys
+from raftctl import Client, NotFound, RaftdError
+
+endpoints = pickle.loads(bytes.fromhex(sys.argv[1]))
+parent = Client(endpoints)
+{before_fork}
+
+if child := os.fork():
+    sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+signal.alarm(20)  # in case the child hangs
+try:
+    with Client(endpoints) as client:
+        print(client.status().leader, flush=True)
+except RaftdError as error:
+    print("rejected" if "fork" in error.message and error.hint else error, flush=True)
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize(
+    ("before_fork", "expected"),
+    [
+        pytest.param("parent.status()", "rejected", id="connected"),
+        pytest.param("", "n1", id="unused"),
+        pytest.param("with parent: parent.status()", "n1", id="closed"),
+        pytest.param("with parent, contextlib.suppress(NotFound): parent.task('t9')", "n1", id="failed"),
+    ],
+)
+def test_forked_child_can_create_client_unless_parent_is_connected(
+    cluster: ThreadedCluster, before_fork: str, expected: str
+) -> None:
+    result = run_program(cluster, CHILD_CLIENT_PROGRAM.format(before_fork=before_fork), warnings="ignore")
+    assert result.stdout.strip() == expected

@@ -1,0 +1,87 @@
+"""Detects that gRPC was running at a fork. The child inherits its locks but not its threads, and would hang or crash."""
+
+from __future__ import annotations
+
+import gc
+import os
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from raftd import errors
+from raftd.base.paths import list_names
+
+FORK_HINT = (
+    "create a client in each child, and do not use one in the parent, or close it before forking; "
+    'or use the "spawn" start method, or omit gunicorn\'s --preload'
+)
+
+SHUTDOWN_TIMEOUT_S = 2.0  # gRPC needs about a millisecond, but another library may keep it running
+SHUTDOWN_POLL_S = 0.001
+
+_THREADS_DIR = "/proc/self/task"
+_NATIVE_THREADS = b"event_engine\n", b"lifeguard\n"
+
+
+class _ForkMonitor:
+    """Observes gRPC's threads. A list of open clients would miss other libraries, and RPCs that a traceback holds."""
+
+    def __init__(self) -> None:
+        self._closing_thread = 0  # the native id of the last thread that closed channels since the last fork
+        self._was_running = False
+        self._is_broken = False
+        os.register_at_fork(before=self._before_fork, after_in_child=self._after_fork)
+
+    def check(self) -> None:
+        """Raise RaftdError if this process cannot use gRPC."""
+        if self._is_broken:
+            raise errors.RaftdError(
+                "cannot create a client: this process was forked while its parent was using gRPC", FORK_HINT
+            )
+
+    def record_close(self) -> None:
+        """Record that channels were closed, so that the next fork lets gRPC shut down first."""
+        self._closing_thread = threading.get_native_id()
+
+    def _before_fork(self) -> None:
+        closing_thread, self._closing_thread = self._closing_thread, 0
+        if closing_thread:
+            _wait_for_shutdown(closing_thread)
+        self._was_running = _is_polling()
+
+    def _after_fork(self) -> None:
+        self._is_broken |= self._was_running
+
+
+def _wait_for_shutdown(closing_thread: int) -> None:
+    """Wait for gRPC's threads and a closed client's thread to exit, unless gRPC is still in use."""
+    if _is_polling():
+        gc.collect()  # gRPC runs until its last RPC is freed, and a failed one is part of a reference cycle
+    deadline_s = time.monotonic() + SHUTDOWN_TIMEOUT_S
+    while not _is_polling() and (_has_native_threads() or _is_exiting(closing_thread)):
+        if time.monotonic() >= deadline_s:
+            return
+        time.sleep(SHUTDOWN_POLL_S)
+
+
+def _is_polling() -> bool:
+    """Return whether ``grpc.aio`` is in use, which has no public accessor."""
+    return any(thread.name.endswith("(_poll_wrapper)") for thread in threading.enumerate())
+
+
+def _has_native_threads() -> bool:
+    for native_id in list_names(_THREADS_DIR):
+        with suppress(OSError):  # the thread has exited
+            if Path(_THREADS_DIR, native_id, "comm").read_bytes() in _NATIVE_THREADS:
+                return True
+    return False
+
+
+def _is_exiting(native_id: int) -> bool:
+    """Return whether a thread has left Python but still exists. It takes one of OpenSSL's locks as it exits."""
+    is_alive = any(thread.native_id == native_id for thread in threading.enumerate())
+    return not is_alive and str(native_id) in list_names(_THREADS_DIR)
+
+
+FORK_MONITOR = _ForkMonitor()
