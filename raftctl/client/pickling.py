@@ -9,6 +9,7 @@ Unpickling a result can run arbitrary code. The client accepts this because it s
 
 from __future__ import annotations
 
+import atexit
 import io
 import pickle
 import sys
@@ -143,6 +144,10 @@ class _FunctionCache:
     """Holds the most recently pickled function."""
 
     last: _PickledFunction | None = None
+
+
+# The function would keep the program's globals alive too long for Python to close the files among them.
+atexit.register(setattr, _FunctionCache, "last", None)
 
 
 class _PieceWriter:

@@ -12,6 +12,7 @@ from functools import cache, cached_property
 from pathlib import Path
 from types import FunctionType
 from typing import Any
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -48,7 +49,8 @@ class MainTracker:
         self._cache_key: tuple[int, int, bytes, bool, list[str]] | None = None
         self._program = MainProgram()
         # The functions and classes in `_program.definitions`. Other values can be large and must not be kept alive.
-        self._code: dict[str, object] = {}
+        # Nor may the program's globals be: at exit, Python would not flush the files that they hold.
+        self._code = WeakValueDictionary[str, object]()
 
     def refresh(self) -> MainProgram:
         """Return the current snapshot, which is the same object as long as nothing changes.
@@ -100,7 +102,7 @@ class MainTracker:
 
         excluded_names = OF_MODULE.union(("__doc__",), _ipython_names(variables))
         definitions: dict[str, tuple[bytes, str]] = {}
-        code: dict[str, object] = {}
+        code = WeakValueDictionary[str, object]()
         cached = self._program
         for name, value in dict(variables).items():
             if name in excluded_names:
