@@ -6,8 +6,8 @@ namespaces are in `administration` and `blobs.api`.
 
 from __future__ import annotations
 
+import asyncio
 import logging
-import sys
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
@@ -17,8 +17,11 @@ from typing import Any, Never, Self, TypeVar
 from raftctl.base.arguments import Duration, to_ms, to_s, validate_call, validate_methods
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, is_task_id
+from raftctl.client import (
+    at_exit,  # noqa: F401  # registers the exit hooks
+    wire,
+)
 from raftctl.client import models as m
-from raftctl.client import wire
 from raftctl.client.administration import Administration
 from raftctl.client.blobs.api import Blobs
 from raftctl.client.blobs.files import FileTransfers, task_error_context
@@ -26,9 +29,9 @@ from raftctl.client.calls import requests
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, iter_completed, wait_all
-from raftctl.client.calls.interrupts import current_interrupt, is_interrupt
+from raftctl.client.calls.interrupts import current_interrupt
 from raftctl.client.calls.requests import new_request_id, set_request_age
-from raftctl.client.connection import Connection
+from raftctl.client.connection import Connection, is_failure
 from raftctl.client.reads import selectors
 from raftctl.client.reads.cluster_view import RECENT_COUNT
 from raftctl.client.reads.dependencies import DependencyResolver, resolve_dependencies
@@ -79,7 +82,7 @@ class AsyncClient(Caller, FileTransfers):
         """Create a client. It connects on the first request. See `Client` for the arguments."""
         endpoints = find_endpoints(cluster, address, token)
         connection = Connection(endpoints, to_s(timeout), to_s(unreachable_timeout), max_in_flight)
-        self._earlier_interrupt = current_interrupt()
+        connection.on_collected(self, connection.retain_if_busy)
         self._connection = connection
         self._router, self._sender = connection.router, connection.sender
         Caller.__init__(self, connection.maps, connection.runtime_env)
@@ -92,19 +95,29 @@ class AsyncClient(Caller, FileTransfers):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        await self._close(error)
 
     async def close(self) -> None:
-        """Close the client. Pending futures fail with `ClientClosed`; tasks that were already accepted continue.
+        """Wait until the cluster has acknowledged all calls, and close the client. See `Client.close`.
 
-        If the client is closed because of Ctrl-C or another asyncio cancellation, its unnamed calls are cancelled.
+        Cancelling the asyncio task that closes the client has the same effect as Ctrl-C.
         """
+        await self._close(None)
+
+    async def _close(self, error: BaseException | None) -> None:
+        connection, interrupt = self._connection, current_interrupt()
         try:
-            if is_interrupt(sys.exception(), self._earlier_interrupt):
-                await self._connection.canceller.cancel_uncollected_async()
+            if interrupt is not None:
+                await connection.canceller.cancel_uncollected_async(interrupt)
+            if interrupt is not None or not is_failure(error):
+                await connection.flush(interrupt)
+        except asyncio.CancelledError:
+            await connection.canceller.cancel_uncollected_async(None)
+            raise
         finally:
-            await self._connection.close()
+            await connection.close()
+        connection.report_dropped(error or interrupt)
 
     def _load_last(self) -> tuple[str, str]:
         return last.load_submission(self._connection.endpoints.place)
@@ -320,6 +333,7 @@ class AsyncClient(Caller, FileTransfers):
         """
 
         async def send(batch: Sequence[str]) -> Iterable[m.Affected]:
+            self._connection.maps.record_cancel(frozenset(batch))
             response = await self._sender.call(lambda s: s.scheduler.Cancel, pb.CancelRequest(ids=batch))
             return map(wire.decode_affected, response.replies)
 

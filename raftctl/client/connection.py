@@ -25,10 +25,14 @@ Done callbacks have their own thread ("raftctl-callbacks"), so that they can wai
 
 from __future__ import annotations
 
+import concurrent.futures
+import logging
 import threading
 import warnings
+import weakref
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from typing import Any, Protocol
 
@@ -36,10 +40,13 @@ from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.calls.blob_store import CallBlobStore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
-from raftctl.client.calls.interrupts import Canceller
+from raftctl.client.calls.dropped import describe_unacknowledged
+from raftctl.client.calls.futures import Future, count_calls, is_unacknowledged
+from raftctl.client.calls.interrupts import Canceller, is_cleanup
 from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.submitter import CallSubmitter
 from raftctl.client.models import Accepted, Task
+from raftctl.client.process import weak_sets
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
 from raftctl.client.program.main_program import ExecutorSetup
@@ -52,10 +59,15 @@ from raftctl.client.routing.sender import Sender
 from raftctl.client.submission import Submission
 from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
+from raftd.errors.futures import ClusterLost
 from raftd.pb import scheduler_pb2 as pb
+
+log = logging.getLogger(__name__)  # warnings go to stderr by default
 
 IDLE_POLL_S = 0.1
 
+_open: weakref.WeakSet[Connection] = weakref.WeakSet()
+_retained: set[Connection] = set()  # see `retain_if_busy`
 _inherited: list[Connection] = []  # never freed: gRPC can hang if a forked child destroys a channel
 
 
@@ -92,6 +104,14 @@ class Connection:
             max_in_flight,
         )
         self._last = self._saved_last = ("", "")  # the task id and request id for the ``last`` selector
+        self._finalizers: list[weakref.finalize[[], object]] = []
+        _open.add(self)
+
+    def on_collected(self, owner: object, callback: Callable[[], None]) -> None:
+        """Run `callback` if `owner` is garbage collected before the connection is closed."""
+        finalizer = weakref.finalize(owner, callback)
+        finalizer.atexit = False
+        self._finalizers.append(finalizer)
 
     def attach(
         self,
@@ -139,8 +159,59 @@ class Connection:
             self._saved_last = self._last
             last.save_submission(self.endpoints.place, *self._last)
 
+    def list_unacknowledged(self) -> list[Future[Any]]:
+        """Return the calls that closing would drop."""
+        return list(filter(is_unacknowledged, (*self.driver.unfinished, *self.maps.unfinished)))
+
+    async def flush(self, interrupt: BaseException | None = None) -> None:
+        """Wait until the calls made so far are acknowledged or done. After an interrupt, wait only for its cleanup."""
+        self.maps.is_closing = True
+        futures = [
+            future
+            for future in self.list_unacknowledged()
+            if interrupt is None or is_cleanup(future, interrupt)
+        ]
+        await self.driver.wait_until_acknowledged(futures)
+
+    def flush_from_thread(self, interrupt: BaseException | None = None) -> None:
+        """Run `flush`, if another thread is running the event loop, and wait until it returns or the loop stops."""
+        loop = self.driver.loop
+        if not self.fork_guard.is_owner or loop is None or threading.get_ident() == self.driver.thread_id:
+            return
+        flushed = concurrent.futures.Future[None]()
+
+        def start() -> None:
+            task = loop.create_task(self.flush(interrupt))
+            task.add_done_callback(lambda _: flushed.set_result(None))
+
+        self.driver.call_soon(start)
+        while loop.is_running() and not flushed.done():
+            concurrent.futures.wait([flushed], IDLE_POLL_S)
+
+    def drop_unacknowledged(self, cause: Exception) -> None:
+        """Give up on a connection that can neither send its remaining calls nor be closed."""
+        _open.discard(self)
+        if count := count_calls(self.list_unacknowledged()):
+            self.driver.dropped.record(count, cause)
+
+    def report_dropped(self, error: BaseException | None) -> None:
+        """Raise for dropped calls that the program has not seen, or only warn if that would replace a failure.
+
+        Args:
+            error: the exception that is leaving the ``with`` block, if any.
+        """
+        if self.fork_guard.is_owner and (dropped := self.driver.dropped.take_error()):
+            if not is_failure(error):
+                raise dropped
+            log.warning("%s", dropped)
+
     async def close(self) -> None:
         """Close all components. The router is last, because the driver still sends cancellations."""
+        _open.discard(self)
+        for finalizer in self._finalizers:
+            finalizer.detach()  # or it would keep an initializer, and so the program's open files, alive at exit
+        if count := count_calls(self.list_unacknowledged()):
+            log.warning("%s: the client was closed first", describe_unacknowledged(count))
         self.save_last()
         await self.maps.close()
         try:
@@ -161,8 +232,18 @@ class Connection:
             self.driver.call_soon(self._close_when_idle)
             warnings.warn(f"unclosed <Client {self.driver}>", ResourceWarning, stacklevel=3)
 
+    def retain_if_busy(self) -> None:
+        """Keep a garbage-collected client's connection while it has calls, which the exit hooks must find."""
+        _retained.add(self)
+        _retained.difference_update([connection for connection in tuple(_retained) if not connection.is_busy])
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether any call or map is unfinished."""
+        return bool(self.driver.pending_count or self.maps.runners)
+
     def _close_when_idle(self) -> None:
-        if self.driver.pending_count or self.maps.runners:
+        if self.is_busy:
             self.thread.loop.call_later(IDLE_POLL_S, self._close_when_idle)
         else:
             with suppress(RuntimeError):  # the interpreter is exiting
@@ -179,6 +260,26 @@ class Connection:
     def _record_map(self, accepted: Accepted, message: pb.Submission) -> None:
         self.record_last(accepted)
         self.keepalive.mark_submitted(message.files.values())
+
+
+def is_failure(error: BaseException | None) -> bool:
+    """Return whether an exception that leaves a ``with`` block is more than a way to exit it."""
+    return error is not None and not isinstance(error, SystemExit | GeneratorExit)
+
+
+def open_connections() -> list[Connection]:
+    """Return the connections that this process has created and not closed."""
+    return [connection for connection in weak_sets.snapshot(_open) if connection.fork_guard.is_owner]
+
+
+def fail_calls_on(cluster: str) -> None:
+    """Fail all calls on a deleted cluster, so that nothing waits for the unreachable timeout."""
+    for connection in open_connections():
+        if connection.endpoints.cluster == cluster:
+            error = ClusterLost(
+                f"cluster {cluster} was deleted", "wait for the results before closing the cluster"
+            )
+            connection.driver.call_soon(partial(connection.driver.on_fatal_error, error))
 
 
 class Connected(Protocol):

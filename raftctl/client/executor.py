@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import concurrent.futures
 import contextlib
 import copy
@@ -16,16 +17,19 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, overload
 
 from raftctl.base.arguments import Duration, attribute_error, to_s, validate_call
+from raftctl.base.text import pluralize
 from raftctl.client.calls import interrupts
 from raftctl.client.calls.chunks import ChunkDriver, ChunkedFuture
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
+from raftctl.client.calls.dropped import mark_retrieved
 from raftctl.client.calls.fixed_chunks import map_items, split_rows, validate_chunksize
-from raftctl.client.calls.futures import Future, add_inline_callback
+from raftctl.client.calls.futures import Future, add_inline_callback, is_named, peek_error
 from raftctl.client.calls.interpreters import stop_interpreters
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
 from raftctl.client.connection import get_connection
 from raftctl.client.pickling import function_name
 from raftctl.client.process import weak_sets
+from raftctl.client.process.exit import register_exit_hook
 from raftctl.client.program.main_program import ExecutorSetup
 from raftctl.client.submission import CallOptions
 from raftctl.client.sync_client import Client
@@ -75,7 +79,8 @@ class RaftExecutor(concurrent.futures.Executor):
     the cluster is unreachable for `unreachable_timeout` seconds or the initializer fails.
 
     When Ctrl-C ends a ``map``, the ``with`` block or the program, its calls are cancelled even if they are running,
-    unless they have a ``name``. If the process is killed, its calls continue unless `cancel_on_disconnect` is set.
+    unless they have a ``name`` or its handler submitted them. If the process is killed, its calls continue
+    unless `cancel_on_disconnect` is set.
     """
 
     @validate_call
@@ -140,9 +145,8 @@ class RaftExecutor(concurrent.futures.Executor):
             client_id,
         )
         self._workers = max_workers
-        self._earlier_interrupt = interrupts.current_interrupt()
         # If the executor is garbage collected, close its client once the outstanding calls finish.
-        weakref.finalize(self, self._pool.shut_down).atexit = False
+        self._pool.on_collected(self, self._pool.shut_down)
 
     @property
     def _max_workers(self) -> int:
@@ -251,6 +255,7 @@ class RaftExecutor(concurrent.futures.Executor):
     ) -> Generator[T]:
         # As in other executors, a subclass that overrides `submit` must see every call.
         has_default_submit = type(self).submit is RaftExecutor.submit
+        earlier_interrupt = interrupts.current_interrupt()
         with self._pool.submitter.batch():
             chunker = self._pool.create_chunker(fn) if auto_chunk and has_default_submit else None
             adapter = _MapAdapter(self, self._pool, chunker, progress)
@@ -258,8 +263,8 @@ class RaftExecutor(concurrent.futures.Executor):
                 results = interrupts.iter_interruptible(
                     adapter.map(fn, *iterables, timeout=timeout, **kwargs), adapter.interrupt
                 )
-            except BaseException as error:
-                if interrupts.is_interrupt(error):
+            except BaseException:
+                if interrupts.current_interrupt() not in (None, earlier_interrupt):
                     adapter.interrupt()
                 raise
             finally:
@@ -288,23 +293,28 @@ class RaftExecutor(concurrent.futures.Executor):
             wait: block until all calls finish and, with an initializer or "spawn", until the executor's processes exit.
                 Otherwise the calls continue, and the interpreter waits for them at exit.
             cancel_futures: cancel calls that have not started.
+
+        Raises:
+            ClusterLost, ClientClosed: with `wait`, if calls never became tasks. See `Client.close`.
         """
+        earlier_interrupt = interrupts.current_interrupt()
         try:
             self._pool.shut_down(cancel_futures=cancel_futures)
             if wait:
                 self._pool.wait()
-        except BaseException as error:
-            if interrupts.is_interrupt(error):
+        except BaseException:
+            if interrupts.current_interrupt() not in (None, earlier_interrupt):
                 self._pool.interrupt()
             raise
+        if wait:
+            self._pool.report_dropped(sys.exception())
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if interrupts.is_interrupt(error, self._earlier_interrupt):
-            self._pool.interrupt()
-        else:
-            self.shutdown()
+        if interrupt := interrupts.find_interrupt(error):
+            self._pool.interrupt(interrupt)
+        self.shutdown()
 
 
 class _MapAdapter(concurrent.futures.Executor):
@@ -391,6 +401,8 @@ class _Pool:
             self._client.close()
             raise
         self.cancel_uncollected = self._connection.canceller.cancel_uncollected
+        self.on_collected = self._connection.on_collected
+        self.report_dropped = self._connection.report_dropped
         self._connection.driver.on_lost = self._mark_broken
         self._condition = threading.Condition()
         self._pending: set[Future[Any]] = set()
@@ -439,6 +451,7 @@ class _Pool:
         self._connection.fork_guard.check()
         with self._condition:
             if self._error is not None:
+                mark_retrieved(self._error)
                 raise copy.copy(self._error) from self._error.__cause__
             if _exiting.is_set():
                 raise RuntimeError("cannot schedule new futures after interpreter shutdown")
@@ -487,29 +500,48 @@ class _Pool:
             closer.join()
             self._connection.driver.join(None)  # callbacks may still be saving results
 
-    def interrupt(self) -> None:
-        """Cancel all unnamed calls, including running ones, and close the client."""
+    def interrupt(self, interrupt: BaseException | None = None) -> None:
+        """Cancel all unnamed calls, including running ones, and close the client.
+
+        If a handler of `interrupt` has submitted calls, those continue, and the executor shuts down normally.
+        """
         if self._interrupted or not self._connection.fork_guard.is_owner:
             return
         # Set this first, so that `wait` returns immediately after a second Ctrl-C.
-        self._interrupted = True
+        self._interrupted = not self._connection.canceller.has_cleanup(interrupt)
+        try:
+            self._cancel_pending(interrupt)
+        finally:
+            closer = self._close() if self._interrupted else None
+        if closer is not None:
+            closer.join(CLOSE_TIMEOUT_S)
+
+    def _cancel_pending(self, interrupt: BaseException | None) -> None:
         self.shut_down()
         with self._condition:
-            chunked = [future for future in self._pending if isinstance(future, ChunkedFuture)]
-        try:
-            for future in chunked:  # the driver does not know these until they are assigned to a chunk
+            futures = [
+                f for f in self._pending if not is_named(f) and not interrupts.is_cleanup(f, interrupt)
+            ]
+        if futures and isinstance(
+            interrupt, asyncio.CancelledError
+        ):  # it may be a timeout, which nobody sees
+            log.warning(
+                "cancelling %s: the asyncio task that owns the executor was cancelled",
+                pluralize(len(futures), "call"),
+            )
+        for future in futures:
+            if isinstance(
+                future, ChunkedFuture
+            ):  # the driver does not know these until they are assigned to a chunk
                 future.cancel()
-            self.cancel_uncollected()
-        finally:
-            closer = self._close()
-        closer.join(CLOSE_TIMEOUT_S)
+        self.cancel_uncollected(interrupt=interrupt)
 
     def _mark_broken(self, error: ClusterLost) -> None:
         self._error = error
 
     def _on_done(self, future: concurrent.futures.Future[Any]) -> None:
         assert isinstance(future, Future)
-        error = future.error
+        error = peek_error(future)
         with self._condition:
             if isinstance(error, concurrent.futures.BrokenExecutor) and future.reason_code in _SETUP_FAILURES:
                 self._error = error
@@ -546,7 +578,7 @@ class _Pool:
         def close() -> None:
             self._stop_keepalive.set()
             self._stop_interpreters()
-            self._client.close()
+            self._connection.close_thread()
 
         with self._condition:
             if self._closer is None:
@@ -565,20 +597,22 @@ def wait_at_exit() -> None:
     Ctrl-C cancels them instead, whether it caused the exit or arrives during it.
     """
     _exiting.set()
-    if not interrupts.is_program_interrupted():
-        with contextlib.suppress(KeyboardInterrupt):
-            for pool in weak_sets.snapshot(_pools):
-                pool.shut_down()
-                pool.wait()
-            return
-    for pool in weak_sets.snapshot(_pools):
-        with contextlib.suppress(KeyboardInterrupt):  # a second Ctrl-C skips only this wait
-            pool.interrupt()
-    interrupts.cancel_all_uncollected()
+    interrupts.run_exit_wait(_wait_for_pools)
+
+
+def _wait_for_pools(interrupt: BaseException | None) -> None:
+    pools = weak_sets.snapshot(_pools)
+    if interrupt is not None:
+        for pool in pools:
+            pool.interrupt(interrupt)
+        interrupts.cancel_all_uncollected(interrupt=interrupt)
+    for pool in pools:
+        pool.shut_down()
+        pool.wait()
 
 
 # Like a process pool, wait before the atexit handlers run: they may read results or delete the calls' inputs.
-interrupts.register_exit_hook(wait_at_exit)
+register_exit_hook(wait_at_exit)
 
 
 def _imports_main(context: BaseContext | None) -> bool:

@@ -9,7 +9,6 @@ import contextlib
 import functools
 import inspect
 import re
-import sys
 import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
@@ -21,9 +20,9 @@ from raftctl.client.blobs.api import Blobs
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, interrupted_waits, wait_all
-from raftctl.client.calls.interrupts import current_interrupt, is_interrupt
+from raftctl.client.calls.interrupts import current_interrupt
 from raftctl.client.calls.progress import CallProgress, show_progress
-from raftctl.client.connection import get_connection
+from raftctl.client.connection import get_connection, is_failure
 from raftctl.client.process.loop_thread import LoopThread, guard_callback
 from raftctl.client.reads.dependencies import resolve_dependencies
 from raftctl.discovery.endpoints import Endpoints
@@ -177,7 +176,6 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
                 max_in_flight=max_in_flight,
             )
 
-        self._earlier_interrupt = current_interrupt()
         self._thread = LoopThread()
         try:
             self._async = self._thread.run(connect())
@@ -192,28 +190,44 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         lifetime = _Lifetime()
         self.admin = BlockingAdministration(self._async.admin, self._thread, lifetime)
         self.blobs = BlockingBlobs(self._async.blobs, self._thread, lifetime)
-        self._finalizer = weakref.finalize(lifetime, self._connection.abandon)
-        self._finalizer.atexit = False
+        self._connection.on_collected(lifetime, self._connection.abandon)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        self._close(error)
 
     def close(self) -> None:
-        """Close the client. Requests in progress on other threads fail with `ClientClosed`.
+        """Wait until the cluster has acknowledged all calls, and close the client.
 
-        Accepted calls continue, except that unnamed ones are cancelled if the client is closed because of Ctrl-C.
+        This includes calls that are waiting for a future argument or for `max_in_flight`. Their tasks continue, but
+        unfinished futures, and requests in progress on other threads, fail with `ClientClosed`.
+
+        A ``with`` block that raises does not wait, and only warns. Ctrl-C also cancels the unnamed calls.
         Does nothing if the client is already closed, or in a forked child.
+
+        Raises:
+            ClusterLost: calls may not run, because no node responded for `unreachable_timeout`.
+            ClientClosed: the cluster rejected calls. Neither is raised if a future has already delivered such an error.
         """
+        self._close(None)
+
+    def _close(self, error: BaseException | None) -> None:
+        connection, interrupt = self._connection, current_interrupt()
         try:
-            if is_interrupt(sys.exception(), self._earlier_interrupt):
-                self._connection.canceller.cancel_uncollected()
+            if interrupt is not None:
+                connection.canceller.cancel_uncollected(interrupt=interrupt)
+            if interrupt is not None or not is_failure(error):
+                connection.flush_from_thread(interrupt)
+        except BaseException:
+            if current_interrupt() is not interrupt:
+                connection.canceller.cancel_uncollected()
+            raise
         finally:
-            self._connection.close_thread()
-        self._finalizer.detach()
+            connection.close_thread()
+        connection.report_dropped(error or interrupt)
 
     submit = _blocking(AsyncClient.submit)
     submit_many = _blocking(AsyncClient.submit_many)

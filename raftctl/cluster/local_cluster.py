@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import atexit
 import secrets
-import sys
 from collections.abc import Coroutine, Iterable
 from typing import Any, Self, TypeVar
 
 from raftctl.base.arguments import Duration, to_s, validate_call
 from raftctl.base.text import pluralize
 from raftctl.client.calls import interrupts
+from raftctl.client.connection import fail_calls_on
 from raftctl.client.executor import RaftExecutor, wait_at_exit
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
@@ -120,12 +120,13 @@ class LocalCluster:
             return
         launcher = Launcher(ClusterDirectory(self.name))
         try:
-            if interrupts.is_interrupt(sys.exception()):
+            if interrupts.current_interrupt() is not None:
                 interrupts.cancel_all_uncollected(self.name)
             if self.name in interrupts.interrupted_clusters and (record := launcher.directory.read()):
                 _run_sync(launcher.stop(record.names, graceful=True))
         finally:
             _run_sync(launcher.down(purge=True))
+        fail_calls_on(self.name)
         # Unregister last, so that `_close_all` retries if Ctrl-C interrupts `down`.
         _open_clusters.pop(self, None)
 

@@ -545,7 +545,7 @@ class DeserializationError(RaftdError):
 
 
 class ClientClosed(RaftdError):
-    """The client was closed before the call finished. A call with a ``task_id`` continues; others may not run."""
+    """The client was closed before a call finished. A call with a ``task_id`` continues; others may not run."""
 
     code = "client_closed"
 

@@ -9,7 +9,7 @@ from raftd.errors import TaskFailed, Unavailable
 
 
 class TaskCancelled(TaskFailed, CancelledError):
-    """A call was cancelled after it had started."""
+    """A call was cancelled after it had started, or by someone other than its client."""
 
     code = "task_cancelled"
 

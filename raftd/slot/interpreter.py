@@ -71,6 +71,7 @@ from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.work_dirs import WorkDir
 from raftd.tasks import call_output, call_warnings, registry, runtime_env
 from raftd.tasks.context import (
+    RETURN_CALLBACKS,
     STOP_CALLBACKS,
     AttemptCancelled,
     AttemptFailed,
@@ -262,6 +263,8 @@ class Interpreter:
                 self._link.enable_interrupts()
                 self._link.in_setup = False
                 result = kind.run(context, request.args)
+                for callback in RETURN_CALLBACKS:
+                    callback()
                 if request.outputs:
                     context.files._add_matching(request.outputs, context.workdir)
                 report.output_files = context._output_files

@@ -29,6 +29,9 @@ __all__ = [
 STOP_CALLBACKS: list[Callable[[], None]] = []
 """Run after an attempt was stopped, because its interpreter is then killed without running exit handlers."""
 
+RETURN_CALLBACKS: list[Callable[[], None]] = []
+"""Run after a task's function has returned, while its attempt token is still valid. An exception fails the attempt."""
+
 
 class AttemptCancelled(BaseException):
     """Raised in the task's main thread when its attempt is stopped.

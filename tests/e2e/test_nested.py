@@ -99,3 +99,15 @@ def test_nested_wait_finishes_on_single_slot_member(cluster: ProcessCluster) -> 
 
     [member] = [row for row in cluster.status()["free_nodes"] if row["node"] == "n1"]
     assert member["slots_free"] == member["slots"] == 1, "a temporary slot leaked"
+
+
+def test_function_returns_once_its_nested_calls_are_acknowledged(cluster: ProcessCluster) -> None:
+    """The attempt's token expires when it finishes, so an unclosed client cannot submit them later."""
+
+    def fan_out() -> None:
+        Client().with_options(name="unawaited").call(abs, 0)
+        Client().with_options(name="unawaited").call(abs, 1)
+
+    with Client(cluster.endpoints()) as client:
+        client.call(fan_out).result(60)
+        assert len(list(client.tasks(name="unawaited"))) == 2

@@ -17,7 +17,15 @@ from raftctl.client import parts, pickling
 from raftctl.client.calls.chunk_core import STRIPE_WIDTH, ChunkCore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
-from raftctl.client.calls.futures import Future, add_inline_callback, output_context
+from raftctl.client.calls.dropped import mark_retrieved
+from raftctl.client.calls.futures import (
+    Future,
+    add_inline_callback,
+    mark_cleanup,
+    output_context,
+    peek_error,
+    submitted_during,
+)
 from raftd import errors
 from raftd.base.reasons import ReasonCode
 from raftd.errors.futures import ClusterLost, TaskCancelled
@@ -47,6 +55,10 @@ class ChunkedFuture(Future[Any]):
         self.refs = refs
         self.task: Future[Any] | None = None
 
+    @property
+    def _interrupt_tag(self) -> object:  # type: ignore[override]  # the whole map shares it
+        return submitted_during(self._chunker.function.future)
+
     def running(self) -> bool:
         """Return whether the call's chunk is running."""
         task = self.task
@@ -75,23 +87,23 @@ class ChunkDriver:
         self.is_cancelled = False
         self.tasks: set[Future[Any]] = set()  # the unfinished chunks
         self._driver = driver
-        self._function = function
+        self.function = function
         self._context = contextvars.copy_context()  # the caller's, for the futures to capture
         self._core = ChunkCore[ChunkedFuture](max_in_flight)
         self._wakeup_pending = False  # whether `_send` is scheduled
         self._timer: asyncio.TimerHandle | None = None
         self._first_tasks: list[Future[Any]] | None = []  # None once any task is done
-        self._connection_error: BaseException | None = None  # fails all subsequent tasks
+        self._connection_error: Exception | None = None  # fails all subsequent tasks
 
     def create_future(self, index: int, args: tuple[Any, ...]) -> ChunkedFuture | None:
         """Return a future for the call, or None if it cannot be chunked, for example because of large arguments."""
         try:
-            pieces = pickling.dump_arguments(args, by_name=self._function.pickled.by_name)
+            pieces = pickling.dump_arguments(args, by_name=self.function.pickled.by_name)
         except Exception:  # a regular call reports the error, or waits for future arguments
             return None
         if sum(map(len, pieces)) > parts.PAYLOAD_BYTES:
             return None
-        return ChunkedFuture(self, index, b"".join(pieces) + encode_item(index), self._function.refs and args)
+        return ChunkedFuture(self, index, b"".join(pieces) + encode_item(index), self.function.refs and args)
 
     def add(self, future: ChunkedFuture) -> None:
         """Queue a call for the next chunks."""
@@ -133,8 +145,9 @@ class ChunkDriver:
 
     def _start(self, futures: list[ChunkedFuture]) -> None:
         items = [future.index for future in futures]
-        forward_output = output_context(self._function.future) is not None
+        forward_output = output_context(self.function.future) is not None
         task = self._context.run(Future[Any], self._driver, items, forward_output)
+        mark_cleanup(task, submitted_during(self.function.future))
         if self._first_tasks is not None and len(self._first_tasks) < STRIPE_WIDTH:
             self._first_tasks.append(task)
         self.tasks.add(task)
@@ -146,9 +159,9 @@ class ChunkDriver:
         if self.is_cancelled:
             task.cancel()
         elif self._connection_error is not None:
-            task.set_exception(self._connection_error)
+            self._driver.fail(task, self._connection_error)
         else:
-            rows, function = [future.arguments for future in futures], self._function
+            rows, function = [future.arguments for future in futures], self.function
             if len(rows) == 1:
                 pickled = function.pickled.passed_to(run_single, *rows)
             else:
@@ -159,7 +172,7 @@ class ChunkDriver:
         assert isinstance(task, Future)
         self.tasks.discard(task)
         self._first_tasks = None
-        error = task.error
+        error = peek_error(task)
         if isinstance(error, _CONNECTION_ERRORS) and not isinstance(
             error.__cause__, pickling.RemoteTraceback
         ):
@@ -178,11 +191,12 @@ class ChunkDriver:
             ran_count, remaining = len(outcomes), futures[len(outcomes) :]
             for future, (end, data) in zip(futures, iter_outcomes(task), strict=False):
                 self._driver.complete(future, end, data)
-        elif len(futures) == 1 or isinstance(error, TaskCancelled):
+        elif len(futures) == 1 or isinstance(error, TaskCancelled) or error is self._connection_error:
             for future in futures:
                 _set_unless_cancelled(future.set_exception, error)
         else:
             remaining = futures  # the chunk may have exceeded a limit that individual calls would not
+            mark_retrieved(error)
             announce_exceeded_limit(self._driver, task, len(futures))
         self._core.on_finished(ran_count, elapsed_s, remaining)
         self._wake()

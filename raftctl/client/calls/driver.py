@@ -25,6 +25,7 @@ from raftctl.client.calls import futures
 from raftctl.client.calls.blob_store import CallBlobStore
 from raftctl.client.calls.core import Action, Call, CallCore, Request, Stage
 from raftctl.client.calls.crash_warnings import CrashWarner
+from raftctl.client.calls.dropped import DroppedCalls
 from raftctl.client.calls.forwarding import OutputForwarder
 from raftctl.client.calls.futures import Completer, Future
 from raftctl.client.calls.run_stream import RunStream
@@ -87,6 +88,7 @@ class CallDriver:
         self._completer = Completer()
         self.output = OutputForwarder(sender.router, self._completer.run, self.call_soon)
         self.crashes = CrashWarner()
+        self.dropped = DroppedCalls()
         self._inbox: deque[Call] = deque()  # calls from any thread, not yet passed to the core
         self._wakeup_pending = False  # whether `_process_inbox` is scheduled
         self._tasks: set[asyncio.Task[None]] = set()
@@ -98,7 +100,7 @@ class CallDriver:
             True  # False from an abandoned wait until the cluster confirms a cancellation
         )
         self._cancel_task: asyncio.Task[None] | None = None
-        self._changed = asyncio.Event()  # set whenever a call may have finished
+        self.changed = asyncio.Event()  # set whenever a call may have been acknowledged or finished
         self._closed = False
         self.wait_monitor = WaitMonitor(sender, endpoints)
         self.wait_monitor.sources.append(lambda: self.unfinished)
@@ -128,6 +130,11 @@ class CallDriver:
         return [call.future for call in (*self._core.calls, *self._inbox)]
 
     @property
+    def unreachable_timeout_s(self) -> float:
+        """See `Client`."""
+        return self._unreachable_timeout_s
+
+    @property
     def is_closed(self) -> bool:
         """Whether `close` was called."""
         return self._closed
@@ -141,6 +148,8 @@ class CallDriver:
         if self.loop is None:
             self.loop, self.thread_id = asyncio.get_running_loop(), threading.get_ident()
         futures.bind_to_thread(call.future, self.thread_id)
+        if call.arguments:
+            self._completer.start()  # Python 3.12 cannot start a thread once the program is exiting
         self._enqueue(call, self.loop)
 
     def adopt(self, map_futures: Iterable[Future[Any]]) -> bool:
@@ -239,6 +248,15 @@ class CallDriver:
         """Wait for the callback thread to drain. Call this after `close`, and never on the event loop."""
         self._completer.join(timeout_s)
 
+    async def wait_until_acknowledged(self, call_futures: list[Future[Any]]) -> None:
+        """Wait until each call has become a task or is done, as it is after the unreachable timeout."""
+        while call_futures:
+            if futures.is_unacknowledged(call_futures[-1]):
+                self.changed.clear()
+                await self.changed.wait()
+            else:
+                call_futures.pop()
+
     async def close(self) -> None:
         """Fail all pending futures. Their tasks continue unless they were cancelled."""
         if self._closed:
@@ -276,12 +294,18 @@ class CallDriver:
 
     def _bind_arguments(self, call: Call, loop: asyncio.AbstractEventLoop) -> None:
         """Substitute results for a call's future arguments and send it, or propagate an argument's failure."""
-        try:
-            call.pickled = call.pickled.with_values([future.result() for future in call.arguments])
-            call.arguments = ()
-        except concurrent.futures.CancelledError:
+        error = next((error for error in map(futures.peek_error, call.arguments) if error is not None), None)
+        if error is None and any(future.cancelled() for future in call.arguments):
             call.future.cancel()
-        except BaseException as error:  # a call can raise anything, including SystemExit
+        elif error is None:
+            try:
+                call.pickled = call.pickled.with_values([future.result() for future in call.arguments])
+                call.arguments = ()
+            except BaseException as unpicklable:  # pickling runs user code, which can raise anything
+                error = unpicklable
+        if error is not None and not call.future.done():
+            if self.dropped.includes(error):
+                self.dropped.record(1, error)
             with contextlib.suppress(concurrent.futures.InvalidStateError):  # the future was cancelled
                 call.future.set_exception(error)
         self._enqueue(call, loop)
@@ -300,7 +324,7 @@ class CallDriver:
             self.output.flush()
         else:
             self._stream.start()
-        self._changed.set()
+        self.changed.set()
 
     def _execute(self, actions: Iterable[Action]) -> None:
         for action in actions:
@@ -320,7 +344,7 @@ class CallDriver:
         except Exception as error:  # any error must reach the futures, or they would hang
             for call in calls:
                 self._core.remove(call)
-                self._completer.fail(call.future, error)
+                self.fail(call.future, error)
         else:
             for call in calls:
                 self._core.on_uploaded(call)
@@ -386,8 +410,8 @@ class CallDriver:
         with contextlib.suppress(TimeoutError):  # the cluster is unreachable
             async with asyncio.timeout(FLUSH_TIMEOUT_S if self.waits_for_cancels else 0):
                 while any(call.future.done() for call in self._core.calls):
-                    self._changed.clear()
-                    await self._changed.wait()
+                    self.changed.clear()
+                    await self.changed.wait()
                 if self._cancel_task is not None:
                     await asyncio.wait([self._cancel_task])
 
@@ -477,7 +501,7 @@ class CallDriver:
             if not op.future.done():  # otherwise the caller was cancelled
                 op.future.set_result(outcome)
         elif isinstance(outcome, Exception):
-            self._completer.fail(op.future, outcome)
+            self.fail(op.future, outcome)
 
     def _finish_call(self, action: call_core.FinishCall) -> None:
         """Complete a call's future, first fetching the result if it is a blob."""
@@ -505,7 +529,11 @@ class CallDriver:
 
     def fail(self, future: Future[Any], error: BaseException) -> None:
         """Complete a future with an error. Call this on the event loop."""
+        # A closing client warns about its own unacknowledged calls.
+        if futures.is_unacknowledged(future) and not isinstance(error, errors.ClientClosed):
+            self.dropped.record(futures.count_calls([future]), error)
         self._completer.fail(future, error)
+        self.changed.set()
 
     async def _fetch(self, call: Call, end: pb.TaskFinished) -> None:
         try:
@@ -559,5 +587,5 @@ def _closed_error(op: Call | Request) -> errors.ClientClosed:
         return errors.ClientClosed(f"the client was closed before {task_id} finished")
     return errors.ClientClosed(
         "the client was closed before the call was acknowledged, so it may not run",
-        "wait for the result before closing the client, or use Client.map with name=",
+        "close the client normally, which waits for the acknowledgement",
     )

@@ -119,21 +119,21 @@ def _on_chunk_done(items: dict[int, ItemFuture], chunk: concurrent.futures.Futur
             item.reason_code = chunk.reason_code
             concurrent.futures.Future.cancel(item)
             notify_cancelled(item)
-    elif chunk.error is None or isinstance(chunk.error, ItemsFailed):
+    elif chunk._exception is None or isinstance(chunk._exception, ItemsFailed):
         try:
             _distribute_outcomes(chunk, items)
         except DeserializationError as error:
             _fail_all(chunk, items, error)
     else:
-        _fail_all(chunk, items, chunk.error)
+        _fail_all(chunk, items, chunk._exception)
     items.clear()  # each item references the chunk, which must not keep the other items alive
 
 
 def _distribute_outcomes(chunk: Future[Any], items: dict[int, ItemFuture]) -> None:
     """Give each item its own result or exception. Raises DeserializationError before completing any of them."""
     task_id = chunk.task_id or ""
-    if isinstance(chunk.error, ItemsFailed):
-        results, errors = pickling.load_value(task_id, chunk.error.results), chunk.error.errors
+    if isinstance(chunk._exception, ItemsFailed):
+        results, errors = pickling.load_value(task_id, chunk._exception.results), chunk._exception.errors
     else:
         results, errors = chunk.result(), {}
     if not isinstance(results, list) or len(results) != len(items):

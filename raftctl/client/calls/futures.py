@@ -23,6 +23,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from raftctl.base.arguments import Duration, to_s
 from raftctl.client import pickling
+from raftctl.client.calls.dropped import mark_retrieved
 from raftctl.client.reasons import failure_error, int_field
 from raftd import errors
 from raftd.base.reasons import ReasonCode
@@ -74,6 +75,8 @@ class Future(concurrent.futures.Future[T]):
     node = ""
     reason_code: str | None = None
     _is_named = False
+    _is_cancel_requested = False  # through `Client.cancel`
+    _interrupt_tag: object = None  # see `mark_cleanup`
 
     def __init__(
         self, owner: FutureOwner | None = None, items: Sequence[int] = (), forward_output: bool = False
@@ -133,6 +136,7 @@ class Future(concurrent.futures.Future[T]):
             raise
         if self.cancelled():
             raise asyncio.CancelledError
+        mark_retrieved(self._exception)
         return super().result()
 
     def result(self, timeout: Duration | None = None) -> T:
@@ -143,7 +147,8 @@ class Future(concurrent.futures.Future[T]):
 
         Raises:
             TimeoutError: the wait timed out. The call continues.
-            concurrent.futures.CancelledError: the call was cancelled.
+            concurrent.futures.CancelledError: the call was cancelled. It is a `TaskCancelled` with the reason, unless
+                this client cancelled the call before it started.
             TaskFailed: the call timed out, or its process crashed repeatedly.
             DeserializationError, ClusterLost, ClientClosed: the result cannot be retrieved.
             Exception: whatever the function raised.
@@ -154,6 +159,9 @@ class Future(concurrent.futures.Future[T]):
         except TimeoutError as error:
             if task_id := running_task_id(self):
                 error.add_note(f"{task_id} is still running\ntry: raftctl task stack {task_id}")
+            raise
+        except Exception as error:
+            mark_retrieved(error)
             raise
         except KeyboardInterrupt:
             interrupted_waits.add(self)
@@ -168,11 +176,14 @@ class Future(concurrent.futures.Future[T]):
     def exception(self, timeout: Duration | None = None) -> BaseException | None:
         """Wait for the call and return its exception, or None if it succeeded. See `result` for `timeout`."""
         self._check_deadlock()
-        return super().exception(to_s(timeout))
+        super().exception(to_s(timeout))
+        return self.error
 
     @property
     def error(self) -> BaseException | None:
         """The exception if the call has failed, or None. Unlike `exception`, this never blocks or raises."""
+        if self._exception is not None:
+            mark_retrieved(self._exception)
         return self._exception
 
     def _check_deadlock(self) -> None:
@@ -281,9 +292,13 @@ class _Worker:
 
     def run(self, work: Callable[[], object]) -> None:
         """Queue a function, in FIFO order. Thread-safe."""
+        self.start()
+        self._work_queue.put(work)
+
+    def start(self) -> None:
+        """Start the thread unless it has started. Thread-safe."""
         if self._started.acquire(blocking=False):
             self.thread.start()
-        self._work_queue.put(work)
 
     def close(self) -> None:
         """Stop the thread once its queue is drained."""
@@ -307,7 +322,7 @@ class Completer:
 
     def __init__(self) -> None:
         self._results, self._callbacks = _Worker("raftctl-futures"), _Worker("raftctl-callbacks")
-        self.run = self._results.run
+        self.run, self.start = self._results.run, self._results.start
         # The id of the thread inside `succeed` or `fail`, or 0. See `run_callback`.
         self._completing_thread = 0
 
@@ -375,6 +390,31 @@ def is_named(future: Future[Any]) -> bool:
     return future._is_named
 
 
+def mark_cleanup(future: Future[Any], interrupt_tag: object) -> None:
+    """Record which interrupt's handler submitted the call, if any. That interrupt does not cancel it."""
+    future._interrupt_tag = interrupt_tag
+
+
+def submitted_during(future: Future[Any]) -> object:
+    """See `mark_cleanup`."""
+    return future._interrupt_tag
+
+
+def mark_cancel_requested(future: Future[Any]) -> None:
+    """Record that this client is cancelling the call's task, so that the future counts as cancelled, not failed."""
+    future._is_cancel_requested = True
+
+
+def is_unacknowledged(future: Future[Any]) -> bool:
+    """Return whether an unfinished call has yet to become a task."""
+    return future.task_id is None and not future.done()
+
+
+def peek_error(future: concurrent.futures.Future[Any]) -> BaseException | None:
+    """Return a future's exception, if any, without counting it as retrieved by the program."""
+    return future._exception
+
+
 def mark_running(future: Future[Any]) -> None:
     """Mark a future as running unless it is done.
 
@@ -408,7 +448,8 @@ def set_outcome(future: Future[Any], task: pb.TaskFinished, data: bytes) -> None
     """
     if task.reason_code:
         future.reason_code = task.reason_code
-    if task.state == pb.TASK_STATE_CANCELLED and future.cancel():
+    # Anyone else's cancellation is a failure. As a bare CancelledError, it would silently end an awaiting asyncio task.
+    if task.state == pb.TASK_STATE_CANCELLED and future._is_cancel_requested and future.cancel():
         return
     with contextlib.suppress(concurrent.futures.InvalidStateError):
         try:
@@ -433,6 +474,11 @@ def set_outcome(future: Future[Any], task: pb.TaskFinished, data: bytes) -> None
 def map_items(future: Future[Any]) -> Sequence[int]:
     """Return the indexes of the ``map`` items that a future covers."""
     return future._items
+
+
+def count_calls(futures: Iterable[Future[Any]]) -> int:
+    """Return the number of calls that these futures cover, counting each item of a chunk."""
+    return sum(len(future._items) or 1 for future in futures)
 
 
 def fail_call(future: Future[Any], error: BaseException, task: pb.TaskFinished | None = None) -> None:

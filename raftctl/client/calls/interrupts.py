@@ -1,13 +1,12 @@
 """What Ctrl-C does to function calls: an interrupt that leaves nobody to collect a call cancels it, running or not.
 
 That happens when it ends a ``map``, closes a client or executor, or terminates the program. Named calls continue,
-because another program can find them.
+because another program can find them. So do *cleanup* calls, which the program submits while it handles the interrupt.
 """
 
 from __future__ import annotations
 
 import asyncio
-import atexit
 import concurrent.futures
 import contextlib
 import logging
@@ -15,15 +14,17 @@ import signal
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Collection, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from functools import partial
 from types import FrameType
 from typing import Any, TypeVar
 
 from raftctl.base.text import pluralize
 from raftctl.client.calls.driver import FLUSH_TIMEOUT_S, CallDriver
-from raftctl.client.calls.futures import Future, interrupted_waits, is_named
+from raftctl.client.calls.futures import Future, interrupted_waits, is_named, mark_cleanup, submitted_during
+from raftctl.client.pickling import RemoteTraceback
 from raftctl.client.process import weak_sets
+from raftctl.client.process.exit import uncaught_exception
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.sender import Sender
@@ -39,30 +40,59 @@ T = TypeVar("T")
 MAX_LISTED_TASKS = 100
 
 _cancellers: weakref.WeakSet[Canceller] = weakref.WeakSet()
+_was_exit_interrupted = threading.Event()
+_ANY_INTERRUPT = object()
 
 interrupted_clusters: set[str] = set()
 """The names of the clusters on which an interrupt has cancelled calls, which may still be in their grace period."""
 
 
-def is_interrupt(error: BaseException | None, ignored: BaseException | None = None) -> bool:
-    """Return whether an exception is an interrupt other than `ignored`, or was raised while handling one.
+def find_interrupt(error: BaseException | None) -> BaseException | None:
+    """Return the interrupt that an exception is, or was raised while handling.
 
-    Ctrl-C reaches a coroutine as ``CancelledError``, and a call that makes nested calls as `AttemptCancelled`.
+    The type alone proves nothing: a call can raise any exception, and awaiting a cancelled future raises
+    ``CancelledError`` too. Ctrl-C reaches a coroutine as its own task's cancellation, and a call that makes nested
+    calls as `AttemptCancelled`.
     """
-    return _find_interrupt(error) not in (None, ignored)
+    if isinstance(error, asyncio.CancelledError) and _is_task_cancelling():
+        return error  # not as a context: every asyncio timeout has one
+    while error is not None:
+        if isinstance(error, KeyboardInterrupt | AttemptCancelled) and not isinstance(
+            error.__cause__, RemoteTraceback
+        ):
+            return error
+        error = error.__context__
+    return None
+
+
+def _is_task_cancelling() -> bool:
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # no event loop is running
+        return False
+    return task is not None and task.cancelling() > 0
 
 
 def current_interrupt() -> BaseException | None:
-    """Return the interrupt that is being handled. Work that starts now is cleanup, which must ignore it."""
-    return _find_interrupt(sys.exception())
+    """Return the interrupt that this thread is handling, if any."""
+    return find_interrupt(sys.exception())
 
 
-def _find_interrupt(error: BaseException | None) -> BaseException | None:
-    if isinstance(error, asyncio.CancelledError):  # not as a context: every asyncio timeout has one
-        return error
-    while error is not None and not isinstance(error, KeyboardInterrupt | AttemptCancelled):
-        error = error.__context__
-    return error
+def is_cleanup(future: Future[Any], interrupt: BaseException | None) -> bool:
+    """Return whether a handler of `interrupt` submitted this call."""
+    return _matches(submitted_during(future), interrupt)
+
+
+def _get_tag(interrupt: BaseException) -> object:
+    """Return an object that identifies an interrupt, without keeping its traceback and the program's data alive."""
+    # asyncio raises another exception in each task that it cancels, and finally KeyboardInterrupt.
+    if isinstance(interrupt, asyncio.CancelledError):
+        return _ANY_INTERRUPT
+    return vars(interrupt).setdefault("_raftctl_tag", object())
+
+
+def _matches(tag: object, interrupt: BaseException | None) -> bool:
+    return interrupt is not None and tag in (_ANY_INTERRUPT, _get_tag(interrupt))
 
 
 class Canceller:
@@ -73,45 +103,67 @@ class Canceller:
         self.endpoints = endpoints
         self._fork_guard = fork_guard
         self._reported: list[str | None] = []
+        self._cleanup_tag: object = None  # of the latest cleanup call
         _cancellers.add(self)
 
-    def cancel_uncollected(self, futures: Collection[Future[Any]] | None = None) -> None:
-        """Cancel the unnamed calls among `futures` (by default, all), and wait briefly for the cluster to confirm."""
+    def record_cleanup(self, futures: Iterable[Future[Any]]) -> None:
+        """Mark new calls as cleanup calls, if this thread is handling an interrupt."""
+        if (interrupt := current_interrupt()) is not None:
+            self._cleanup_tag = tag = _get_tag(interrupt)
+            for future in futures:
+                mark_cleanup(future, tag)
+
+    def has_cleanup(self, interrupt: BaseException | None) -> bool:
+        """Return whether a handler of `interrupt` has submitted calls."""
+        return _matches(self._cleanup_tag, interrupt)
+
+    def cancel_uncollected(
+        self, futures: Collection[Future[Any]] | None = None, interrupt: BaseException | None = None
+    ) -> None:
+        """Cancel the unnamed calls among `futures` (by default, all), and wait briefly for the cluster to confirm.
+
+        Args:
+            interrupt: its cleanup calls are spared.
+        """
         driver, loop = self._driver, self._driver.loop
         if loop is None or driver.is_closed or not self._fork_guard.is_owner:
             return
         if not loop.is_running():  # an `AsyncClient` outlived its event loop
             _cancellers.discard(self)
-            asyncio.run(self._cancel_on_new_connection())
+            asyncio.run(self._cancel_on_new_connection(interrupt))
         elif threading.get_ident() == driver.thread_id:  # waiting would deadlock
-            self._abort(futures)
+            self._abort(futures, interrupt)
         else:
-            driver.call_soon(partial(self._abort, futures))
+            driver.call_soon(partial(self._abort, futures, interrupt))
             with self._confirming(), contextlib.suppress(TimeoutError, concurrent.futures.CancelledError):
                 # Another thread may close the client and stop its loop meanwhile.
                 asyncio.run_coroutine_threadsafe(driver.flush_cancels(), loop).result(FLUSH_TIMEOUT_S)
 
-    async def cancel_uncollected_async(self) -> None:
+    async def cancel_uncollected_async(self, interrupt: BaseException | None) -> None:
         """Like `cancel_uncollected`, on the client's event loop."""
-        if not self._driver.is_closed and self._abort(None):
+        if not self._driver.is_closed and self._abort(None, interrupt):
             with self._confirming():
                 await self._driver.flush_cancels()
 
-    def _select(self, futures: Collection[Future[Any]] | None) -> list[Future[Any]]:
+    def _select(
+        self, futures: Collection[Future[Any]] | None, interrupt: BaseException | None
+    ) -> list[Future[Any]]:
         candidates = self._driver.unfinished if futures is None else futures
-        uncollected = [future for future in candidates if not is_named(future)]
+        uncollected = [
+            future for future in candidates if not is_named(future) and not is_cleanup(future, interrupt)
+        ]
         if uncollected:
             interrupted_clusters.add(self.endpoints.cluster)
         return uncollected
 
-    def _abort(self, futures: Collection[Future[Any]] | None) -> bool:
+    def _abort(self, futures: Collection[Future[Any]] | None, interrupt: BaseException | None) -> bool:
         """Start cancelling calls. Return whether any cancellation is outstanding."""
-        self._driver.abort(self._select(futures))
+        self._driver.abort(self._select(futures, interrupt))
         return bool(self._driver.unconfirmed_cancels)
 
-    async def _cancel_on_new_connection(self) -> None:
+    async def _cancel_on_new_connection(self, interrupt: BaseException | None) -> None:
         task_ids = self._driver.unconfirmed_cancels
-        task_ids += [future.task_id for future in self._select(None) if not future.done()]
+        task_ids += [future.task_id for future in self._select(None, interrupt) if not future.done()]
         request = pb.CancelRequest(ids=filter(None, task_ids))
         router = Router(self.endpoints)
         try:
@@ -148,12 +200,12 @@ class Canceller:
         )
 
 
-def cancel_all_uncollected(cluster: str | None = None) -> None:
-    """Cancel this program's unnamed calls on one cluster, or on all."""
+def cancel_all_uncollected(cluster: str | None = None, interrupt: BaseException | None = None) -> None:
+    """Cancel this program's unnamed calls on one cluster, or on all, except the cleanup calls of `interrupt`."""
     with contextlib.ExitStack() as stack:  # a second Ctrl-C must not skip the remaining clients
         for canceller in weak_sets.snapshot(_cancellers):
             if cluster in (None, canceller.endpoints.cluster):
-                stack.callback(canceller.cancel_uncollected)
+                stack.callback(canceller.cancel_uncollected, None, interrupt)
 
 
 class _SigintCounter:
@@ -188,7 +240,7 @@ def _swap_sigint_handler(old: object, new: Callable[[int, FrameType | None], obj
 _sigints = _SigintCounter()
 
 
-def iter_interruptible(results: Iterator[T], on_interrupt: Callable[[], None]) -> Generator[T]:
+def iter_interruptible(results: Iterator[T], on_interrupt: Callable[[], object]) -> Generator[T]:
     """Yield `results`, and call `on_interrupt` if an interrupt ends the iteration.
 
     An exception in the consumer's loop body closes this generator just as ``break`` does, which lets running calls
@@ -205,31 +257,26 @@ def iter_interruptible(results: Iterator[T], on_interrupt: Callable[[], None]) -
         except StopIteration:
             return
         except BaseException as error:
-            if is_interrupt(error, earlier_interrupt) or _sigints.count != seen_count:
+            if find_interrupt(error) not in (None, earlier_interrupt) or _sigints.count != seen_count:
                 on_interrupt()
             raise
 
 
-def is_program_interrupted() -> bool:
-    """Return whether the interpreter is exiting because of an interrupt."""
-    if not all(future.done() for future in weak_sets.snapshot(interrupted_waits)):
-        return True  # the program caught Ctrl-C, and gave up on the call
-    # In an interactive session, which has `sys.ps1`, every uncaught exception sets `sys.last_value`.
-    return not hasattr(sys, "ps1") and is_interrupt(getattr(sys, "last_value", None))
+def exit_interrupt() -> BaseException | None:
+    """Return the interrupt that is terminating the program, if any."""
+    has_given_up = not all(future.done() for future in weak_sets.snapshot(interrupted_waits))
+    if has_given_up or _was_exit_interrupted.is_set():
+        return KeyboardInterrupt()  # the original was caught
+    return find_interrupt(uncaught_exception())
 
 
-def register_exit_hook(hook: Callable[[], None]) -> None:
-    """Run a function at interpreter exit, before threads are joined and the ``atexit`` handlers run."""
-    try:
-        threading._register_atexit(hook)  # type: ignore[attr-defined]  # noqa: SLF001  # no public equivalent
-    except RuntimeError:  # the main thread has already exited
-        atexit.register(hook)
+def run_exit_wait(wait: Callable[[BaseException | None], None]) -> None:
+    """Call `wait` with the `exit_interrupt`, and again whenever Ctrl-C interrupts it."""
+    while True:
+        try:
+            return wait(exit_interrupt())
+        except KeyboardInterrupt:
+            _was_exit_interrupted.set()
 
 
-def _cancel_at_exit() -> None:
-    if is_program_interrupted():
-        cancel_all_uncollected()
-
-
-register_exit_hook(_cancel_at_exit)
 STOP_CALLBACKS.append(cancel_all_uncollected)

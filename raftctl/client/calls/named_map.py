@@ -11,7 +11,8 @@ import concurrent.futures
 import contextlib
 import logging
 import os
-from collections.abc import Awaitable, Callable, Iterable
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
 from typing import Any
 
@@ -19,6 +20,7 @@ from raftctl.base.record import Record
 from raftctl.client import wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
+from raftctl.client.calls.dropped import loop_stopped_error, mark_retrieved
 from raftctl.client.calls.fixed_chunks import split_futures
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.interrupts import Canceller
@@ -33,7 +35,7 @@ from raftctl.client.routing.retry import retry
 from raftctl.client.routing.sender import Sender
 from raftctl.client.submission import Submission
 from raftd import errors
-from raftd.errors.futures import TaskCancelled
+from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import MAP_INPUT
 from raftd.tasks.files import PINNED_PREFIX
@@ -73,6 +75,7 @@ class MapRegistry:
     Attributes:
         on_accepted: called when the cluster accepts a map.
         runners: the background task for each unfinished map.
+        is_closing: whether the client is waiting to close. The unreachable timeout then applies to unaccepted maps.
         resolve_dependencies: looks up the names of upstream tasks. Only a blocking client can wait for that.
     """
 
@@ -95,10 +98,23 @@ class MapRegistry:
         self.max_running = 0 if max_in_flight >= MAX_IN_FLIGHT else max_in_flight
         self.runners: dict[NamedMap, asyncio.Task[None]] = {}
         self.resolve_dependencies: Callable[[Submission], Submission] | None = None
+        self.is_closing = False
         self.is_closed = False
-        driver.wait_monitor.sources.append(
-            lambda: (future for named_map in self.runners for future in named_map.unfinished)
-        )
+        driver.wait_monitor.sources.append(lambda: self.unfinished)
+
+    @property
+    def unfinished(self) -> Iterable[Future[Any]]:
+        """The futures of the maps' unfinished tasks. Thread-safe."""
+        return (future for named_map in tuple(self.runners) for future in tuple(named_map.unfinished))
+
+    def record_cancel(self, ids: Collection[str]) -> None:
+        """Record that this client is cancelling these tasks and jobs, which may be its own calls and maps."""
+        own = [future for future in (*self.driver.unfinished, *self.unfinished) if future.task_id in ids]
+        own += [
+            future for named_map in self.runners if named_map.job_id in ids for future in named_map.unfinished
+        ]
+        for future in own:
+            futures.mark_cancel_requested(future)
 
     async def find(self, name: str, owner: str) -> list[Future[Any]]:
         """See `AsyncClient.futures`."""
@@ -143,17 +159,19 @@ class NamedMap:
         )
         for future in self._pending.values():
             futures.mark_named(future)
+        maps.canceller.record_cleanup(self._pending.values())
         self._indexes = {id(future): index for index, future in self._pending.items()}
         self._fetching: set[Future[Any]] = set()
         self._group = asyncio.TaskGroup()
         self._accepted = concurrent.futures.Future[None]()
         self._message = pb.Submission()
         self._blobs: dict[str, bytes] = {}  # released once the job is accepted
-        self._job_id = ""
+        self.job_id = ""
         self._seen: set[int] = set()
         self._deferred_cancels: set[int] = set()  # indexes whose tasks may not exist yet
         self._is_aborted = False
         self._has_warned = False
+        self._last_contact_s = time.monotonic()
         self.refs: dict[int, object] = {}  # by array index; see `Call`
 
     @property
@@ -189,7 +207,8 @@ class NamedMap:
                         f"the client was closed while submitting map {self._name}", "raftctl job list"
                     )
                 self._accepted.result()
-            except BaseException:  # including Ctrl-C: the caller never receives the futures
+            except BaseException as error:  # including Ctrl-C: the caller never receives the futures
+                mark_retrieved(error)
                 self._driver.call_soon(self._abort)
                 raise
         return item_futures
@@ -204,7 +223,7 @@ class NamedMap:
         self._driver.adopt(self._pending.values())
         for task in tasks:
             self._pending[task.array_index or 0].task_id = task.task_id
-        self._job_id = job_id
+        self.job_id = job_id
         self._start(partial(self._resume, tasks))
         self._driver.wait_monitor.start()
         return item_futures
@@ -215,7 +234,7 @@ class NamedMap:
 
     def close(self) -> None:
         """Fail the pending futures with `ClientClosed`."""
-        hint = f"Client().futures({self._name!r})" if self._job_id else "raftctl job list"
+        hint = f"Client().futures({self._name!r})" if self.job_id else "raftctl job list"
         self._fail(errors.ClientClosed(f"the client was closed before map {self._name} finished", hint))
 
     def on_cancelled(self, future: Future[Any]) -> None:
@@ -234,6 +253,7 @@ class NamedMap:
 
     def _cancel_call(self, future: Future[Any]) -> None:
         futures.notify_cancelled(future)
+        self._driver.changed.set()
         index = self._indexes[id(future)]
         self.refs.pop(index, None)
         if self._pending.pop(index, None) is None:
@@ -246,15 +266,20 @@ class NamedMap:
 
     def _cancel_job(self) -> None:
         """Cancel the job if all remaining calls are cancelled. This is the only way to reach tasks not yet created."""
-        if self._job_id and (self._is_aborted or (self._deferred_cancels and not self._pending)):
-            self._driver.queue_cancel(self._job_id)
+        if self.job_id and (self._is_aborted or (self._deferred_cancels and not self._pending)):
+            self._driver.queue_cancel(self.job_id)
 
     def _start(self, work: Callable[[], Awaitable[None]]) -> None:
         if self._maps.is_closed:
             self.close()
         else:
             runner = self._maps.runners[self] = asyncio.create_task(self._run(work))
-            runner.add_done_callback(lambda _: self._maps.runners.pop(self))
+            runner.add_done_callback(self._on_runner_done)
+
+    def _on_runner_done(self, runner: asyncio.Task[None]) -> None:
+        del self._maps.runners[self]
+        if runner.cancelled() and not self.job_id:
+            self._fail(loop_stopped_error())
 
     async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
         try:
@@ -266,7 +291,7 @@ class NamedMap:
         except ExceptionGroup as group:  # any error must reach the futures, or they would hang
             self._fail(group.exceptions[0])
 
-    def _fail(self, error: BaseException) -> None:
+    def _fail(self, error: Exception) -> None:
         unfinished = [future for future in (*self._pending.values(), *self._fetching) if not future.done()]
         # `_cancel_call` still needs the cancelled futures.
         self._pending = {index: future for index, future in self._pending.items() if future.cancelled()}
@@ -276,13 +301,14 @@ class NamedMap:
             self._accepted.set_exception(error)
 
     async def _submit(self) -> None:
-        accepted = await retry(self._send, self._should_retry)
+        accepted = await retry(self._send, self._should_resend)
         self._maps.on_accepted(accepted, self._message)
         self._driver.wait_monitor.start()
-        self._job_id, self._blobs = accepted.job_id, {}
+        self.job_id, self._blobs = accepted.job_id, {}
         for index in self._pending:  # a loop variable would keep the last future alive during the watch
             self._pending[index].task_id = accepted.task_ids[index]
         self._accepted.set_result(None)
+        self._driver.changed.set()
         await self._watch()
 
     async def _send(self) -> Accepted:
@@ -311,7 +337,7 @@ class NamedMap:
         """Complete futures as their tasks finish, until no unfinished task or no future remains."""
         if not self._pending:
             return
-        scope = WatchFilter(job_id=self._job_id)
+        scope = WatchFilter(job_id=self.job_id)
         updates = self._maps.watcher.list_and_watch(self._sync, scope, should_retry=self._should_retry)
         async with contextlib.aclosing(updates):
             async for update in updates:
@@ -326,7 +352,7 @@ class NamedMap:
         """Read and apply the tasks' current state. Return whether all have finished, and the first page's log index."""
         is_finished, index = True, 0
         with contextlib.suppress(errors.JobNotFound):  # all tasks were evicted, which `_finish` reports
-            async for task in list_tasks(self._maps.sender, pb.ListTasksRequest(job_id=self._job_id)):
+            async for task in list_tasks(self._maps.sender, pb.ListTasksRequest(job_id=self.job_id)):
                 assert task.read is not None
                 index = index or task.read.applied_index
                 self._apply_update(task)
@@ -388,6 +414,17 @@ class NamedMap:
             self._driver.complete(future, end, data)
         self._fetching.remove(future)
 
+    def _should_resend(self, error: errors.RaftdError) -> bool:
+        """Like `_should_retry`, but raise ClusterLost if the unreachable timeout expires while the client closes."""
+        should_retry, timeout_s = self._should_retry(error), self._driver.unreachable_timeout_s
+        if not isinstance(error, errors.Unavailable):
+            self._last_contact_s = time.monotonic()
+        elif should_retry and self._maps.is_closing and time.monotonic() - self._last_contact_s >= timeout_s:
+            raise ClusterLost(
+                f"cluster unreachable for {timeout_s:g} s: {error.message}", error.hint
+            ) from error
+        return should_retry
+
     def _should_retry(self, error: errors.RaftdError) -> bool:
         is_transient = isinstance(error, errors.Unavailable | errors.QueueFull | errors.Overloaded)
         if not is_transient or isinstance(error, errors.DiskFull | errors.MajorityLost):
@@ -398,6 +435,6 @@ class NamedMap:
     def _warn(self, reason: str | None) -> None:
         """Log one warning per outage. A reason of None marks the recovery."""
         if reason is not None and not self._has_warned:
-            state = f"job {self._job_id} keeps running" if self._job_id else "not accepted yet"
+            state = f"job {self.job_id} keeps running" if self.job_id else "not accepted yet"
             log.warning("map %s is waiting for the cluster (%s): %s", self._name, state, reason)
         self._has_warned = reason is not None

@@ -19,7 +19,7 @@ from raftctl.client.calls import futures
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.fixed_chunks import Row, map_items, split_futures, split_rows, validate_chunksize
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.interrupts import is_interrupt
+from raftctl.client.calls.interrupts import current_interrupt
 from raftctl.client.calls.named_map import MapLayout, MapRegistry, NamedMap
 from raftctl.client.map_input import MapInput
 from raftctl.client.parts import NO_CALL, pickle_call
@@ -101,9 +101,9 @@ class CallSubmitter:
                     call = self.prepare(fn, row, {}, map_items(fn, index, row))
                     sent.append(call.future)
                     self.send(call)
-        except BaseException as error:
-            if is_interrupt(error):  # the caller never receives the futures
-                self.maps.canceller.cancel_uncollected(sent)
+        except BaseException:
+            if interrupt := current_interrupt():  # the caller never receives the futures
+                self.maps.canceller.cancel_uncollected(sent, interrupt)
             raise
         return split_futures(sent) if chunksize > 1 else sent
 
@@ -193,6 +193,8 @@ class CallSubmitter:
         future = Future[T](self._driver, items, self._forward_output)
         if self.survives_interrupt:
             futures.mark_named(future)
+        if sys.exception() is not None:  # fast path
+            self.maps.canceller.record_cleanup([future])
         try:
             env = self._pack_env()
             message = self._get_message(self.template.name or pickling.function_name(fn), env)

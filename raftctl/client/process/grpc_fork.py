@@ -1,4 +1,4 @@
-"""Detects that gRPC was running at a fork. The child inherits its locks but not its threads, and would hang or crash."""
+"""Detects gRPC running at a fork. The child inherits its locks but not its threads, and would hang or crash."""
 
 from __future__ import annotations
 

@@ -31,6 +31,49 @@ WRITE_PARTS = """
 """
 
 MATCHING_CASES = {
+    "call raises an interrupt's exception type": """
+        import asyncio
+
+        def fail(kind):
+            until("started")
+            raise kind
+
+        def work(name):
+            Path("started").touch()
+            until("failed")
+            threading.Event().wait(0.3)  # long enough for a cancellation to arrive
+            Path(name).touch()
+
+        def run(kind):
+            with Executor(2) as pool:
+                pool.submit(work, kind.__name__)
+                try:
+                    pool.submit(fail, kind).result()
+                finally:
+                    Path("failed").touch()
+
+        def main():
+            print(try_call(run, asyncio.CancelledError), try_call(run, KeyboardInterrupt))
+    """,
+    "interrupt handler submits a checkpoint": """
+        def main():
+            with Executor(1) as pool:
+                try:
+                    raise KeyboardInterrupt
+                except KeyboardInterrupt:
+                    pool.submit(Path("checkpoint").touch)
+                    sys.exit(0)
+    """,
+    "program leaves a file open": """
+        def work():
+            return "row"
+
+        def main():
+            global OUT
+            OUT = open("rows", "w")
+            with Executor(1, initializer=work) as pool:
+                OUT.write(pool.submit(work).result())
+    """,
     "exit handler closes a file": """
         def start():
             global OUT

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gzip
 import os
 import pickle
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -16,7 +18,9 @@ from tests.support import ROOT
 pytestmark = pytest.mark.ci
 
 
-def run_program(cluster: ThreadedCluster, source: str, *, warnings: str) -> subprocess.CompletedProcess[str]:
+def run_program(
+    cluster: ThreadedCluster, source: str, *, warnings: str, check: bool = True
+) -> subprocess.CompletedProcess[str]:
     """Run a program that takes the cluster's pickled endpoints as its argument."""
     return subprocess.run(
         [sys.executable, "-W", warnings, "-c", source, pickle.dumps(cluster.endpoints).hex()],
@@ -24,7 +28,7 @@ def run_program(cluster: ThreadedCluster, source: str, *, warnings: str) -> subp
         capture_output=True,
         text=True,
         timeout=60,
-        check=True,
+        check=check,
     )
 
 
@@ -60,6 +64,86 @@ def test_interpreter_exit_waits_for_submitted_calls(
     assert result.stderr == ""
     assert sorted(lines[:2]) == ["1", "2"]
     assert lines[2] == "cannot schedule new futures after interpreter shutdown"
+
+
+UNCLOSED_PRELUDE = """
+import asyncio, atexit, concurrent.futures, gc, multiprocessing, pickle, sys, threading
+from raftctl import AsyncClient, Client, RaftExecutor
+
+endpoints = pickle.loads(bytes.fromhex(sys.argv[1]))
+
+def submit(client=None):
+    client = client or Client(endpoints, max_in_flight=2, timeout=TIMEOUT_S, unreachable_timeout=TIMEOUT_S)
+    client.call(len, client.map(bytes, [1, 2, 3, 2_000_000])[-1])
+
+def submit_after_main_thread():
+    threading.main_thread().join()
+    submit()
+
+def submit_in_child():
+    child = multiprocessing.get_context("fork").Process(target=submit)
+    child.start()
+    child.join()
+    sys.exit(child.exitcode)
+"""
+
+UNCLOSED_PROGRAMS = {
+    "collected client": "submit()",
+    "exit": "with Client(endpoints, max_in_flight=2, unreachable_timeout=TIMEOUT_S) as c: submit(c); sys.exit(0)",
+    "thread": "threading.Thread(target=submit_after_main_thread).start()",
+    "child process": "submit_in_child()",
+}
+
+
+@pytest.mark.parametrize("case", UNCLOSED_PROGRAMS)
+def test_exit_waits_until_calls_are_acknowledged(
+    cluster: ThreadedCluster, task_runner: FunctionRunner, case: str
+) -> None:
+    run_program(cluster, f"TIMEOUT_S = 30{UNCLOSED_PRELUDE}{UNCLOSED_PROGRAMS[case]}", warnings="ignore")
+    assert len(cluster.tasks) == 5
+
+
+@pytest.mark.parametrize("case", ["collected client", "child process"])
+def test_exit_fails_if_cluster_is_unreachable(cluster: ThreadedCluster, tmp_path: Path, case: str) -> None:
+    cluster.stop("n1")
+    unflushed = f"log = open({str(tmp_path / 'log')!r}, 'w'); atexit.register(log.write, 'exited')\n"
+    source = f"TIMEOUT_S = 0.3{UNCLOSED_PRELUDE}{unflushed}{UNCLOSED_PROGRAMS[case]}"
+    result = run_program(cluster, source, warnings="ignore", check=False)
+    assert result.returncode > 0
+    assert "5 calls" in result.stderr
+    assert (tmp_path / "log").read_text() == "exited"  # the program's own cleanup is unaffected
+
+
+def test_exit_fails_if_event_loop_stopped_before_calls_were_sent(cluster: ThreadedCluster) -> None:
+    program = "async def main(): submit(AsyncClient(endpoints))\nasyncio.run(main())\ngc.collect()"
+    result = run_program(cluster, UNCLOSED_PRELUDE + program, warnings="ignore", check=False)
+    assert result.returncode > 0
+    assert "5 calls" in result.stderr
+
+
+def test_exit_after_uncaught_exception_only_warns(cluster: ThreadedCluster) -> None:
+    program = "Client(endpoints).call(abs, concurrent.futures.Future()); 1 / 0"
+    result = run_program(cluster, UNCLOSED_PRELUDE + program, warnings="ignore", check=False)
+    assert result.returncode == 1
+    assert "1 call " in result.stderr
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        "with RaftExecutor(cluster=endpoints) as executor: executor.submit(work).result()",
+        "executor = RaftExecutor(cluster=endpoints, initializer=work)",
+        "Client(endpoints).call(work).result()",
+    ],
+)
+def test_exit_closes_files_that_program_left_open(
+    cluster: ThreadedCluster, task_runner: FunctionRunner, tmp_path: Path, calls: str
+) -> None:
+    """Python does so only if nothing keeps the main module's globals alive, as a cached function would."""
+    path = tmp_path / "rows.gz"
+    program = f"import gzip\ndef work(): pass\nrows = gzip.open({str(path)!r}, 'wb')\nrows.write(b'row')\n"
+    run_program(cluster, UNCLOSED_PRELUDE + program + calls, warnings="ignore")
+    assert gzip.decompress(path.read_bytes()) == b"row"
 
 
 FORKING_PROGRAM = """

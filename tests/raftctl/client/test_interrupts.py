@@ -4,9 +4,11 @@ Named calls keep running, because a later run of the program can collect them by
 """
 
 import asyncio
+import contextlib
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
 
 import pytest
 
@@ -14,6 +16,7 @@ from raftctl import AsyncClient, Client, RaftExecutor, Submission
 from raftctl.client.calls.interrupts import iter_interruptible
 from raftd.errors.futures import TaskCancelled
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.waiting import eventually, wait_until
 
 TIMEOUT_S = 20
@@ -153,3 +156,130 @@ def test_unconfirmed_cancellation_is_reported_with_its_command(
         raise KeyboardInterrupt
     [message] = caplog.messages
     assert "raftctl -c prod cancel t1" in message  # the test cluster is named prod
+
+
+def raise_error(error_type: type[BaseException]) -> None:
+    raise error_type
+
+
+@pytest.mark.parametrize("error_type", [asyncio.CancelledError, KeyboardInterrupt])
+@pytest.mark.parametrize("use_map", [False, True])
+def test_exception_from_call_does_not_cancel_its_siblings(
+    cluster: ThreadedCluster, error_type: type[BaseException], use_map: bool
+) -> None:
+    def main() -> None:
+        with Client(cluster.endpoints) as client:
+            with FunctionRunner(cluster):
+                failed = client.call(raise_error, error_type)
+                failed.exception(TIMEOUT_S)
+            cluster.pause_scheduling()
+            client.call(abs, 1)
+            start_task(cluster, "t2")
+            results = (future.result() for future in [failed])
+            list(iter_interruptible(results, lambda: client.cancel("t2")) if use_map else results)
+
+    with pytest.raises(error_type):
+        main()
+    assert not cancelled_ids(cluster)
+
+
+async def test_awaiting_cancelled_future_does_not_cancel_other_calls(cluster: ThreadedCluster) -> None:
+    async def main() -> None:
+        async with AsyncClient(cluster.endpoints) as client:
+            kept, cancelled = client.call(abs, 1), client.call(abs, 2)
+            await eventually(lambda: kept.task_id and cancelled.task_id, TIMEOUT_S, "both are accepted")
+            cancelled.cancel()
+            await cancelled
+
+    await asyncio.wait([asyncio.create_task(main())])
+    assert cancelled_ids(cluster) == {"t2"}
+
+
+@pytest.mark.parametrize("wrap", [asyncio.ensure_future, asyncio.wrap_future])
+async def test_operator_cancellation_raises_error_that_names_task(
+    cluster: ThreadedCluster, wrap: Callable[[Any], Awaitable[object]]
+) -> None:
+    """A bare ``CancelledError`` would end the awaiting task silently, and ``except Exception`` would miss it."""
+    async with AsyncClient(cluster.endpoints) as client, AsyncClient(cluster.endpoints) as operator:
+        future = client.call(abs, 1)
+        dependent = client.call(print, future)
+        await eventually(lambda: future.task_id, TIMEOUT_S, "the call is accepted")
+        await operator.cancel("t1")
+        outcomes = await asyncio.gather(wrap(future), wrap(dependent), return_exceptions=True)
+    assert [type(outcome) for outcome in outcomes] == [TaskCancelled, TaskCancelled]
+    assert "t1" in str(outcomes[0])
+
+
+@pytest.mark.parametrize("use_map", [False, True])
+def test_executor_finishes_call_submitted_by_interrupt_handler(
+    cluster: ThreadedCluster, use_map: bool
+) -> None:
+    checkpoints: list[Callable[[], object]] = []
+
+    def main() -> None:
+        with contextlib.ExitStack() as stack, RaftExecutor(cluster=cluster.endpoints) as executor:
+            executor.submit(abs, 1)
+            start_task(cluster, "t1")
+            try:
+                raise KeyboardInterrupt
+            except KeyboardInterrupt:
+                save = executor.map(abs, [-2]).__next__ if use_map else executor.submit(abs, -2).result
+                checkpoints.append(save)
+                stack.enter_context(FunctionRunner(cluster))
+                sys.exit(0)
+
+    with pytest.raises(SystemExit):
+        main()
+    assert checkpoints[0]() == 2
+    assert cancelled_ids(cluster) == {"t1"}
+
+
+def test_client_sends_call_submitted_by_interrupt_handler(cluster: ThreadedCluster) -> None:
+    def main() -> None:
+        with Client(cluster.endpoints) as client:
+            client.call(abs, 1)
+            start_task(cluster, "t1")
+            try:
+                raise KeyboardInterrupt
+            finally:
+                client.call(abs, 2)
+
+    with pytest.raises(KeyboardInterrupt):
+        main()
+    assert set(cluster.tasks) == {"t1", "t2"}
+    assert cancelled_ids(cluster) == {"t1"}
+
+
+def test_second_interrupt_cancels_calls_of_first_handler(cluster: ThreadedCluster) -> None:
+    def main() -> None:
+        with RaftExecutor(cluster=cluster.endpoints) as executor:
+            try:
+                raise KeyboardInterrupt
+            except KeyboardInterrupt:
+                executor.submit(abs, 1)
+                start_task(cluster, "t1")
+                raise KeyboardInterrupt from None
+
+    with pytest.raises(KeyboardInterrupt):
+        main()
+    assert cancelled_ids(cluster) == {"t1"}
+
+
+async def test_async_client_sends_call_submitted_by_cancellation_handler(cluster: ThreadedCluster) -> None:
+    async def work(client: AsyncClient) -> None:
+        try:
+            await client.call(abs, 1)
+        except asyncio.CancelledError:
+            client.call(abs, 2)
+            raise
+
+    async def main() -> None:
+        async with AsyncClient(cluster.endpoints) as client, asyncio.TaskGroup() as group:
+            group.create_task(work(client))
+
+    task = asyncio.create_task(main())
+    await eventually(lambda: cluster.tasks, TIMEOUT_S, "the call is accepted")
+    task.cancel()
+    await asyncio.wait([task])
+    assert set(cluster.tasks) == {"t1", "t2"}
+    assert cancelled_ids(cluster) == {"t1"}

@@ -17,7 +17,7 @@ MUTANTS = (
     Mutant(
         "cancel named calls on Ctrl-C",
         "an interrupt cancels only the calls that nobody can collect",
-        (Edit("raftctl/client/calls/interrupts.py", " if not is_named(future)]", "]"),),
+        (Edit("raftctl/client/calls/interrupts.py", "not is_named(future) and ", ""),),
         checks=(TESTS,),
         tests=("tests/raftctl/client/test_interrupts.py",),
     ),

@@ -228,16 +228,6 @@ def test_cancellation_propagates_to_dependent_call(cluster: ThreadedCluster, cli
     assert dependent.cancelled()
 
 
-def test_close_fails_calls_with_pending_arguments(cluster: ThreadedCluster) -> None:
-    pending: concurrent.futures.Future[int] = concurrent.futures.Future()
-    with Client(cluster.endpoints) as client:
-        dependents = [client.call(untyped_add, pending, 1)]
-        dependents.append(client.call(untyped_add, dependents[0], 1))
-    for dependent in dependents:
-        with pytest.raises(errors.ClientClosed):
-            dependent.result(TIMEOUT_S)
-
-
 def test_nested_future_is_rejected(client: Client) -> None:
     with pytest.raises(errors.InvalidArguments, match="cannot send a future") as exc_info:
         client.call(untyped_sum, [client.call(untyped_add, 1, 2)]).result(TIMEOUT_S)

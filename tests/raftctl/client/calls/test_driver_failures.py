@@ -187,8 +187,10 @@ def test_client_returns_to_leader_after_transient_failure(
     leader.failures["Run"] = [Failure("unavailable")]
     cluster.pause_scheduling()
     with Client(cluster.endpoints) as client:
-        client.call(add, 1, 2)
+        future = client.call(add, 1, 2)
         wait_until(lambda: cluster.tasks and leader.open_rpcs["Run"], TIMEOUT_S, "a stream to the leader")
+        client.cancel("t1")  # closing would wait for the delayed acknowledgement
+        assert isinstance(future.exception(TIMEOUT_S), errors.TaskFailed)
 
 
 def test_download_progress_resets_unreachable_timeout(
@@ -277,13 +279,15 @@ def test_close_fails_unfinished_calls(cluster: ThreadedCluster, task_runner: Fun
     assert cluster.tasks["t1"].state == pb.TASK_STATE_PENDING
 
 
-def test_close_during_upload_reports_call_may_not_run(
+def test_failure_during_upload_reports_call_may_not_run(
     cluster: ThreadedCluster, task_runner: FunctionRunner
 ) -> None:
     cluster.nodes["n1"].hangs.add("BlobPut")
-    with Client(cluster.endpoints) as client:
-        future = client.call(len, bytes(2 * FRAME_BYTES))
-        wait_until(lambda: cluster.rpc_count("BlobPut"), TIMEOUT_S, "the upload starts")
+    client = Client(cluster.endpoints)
+    future = client.call(len, bytes(2 * FRAME_BYTES))
+    wait_until(lambda: cluster.rpc_count("BlobPut"), TIMEOUT_S, "the upload starts")
+    with pytest.raises(ZeroDivisionError), client:
+        raise ZeroDivisionError  # a normal close would wait
     assert not cluster.tasks
     assert not future.task_id
     with pytest.raises(errors.ClientClosed, match="may not run"):

@@ -55,10 +55,11 @@ def test_concurrent_uploads_are_limited(cluster: ThreadedCluster, task_runner: F
         expected = cluster.rpc_count("BlobPut") + blob_store.MAX_CONCURRENT_TRANSFERS
 
         cluster.nodes["n1"].hangs.add("BlobPut")
-        client.map(len, [bytes([n]) * (MAX_PAYLOAD_BYTES + 1) for n in range(20)])
+        futures = client.map(len, [bytes([n]) * (MAX_PAYLOAD_BYTES + 1) for n in range(20)])
         wait_until(lambda: cluster.rpc_count("BlobPut") >= expected, TIMEOUT_S, "the uploads start")
         assert client.status().leader == "n1"  # a round trip lets excess uploads start
         assert cluster.rpc_count("BlobPut") == expected
+        assert all(future.cancel() for future in futures)  # or closing would wait for them
 
 
 async def test_future_threads_start_lazily(cluster: ThreadedCluster) -> None:

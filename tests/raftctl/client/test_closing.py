@@ -1,0 +1,128 @@
+"""Closing a client waits until its calls have become tasks, and reports those that have not.
+
+Tasks stay pending unless a test uses the `task_runner` fixture.
+"""
+
+import concurrent.futures
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raftctl import AsyncClient, Client, RaftExecutor
+from raftd import errors
+from raftd.blobs.ref import FRAME_BYTES
+from raftd.errors.futures import ClusterLost
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.faults import Failure
+from tests.raftctl.harness.functions import FunctionRunner
+from tests.support.waiting import wait_until
+
+TIMEOUT_S = 20
+
+
+def test_close_waits_for_acknowledgements(cluster: ThreadedCluster) -> None:
+    with Client(cluster.endpoints) as client:
+        for number in range(50):
+            client.call(abs, number)
+        client.call(len, bytes(2 * FRAME_BYTES))  # needs an upload
+    assert len(cluster.tasks) == 51
+
+
+async def test_async_close_waits_for_calls_and_named_maps(cluster: ThreadedCluster) -> None:
+    async with AsyncClient(cluster.endpoints) as client:
+        client.call(abs, 1)
+        client.with_options(name="sweep").map(abs, range(5))
+    assert len(cluster.tasks) == 6
+
+
+def test_close_waits_for_calls_behind_limit_and_arguments(
+    cluster: ThreadedCluster, task_runner: FunctionRunner
+) -> None:
+    with Client(cluster.endpoints, max_in_flight=2) as client:
+        *_, last = client.map(abs, range(6))
+        client.call(str, client.call(str, last))
+    assert len(cluster.tasks) == 8
+
+
+def test_close_does_not_wait_for_cancelled_calls(cluster: ThreadedCluster) -> None:
+    with Client(cluster.endpoints) as client:
+        assert client.call(print, concurrent.futures.Future[int]()).cancel()
+    assert not cluster.tasks
+
+
+def test_block_that_raises_only_warns(cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture) -> None:
+    client = Client(cluster.endpoints)
+    future = client.call(print, concurrent.futures.Future[int]())
+    dependent = client.call(print, future)
+    with pytest.raises(ZeroDivisionError), client:
+        raise ZeroDivisionError
+    [message] = caplog.messages
+    assert "2 calls" in message
+    assert isinstance(future.exception(TIMEOUT_S), errors.ClientClosed)
+    assert isinstance(dependent.exception(TIMEOUT_S), errors.ClientClosed)
+
+
+def test_close_raises_if_calls_were_rejected(cluster: ThreadedCluster) -> None:
+    cluster.fail_rpcs("BlobPut", Failure("disk_full", "the disk of n1 is full"))
+    client = Client(cluster.endpoints)
+    client.map(len, [bytes(2 * FRAME_BYTES)] * 2)
+    with pytest.raises(errors.ClientClosed, match="2 calls") as exc_info:
+        client.close()
+    assert isinstance(exc_info.value.__cause__, errors.DiskFull)
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("_short_timeouts")
+class TestUnreachableCluster:
+    @pytest.fixture(autouse=True)
+    def _stop_cluster(self, cluster: ThreadedCluster) -> None:
+        cluster.stop("n1")
+
+    def test_close_raises_with_count(self, cluster: ThreadedCluster) -> None:
+        client = Client(cluster.endpoints, timeout=0.1, unreachable_timeout=0.3)
+        client.map(abs, range(7), chunksize=2)
+        with pytest.raises(ClusterLost, match="7 calls"):
+            client.close()
+        client.close()  # it is closed, and has nothing more to report
+
+    async def test_close_gives_up_on_named_map(self, cluster: ThreadedCluster) -> None:
+        client = AsyncClient(cluster.endpoints, timeout=0.1, unreachable_timeout=0.3)
+        client.with_options(name="sweep").map(abs, range(7))
+        with pytest.raises(ClusterLost, match="7 calls"):
+            await client.close()
+
+    def test_close_reports_earlier_loss(self, cluster: ThreadedCluster) -> None:
+        client = Client(cluster.endpoints, timeout=0.1, unreachable_timeout=0.3)
+        wait_until(client.call(abs, 1).done, TIMEOUT_S, "the client gives up")
+        with pytest.raises(ClusterLost, match="1 call "):
+            client.close()
+
+    @pytest.mark.parametrize(
+        "retrieve",
+        [
+            pytest.param(lambda future: future.result(), id="result"),
+            pytest.param(lambda future: future.exception(), id="exception"),
+            pytest.param(lambda future: wait_until(lambda: future.error, TIMEOUT_S, "it fails"), id="error"),
+        ],
+    )
+    def test_close_does_not_repeat_error_that_program_has_seen(
+        self, cluster: ThreadedCluster, retrieve: Callable[[Any], object]
+    ) -> None:
+        with Client(cluster.endpoints, timeout=0.1, unreachable_timeout=0.3) as client:
+            first, _ = client.map(abs, [1, 2])
+            with contextlib.suppress(ClusterLost):
+                retrieve(first)
+
+    async def test_async_close_does_not_repeat_awaited_error(self, cluster: ThreadedCluster) -> None:
+        async with AsyncClient(cluster.endpoints, timeout=0.1, unreachable_timeout=0.3) as client:
+            with pytest.raises(ClusterLost):
+                await client.call(abs, 1)
+
+    def test_executor_shutdown_raises_with_count(self, cluster: ThreadedCluster) -> None:
+        executor = RaftExecutor(cluster=cluster.endpoints, unreachable_timeout=0.5)
+        executor.submit(abs, 1)
+        _unread = executor.map(abs, range(200))
+        with pytest.raises(ClusterLost, match="201 calls"):
+            executor.shutdown()
