@@ -177,7 +177,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         int, Meta(ge=4 * _MIB, le=1 << 50, description="Total size of retained output.")
     ] = OUTPUT_RETENTION_BYTES
     unread_output_bytes: Annotated[
-        int, Meta(ge=_KIB, le=1 << 40, description="Output unread by `raftctl run` before a task blocks.")
+        int, Meta(ge=_KIB, le=1 << 40, description="Output unread by its client before a task blocks.")
     ] = 256 * _MIB
     task_memory_bytes: Annotated[int, Meta(ge=0, le=1 << 50, description="Memory limit per task.")] = 0
 

@@ -16,6 +16,10 @@ class LiveOutput(Protocol):
 
     finished: bool
 
+    @property
+    def needs_ack(self) -> bool:
+        """Whether the client should acknowledge what it has read."""
+
     def reading(self) -> AbstractContextManager[None]:
         """Register a reader for the duration of the block."""
 
@@ -41,6 +45,11 @@ class OutputReader:
     def finished(self) -> bool:
         """Whether the attempt has finished, so that no more output will arrive."""
         return self._output is None or self._output.finished
+
+    @property
+    def needs_ack(self) -> bool:
+        """Whether the client should acknowledge what it has read. See ``CompleteOutput``."""
+        return self._output is not None and self._output.needs_ack
 
     def end(self, stream: str) -> int:
         """Return the end offset of a stream's data on disk."""

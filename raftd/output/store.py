@@ -48,7 +48,7 @@ STREAMS = (STDOUT, STDERR)
 
 _ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|.)?")
 _MAX_LINE = 200
-_RECHECK_S = 0.25  # how often a blocked ArrayOutput checks its job's backlog and stall timeout
+_RECHECK_S = 0.25  # how often a blocked ArrayOutput checks its group's backlog and stall timeout
 CLIENT_TIMEOUT_S = 600.0
 """How long a disconnected client of a ``CompleteOutput`` may block the program.
 
@@ -57,10 +57,10 @@ a client machine may be asleep or offline for several minutes.
 """
 
 ARRAY_STALL_S = 60.0
-"""How long a job's tasks may be blocked on this node while their client reads none of them. See ``ArrayOutput``."""
+"""How long a group's tasks may be blocked on this node while their client reads none of them. See ``ArrayOutput``."""
 
-MAX_STALLED_JOBS = 1_000
-"""How many stall deadlines are kept. A node is not told when a job finishes, so it evicts the oldest."""
+MAX_STALLED_GROUPS = 1_000
+"""How many stall deadlines are kept. A node is not told when a group finishes, so it evicts the oldest."""
 
 MAX_UNREAD_OUTPUTS = 1_000
 UNREAD_FACTOR = 4
@@ -68,6 +68,9 @@ UNREAD_FACTOR = 4
 
 RESERVED_BYTES = 1024 * 1024 * 1024
 """Free disk space that ``CompleteOutput`` buffers must leave untouched."""
+
+ClientGroup = int | str
+"""Identifies the tasks that one client reads: a job id, or the submitter id of Python calls outside a job."""
 
 
 class AttemptOutput:
@@ -103,6 +106,11 @@ class AttemptOutput:
     def is_empty(self) -> bool:
         """Whether nothing is stored on disk."""
         return not self._writers or not any(writer.segments for writer in self._writers.values())
+
+    @property
+    def needs_ack(self) -> bool:
+        """Whether the client should acknowledge what it has read. See ``CompleteOutput``."""
+        return False
 
     def length(self, stream: str) -> int:
         """Return a stream's length so far, including bytes that were truncated or could not be written to disk."""
@@ -230,8 +238,13 @@ class CompleteOutput(AttemptOutput):
         )
 
     @property
+    def needs_ack(self) -> bool:
+        """See ``AttemptOutput.needs_ack``."""
+        return self.unread_bytes > 0
+
+    @property
     def _needs_buffer(self) -> bool:
-        return self._has_client and self.unread_bytes > 0
+        return self._has_client and self.needs_ack
 
     @property
     def has_reader(self) -> bool:
@@ -336,37 +349,44 @@ class CompleteOutput(AttemptOutput):
 
 
 class ArrayOutput(CompleteOutput):
-    """Lossless output for one task of a job, whose tasks all share one client.
+    """Lossless output for one of many tasks that share a client: a job's tasks, or a program's Python calls.
 
-    The job's finished, unread output also counts towards backpressure, or a series of short tasks would outrun a slow
-    client. The tasks share one stall timeout, so a dead client delays the job once, not once per task.
+    The group's finished, unread output also counts towards backpressure, or a series of short tasks would outrun a slow
+    client. The tasks share one stall timeout, so a dead client delays the group once, not once per task.
     """
 
-    __slots__ = ("_recheck", "job_id")
+    __slots__ = ("_recheck", "group")
 
     def __init__(
-        self, store: OutputStore, key: AttemptKey, limit_bytes: int, job_id: int, redirected: Container[str]
+        self,
+        store: OutputStore,
+        key: AttemptKey,
+        limit_bytes: int,
+        group: ClientGroup,
+        redirected: Container[str],
     ) -> None:
         super().__init__(store, key, limit_bytes, redirected=redirected)
-        self.job_id = job_id
+        self.group = group
         self._recheck: asyncio.TimerHandle | None = None
 
     @property
-    def _needs_buffer(self) -> bool:
+    def needs_ack(self) -> bool:
+        """See ``AttemptOutput.needs_ack``."""
         # Normal retention holds thousands of short outputs, and replicates them without waiting for the client.
-        return self._has_client and self.unread_bytes > self._limit // 64
+        return self.unread_bytes > self._limit // 64
 
     @property
     def is_full(self) -> bool:
-        """Whether the program must block until the client catches up with this task or its job."""
-        return super().is_full or (self._needs_buffer and self._store.is_backlogged(self.job_id))
+        """Whether the program must block until the client catches up with this task or its group."""
+        return self._needs_buffer and (super().is_full or self._store.is_backlogged(self.group))
 
     def pause_if_full(self, callback: Callable[[], None]) -> bool:
         """See ``AttemptOutput.pause_if_full``."""
         if not self.is_full:
             return False
         loop = asyncio.get_running_loop()
-        if loop.time() >= self._store.stall_deadlines.setdefault(self.job_id, loop.time() + ARRAY_STALL_S):
+        deadlines, now_s = self._store.stall_deadlines, loop.time()
+        if self._released or now_s >= deadlines.setdefault(self.group, now_s + ARRAY_STALL_S):
             self.drop_client()
             return False
         if self._recheck is not None:
@@ -376,13 +396,15 @@ class ArrayOutput(CompleteOutput):
         return True
 
     def ack(self, positions: Mapping[str, int]) -> None:
-        """Record the client's progress, which also resets the job's stall timeout."""
-        self._store.stall_deadlines.pop(self.job_id, None)
+        """Record the client's progress, which also resets the group's stall timeout."""
+        self._store.stall_deadlines.pop(self.group, None)
+        self._released = False
         super().ack(positions)
 
     def release(self) -> None:
-        """Disable backpressure for the whole job, until a client acknowledges output again."""
-        self._store.stall_deadlines[self.job_id] = -math.inf
+        """Disable backpressure for this task and the rest of its job, until a client acknowledges output again."""
+        if isinstance(self.group, int):  # a program may have other clients that still read their calls
+            self._store.stall_deadlines[self.group] = -math.inf
         super().release()
 
 
@@ -416,7 +438,7 @@ class OutputStore:
         self.batches = BatchStore(directory, max_attempts, max_bytes)
         self.unread_limit_bytes = unread_limit_bytes
         self.client_timeout_s = client_timeout_s
-        self.stall_deadlines: dict[int, float] = {}  # by job id, in event loop time; see ArrayOutput
+        self.stall_deadlines: dict[ClientGroup, float] = {}  # in event loop time; see ArrayOutput
         self._free_bytes = free_bytes
         self._limit = limit_bytes
         self._max_attempts = max_attempts
@@ -459,15 +481,15 @@ class OutputStore:
         attempt: int,
         *,
         complete: bool = False,
-        job_id: int | None = None,
+        group: ClientGroup | None = None,
         redirected: Container[str] = (),
     ) -> AttemptOutput:
         """Create the output sink for an attempt that is about to start. See ``CompleteOutput`` for the options."""
         key = (task_id, attempt)
         if key in self._unsynced:
             _remove_files(self._pop_unsynced(key).paths)
-        if complete and job_id is not None:
-            self._running[key] = ArrayOutput(self, key, self._limit, job_id, redirected)
+        if complete and group is not None:
+            self._running[key] = ArrayOutput(self, key, self._limit, group, redirected)
         elif complete:
             self._running[key] = CompleteOutput(self, key, self._limit, redirected=redirected)
         else:
@@ -509,9 +531,9 @@ class OutputStore:
         """Finished outputs that are still buffered for their clients. They are not replicated until consumed."""
         return [item for item in self._running.values() if isinstance(item, CompleteOutput) and item.finished]
 
-    def is_backlogged(self, job_id: int) -> bool:
-        """Return whether a job's finished, unread output is approaching the limits at which it would be dropped."""
-        outputs = [item for item in self.unread if isinstance(item, ArrayOutput) and item.job_id == job_id]
+    def is_backlogged(self, group: ClientGroup) -> bool:
+        """Return whether a group's finished, unread output is approaching the limits at which it would be dropped."""
+        outputs = [item for item in self.unread if isinstance(item, ArrayOutput) and item.group == group]
         total_bytes = sum(output.unread_bytes for output in outputs)
         return total_bytes >= self.unread_limit_bytes or len(outputs) * UNREAD_FACTOR >= MAX_UNREAD_OUTPUTS
 
@@ -534,7 +556,7 @@ class OutputStore:
     def on_finished(self, output: AttemptOutput) -> None:
         """Move a finished attempt's output to normal retention. Called by ``AttemptOutput.end``."""
         self._running.pop(output.key, None)
-        while len(self.stall_deadlines) > MAX_STALLED_JOBS:
+        while len(self.stall_deadlines) > MAX_STALLED_GROUPS:
             del self.stall_deadlines[next(iter(self.stall_deadlines))]
         if not output.is_empty:
             self._add_unsynced(output.key, output.segments)

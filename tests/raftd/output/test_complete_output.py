@@ -266,7 +266,7 @@ async def test_unread_output_of_finished_attempts_is_limited(
 
 
 def begin_array_task(store: OutputStore, task_id: int, size: int, job_id: int = 1) -> AttemptOutput:
-    output = store.begin(task_id, attempt=1, complete=True, job_id=job_id)
+    output = store.begin(task_id, attempt=1, complete=True, group=job_id)
     output.write("stdout", size * b"x")
     return output
 
@@ -326,7 +326,7 @@ async def test_short_array_output_is_replicated_without_waiting_for_the_client(d
 async def test_redirected_stream_is_not_buffered(disk: FakeDisk) -> None:
     """The task writes stdout to a file, so the client reads only stderr."""
     store = disk.open_store()
-    output = store.begin(task_id=1, attempt=1, complete=True, job_id=1, redirected={"stdout"})
+    output = store.begin(task_id=1, attempt=1, complete=True, group=1, redirected={"stdout"})
     for _ in range(2):
         output.write("stdout", 1000 * LINE)
         ack(store, stdout_bytes=0)  # an ack must not turn buffering on either
@@ -339,7 +339,7 @@ async def test_redirected_stream_is_not_buffered(disk: FakeDisk) -> None:
 async def test_stall_deadlines_of_abandoned_jobs_are_evicted(
     disk: FakeDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store_module, "MAX_STALLED_JOBS", 2)
+    monkeypatch.setattr(store_module, "MAX_STALLED_GROUPS", 2)
     store = disk.open_store()
     for job_id in range(1, 5):
         output = begin_array_task(store, job_id, UNREAD_LIMIT, job_id=job_id)
@@ -347,3 +347,14 @@ async def test_stall_deadlines_of_abandoned_jobs_are_evicted(
         output.end()
 
     assert list(store.stall_deadlines) == [3, 4]
+
+
+async def test_releasing_one_call_leaves_its_programs_other_calls_lossless(disk: FakeDisk) -> None:
+    """A program may have a second client."""
+    store = disk.open_store()
+    released, other = (store.begin(task_id, attempt=1, complete=True, group="program") for task_id in (1, 2))
+    store.release(*released.key)
+    for output in released, other:
+        output.write("stdout", make_lines(UNREAD_LIMIT))
+    assert not disk.is_blocked(released)
+    assert disk.is_blocked(other)

@@ -60,6 +60,7 @@ class AttemptRead:
         self._unreachable: set[str] = set()
         self._unreadable: set[str] = set()
         self._removed: set[str] = set()
+        self._is_ack_optional = False
         stats, tail = attempt.stats, _stdout_tail(task, attempt)
         self._stdout = StreamMerge(
             pb.LOG_STREAM_STDOUT, cursor.stdout_offset, stats.stdout_bytes, nodes, tail
@@ -88,12 +89,14 @@ class AttemptRead:
         return None, self._finish(chunks)
 
     def on_update(self, node: str, update: pb.LogUpdate) -> pb.LogUpdate | None:
-        """Merge a node's chunks, and return the update for the client, if any. Nothing else is relayed."""
+        """Merge a node's chunks, and return the update for the client, if any. Status and errors are not relayed."""
         if self.is_done:
             return None
         self._locations.add(node)
         if update.HasField("error"):
             self._unreadable.add(node)
+        if update.chunks:
+            self._is_ack_optional = update.ack_optional
         chunks = []
         for chunk in update.chunks:
             stream = self._stdout if chunk.stream == pb.LOG_STREAM_STDOUT else self._stderr
@@ -120,6 +123,7 @@ class AttemptRead:
             outcome=pb.AttemptOutcome.Value(f"ATTEMPT_OUTCOME_{outcome}"),
             stdout_bytes=attempt.stats.stdout_bytes,
             stderr_bytes=attempt.stats.stderr_bytes,
+            ack_optional=self._is_ack_optional,
         )
         update.MergeFrom(task_status(self._index, self._task, attempt.number))
         return update

@@ -126,6 +126,8 @@ def _read_available(cursors: list[_LocalCursor]) -> Iterator[pb.LogUpdate]:
         if chunk is not None:
             idle.discard(cursor.index)
             queue.append((cursor, stream))
-            yield pb.LogUpdate(cursor_index=cursor.index, chunks=[chunk])
+            yield pb.LogUpdate(
+                cursor_index=cursor.index, chunks=[chunk], ack_optional=not cursor.output.needs_ack
+            )
     for index in idle:
         yield pb.LogUpdate(cursor_index=index)
