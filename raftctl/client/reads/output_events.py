@@ -34,11 +34,12 @@ class Rerun(Record):
 
 
 class Missing(Record):
-    """The rest of an attempt's output, if there is any, cannot be read."""
+    """The rest of an attempt's output, if there is any, cannot be read. Its size is None if no node reported it."""
 
     task_id: str
     attempt: int
     reason: str
+    size_bytes: int | None = None
 
 
 class Done(Record):
@@ -70,6 +71,7 @@ class TaskReader:
         is_snapshot: do not wait for a running attempt to finish.
         is_urgent: poll again without waiting for the next tick.
         has_failed: the latest poll failed.
+        acked_bytes: the cursor's position at the current attempt's latest acknowledgement.
     """
 
     cursor: LogCursor
@@ -80,10 +82,12 @@ class TaskReader:
     is_urgent: bool = False
     has_failed: bool = False
     is_done: bool = False
+    acked_bytes: int = 0
     _was_finished: bool = False  # when the current poll began
     _polled_bytes: int = 0
     _is_drained: bool = False  # the current attempt has no more events
     _failing_since_s: float | None = None
+    _length: int | None = None  # of both streams of the current attempt, once it has finished
     _previous: tuple[int, str, AttemptOutcome] | None = None  # an attempt whose rerun is not yet announced
 
     def begin_poll(self) -> LogCursor:
@@ -95,6 +99,8 @@ class TaskReader:
     def on_update(self, update: LogUpdate, now_s: float) -> Iterator[OutputEvent]:
         """Handle a response for the current attempt."""
         self.cursor = update.cursor
+        if update.stdout_bytes is not None and update.stderr_bytes is not None:
+            self._length = update.stdout_bytes + update.stderr_bytes
         if self._previous is not None and update.node:
             if description := describe_rerun(*self._previous, update.node):
                 yield Rerun(self.cursor.task_id, self.cursor.attempt, description)
@@ -151,17 +157,19 @@ class TaskReader:
             self._previous = self.cursor.attempt, update.node, update.outcome
         self.cursor = LogCursor(self.cursor.task_id, update.next_attempt)
         self._is_drained = self._was_finished = self.has_failed = False
-        self._failing_since_s, self.is_urgent = None, True
+        self.acked_bytes = 0
+        self._failing_since_s, self._length, self.is_urgent = None, None, True
 
     def _has_timed_out(self, now_s: float, timeout_s: float) -> bool:
-        """Record a failure. Time counts from the first one, so waiting for a slow sink uses up no retries."""
+        """Record a failure, and return whether the first one was at least `timeout_s` ago."""
         if self._failing_since_s is None:
             self._failing_since_s = now_s
         return now_s - self._failing_since_s >= timeout_s
 
     def _give_up(self, reason: str) -> Missing:
         self._is_drained = True
-        return Missing(self.cursor.task_id, self.cursor.attempt, reason)
+        size_bytes = None if self._length is None else max(self._length - self.cursor.total_bytes, 0)
+        return Missing(self.cursor.task_id, self.cursor.attempt, reason, size_bytes)
 
     def _finish(self) -> Done:
         self.is_done = True

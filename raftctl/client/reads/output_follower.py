@@ -16,6 +16,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from contextlib import aclosing
 from itertools import islice
 
+from raftctl.client.reads.output_acks import Acknowledger
 from raftctl.client.reads.output_events import Done, OutputEvent, TaskReader
 from raftctl.client.reads.task_output import LogCursor, LogUpdate, read_updates
 from raftctl.client.routing.failover import Failover
@@ -33,6 +34,12 @@ RETRY_INTERVAL_S = 0.2
 
 READERS_PER_QUEUE = 4
 
+MIN_BLOCKING_BYTES = 16 * 1024
+"""With the default limits, less unacknowledged output never blocks a task."""
+
+TIME_SLICE_S = 10.0
+"""A poll this long yields to waiting tasks. A slow sink would otherwise starve them until their nodes time out."""
+
 MAX_PROBE_S = 2.0
 """Caps `Failover.probe_s`, which would otherwise outgrow the follower's timeout during a long outage."""
 
@@ -45,6 +52,9 @@ class _Queue:
         self._has_batch = asyncio.Event()
         self._lock = asyncio.Lock()
         self._pause: asyncio.TimerHandle | None = None
+
+    def __len__(self) -> int:
+        return len(self._tasks)
 
     def add(self, task: TaskReader) -> None:
         self._tasks[task] = None
@@ -80,7 +90,7 @@ class OutputFollower:
     Args:
         sink: receives each response's events, never concurrently. Reads wait for it, which bounds memory use.
         timeout_s: how long to retry a finished task whose output is unavailable.
-        consume: register as the consumer of `complete_output` tasks. The sink must acknowledge what it receives.
+        consume: register as the consumer of `complete_output` tasks, and acknowledge what the sink has handled.
     """
 
     def __init__(
@@ -94,8 +104,10 @@ class OutputFollower:
         self._router = router
         self._sink = sink
         self._sink_lock = asyncio.Lock()
+        self._sink_wait_s = 0.0  # the total time spent in the sink
         self._timeout_s = timeout_s
         self._consume = consume
+        self._acks = Acknowledger(router, self._on_acked)
         self._tasks: dict[str, TaskReader] = {}
         self._idle: dict[str, TaskReader] = {}
         self._has_idle = asyncio.Event()
@@ -153,6 +165,12 @@ class OutputFollower:
             task.is_done = True
             self._progressed.set()
 
+    def release(self, task_id: str) -> None:
+        """Discard a running task, and tell its node not to wait for this consumer."""
+        if self._consume and (task := self._tasks.get(task_id)):
+            self._acks.release(task.cursor)
+        self.discard(task_id)
+
     async def run(self) -> None:
         """Read until cancelled. Raises whatever the sink raises."""
         readers = [self._read(queue) for queue in (self._ready, self._failed) * READERS_PER_QUEUE]
@@ -160,7 +178,13 @@ class OutputFollower:
         try:
             await asyncio.gather(*loops)
         finally:
-            await cancel_and_wait(*loops)
+            await cancel_and_wait(*loops, *self._acks.stop())
+
+    async def flush_acks(self) -> None:
+        """Wait briefly until the nodes know what has been consumed and released. Call this before cancelling `run`."""
+        async with self._sink_lock:
+            pass  # the sink's current events are acknowledged as soon as it returns
+        await self._acks.flush()
 
     async def join(self) -> None:
         """Wait until every task is discarded, or the sink has handled its `Done`."""
@@ -177,6 +201,18 @@ class OutputFollower:
             self._idle[task.cursor.task_id] = task
             self._has_idle.set()
 
+    def _on_acked(self, task: TaskReader) -> None:
+        """Poll a task that may have been blocked. At one pipe buffer per tick, it would hardly make progress."""
+        acked_bytes, task.acked_bytes = task.cursor.total_bytes - task.acked_bytes, task.cursor.total_bytes
+        if acked_bytes >= MIN_BLOCKING_BYTES:
+            task.is_urgent = True
+            if self._idle.pop(task.cursor.task_id, None):
+                self._enqueue(task)
+
+    def _now_s(self) -> float:
+        """Return a time that excludes the sink's, so that a slow sink uses up no retries."""
+        return time.monotonic() - self._sink_wait_s
+
     async def _tick(self) -> None:
         while True:
             await self._has_idle.wait()
@@ -190,25 +226,38 @@ class OutputFollower:
             batch = {task.cursor.task_id: task for task in await queue.take_batch() if not task.is_done}
             if not batch:
                 continue
-            async with aclosing(self._poll(failover, batch)) as responses:
+            async with aclosing(self._poll(failover, queue, batch)) as responses:
                 async for events in responses:
                     await self._emit(events)
 
     async def _poll(
-        self, failover: Failover, batch: dict[str, TaskReader]
+        self, failover: Failover, queue: _Queue, batch: dict[str, TaskReader]
     ) -> AsyncGenerator[Iterator[OutputEvent], None]:
-        """Send one RPC, and yield each response's events."""
+        """Send one RPC, and yield each response's events. The sink has handled them when the generator resumes."""
         cursors = [task.begin_poll() for task in batch.values()]
+        consume = self._consume
         failover.probe_s = min(failover.probe_s, MAX_PROBE_S)
         try:
             address = await failover.next()
+            deadline_s = time.monotonic() + TIME_SLICE_S
             async with aclosing(
-                read_updates(self._router, address, cursors, failover.rpc_s / 2, consume=self._consume)
+                read_updates(self._router, address, cursors, failover.rpc_s / 2, consume=consume)
             ) as responses:
                 async for updates in responses:
-                    if updates:
-                        yield self._apply(address, batch, updates)
+                    if not updates:
+                        continue
+                    delivered: list[tuple[TaskReader, LogUpdate]] = []
+                    yield self._apply(address, batch, updates, delivered)
+                    for task, update in delivered if consume else ():
+                        self._acks.ack(task, update, address)
+                    if queue and time.monotonic() >= deadline_s:
+                        self._requeue(batch.values())
+                        return
         except errors.RaftdError as error:
+            if consume and isinstance(error, errors.PermissionDenied):
+                self._consume = False  # a viewer may read, but not acknowledge
+                self._requeue(batch.values())
+                return
             for task in batch.values():
                 task.has_failed = True
             yield self._end_poll(failover.address, batch.values(), error)
@@ -217,14 +266,27 @@ class OutputFollower:
             yield self._end_poll(address, batch.values(), None)
             failover.restart()
 
+    def _requeue(self, tasks: Iterable[TaskReader]) -> None:
+        """Poll tasks again after an unfinished poll that did not fail."""
+        for task in tasks:
+            self._ready.add(task)
+
     def _apply(
-        self, address: str, batch: dict[str, TaskReader], updates: list[LogUpdate]
+        self,
+        address: str,
+        batch: dict[str, TaskReader],
+        updates: list[LogUpdate],
+        delivered: list[tuple[TaskReader, LogUpdate]],
     ) -> Iterator[OutputEvent]:
-        """Apply a response. A task leaves the batch with its last update, since the RPC may wait for a frozen node."""
+        """Apply a response, and append to `delivered` the updates of the tasks that have not been discarded.
+
+        A task leaves the batch with its last update, since the RPC may wait for a frozen node.
+        """
         for update in updates:
             task = batch[update.cursor.task_id]
             if not task.is_done:
-                yield from task.on_update(update, time.monotonic())
+                delivered.append((task, update))
+                yield from task.on_update(update, self._now_s())
             if update.complete or update.error is not None:
                 yield from self._end_poll(address, [batch.pop(update.cursor.task_id)], update.error)
 
@@ -232,7 +294,7 @@ class OutputFollower:
         self, address: str, tasks: Iterable[TaskReader], error: errors.RaftdError | None
     ) -> Iterator[OutputEvent]:
         for task in tasks:
-            yield from task.end_poll(error, time.monotonic())
+            yield from task.end_poll(error, self._now_s())
             if task.has_failed:
                 self._last_failure.clear()
                 self._last_failure[address] = 1
@@ -247,5 +309,7 @@ class OutputFollower:
                 if isinstance(event, Done):
                     del self._tasks[event.task_id]
             if events:
+                start_s = time.monotonic()
                 await self._sink(events)
+                self._sink_wait_s += time.monotonic() - start_s
         self._progressed.set()

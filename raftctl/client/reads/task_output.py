@@ -87,6 +87,7 @@ class LogUpdate(Record):
     next_attempt: int = 0
     task_finished: bool = False
     complete: bool = False
+    ack_optional: bool = False
     error: errors.RaftdError | None = None
 
     @property

@@ -18,20 +18,12 @@ from raftctl.client.connection import get_connection
 from raftctl.client.models import LogChunk, Task, TaskState
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent
 from raftctl.client.reads.output_follower import OutputFollower
-from raftctl.client.reads.task_output import LogCursor, ack_output, release_output
+from raftctl.client.reads.task_output import LogCursor, release_output
 from raftctl.commands.waiting import follow
 from raftctl.commands.waiting.transcript import redirected_streams
-from raftd.errors import RaftdError
-
-MAX_ACKS_PER_NODE = 4
-
-ACK_RETRY_S = 1.0
 
 _PAST_THE_END = 2**63
 """The offset that skips a whole stream."""
-
-CLOSE_TIMEOUT_S = 2.0
-"""How long to wait for the last confirmations. Without one, a node buffers the output until it times out."""
 
 
 class SpoolFile:
@@ -101,11 +93,7 @@ class Spool:
         self._client = client
         self._router = get_connection(client).router
         self._file = SpoolFile(file)
-        self._group = group
         self._drains: dict[str, _Drain] = {}
-        self._acks: dict[SpooledOutput, asyncio.Task[None]] = {}
-        # Limits are per node, so that a frozen node does not block tasks on the others.
-        self._ack_limits = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(MAX_ACKS_PER_NODE))
         self._follower = OutputFollower(self._router, self._store, follow.LOST_NODE_TIMEOUT_S, consume=True)
         self._reader = group.create_task(self._read())
 
@@ -137,11 +125,8 @@ class Spool:
 
     async def close(self) -> None:
         """Stop draining. A task that was evicted during an outage is never reported as finished."""
+        await self._follower.flush_acks()
         self._reader.cancel()
-        if self._acks:
-            await asyncio.wait(self._acks.values(), timeout=CLOSE_TIMEOUT_S)
-        for confirmation in self._acks.values():
-            confirmation.cancel()
 
     async def _read(self) -> None:
         """Run the follower. When it stops, unblock the job's tasks, which takes one release per node."""
@@ -167,8 +152,6 @@ class Spool:
         output.cursor = output.cursor.after(chunk)
         if chunk.stream not in redirected_streams(drain.task):
             output.append(chunk)
-        if output not in self._acks:
-            self._acks[output] = self._group.create_task(self._ack(drain, output, chunk.node))
 
     def _switch_attempt(self, drain: _Drain, attempt: int) -> SpooledOutput:
         """Return an attempt's output, and free that of any other attempt."""
@@ -177,21 +160,6 @@ class Spool:
                 pass
             drain.output = SpooledOutput(self._file, LogCursor(drain.task.task_id, attempt))
         return drain.output
-
-    async def _ack(self, drain: _Drain, output: SpooledOutput, node: str) -> None:
-        """Confirm spooled output until none is left. Failures matter only while the attempt may be blocked."""
-        confirmed = None
-        while confirmed != output.cursor:
-            try:
-                async with self._ack_limits[node]:
-                    confirmed = output.cursor
-                    await ack_output(self._router, self._router.nodes.best, confirmed)
-            except RaftdError:
-                if drain.output is not output or drain.task.state.terminal:
-                    break
-                confirmed = None
-                await asyncio.sleep(ACK_RETRY_S)
-        del self._acks[output]
 
 
 def _has_output_to_drain(task: Task) -> bool:

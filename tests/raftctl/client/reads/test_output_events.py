@@ -80,3 +80,13 @@ def test_later_retry_is_not_followed() -> None:
     reader = make_finished_reader()
     reader.last_attempt = 1
     assert poll(reader, outcome=AttemptOutcome.FAILED, complete=True, next_attempt=2) == [Done]
+
+
+def test_missing_output_has_its_recorded_size() -> None:
+    reader = make_finished_reader()
+    reader.begin_poll()
+    cursor, lost = LogCursor("t1", 1, stdout_offset=10), OutputLost("no node has it")
+    update = LogUpdate(
+        cursor, node="n1", outcome=AttemptOutcome.SUCCEEDED, stdout_bytes=100, stderr_bytes=5, error=lost
+    )
+    assert list(reader.on_update(update, 0.0)) == [Missing("t1", 1, lost.message, size_bytes=95)]

@@ -159,3 +159,22 @@ async def test_evicted_task_is_not_retried(cluster: ThreadedCluster) -> None:
         follower.finish("t9")  # unknown to the cluster, like an evicted task
         await follower.join()
     assert sink.types("t9") == [Missing, Done]
+
+
+async def test_long_poll_yields_to_waiting_tasks(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(output_follower, "MAX_LOG_CURSORS", 1)  # one task per RPC
+    monkeypatch.setattr(output_follower, "READERS_PER_QUEUE", 1)
+    monkeypatch.setattr(output_follower, "TIME_SLICE_S", 0.0)
+    cluster.submit(2)
+    for task_id, output in ("t1", 900_000 * b"x"), ("t2", b"y"):
+        cluster.write_output(task_id, output)
+        cluster.finish_task(task_id)
+
+    async with start_follower(cluster) as (follower, sink):
+        follower.finish("t1")
+        follower.finish("t2")
+        await follower.join()
+    assert [event.task_id for event in sink.events if isinstance(event, Done)] == ["t2", "t1"]
+    assert len(sink.data) == 900_001

@@ -118,7 +118,8 @@ def test_array_with_redirected_stdout_prints_all_of_stderr(cli: CliRunner, clust
     assert result.code == 0
     assert result.out == ""
     assert "e" * 5_000 in result.err
-    assert not any(request.stdout_bytes for request in cluster.requests("AckOutput")), "stdout was downloaded"
+    offsets = [cursor.stdout_offset for request in cluster.requests("Logs") for cursor in request.cursors]
+    assert min(offsets) >= 5_000, "stdout was downloaded"
 
 
 def test_run_fails_if_no_node_serves_the_output(
