@@ -99,12 +99,17 @@ class AsyncClient(Caller, FileTransfers):
         """Close the client. Pending futures fail with `ClientClosed`; tasks that were already accepted continue.
 
         If the client is closed because of Ctrl-C or another asyncio cancellation, its unnamed calls are cancelled.
+
+        Raises:
+            OSError: a call's output could not be written to stdout, and no future has raised that error.
         """
         try:
             if is_interrupt(sys.exception(), self._earlier_interrupt):
+                self._connection.driver.output.is_interrupted = True
                 await self._connection.canceller.cancel_uncollected_async()
         finally:
             await self._connection.close()
+        self._connection.raise_write_error()
 
     def _load_last(self) -> tuple[str, str]:
         return last.load_submission(self._connection.endpoints.place)

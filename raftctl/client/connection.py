@@ -25,6 +25,7 @@ Done callbacks have their own thread ("raftctl-callbacks"), so that they can wai
 
 from __future__ import annotations
 
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Coroutine, Mapping
@@ -152,6 +153,16 @@ class Connection:
     def close_thread(self) -> None:
         """Close a blocking client's components and stop its threads."""
         self.thread.close(self.close, self.driver.join)
+
+    def raise_write_error(self) -> None:
+        """Raise the first error from writing a call's output that the program has not received.
+
+        It must not mask an exception that is being handled, so it then stays pending until the program exits.
+        """
+        if sys.exception() is not None or not self.fork_guard.is_owner:
+            return
+        if (error := self.driver.output.take_write_error()) is not None:
+            raise error
 
     def abandon(self) -> None:
         """Close a garbage-collected client once its futures are done. Runs on any thread, so it must not block."""

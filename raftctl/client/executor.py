@@ -288,6 +288,9 @@ class RaftExecutor(concurrent.futures.Executor):
             wait: block until all calls finish and, with an initializer or "spawn", until the executor's processes exit.
                 Otherwise the calls continue, and the interpreter waits for them at exit.
             cancel_futures: cancel calls that have not started.
+
+        Raises:
+            OSError: a call's output could not be written to stdout, and no future has raised that error.
         """
         try:
             self._pool.shut_down(cancel_futures=cancel_futures)
@@ -297,6 +300,7 @@ class RaftExecutor(concurrent.futures.Executor):
             if interrupts.is_interrupt(error):
                 self._pool.interrupt()
             raise
+        self._pool.raise_write_error()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -391,6 +395,7 @@ class _Pool:
             self._client.close()
             raise
         self.cancel_uncollected = self._connection.canceller.cancel_uncollected
+        self.raise_write_error = self._connection.raise_write_error
         self._connection.driver.on_lost = self._mark_broken
         self._condition = threading.Condition()
         self._pending: set[Future[Any]] = set()
@@ -492,7 +497,7 @@ class _Pool:
         if self._interrupted or not self._connection.fork_guard.is_owner:
             return
         # Set this first, so that `wait` returns immediately after a second Ctrl-C.
-        self._interrupted = True
+        self._interrupted = self._connection.driver.output.is_interrupted = True
         self.shut_down()
         with self._condition:
             chunked = [future for future in self._pending if isinstance(future, ChunkedFuture)]
@@ -546,7 +551,7 @@ class _Pool:
         def close() -> None:
             self._stop_keepalive.set()
             self._stop_interpreters()
-            self._client.close()
+            self._connection.close_thread()  # `Client.close` would raise the write error on this thread
 
         with self._condition:
             if self._closer is None:

@@ -203,13 +203,18 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
 
         Accepted calls continue, except that unnamed ones are cancelled if the client is closed because of Ctrl-C.
         Does nothing if the client is already closed, or in a forked child.
+
+        Raises:
+            OSError: a call's output could not be written to stdout, and no future has raised that error.
         """
         try:
             if is_interrupt(sys.exception(), self._earlier_interrupt):
+                self._connection.driver.output.is_interrupted = True
                 self._connection.canceller.cancel_uncollected()
         finally:
             self._connection.close_thread()
         self._finalizer.detach()
+        self._connection.raise_write_error()
 
     submit = _blocking(AsyncClient.submit)
     submit_many = _blocking(AsyncClient.submit_many)

@@ -17,7 +17,13 @@ from raftctl.client import parts, pickling
 from raftctl.client.calls.chunk_core import STRIPE_WIDTH, ChunkCore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
-from raftctl.client.calls.futures import Future, add_inline_callback, output_context
+from raftctl.client.calls.futures import (
+    Future,
+    add_inline_callback,
+    output_context,
+    set_write_failure,
+    write_failure,
+)
 from raftd import errors
 from raftd.base.reasons import ReasonCode
 from raftd.errors.futures import ClusterLost, TaskCancelled
@@ -178,8 +184,9 @@ class ChunkDriver:
             ran_count, remaining = len(outcomes), futures[len(outcomes) :]
             for future, (end, data) in zip(futures, iter_outcomes(task), strict=False):
                 self._driver.complete(future, end, data)
-        elif len(futures) == 1 or isinstance(error, TaskCancelled):
+        elif len(futures) == 1 or not may_succeed_individually(task):
             for future in futures:
+                set_write_failure(future, write_failure(task))
                 _set_unless_cancelled(future.set_exception, error)
         else:
             remaining = futures  # the chunk may have exceeded a limit that individual calls would not
@@ -195,6 +202,11 @@ def iter_outcomes(task: Future[Any]) -> Iterator[tuple[pb.TaskFinished, bytes]]:
     failed = pb.TaskFinished(task_id=task.task_id or "", node=task.node, state=pb.TASK_STATE_FAILED)
     for has_succeeded, data in outcomes:
         yield succeeded if has_succeeded else failed, data
+
+
+def may_succeed_individually(task: Future[Any]) -> bool:
+    """Return whether a failed chunk's calls should run again, one by one."""
+    return not isinstance(task.error, TaskCancelled) and write_failure(task) is None
 
 
 def announce_exceeded_limit(driver: CallDriver, task: Future[Any], call_count: int) -> None:

@@ -17,12 +17,11 @@ from dataclasses import dataclass
 from typing import Any, Protocol, Self
 
 from raftctl.client import pickling
-from raftctl.client.calls.chunks import announce_exceeded_limit, iter_outcomes
+from raftctl.client.calls.chunks import announce_exceeded_limit, iter_outcomes, may_succeed_individually
 from raftctl.client.calls.dask_core import BatchCore, ReadyTask
 from raftctl.client.calls.futures import Future, add_inline_callback, set_outcome
 from raftctl.client.calls.submitter import CallSubmitter
 from raftd.errors import RaftdError
-from raftd.errors.futures import TaskCancelled
 from raftd.tasks.chunks import dask_task, run_chunk
 
 SLOT_POLL_S = 5.0
@@ -195,7 +194,7 @@ class _BatchDriver:
         batch = self.batches.pop(future)
         if len(batch) == 1:
             timed_results = [future.result()]
-        elif future.error is None or isinstance(future.error, TaskCancelled):
+        elif future.error is None or not may_succeed_individually(future):
             timed_results = list(_iter_results(future))
         else:
             timed_results = []  # the batch may have exceeded a limit that individual tasks would not
@@ -206,7 +205,7 @@ class _BatchDriver:
 
 
 def _iter_results(batch_future: Future[Any]) -> Iterator[Any]:
-    """Unpickle a batch's results. Raises if it was cancelled, or if one of its tasks raised."""
+    """Unpickle a batch's results. Raises if the batch failed, or if one of its tasks raised."""
     for end, data in iter_outcomes(batch_future):
         future = Future[Any]()
         set_outcome(future, end, data)

@@ -85,7 +85,7 @@ class CallDriver:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.thread_id = 0  # of the thread that runs `loop`
         self._completer = Completer()
-        self.output = OutputForwarder(sender.router, self._completer.run, self.call_soon)
+        self.output = OutputForwarder(sender.router, self._completer.run, self.call_soon, self.queue_cancel)
         self.crashes = CrashWarner()
         self._inbox: deque[Call] = deque()  # calls from any thread, not yet passed to the core
         self._wakeup_pending = False  # whether `_process_inbox` is scheduled
@@ -492,7 +492,7 @@ class CallDriver:
         future.node = end.node
         self.wait_monitor.has_progress = True
         if end.may_have_output:
-            self.output.finish(end.task_id, future, partial(futures.set_outcome, future, end, data))
+            self.output.finish(future, end, data)
             return
         self.output.discard(end.task_id)
         if end.state == pb.TASK_STATE_SUCCEEDED and not data.startswith(call_warnings.MARK):

@@ -144,9 +144,11 @@ def _distribute_outcomes(chunk: Future[Any], items: dict[int, ItemFuture]) -> No
         task_id=task_id, node=chunk.node, state=pb.TASK_STATE_FAILED, reason_code=chunk.reason_code or ""
     )
     for (index, item), result in zip(items.items(), results, strict=True):
-        item.node = chunk.node
+        item.node, item._write_failure = chunk.node, chunk._write_failure
         if index in errors:
             set_outcome(item, failed, errors[index])
+        elif chunk._write_failure is not None:
+            item.set_exception(chunk._write_failure.error)
         else:
             item.set_result(result)
     results.clear()  # the items own them now
@@ -155,4 +157,5 @@ def _distribute_outcomes(chunk: Future[Any], items: dict[int, ItemFuture]) -> No
 def _fail_all(chunk: Future[Any], items: dict[int, ItemFuture], error: BaseException) -> None:
     for item in items.values():
         item.node, item.reason_code = chunk.node, chunk.reason_code
+        item._write_failure = chunk._write_failure
         item.set_exception(error)

@@ -15,11 +15,12 @@ import logging
 import queue
 import sys
 import threading
+import time
 import weakref
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
 from functools import partial
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 
 from raftctl.base.arguments import Duration, to_s
 from raftctl.client import pickling
@@ -52,6 +53,13 @@ class FutureOwner(Protocol):
         """Run a done callback without blocking the event loop."""
 
 
+class WriteFailure(NamedTuple):
+    """Why a call's stdout could not be forwarded, and whom to tell once the program has received that error."""
+
+    error: OSError
+    on_received: Callable[[], None]
+
+
 class Future(concurrent.futures.Future[T]):
     """The eventual result of a function call on the cluster.
 
@@ -74,6 +82,7 @@ class Future(concurrent.futures.Future[T]):
     node = ""
     reason_code: str | None = None
     _is_named = False
+    _write_failure: WriteFailure | None = None
 
     def __init__(
         self, owner: FutureOwner | None = None, items: Sequence[int] = (), forward_output: bool = False
@@ -84,6 +93,7 @@ class Future(concurrent.futures.Future[T]):
         self._owner = owner
         self._loop_thread = 0
         self._output_context = contextvars.copy_context() if forward_output else None
+        self._submitted_s = time.monotonic() if forward_output else 0.0
 
     def __repr__(self) -> str:
         text = super().__repr__()
@@ -133,6 +143,7 @@ class Future(concurrent.futures.Future[T]):
             raise
         if self.cancelled():
             raise asyncio.CancelledError
+        self._record_receipt(self._exception)
         return super().result()
 
     def result(self, timeout: Duration | None = None) -> T:
@@ -146,6 +157,7 @@ class Future(concurrent.futures.Future[T]):
             concurrent.futures.CancelledError: the call was cancelled.
             TaskFailed: the call timed out, or its process crashed repeatedly.
             DeserializationError, ClusterLost, ClientClosed: the result cannot be retrieved.
+            OSError: the call's output could not be written to this program's stdout.
             Exception: whatever the function raised.
         """
         self._check_deadlock()
@@ -154,6 +166,9 @@ class Future(concurrent.futures.Future[T]):
         except TimeoutError as error:
             if task_id := running_task_id(self):
                 error.add_note(f"{task_id} is still running\ntry: raftctl task stack {task_id}")
+            raise
+        except OSError as error:
+            self._record_receipt(error)
             raise
         except KeyboardInterrupt:
             interrupted_waits.add(self)
@@ -168,12 +183,18 @@ class Future(concurrent.futures.Future[T]):
     def exception(self, timeout: Duration | None = None) -> BaseException | None:
         """Wait for the call and return its exception, or None if it succeeded. See `result` for `timeout`."""
         self._check_deadlock()
-        return super().exception(to_s(timeout))
+        error = super().exception(to_s(timeout))
+        self._record_receipt(error)
+        return error
 
     @property
     def error(self) -> BaseException | None:
         """The exception if the call has failed, or None. Unlike `exception`, this never blocks or raises."""
         return self._exception
+
+    def _record_receipt(self, error: BaseException | None) -> None:
+        if self._write_failure is not None and error is self._write_failure.error:
+            self._write_failure.on_received()
 
     def _check_deadlock(self) -> None:
         if threading.get_ident() == self._loop_thread and not self.done():
@@ -394,6 +415,26 @@ def output_context(future: Future[Any]) -> contextvars.Context | None:
     return future._output_context
 
 
+def submit_time_s(future: Future[Any]) -> float:
+    """Return the monotonic time at which a call with forwarded output was submitted."""
+    return future._submitted_s
+
+
+def write_failure(future: Future[Any]) -> WriteFailure | None:
+    """Return why a finished call's stdout could not be forwarded, or None if it was."""
+    return future._write_failure
+
+
+def set_write_failure(future: Future[Any], failure: WriteFailure | None) -> None:
+    """Record that a call's stdout could not be forwarded. Call this before completing its future."""
+    future._write_failure = failure
+
+
+def add_note(error: BaseException, note: str) -> None:
+    """Like ``error.add_note``, which fails if the class forbids attribute assignment."""
+    vars(error)["__notes__"] = [*vars(error).get("__notes__", ()), note]
+
+
 def notify_cancelled(future: Future[Any]) -> None:
     """Wake a cancelled future's waiters. Idempotent."""
     if future.cancelled() and not future._cancel_was_notified:
@@ -445,8 +486,10 @@ def fail_call(future: Future[Any], error: BaseException, task: pb.TaskFinished |
         details.append(f"a chunk of {len(items)} map items between {min(items)} and {max(items)}")
     if task is not None:
         details.append(f"task {task.task_id} on node {task.node}" if task.node else f"task {task.task_id}")
-    if details:  # avoid `add_note`: the class may forbid attribute assignment
-        vars(error)["__notes__"] = [*vars(error).get("__notes__", ()), f"in {', '.join(details)}"]
+    if details:
+        add_note(error, f"in {', '.join(details)}")
+    if (failure := future._write_failure) is not None:
+        add_note(error, "\n".join([f"in addition: {failure.error}", *failure.error.__notes__]))
     future.set_exception(error)
 
 

@@ -220,6 +220,7 @@ class CallSubmitter:
             message = wire.encode_submission(replace(self.template, priority=priority))
             message.name = name  # not validated: a function may be called `all` or `t1`
             message.client = self._client_id
+            message.complete_output |= self._forward_output
             env.add_to(message)
             message.require_same_python = self.runtime_env.is_local
             messages[name] = message

@@ -318,3 +318,17 @@ def test_threads_compute_graphs_with_the_same_keys(cluster: ProcessCluster) -> N
             print(list(threads.map(total, [1, 2, 3])))
     """
     assert run_program(cluster, program) == str([factor * sum(range(100)) for factor in (1, 2, 3)])
+
+
+def test_write_error_fails_a_batch_without_rerunning_it(cluster: ProcessCluster) -> None:
+    program = """
+        def step(number):
+            os.mkdir(str(number))  # fails in a rerun
+            print(number)
+
+        sys.stdout = open(os.devnull)  # not writable
+        with Executor() as executor:
+            error = try_call(dask.compute, *after_short_tasks(step, 50), scheduler=executor)
+        print(error, file=sys.__stdout__)
+    """
+    assert run_program(cluster, program) == "UnsupportedOperation"

@@ -356,3 +356,13 @@ def test_short_calls_are_batched_without_per_call_options(cluster: ProcessCluste
     assert is_batched_by_default == "True"
     assert with_timeout == "12"  # one task per call
     assert with_retries == with_limits == "12 2"  # one task per call, unless batch_size is set
+
+
+def test_write_error_reaches_the_caller(cluster: ProcessCluster) -> None:
+    program = """
+        read_fd, write_fd = os.pipe()
+        os.close(read_fd)
+        os.dup2(write_fd, 1)
+        assert isinstance(catch(parallel_map, lambda _: os.write(1, b"row"), range(20)), BrokenPipeError)
+    """
+    LOKY.assert_same(cluster, program)

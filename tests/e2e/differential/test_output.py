@@ -5,7 +5,9 @@ equal if their exit codes, stdout and files match; stderr is compared separately
 are tested with `run_on_cluster`.
 """
 
-import re
+import errno
+
+import pytest
 
 from tests.e2e.differential.compare import PYTHON, ReferenceTool
 from tests.support.process_cluster import ProcessCluster
@@ -151,41 +153,92 @@ def test_named_nested_and_dependent_calls_are_forwarded(cluster: ProcessCluster)
     assert actual.stderr == ""
 
 
-def test_only_output_beyond_size_limit_is_truncated(cluster: ProcessCluster) -> None:
-    """A node keeps 1 MiB per stream. The 3,000 log records fit, but the 30 MB line does not."""
+def test_long_output_is_complete(cluster: ProcessCluster) -> None:
+    """A node retains only 1 MiB per stream."""
     program = """
-        def log_many_records():
-            for _ in range(3000):
-                logging.getLogger("app").error("many")
-
-        def print_huge_line():
+        def work():
+            for number in range(20_000):
+                print(f"{number:099}")
+                logging.getLogger("app").error("%d", number)
             echo("x" * 30_000_000)
 
-        with Executor() as executor:
-            executor.submit(log_many_records).result()
-            executor.submit(print_huge_line).result()
+        def parent():
+            with pool() as executor:
+                executor.submit(work).result()
+
+        with pool() as executor:
+            executor.submit(parent).result()
     """
-    actual = FORKED.run_on_cluster(cluster, program)
-    assert actual.exit_code == 0, actual.stderr
-    assert actual.stdout.replace("x", "").strip() == ""
-    assert 500_000 < actual.stdout.count("x") < 30_000_000
-
-    *records, truncation_note = actual.stderr.splitlines()
-    assert len(records) == actual.stderr.count("many") == 3000
-    assert re.search(r"raftctl logs t\d+", truncation_note)
+    expected, actual = FORKED.run_both(cluster, program)
+    assert expected.exit_code == actual.exit_code == 0
+    is_equal = actual.stdout == expected.stdout and actual.stderr == expected.stderr  # too long for a diff
+    assert is_equal, actual.stderr[-1000:]
 
 
-def test_call_succeeds_after_caller_closes_stdout(cluster: ProcessCluster) -> None:
+@pytest.mark.requires(files=["/dev/full"])
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "executor.submit(echo, 1).result()",
+        "list(executor.map(echo_last, range(2000)))",
+        "list(executor.map(echo_last, range(2000), chunksize=100))",
+    ],
+)
+def test_full_disk_fails_the_call(cluster: ProcessCluster, statement: str) -> None:
+    program = f"""
+        def echo_last(number):
+            if number == 1999:
+                with open("runs", "a") as file:
+                    file.write("once")
+                os.write(1, b"row")
+
+        def echo(number):
+            os.write(1, b"row")
+
+        os.dup2(os.open("/dev/full", os.O_WRONLY), 1)
+        with pool() as executor:
+            try:
+                {statement}
+            except OSError as error:
+                status = error.errno
+        sys.exit(status)
+    """
+    FORKED.assert_same(cluster, program, exit_code=errno.ENOSPC)
+
+
+def test_broken_pipe_stops_an_endless_call(cluster: ProcessCluster) -> None:
     program = """
-        with Executor() as executor:
-            executor.submit(echo, "open").result()
-            sys.stdout.close()
-            executor.submit(echo, "closed").result()
+        def yes():
+            while True:
+                os.write(1, b"y" * 1000)
+
+        read_fd, write_fd = os.pipe()
+        os.close(read_fd)
+        os.dup2(write_fd, 1)
+        with pool() as executor:
+            assert isinstance(executor.submit(yes).exception(), BrokenPipeError)
+    """
+    FORKED.assert_same(cluster, program)
+
+
+def test_closed_stdout_fails_calls_but_keeps_their_own_exceptions(cluster: ProcessCluster) -> None:
+    program = """
+        from raftctl import Client
+
+        def work(number):
+            echo(number)
+            return 1 / number
+
+        sys.stdout.close()
+        with Client() as client:
+            for futures in client.map(work, [0, 1]), client.map(work, [0, 1], chunksize=2):
+                own_error, write_error = client.gather(futures, return_exceptions=True)
+                assert isinstance(own_error, ZeroDivisionError)
+                assert "sys.stdout" in str(own_error.__notes__)
+                assert isinstance(write_error, OSError)
     """
     actual = FORKED.run_on_cluster(cluster, program)
     assert actual.exit_code == 0, actual.stderr
-    assert actual.stdout == "open\n"
-    assert actual.stderr == ""
 
 
 def test_records_survive_threads_forks_and_redirection(cluster: ProcessCluster) -> None:

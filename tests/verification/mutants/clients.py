@@ -162,7 +162,13 @@ MUTANTS = (
     Mutant(
         "return a result before its output",
         "a call's output is printed before its future completes",
-        (Edit("raftctl/client/calls/forwarding.py", "task.completions.append(complete)", "complete()"),),
+        (
+            Edit(
+                "raftctl/client/calls/forwarding.py",
+                "task.completions.append((future, end, data))",
+                "futures.set_outcome(future, end, data)",
+            ),
+        ),
         checks=(TESTS,),
         tests=("tests/raftctl/client/calls/test_forwarding.py",),
     ),

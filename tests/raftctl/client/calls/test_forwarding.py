@@ -27,7 +27,6 @@ from tests.support.waiting import wait_until
 
 TIMEOUT_S = 20
 RESULT = pickle.dumps(7)  # of abs(7)
-TRANSPORT_FAILURE = Failure(code="")
 NEVER_S = 600.0  # outlasts any test
 
 Capture = pytest.CaptureFixture[str]
@@ -50,10 +49,6 @@ def make_log_record(message: str) -> logging.LogRecord:
     return logging.LogRecord(
         "app", logging.ERROR, pathname="job.py", lineno=1, msg=message, args=None, exc_info=None
     )
-
-
-def count_warnings(caplog: pytest.LogCaptureFixture) -> int:
-    return sum(record.name == forwarding.log.name for record in caplog.records)
 
 
 @pytest.mark.ci
@@ -226,36 +221,6 @@ def test_reattached_map_reads_only_output_that_it_prints(
     assert bool(cluster.rpc_count("Logs")) == bool(expected)
 
 
-def test_unreadable_output_causes_one_warning(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", 0.1)
-    cluster.fail_rpcs("Logs", TRANSPORT_FAILURE)
-    with Client(cluster.endpoints) as client:
-        futures = client.map(abs, [7] * 3)
-        for task_id in "t1", "t2", "t3":
-            cluster.write_output(task_id, b"lost\n")
-            cluster.finish_task(task_id, inline=RESULT)
-        assert client.gather(futures, timeout=TIMEOUT_S) == [7] * 3
-    assert count_warnings(caplog) == 1
-
-
-def test_close_releases_results_that_wait_for_output(
-    cluster: ThreadedCluster, client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    cluster.fail_rpcs("Logs", TRANSPORT_FAILURE)
-    future = client.call(abs, 7)
-    cluster.write_output("t1", b"lost\n")
-    cluster.finish_task("t1", inline=RESULT)
-    # `node` is set when the result arrives, while the future still waits for the output.
-    wait_until(lambda: future.node, TIMEOUT_S, "the result")
-
-    client.close()
-
-    assert future.result(TIMEOUT_S) == 7
-    assert count_warnings(caplog) == 1
-
-
 def test_blocked_stdout_does_not_block_the_event_loop(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -266,7 +231,7 @@ def test_blocked_stdout_does_not_block_the_event_loop(
         def write(self, text: str) -> int:
             is_writing.set()
             may_continue.wait(2 * TIMEOUT_S)
-            raise BrokenPipeError
+            return len(text)
 
     monkeypatch.setattr(sys, "stdout", BlockedStream())
     printing = client.call(abs, 7)
