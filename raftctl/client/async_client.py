@@ -117,7 +117,7 @@ class AsyncClient(Caller, FileTransfers):
             raise
         finally:
             await connection.close()
-        connection.report_dropped(error or interrupt)
+        connection.report_unretrieved(error or interrupt)
 
     def _load_last(self) -> tuple[str, str]:
         return last.load_submission(self._connection.endpoints.place)

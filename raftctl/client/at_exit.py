@@ -1,7 +1,7 @@
 """What a program's exit does to the clients that are still open. Importing this module registers the hooks.
 
-Like a normal ``close``, it waits until their calls are acknowledged. Calls that never became tasks make the program
-fail. Executors wait for their results first (``executor.wait_at_exit``).
+Like a normal ``close``, it waits until their calls are acknowledged. Calls that never became tasks, and output that
+could not be written, make the program fail. Executors wait for their results first (``wait_at_exit``).
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import atexit
 import logging
 
-from raftctl.client.calls import dropped, interrupts
+from raftctl.client.calls import interrupts, unretrieved
 from raftctl.client.connection import open_connections
 from raftctl.client.process.exit import (
     fail_exit,
@@ -36,17 +36,16 @@ def _flush_and_report() -> None:
     for connection in open_connections():
         loop = connection.driver.loop
         if loop is not None and not loop.is_running():
-            connection.drop_unacknowledged(dropped.loop_stopped_error())
-        elif (
-            has_failed or interrupts.exit_interrupt() is not None
-        ):  # otherwise, only daemon threads have made calls
+            connection.drop_unacknowledged(unretrieved.loop_stopped_error())
+        elif has_failed or interrupts.exit_interrupt() is not None:
             connection.drop_unacknowledged(ClientClosed("the program exited first"))
-    if errors := dropped.take_all_errors():
+        # Otherwise the flush has succeeded, and only daemon threads can have made further calls.
+    if errors := unretrieved.take_all_errors():
         if not has_failed:
             fail_exit()
         for error in errors:
             # Bypass the program's logging configuration, which could hide the reason for its exit status.
-            message = f"{'warning' if has_failed else 'error'}: {error}"
+            message = f"{'warning' if has_failed else 'error'}: {unretrieved.format_error(error)}"
             logging.StreamHandler().emit(logging.makeLogRecord({"msg": message}))
 
 
@@ -63,8 +62,8 @@ def _after_task() -> None:
     for connection in open_connections():
         connection.flush_from_thread()
         if connection.driver.loop is not None and connection.driver.loop.is_closed():
-            connection.drop_unacknowledged(dropped.loop_stopped_error())
-    if errors := dropped.take_all_errors():
+            connection.drop_unacknowledged(unretrieved.loop_stopped_error())
+    if errors := unretrieved.take_all_errors():
         raise errors[0]
 
 

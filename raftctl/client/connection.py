@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import logging
+import math
 import threading
 import warnings
 import weakref
@@ -40,11 +41,11 @@ from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.calls.blob_store import CallBlobStore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
-from raftctl.client.calls.dropped import describe_unacknowledged
 from raftctl.client.calls.futures import Future, count_calls, is_unacknowledged
 from raftctl.client.calls.interrupts import Canceller, is_cleanup
 from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.submitter import CallSubmitter
+from raftctl.client.calls.unretrieved import describe_unacknowledged, format_error
 from raftctl.client.models import Accepted, Task
 from raftctl.client.process import weak_sets
 from raftctl.client.process.identity import ForkGuard
@@ -192,18 +193,23 @@ class Connection:
         """Give up on a connection that can neither send its remaining calls nor be closed."""
         _open.discard(self)
         if count := count_calls(self.list_unacknowledged()):
-            self.driver.dropped.record(count, cause)
+            self.driver.dropped.record(cause, math.inf, count)
 
-    def report_dropped(self, error: BaseException | None) -> None:
-        """Raise for dropped calls that the program has not seen, or only warn if that would replace a failure.
+    def report_unretrieved(self, error: BaseException | None) -> None:
+        """Raise a failure that the program has not seen, or only warn if that would replace another.
 
         Args:
             error: the exception that is leaving the ``with`` block, if any.
         """
-        if self.fork_guard.is_owner and (dropped := self.driver.dropped.take_error()):
-            if not is_failure(error):
-                raise dropped
-            log.warning("%s", dropped)
+        if not self.fork_guard.is_owner:
+            return
+        trackers = self.driver.dropped, self.driver.output.write_errors
+        failures = [failure for tracker in trackers if (failure := tracker.take()) is not None]
+        raised = failures.pop(0) if failures and not is_failure(error) else None
+        for failure in failures:
+            log.warning("%s", format_error(failure))
+        if raised is not None:
+            raise raised
 
     async def close(self) -> None:
         """Close all components. The router is last, because the driver still sends cancellations."""

@@ -21,11 +21,11 @@ from raftctl.base.text import pluralize
 from raftctl.client.calls import interrupts
 from raftctl.client.calls.chunks import ChunkDriver, ChunkedFuture
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
-from raftctl.client.calls.dropped import mark_retrieved
 from raftctl.client.calls.fixed_chunks import map_items, split_rows, validate_chunksize
 from raftctl.client.calls.futures import Future, add_inline_callback, is_named, peek_error
 from raftctl.client.calls.interpreters import stop_interpreters
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
+from raftctl.client.calls.unretrieved import mark_retrieved
 from raftctl.client.connection import get_connection
 from raftctl.client.pickling import function_name
 from raftctl.client.process import weak_sets
@@ -295,7 +295,7 @@ class RaftExecutor(concurrent.futures.Executor):
             cancel_futures: cancel calls that have not started.
 
         Raises:
-            ClusterLost, ClientClosed: with `wait`, if calls never became tasks. See `Client.close`.
+            ClusterLost, ClientClosed, OSError: with `wait`, as in `Client.close`.
         """
         earlier_interrupt = interrupts.current_interrupt()
         try:
@@ -307,7 +307,7 @@ class RaftExecutor(concurrent.futures.Executor):
                 self._pool.interrupt()
             raise
         if wait:
-            self._pool.report_dropped(sys.exception())
+            self._pool.report_unretrieved(sys.exception())
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -402,7 +402,7 @@ class _Pool:
             raise
         self.cancel_uncollected = self._connection.canceller.cancel_uncollected
         self.on_collected = self._connection.on_collected
-        self.report_dropped = self._connection.report_dropped
+        self.report_unretrieved = self._connection.report_unretrieved
         self._connection.driver.on_lost = self._mark_broken
         self._condition = threading.Condition()
         self._pending: set[Future[Any]] = set()
@@ -519,20 +519,15 @@ class _Pool:
     def _cancel_pending(self, interrupt: BaseException | None) -> None:
         self.shut_down()
         with self._condition:
-            futures = [
-                f for f in self._pending if not is_named(f) and not interrupts.is_cleanup(f, interrupt)
-            ]
-        if futures and isinstance(
-            interrupt, asyncio.CancelledError
-        ):  # it may be a timeout, which nobody sees
-            log.warning(
-                "cancelling %s: the asyncio task that owns the executor was cancelled",
-                pluralize(len(futures), "call"),
-            )
+            unnamed = [future for future in self._pending if not is_named(future)]
+        futures = [future for future in unnamed if not interrupts.is_cleanup(future, interrupt)]
+        if futures and isinstance(interrupt, asyncio.CancelledError):
+            # Unlike Ctrl-C, a timeout may surprise the user.
+            calls = pluralize(len(futures), "call")
+            log.warning("cancelling %s: the asyncio task that owns the executor was cancelled", calls)
+        # The driver does not know a map's calls until they are assigned to a chunk.
         for future in futures:
-            if isinstance(
-                future, ChunkedFuture
-            ):  # the driver does not know these until they are assigned to a chunk
+            if isinstance(future, ChunkedFuture):
                 future.cancel()
         self.cancel_uncollected(interrupt=interrupt)
 
@@ -578,7 +573,7 @@ class _Pool:
         def close() -> None:
             self._stop_keepalive.set()
             self._stop_interpreters()
-            self._connection.close_thread()
+            self._connection.close_thread()  # `Client.close` would raise its errors on this thread
 
         with self._condition:
             if self._closer is None:

@@ -207,10 +207,12 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
 
         A ``with`` block that raises does not wait, and only warns. Ctrl-C also cancels the unnamed calls.
         Does nothing if the client is already closed, or in a forked child.
+        It does not repeat an error that a future has already delivered.
 
         Raises:
             ClusterLost: calls may not run, because no node responded for `unreachable_timeout`.
-            ClientClosed: the cluster rejected calls. Neither is raised if a future has already delivered such an error.
+            ClientClosed: the cluster rejected calls.
+            OSError: a call's output could not be written to stdout.
         """
         self._close(None)
 
@@ -227,7 +229,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
             raise
         finally:
             connection.close_thread()
-        connection.report_dropped(error or interrupt)
+        connection.report_unretrieved(error or interrupt)
 
     submit = _blocking(AsyncClient.submit)
     submit_many = _blocking(AsyncClient.submit_many)

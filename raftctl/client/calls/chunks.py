@@ -17,14 +17,14 @@ from raftctl.client import parts, pickling
 from raftctl.client.calls.chunk_core import STRIPE_WIDTH, ChunkCore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
-from raftctl.client.calls.dropped import mark_retrieved
 from raftctl.client.calls.futures import (
     Future,
     add_inline_callback,
-    mark_cleanup,
+    inherit_submission,
     output_context,
     peek_error,
     submitted_during,
+    write_error,
 )
 from raftd import errors
 from raftd.base.reasons import ReasonCode
@@ -147,7 +147,7 @@ class ChunkDriver:
         items = [future.index for future in futures]
         forward_output = output_context(self.function.future) is not None
         task = self._context.run(Future[Any], self._driver, items, forward_output)
-        mark_cleanup(task, submitted_during(self.function.future))
+        inherit_submission(task, self.function.future)
         if self._first_tasks is not None and len(self._first_tasks) < STRIPE_WIDTH:
             self._first_tasks.append(task)
         self.tasks.add(task)
@@ -191,12 +191,13 @@ class ChunkDriver:
             ran_count, remaining = len(outcomes), futures[len(outcomes) :]
             for future, (end, data) in zip(futures, iter_outcomes(task), strict=False):
                 self._driver.complete(future, end, data)
-        elif len(futures) == 1 or isinstance(error, TaskCancelled) or error is self._connection_error:
+        elif len(futures) == 1 or error is self._connection_error or not may_succeed_individually(task):
             for future in futures:
                 _set_unless_cancelled(future.set_exception, error)
         else:
             remaining = futures  # the chunk may have exceeded a limit that individual calls would not
-            mark_retrieved(error)
+            if self._driver.dropped.includes(error):
+                self._driver.dropped.retract(len(futures))
             announce_exceeded_limit(self._driver, task, len(futures))
         self._core.on_finished(ran_count, elapsed_s, remaining)
         self._wake()
@@ -209,6 +210,11 @@ def iter_outcomes(task: Future[Any]) -> Iterator[tuple[pb.TaskFinished, bytes]]:
     failed = pb.TaskFinished(task_id=task.task_id or "", node=task.node, state=pb.TASK_STATE_FAILED)
     for has_succeeded, data in outcomes:
         yield succeeded if has_succeeded else failed, data
+
+
+def may_succeed_individually(task: Future[Any]) -> bool:
+    """Return whether a failed chunk's calls should run again, one by one."""
+    return not isinstance(peek_error(task), TaskCancelled) and write_error(task) is None
 
 
 def announce_exceeded_limit(driver: CallDriver, task: Future[Any], call_count: int) -> None:

@@ -25,10 +25,10 @@ from raftctl.client.calls import futures
 from raftctl.client.calls.blob_store import CallBlobStore
 from raftctl.client.calls.core import Action, Call, CallCore, Request, Stage
 from raftctl.client.calls.crash_warnings import CrashWarner
-from raftctl.client.calls.dropped import DroppedCalls
 from raftctl.client.calls.forwarding import OutputForwarder
 from raftctl.client.calls.futures import Completer, Future
 from raftctl.client.calls.run_stream import RunStream
+from raftctl.client.calls.unretrieved import DroppedCalls
 from raftctl.client.calls.wait_monitor import WaitMonitor
 from raftctl.client.models import Accepted
 from raftctl.client.routing.retry import retry
@@ -86,7 +86,7 @@ class CallDriver:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.thread_id = 0  # of the thread that runs `loop`
         self._completer = Completer()
-        self.output = OutputForwarder(sender.router, self._completer.run, self.call_soon)
+        self.output = OutputForwarder(sender.router, self._completer.run, self.call_soon, self.queue_cancel)
         self.crashes = CrashWarner()
         self.dropped = DroppedCalls()
         self._inbox: deque[Call] = deque()  # calls from any thread, not yet passed to the core
@@ -305,7 +305,7 @@ class CallDriver:
                 error = unpicklable
         if error is not None and not call.future.done():
             if self.dropped.includes(error):
-                self.dropped.record(1, error)
+                self.dropped.record(error, futures.submit_time_s(call.future))
             with contextlib.suppress(concurrent.futures.InvalidStateError):  # the future was cancelled
                 call.future.set_exception(error)
         self._enqueue(call, loop)
@@ -516,7 +516,7 @@ class CallDriver:
         future.node = end.node
         self.wait_monitor.has_progress = True
         if end.may_have_output:
-            self.output.finish(end.task_id, future, partial(futures.set_outcome, future, end, data))
+            self.output.finish(future, end, data)
             return
         self.output.discard(end.task_id)
         if end.state == pb.TASK_STATE_SUCCEEDED and not data.startswith(call_warnings.MARK):
@@ -531,7 +531,7 @@ class CallDriver:
         """Complete a future with an error. Call this on the event loop."""
         # A closing client warns about its own unacknowledged calls.
         if futures.is_unacknowledged(future) and not isinstance(error, errors.ClientClosed):
-            self.dropped.record(futures.count_calls([future]), error)
+            self.dropped.record(error, futures.submit_time_s(future), futures.count_calls([future]))
         self._completer.fail(future, error)
         self.changed.set()
 

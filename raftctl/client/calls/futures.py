@@ -15,6 +15,7 @@ import logging
 import queue
 import sys
 import threading
+import time
 import weakref
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
@@ -23,7 +24,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from raftctl.base.arguments import Duration, to_s
 from raftctl.client import pickling
-from raftctl.client.calls.dropped import mark_retrieved
+from raftctl.client.calls.unretrieved import mark_retrieved
 from raftctl.client.reasons import failure_error, int_field
 from raftd import errors
 from raftd.base.reasons import ReasonCode
@@ -77,6 +78,7 @@ class Future(concurrent.futures.Future[T]):
     _is_named = False
     _is_cancel_requested = False  # through `Client.cancel`
     _interrupt_tag: object = None  # see `mark_cleanup`
+    _write_error: OSError | None = None
 
     def __init__(
         self, owner: FutureOwner | None = None, items: Sequence[int] = (), forward_output: bool = False
@@ -87,6 +89,7 @@ class Future(concurrent.futures.Future[T]):
         self._owner = owner
         self._loop_thread = 0
         self._output_context = contextvars.copy_context() if forward_output else None
+        self._submitted_s = time.monotonic()
 
     def __repr__(self) -> str:
         text = super().__repr__()
@@ -136,8 +139,7 @@ class Future(concurrent.futures.Future[T]):
             raise
         if self.cancelled():
             raise asyncio.CancelledError
-        mark_retrieved(self._exception)
-        return super().result()
+        return self.result()
 
     def result(self, timeout: Duration | None = None) -> T:
         """Wait for the call and return its result.
@@ -151,6 +153,7 @@ class Future(concurrent.futures.Future[T]):
                 this client cancelled the call before it started.
             TaskFailed: the call timed out, or its process crashed repeatedly.
             DeserializationError, ClusterLost, ClientClosed: the result cannot be retrieved.
+            OSError: the call's output could not be written to this program's stdout.
             Exception: whatever the function raised.
         """
         self._check_deadlock()
@@ -434,6 +437,31 @@ def output_context(future: Future[Any]) -> contextvars.Context | None:
     return future._output_context
 
 
+def submit_time_s(future: Future[Any]) -> float:
+    """Return the monotonic time at which a call was submitted."""
+    return future._submitted_s
+
+
+def write_error(future: Future[Any]) -> OSError | None:
+    """Return why a finished call's stdout could not be forwarded, or None if it was."""
+    return future._write_error
+
+
+def set_write_error(future: Future[Any], error: OSError) -> None:
+    """Record that a call's stdout could not be forwarded. Call this before completing its future."""
+    future._write_error = error
+
+
+def inherit_submission(chunk: Future[Any], template: Future[Any]) -> None:
+    """Make a chunk count as submitted when its ``map`` was, although the event loop creates it later."""
+    chunk._submitted_s, chunk._interrupt_tag = template._submitted_s, template._interrupt_tag
+
+
+def add_note(error: BaseException, note: str) -> None:
+    """Like ``error.add_note``, which fails if the class forbids attribute assignment."""
+    vars(error)["__notes__"] = [*vars(error).get("__notes__", ()), note]
+
+
 def notify_cancelled(future: Future[Any]) -> None:
     """Wake a cancelled future's waiters. Idempotent."""
     if future.cancelled() and not future._cancel_was_notified:
@@ -491,8 +519,10 @@ def fail_call(future: Future[Any], error: BaseException, task: pb.TaskFinished |
         details.append(f"a chunk of {len(items)} map items between {min(items)} and {max(items)}")
     if task is not None:
         details.append(f"task {task.task_id} on node {task.node}" if task.node else f"task {task.task_id}")
-    if details:  # avoid `add_note`: the class may forbid attribute assignment
-        vars(error)["__notes__"] = [*vars(error).get("__notes__", ()), f"in {', '.join(details)}"]
+    if details:
+        add_note(error, f"in {', '.join(details)}")
+    if (unwritten := future._write_error) is not None:
+        add_note(error, "\n".join([f"in addition: {unwritten}", *unwritten.__notes__]))
     future.set_exception(error)
 
 

@@ -126,6 +126,7 @@ class Canceller:
             interrupt: its cleanup calls are spared.
         """
         driver, loop = self._driver, self._driver.loop
+        driver.output.is_interrupted |= futures is None
         if loop is None or driver.is_closed or not self._fork_guard.is_owner:
             return
         if not loop.is_running():  # an `AsyncClient` outlived its event loop
@@ -141,6 +142,7 @@ class Canceller:
 
     async def cancel_uncollected_async(self, interrupt: BaseException | None) -> None:
         """Like `cancel_uncollected`, on the client's event loop."""
+        self._driver.output.is_interrupted = True
         if not self._driver.is_closed and self._abort(None, interrupt):
             with self._confirming():
                 await self._driver.flush_cancels()

@@ -20,11 +20,11 @@ from raftctl.base.record import Record
 from raftctl.client import wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
-from raftctl.client.calls.dropped import loop_stopped_error, mark_retrieved
 from raftctl.client.calls.fixed_chunks import split_futures
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.interrupts import Canceller
 from raftctl.client.calls.requests import new_request_id, set_request_age
+from raftctl.client.calls.unretrieved import loop_stopped_error, mark_retrieved
 from raftctl.client.map_input import MapInput
 from raftctl.client.models import Accepted, BlobRef, Task, TaskState
 from raftctl.client.process.identity import ForkGuard
