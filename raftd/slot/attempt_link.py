@@ -6,7 +6,6 @@ process that is running the attempt reads from it.
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # no type stubs
 import errno
 import os
 import signal
@@ -30,6 +29,7 @@ from raftd.slot.frames import (
     StoreBlob,
     shorten,
 )
+from raftd.slot.sigterm import RecordingHandler
 from raftd.slot.work_dirs import WorkDir
 from raftd.tasks.context import AttemptCancelled, BlobUnavailable, TaskContext
 
@@ -58,6 +58,7 @@ class AttemptLink:
         self.in_setup = True
         self.stopped = False
         self.handler_was_replaced = False
+        self._handler = RecordingHandler(self._on_sigterm)
         self._token = ""
         self._context: TaskContext | None = None
         self._workdir = workdir or WorkDir(run_dir)
@@ -74,6 +75,7 @@ class AttemptLink:
         self._token = request.token
         self.in_setup = True
         self.stopped = False
+        RecordingHandler.was_received = False
         self._progress_at, self._done_sent = 0.0, False
         self._context = TaskContext(
             self,
@@ -104,8 +106,7 @@ class AttemptLink:
 
     def install_sigterm_handler(self) -> None:
         """Install the handler that turns a stop request into ``AttemptCancelled``."""
-        # Hot path: this runs after every attempt, and `signal.signal` spends 5 us on an enum conversion.
-        self.handler_was_replaced = _signal.signal(signal.SIGTERM, self._on_sigterm) != self._on_sigterm
+        self.handler_was_replaced = self._handler.install()
 
     def poll_stop(self) -> None:
         """Set ``stopped`` if a stop request arrived, even if the task handled, ignored or blocked SIGTERM."""
@@ -280,6 +281,6 @@ class AttemptLink:
         """Return the attempt's private directory."""
         return self._workdir.get_or_create(self._token)
 
-    def clean_workdir(self) -> None:
-        """Discard the contents of the attempt's private directory."""
-        self._workdir.clean()
+    def clean_workdir(self) -> str:
+        """Discard the contents of the attempt's private directory. See ``WorkDir.clean`` for the result."""
+        return self._workdir.clean()

@@ -57,7 +57,7 @@ class RunRequest(Frame, tag=1):
         reported_bytes: larger results are passed through a file.
         leftover_wait_ms: how long a program's descendants may outlive it.
         allows_code: whether the node allows programs or Python functions. If not, no submitter code may run at all.
-        is_last_attempt, gpus, memory_bytes, grace_ms, crashes, stdout, stderr: as in ``Assignment``.
+        gpus, memory_bytes, grace_ms, crashes, stdout, stderr: as in ``Assignment``.
         gpu_variable: the environment variable that exposes ``gpus``.
         stop_first: idle interpreters, in any slot, that must exit before the attempt starts.
         exit_grace_ms: the grace period for an idle interpreter's shutdown.
@@ -83,7 +83,6 @@ class RunRequest(Frame, tag=1):
     slots: int = 1
     reported_bytes: int = 256 * 1024
     leftover_wait_ms: int = 0
-    is_last_attempt: bool = False
     allows_code: bool = True
     gpus: tuple[str, ...] = ()
     gpu_variable: str = ""
@@ -293,6 +292,7 @@ class AttemptReport(Frame, tag=21):
         interpreter: the interpreter that ran the attempt, if it has released the queue and stays alive.
         disk_error: the attempt failed because the slot's own I/O did, or because its directory was deleted.
         in_setup: the attempt failed before any task code ran.
+        wants_exit: the interpreter must be replaced, but may run its exit handlers first.
     """
 
     token: str
@@ -313,6 +313,7 @@ class AttemptReport(Frame, tag=21):
     interpreter: ProcessId | None = None
     disk_error: bool = False
     in_setup: bool = False
+    wants_exit: bool = False
 
 
 # --- between a slot and its interpreters -----------------------------------------------------------------------------

@@ -8,7 +8,7 @@ An interpreter with GPUs or a memory limit releases the queue after every attemp
 lets the slot measure each attempt, and lets another slot kill the idle interpreter without racing with the next one.
 
 Threads and child processes also survive between attempts. They die with the interpreter, which the slot kills before it
-reports an attempt that was stopped or whose task may run again.
+reports an attempt that was stopped, or in which a failed call left something running (``raftd.slot.leftovers``).
 
 stdout and stderr are pipes to raftd, which therefore captures output from native code and child processes too, and can
 truncate it without causing write errors in the task. All of an attempt's output is in the pipes before raftd receives
@@ -31,7 +31,7 @@ from typing import Any, NoReturn
 
 from raftd.base import installation
 from raftd.base.reasons import Reason, ReasonCode
-from raftd.slot import debugging, interpreter_shutdown, syscalls
+from raftd.slot import debugging, interpreter_shutdown, sigterm, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
     AttemptReport,
@@ -53,6 +53,7 @@ from raftd.slot.frames import (
 )
 from raftd.slot.input_cache import InputCache
 from raftd.slot.launch import Environment, Launch, set_limits
+from raftd.slot.leftovers import LeftoverTracker
 from raftd.slot.own_packages import hide_node_packages
 from raftd.slot.programs import open_payload, search_path
 from raftd.slot.resource_limits import GarbageCollector
@@ -68,6 +69,7 @@ from raftd.slot.stdio import (
     stderr_backup,
 )
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
+from raftd.slot.undeclared_files import UndeclaredFiles
 from raftd.slot.work_dirs import WorkDir
 from raftd.tasks import call_output, call_warnings, registry, runtime_env
 from raftd.tasks.context import (
@@ -129,6 +131,9 @@ class Interpreter:
         self._shared_memory = SharedMemoryTracker(tmp_dir)
         self._collector = GarbageCollector()
         self._inputs = InputCache()
+        self._undeclared_files: UndeclaredFiles | None = (
+            None  # set if the caller may not expect to lose files
+        )
         self._kind: TaskKind | None = None
         self.must_exit = False
         self._has_program = False  # whether the program's modules are importable
@@ -136,6 +141,7 @@ class Interpreter:
 
     def serve(self) -> None:
         """Run attempts until the slot or raftd disconnects, or this process is no longer reusable."""
+        sigterm.wrap_task_handlers()
         self._link.install_sigterm_handler()
         self._link.prepare_for_forks()
         signal.signal(syscalls.EXIT_SIGNAL, self._on_exit_signal)
@@ -168,10 +174,16 @@ class Interpreter:
             if can_continue and (limit_bytes := request.memory_bytes or request.node_limit_bytes):
                 self._collector.collect_if_grown(limit_bytes)
             report.has_output = has_unread_output()
+            report.sigterm = sigterm.RecordingHandler.was_received
             can_continue = can_continue and not owner.token
+            if report.wants_exit:
+                interpreter_shutdown.abandon_leftovers()
+                self._slot.send(report)
+                self._receive_from_slot()  # until the slot requests the exit, and starts the grace period
+                return
             is_monitored = request.gpus or request.memory_bytes or request.node_limit_bytes
-            # If the task replaced the handler, only the slot knows whether a SIGTERM came from outside raftd.
-            if can_continue and (is_monitored or self._link.handler_was_replaced):
+            # A task that replaced the handler may have ignored a SIGTERM, which only the slot then knows about.
+            if can_continue and (is_monitored or report.sigterm or self._link.handler_was_replaced):
                 report.interpreter = syscalls.process_id(self._pid)
                 self._slot.send(report)
                 request = self._receive_from_slot()
@@ -248,6 +260,8 @@ class Interpreter:
         report = AttemptReport(request.token, "failed", started_at_ms=syscalls.boottime_ms())
         result: Any = None
         missing_module = ""
+        self._undeclared_files = None
+        leftovers = context._leftovers = LeftoverTracker()
         try:
             try:
                 check_env(kind, request.env)
@@ -265,6 +279,10 @@ class Interpreter:
                 if request.outputs:
                     context.files._add_matching(request.outputs, context.workdir)
                 report.output_files = context._output_files
+            except Exception:
+                if os.getpid() == self._pid:
+                    leftovers.check_attempt()  # now, while asyncio tasks can still use the attempt's resources
+                raise
             finally:
                 _exit_if_forked(self._pid)
                 self._link.disable_interrupts()
@@ -293,15 +311,17 @@ class Interpreter:
                     else ReasonCode.ALL_CALLS_FAILED
                 )
         is_clean = self._finalize_report(report, kind.result, request, result)
-        # A stop request can interrupt the task anywhere and leave its modules inconsistent. And if the task
-        # will run again, this attempt's threads and children must not overlap with the next one.
-        is_final = report.outcome == "succeeded" or (report.outcome == "failed" and request.is_last_attempt)
-        if missing_module or report.disk_error:
-            # The task may be requeued, and a fresh interpreter will resend this result's warnings.
-            is_final = False
-        can_continue = is_clean and is_final and not (kind.isolated or _must_recycle(request))
+        if report.outcome == "failed":
+            leftovers.check_attempt()
+        call_warnings.finish_attempt(has_succeeded=report.outcome == "succeeded")
+        # A stop request can interrupt the task anywhere and leave its modules inconsistent. After a missing module or a
+        # disk error, the node may have been repaired by the next attempt.
+        is_intact = report.outcome in ("succeeded", "failed") and not (missing_module or report.disk_error)
+        can_continue = is_clean and is_intact and not (kind.isolated or _must_recycle(request))
+        # A retry must run a failed initializer again.
+        report.wants_exit = can_continue and (leftovers.were_found or runtime_env.SETUP.error is not None)
         report.finished_at_ms = syscalls.boottime_ms()
-        return report, can_continue
+        return report, can_continue and not report.wants_exit
 
     def _isolate(self, request: RunRequest, context: TaskContext) -> None:
         """Set up an isolated kind: notify the slot, and connect the payload to stdin."""
@@ -323,6 +343,8 @@ class Interpreter:
         directory = None if is_private else launch.directory()
         # Not restored after the attempt: lingering threads may still open relative paths.
         os.chdir(directory or (self._link.make_workdir() if kind.workdir or is_private else self._tmp_dir))
+        if directory is None and kind.name == call_output.KIND:
+            self._watch_workdir(launch)
         if self._project_dir is not None:  # the submitter's values point to another virtualenv
             launch.env[b"VIRTUAL_ENV"] = os.fsencode(sys.prefix)
             launch.env[b"PYTHONPATH"] = os.fsencode(os.pathsep.join(self._project_path))
@@ -362,6 +384,19 @@ class Interpreter:
                 in_project = self._project_dir is not None
                 compare(launch.runtime.packages, os.environ["RAFTD_NODE"], in_project=in_project)
 
+    def _watch_workdir(self, launch: Launch) -> None:
+        """Prepare the hints for a call that runs in a temporary directory."""
+        runtime = launch.runtime
+        if runtime is None or runtime.main is None:
+            return
+        if not runtime.is_local:
+            launch.context._remote_workdir = self._link.make_workdir()
+        is_requested = runtime.cwd_required and not runtime.cwd
+        if (self._project_dir or not runtime.is_local) and not (is_requested or launch.request.outputs):
+            self._undeclared_files = UndeclaredFiles(
+                launch.request.credentials["RAFTD_NODE"], self._project_dir
+            )
+
     def _report_packages(self, modules: set[str]) -> call_warnings.PackageReport | None:
         """Return the versions of the packages that provide these newly imported modules."""
         try:
@@ -394,6 +429,9 @@ class Interpreter:
         is_clean = False
         try:
             is_clean = self._clean_up()
+            deleted_name = self._link.clean_workdir()
+            if self._undeclared_files and result and not report.output_files:
+                result = self._undeclared_files.add_warning(result, deleted_name)
             if self._link.stopped:
                 report.outcome = "stopped"
                 for callback in STOP_CALLBACKS:
@@ -413,7 +451,6 @@ class Interpreter:
         """Clean up after an attempt. Return whether our descriptors are intact."""
         self._link.install_sigterm_handler()
         self._link.poll_stop()
-        self._link.clean_workdir()
         return are_descriptors_intact()
 
 

@@ -206,9 +206,13 @@ class InterpreterPool:
     def retire_signalled(self) -> None:
         """Shut down the idle interpreters that were sent SIGTERM, which may still be pending, and wait for them."""
         for process in [process for process in self._by_owner.values() if process.was_terminated]:
-            self._children.request_exit(process.pid)
-            self._wait_if_exiting(process)
-            self.remove(process)
+            self.retire(process)
+
+    def retire(self, process: InterpreterProcess) -> None:
+        """Shut down an interpreter that has released the queue, and ``remove`` it when it exits or runs out of time."""
+        self._children.request_exit(process.pid)
+        self._wait_if_exiting(process)
+        self.remove(process)
 
     def evict_idle(self) -> None:
         """Remove dead interpreters, and shut down expired or surplus ones.

@@ -8,6 +8,7 @@ import io
 import os
 import signal
 import sys
+import threading
 import time
 from contextlib import suppress
 
@@ -22,6 +23,16 @@ def exit_normally() -> None:
     sys.modules["__main__"] = sys.modules.pop("__main__")
     # In a forked interpreter, SystemExit would unwind through the slot's stack frames.
     ctypes.pythonapi.Py_Exit(0)
+
+
+def abandon_leftovers() -> None:
+    """Keep ``exit_normally`` from waiting for threads and children, which a failed call may have left running."""
+    vars(threading)["_shutdown"] = lambda: None  # Python calls it to join the threads
+    getattr(sys.modules.get("multiprocessing.process"), "_children", set()).clear()
+    # As in an idle interpreter, discard what is printed during shutdown. It would count as the failed call's output.
+    null = os.open(os.devnull, os.O_WRONLY)
+    for fd in (1, 2):
+        os.dup2(null, fd)
 
 
 def final_cleanup() -> None:

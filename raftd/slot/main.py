@@ -256,7 +256,7 @@ class Slot:
 
     def _finish_call(self, process: InterpreterProcess, report: AttemptReport) -> None:
         """Add usage to an interpreter's report, keep or remove the interpreter, and forward the report."""
-        report.sigterm = process.was_terminated
+        report.sigterm |= process.was_terminated
         if process.usage is not None:
             violation, usage = process.usage.finish_call(process.pid)
             report.stats = replace(report.stats, usage=Usage(*usage))
@@ -266,8 +266,10 @@ class Slot:
                     os.unlink(report.path)
                 report.result = "none"
             if violation:
-                report.interpreter = None
-        if report.interpreter is None:
+                report.interpreter, report.wants_exit = None, False
+        if report.wants_exit:
+            self._interpreters.retire(process)
+        elif report.interpreter is None:
             self._interpreters.remove(process)
         else:
             self._interpreters.set_idle(process)
@@ -285,7 +287,7 @@ class Slot:
                 request.token, "failed", reason=reason, only_status=only_status, sigkill=is_sigkill(status)
             )
         if report is not None:
-            report.sigterm = process.was_terminated
+            report.sigterm |= process.was_terminated
             self._send_report(report, from_interpreter=True)
         else:
             self._channel.send(ProcessExited(status))

@@ -384,8 +384,8 @@ def children(parent: int, table: Mapping[int, int]) -> set[int]:
     return {pid for pid, ppid in table.items() if ppid == parent}
 
 
-def child_pids() -> set[int]:
-    """Return the children of this single-threaded process, including zombies.
+def child_pids(thread_ids: Iterable[int] = ()) -> set[int]:
+    """Return the children of this process's main thread and of these other threads, including zombies.
 
     This is much faster than scanning the process table.
     """
@@ -394,11 +394,16 @@ def child_pids() -> set[int]:
     except ChildProcessError:
         return set()  # the common case after a program exits
     pid = os.getpid()
-    try:
-        with open(f"/proc/{pid}/task/{pid}/children", "rb", buffering=0) as file:
-            return {int(child) for child in file.read().split()}
-    except FileNotFoundError:  # macOS, or a Linux kernel without this file
-        return children(pid, process_table())
+    pids: set[int] = set()
+    # The main thread comes last, because it inherits the children of a thread that exits meanwhile.
+    for thread_id in (*(set(thread_ids) - {pid}), pid):
+        try:
+            with open(f"/proc/{pid}/task/{thread_id}/children", "rb", buffering=0) as file:
+                pids.update(map(int, file.read().split()))
+        except (FileNotFoundError, ProcessLookupError):
+            if thread_id == pid:  # macOS, or a Linux kernel without this file
+                return children(pid, process_table())
+    return pids
 
 
 def send_signal(pids: Iterable[int], signum: signal.Signals) -> set[int]:

@@ -121,13 +121,16 @@ class WorkDir:
         self._used = True
         return self._path
 
-    def clean(self) -> None:
-        """Remove the directory if the attempt modified it."""
+    def clean(self) -> str:
+        """Remove the directory if the attempt modified it. Return the name of a visible file that it held, or ""."""
+        name = ""
         if self._path is not None and self._used and not self._keep:
             self._used = False
             if not self._is_unchanged(self._path):
+                name = next(visible_files(self._path), "").removeprefix(f"{self._path}/")
                 remove_tree(self._path)
                 self._path = None
+        return name
 
     def _is_unchanged(self, path: Path) -> bool:
         try:

@@ -218,10 +218,14 @@ def python(ctx: TaskContext, args: Args) -> bytes:
     from raftd.tasks.call_logging import begin_call
     from raftd.tasks.main_program import load, missing_module, set_up
     from raftd.tasks.pickles import dump_result
+    from raftd.tasks.runtime_env import SETUP
 
     function: Any = None
     try:
+        is_first_call = SETUP.env is None
         begin_call(set_up)
+        if is_first_call:
+            ctx._leftovers.reset()  # what the initializer started is meant to last
         function, positional, keywords = load(ctx.payload)
         return call_warnings.add_to(dump_result(invoke(function, *positional, **keywords)))
     except (NotStarted, AttemptCancelled):

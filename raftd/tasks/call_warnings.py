@@ -7,7 +7,6 @@ with them.
 
 from __future__ import annotations
 
-import io
 import pickle
 import sys
 import traceback
@@ -35,6 +34,9 @@ _ONCE = "raftctl.once"  # pseudo-module for `warn_once`, which uses the subject 
 _issued_subjects: set[str] = set()  # `warn_once` subjects already issued in this process
 
 _pending: dict[_Record, str] = {}  # warning -> originating module
+_unconfirmed: dict[
+    str, _Record
+] = {}  # by subject: the `warn_once` warnings since the last successful attempt
 _issued: dict[_Record, tuple[object, list[Any]]] = {}  # warning -> (filter list when issued, its copy)
 
 
@@ -44,9 +46,14 @@ class _ImportWatcher:
     def __init__(self) -> None:
         self._report: Callable[[set[str]], PackageReport | None] | None = None
         self._seen: set[str] = set()
+        self._confirmed = self._seen  # as of the last successful attempt
 
     def watch(self, report: Callable[[set[str]], PackageReport | None]) -> None:
         self._report, self._seen = report, set(sys.modules)
+        self._confirmed = self._seen
+
+    def finish_attempt(self, has_succeeded: bool) -> None:
+        self._seen = self._confirmed = self._seen if has_succeeded else self._confirmed
 
     def poll(self) -> PackageReport | None:
         if self._report is None or len(sys.modules) == len(self._seen):
@@ -94,19 +101,41 @@ def collect() -> None:
 
 def warn_once(subject: str, text: str) -> None:
     """Queue a warning that the caller deduplicates by subject across all interpreters."""
-    _pending[text, (("builtins", "UserWarning"),), f"<{subject}>", 1] = _ONCE
+    record = _unconfirmed[subject] = text, (("builtins", "UserWarning"),), f"<{subject}>", 1
+    _pending[record] = _ONCE
+
+
+def finish_attempt(*, has_succeeded: bool) -> None:
+    """After a failure, requeue what an interpreter sends only once, because a retry discards the failure's result."""
+    IMPORTS.finish_attempt(has_succeeded)
+    if has_succeeded:
+        _unconfirmed.clear()
+    else:
+        _pending.update(dict.fromkeys(_unconfirmed.values(), _ONCE))
 
 
 def add_to(result: bytes) -> bytes:
-    """Prepend the pending warnings and package versions to a pickled result or exception."""
+    """Prepend the pending warnings and package versions to a pickled result or exception, which may have some."""
     report = IMPORTS.poll()
     if not _pending and not report:
         return result
-    data = pickle.dumps(({record: _pending.pop(record) for record in list(_pending)}, report))
+    records, earlier_report, size = _read_prefix(result)
+    records |= {record: _pending.pop(record) for record in list(_pending)}
+    data = pickle.dumps((records, earlier_report or report))
     # Invalidate Python's warning registries, since the caller's filters may differ for the next call.
     with warnings.catch_warnings():
         pass
-    return b"".join((MARK, len(data).to_bytes(4, "little"), data, pickle.POP, result))
+    return b"".join((MARK, len(data).to_bytes(4, "little"), data, pickle.POP, memoryview(result)[size:]))
+
+
+def _read_prefix(result: bytes) -> tuple[dict[_Record, str], PackageReport | None, int]:
+    """Return the warnings and package versions that `add_to` prepended, and their size in bytes."""
+    if not result.startswith(MARK):
+        return {}, None, 0
+    start = len(MARK) + 4
+    end = start + int.from_bytes(result[len(MARK) : start], "little")
+    records, report = pickle.loads(result[start:end])
+    return records, report, end + len(pickle.POP)
 
 
 def issue_once(subject: str, text: str) -> None:
@@ -125,12 +154,7 @@ def issue(result: bytes) -> PackageReport | None:
     Raises:
         Warning: a filter has the action "error".
     """
-    if not result.startswith(MARK):
-        return None
-    stream = io.BytesIO(result)
-    stream.seek(len(MARK) + 4)
-    prefix: tuple[dict[_Record, str], PackageReport | None] = pickle.load(stream)
-    records, report = prefix
+    records, report, _ = _read_prefix(result)
     for record, module in records.items():
         # Python's registry is not enough: any ``catch_warnings`` in a library resets it.
         filters, snapshot = _issued.get(record, (None, []))

@@ -87,9 +87,10 @@ class EachItem(EachRow):
 
         results: list[Any] = []
         errors: dict[int, bytes] = {}
-        pid, first_error = os.getpid(), ""
+        pid, first_error, context = os.getpid(), "", current_context()
         for index, row in enumerate(rows, start):
             locations.running_item[:] = locations.encode_item(index)
+            context._leftovers.begin_call()
             try:
                 results.append(invoke(self._function, *row))
             except BaseException as error:  # including SystemExit: the submitter is waiting for a result
@@ -102,6 +103,8 @@ class EachItem(EachRow):
                 results.append(None)
                 errors[index] = describe_exception(error)
                 first_error = first_error or f"item {index} raised {type(error).__name__}: {error}"
+                if context._leftovers.check_call() and context.cancelled:
+                    raise AttemptCancelled("the attempt was stopped") from None  # while cancelling tasks
             if os.getpid() != pid:
                 break  # a child forked by the function must not run the remaining calls
         if errors:
@@ -122,7 +125,7 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
     """Run calls sequentially until `SLOW_CALL_S`, `LIMIT_S` or `RESULTS_BYTES` is exceeded.
 
     Results must not depend on chunk boundaries, so each call uses a fresh copy of the function, and the chunk stops
-    after any call that changes `_process_state`.
+    after any call that changes `_process_state`, or fails and leaves something running.
 
     Args:
         rows: each call's pickled arguments.
@@ -138,9 +141,10 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
     outcomes: list[tuple[bool, bytes]] = []
     pid, start_s, size_bytes = os.getpid(), time.monotonic(), 0
     initial_state = _process_state()
-    now_s = start_s
-    for arguments in () if current_context().crashes else rows:
+    now_s, context = start_s, current_context()
+    for arguments in () if context.crashes else rows:
         locations.set_running_item(arguments)
+        context._leftovers.begin_call()
         try:
             function = load_function()[0]
             outcomes.append((True, call_warnings.add_to(dump_result(invoke(function, *load(arguments))))))
@@ -153,8 +157,10 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
                 if outcomes:
                     break  # the client resubmits this call at the head of a new task
                 raise
-            hint = f"the output of this call and its chunk: raftctl logs {current_context().task_id}\n"
+            hint = f"the output of this call and its chunk: raftctl logs {context.task_id}\n"
             outcomes.append((False, describe_exception(error, hint)))
+            if context._leftovers.check_call():
+                break
         size_bytes += len(outcomes[-1][1])
         previous_s, now_s = now_s, time.monotonic()
         should_stop = (
@@ -163,7 +169,7 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
         # A child forked by the function must not run the remaining calls.
         if should_stop or size_bytes > RESULTS_BYTES or os.getpid() != pid:
             break
-    current_context()._call_outcomes = tuple([succeeded for succeeded, _ in outcomes])
+    context._call_outcomes = tuple([succeeded for succeeded, _ in outcomes])
     return outcomes, time.monotonic() - start_s
 
 

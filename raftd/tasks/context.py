@@ -61,6 +61,23 @@ class Link(Protocol):
         ...
 
 
+class Leftovers:
+    """Tracks what failed calls leave running. This base class, for use outside an interpreter, finds nothing."""
+
+    def reset(self) -> None:
+        """Exempt everything that exists now."""
+
+    def begin_call(self) -> None:
+        """Note that a chunk's next call begins."""
+
+    def check_call(self) -> bool:
+        """Cancel the asyncio tasks of a chunk's failed call. Return whether the interpreter will be replaced."""
+        return False
+
+
+_NO_LEFTOVERS = Leftovers()
+
+
 class Blobs:
     """Access to the cluster's blob store. Use it only from the task's main thread."""
 
@@ -105,8 +122,8 @@ class TaskContext:
     """
 
     __slots__ = (
-        "_call_outcomes", "_digests", "_files", "_link", "_open_cached", "_payload", "_workdir",
-        "array_index", "attempt", "blobs", "cancelled", "crashes", "fencing_token", "task_id",
+        "_call_outcomes", "_digests", "_files", "_leftovers", "_link", "_open_cached", "_payload", "_remote_workdir",
+        "_workdir", "array_index", "attempt", "blobs", "cancelled", "crashes", "fencing_token", "task_id",
     )  # fmt: skip
 
     def __init__(
@@ -131,6 +148,10 @@ class TaskContext:
         self.blobs = Blobs(link)
         self._link = link
         self._open_cached: Callable[..., RawIOBase] | None = None  # an interpreter's `InputCache.open`
+        self._leftovers = _NO_LEFTOVERS
+        self._remote_workdir: Path | None = (
+            None  # the working directory, if it is a remote node's temporary one
+        )
         self._payload = payload
         self._digests = files or {}
         self._files: TaskFiles | None = None

@@ -7,6 +7,8 @@ is imported lazily, since it is slow to import and most programs never need it.
 from __future__ import annotations
 
 import signal
+import sys
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import cache
@@ -16,6 +18,9 @@ from raftd.tasks.context import AttemptCancelled, current_context
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop, Task
+
+CANCEL_TIMEOUT_S = 1.0
+"""How long a failed call's asyncio tasks have to clean up."""
 
 
 def invoke(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -46,6 +51,40 @@ def run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
         if current_context().cancelled:
             loop.run_until_complete(_cancel_other_tasks())
             raise AttemptCancelled("the attempt was stopped")
+
+
+def paused_tasks() -> set[Task[Any]]:
+    """Return the unfinished asyncio tasks that resume when a call next runs their event loop."""
+    module = sys.modules.get("asyncio.tasks")
+    if module is None:
+        return set()
+    tasks: set[Task[Any]] = module.all_tasks(_event_loop()) if _event_loop.cache_info().currsize else set()
+    # Calls can also run loops of their own, which no public API lists. Since Python 3.14, neither does this registry.
+    if registry := vars(module).get("_scheduled_tasks") or vars(module).get("_all_tasks"):
+        for reference in registry.data.copy():  # another thread may be adding tasks
+            task = reference()
+            if task and not (task.done() or task.get_loop().is_running()):
+                tasks.add(task)
+    return {task for task in tasks if not task.get_loop().is_closed()}
+
+
+def cancel_tasks(keep: set[Task[Any]]) -> None:
+    """Cancel the `paused_tasks` except `keep`, and give them `CANCEL_TIMEOUT_S` to finish."""
+    import asyncio
+
+    deadline_s = time.monotonic() + CANCEL_TIMEOUT_S
+    while (tasks := paused_tasks() - keep) and (timeout_s := deadline_s - time.monotonic()) > 0:
+        loop = next(iter(tasks)).get_loop()
+        tasks = {task for task in tasks if task.get_loop() is loop}
+        for task in tasks:
+            task.cancel()
+        # Tasks and signal handlers can raise anything, but the call's own error comes first. A stop stays recorded.
+        with suppress(BaseException):
+            loop.run_until_complete(asyncio.wait(tasks, timeout=timeout_s))
+    for task in tasks:
+        # It ignored the cancellation, and must not resume during the chunk's next call.
+        with suppress(BaseException):
+            task.get_coro().close()
 
 
 @cache

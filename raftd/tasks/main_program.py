@@ -31,7 +31,7 @@ from typing import Any, BinaryIO
 from weakref import WeakKeyDictionary
 
 from raftd.base.paths import is_file
-from raftd.tasks import cloudpickle, library_settings, type_hints
+from raftd.tasks import cloudpickle, library_settings, missing_files, type_hints
 from raftd.tasks.coroutines import invoke
 from raftd.tasks.runtime_env import SETUP, MainProgram, Setup, entered, note_main
 
@@ -212,6 +212,7 @@ def spawn_advice() -> str:
 
 def add_advice(error: BaseException) -> None:
     """Attach a hint to an exception that probably occurred because the main script has not run here."""
+    missing_files.add_note(error)
     names = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
     cannot_copy = not names.isdisjoint(("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate"))
     cannot_import = {"load", "<module>"} <= names and not isinstance(error, ImportError | SyntaxError)

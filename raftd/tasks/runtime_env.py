@@ -99,7 +99,8 @@ class RuntimeEnv(Struct):
     Attributes:
         cwd: the working directory; empty for a private one.
         cwd_inode: its inode, since the same path may be a different directory on another machine. 0 skips this check.
-        cwd_required: whether to fail the task if that directory is unavailable.
+        cwd_required: whether to fail the task if that directory is unavailable. Without ``cwd``, whether a call asked
+            for a private directory.
         env: the environment variables.
         extra_env: per-task variables for tasks that were submitted together. Each task record holds its index.
         with_node_env: whether ``env`` is layered on top of the node's environment.

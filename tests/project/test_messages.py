@@ -46,6 +46,7 @@ FOREIGN_MESSAGES = {
     "raftctl/client/pickling.py": "multiprocessing",
     "raftctl/commands/submit/submission_file.py": "msgspec",
     "raftd/tasks/builtin.py": "pickle",
+    "raftd/tasks/missing_files.py": "NumPy",
     "raftd/tasks/render/tile.py": "Mitsuba",
 }
 """Modules that parse ``str(error)`` from a library without error codes."""
@@ -69,7 +70,8 @@ SHARED_CODE = (
 
 PYTHON_ONLY = re.compile(
     r"raftctl/client/(calls/|executor|models|pickling|process/|program/main_program|shell_variables)"
-    r"|raftd/tasks/(builtin|main_program|memmaps|package_versions|pickles)|raftd/scheduler/planning/exclusions"
+    r"|raftd/tasks/(builtin|main_program|memmaps|missing_files|package_versions|pickles)"
+    r"|raftd/scheduler/planning/exclusions"
 )
 """Matches the modules whose advice concerns Python calls."""
 

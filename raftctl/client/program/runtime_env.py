@@ -422,6 +422,7 @@ class RuntimeEnvPacker:
     def _add_directory(self, spec: RuntimeEnv) -> None:
         cwd = self._options.cwd
         if cwd == PRIVATE_CWD:
+            spec.cwd_required = self._options.kind == "python"
             return
         try:
             # Remote nodes may not have the symlinks in $PWD.

@@ -314,7 +314,7 @@ def make_assignment(
     array_index: int | None = None,
     submitter_id: str = "program",
 ) -> Assignment:
-    """Return a task's first and last attempt. The task id doubles as the fencing token's counter."""
+    """Return a task's first attempt. The task id doubles as the fencing token's counter."""
     return Assignment(
         task_id=task_id,
         attempt=1,
@@ -328,7 +328,6 @@ def make_assignment(
         array_index=array_index,
         stop=stop,
         submitter_id=submitter_id,
-        is_last_attempt=True,
     )
 
 

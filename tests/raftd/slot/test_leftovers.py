@@ -4,10 +4,15 @@ Each submitter's calls share an interpreter; ``run_call`` submits as "program" b
 ``python_task`` is the task id. ``leak_thread_and_daemon`` returns the pids of its interpreter and of the daemon.
 """
 
+import asyncio
+import atexit
+import math
 import mmap
 import os
+import pickle
 import signal
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -20,6 +25,7 @@ from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.interpreter import MAX_CHILDREN
 from raftd.slot.syscalls import process_table
+from raftd.tasks import chunks
 from raftd.tasks.context import current_context
 from raftd.tasks.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
@@ -68,11 +74,19 @@ async def test_threads_and_children_live_until_submitter_exits(
         assert bool(harness.executor.slots.tokens()) == (concurrent_task != "nothing")
 
 
-@pytest.mark.parametrize("outcome", ["stopped", "retried"])
-async def test_leftovers_are_killed_before_retryable_attempt_is_reported(
+@pytest.mark.parametrize("outcome", ["stopped", "failed", "result too large", "exit handler hangs"])
+async def test_leftovers_are_killed_before_unsuccessful_attempt_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outcome: str
 ) -> None:
-    async with make_harness(tmp_path) as harness:
+    def leak_and_fail() -> bytes:
+        leak_thread_and_daemon()
+        if outcome == "exit handler hangs":
+            atexit.register(threading.Event().wait)
+        if outcome == "result too large":
+            return bytes(2 << 20)
+        raise ValueError
+
+    async with make_harness(tmp_path, stop_grace_ms=500, result_limit_bytes=1 << 20) as harness:
         pids = await run_call(harness, python_task(1, leak_thread_and_daemon))
         on_finished = harness.executor.attach.on_finished
         survivors: list[set[int]] = []
@@ -83,14 +97,49 @@ async def test_leftovers_are_killed_before_retryable_attempt_is_reported(
 
         monkeypatch.setattr(harness.executor.attach, "on_finished", record_survivors)
         if outcome == "stopped":
-            harness.leader.start(python_task(2, time.sleep, 1000))
+            harness.leader.start(replace(python_task(2, time.sleep, 1000), submitter_id="program"))
             await wait_until_started(harness, 2)
             harness.leader.stop(token(2))
         else:
-            # This call fails with retries left.
-            harness.leader.start(replace(python_task(2, int, "no number"), is_last_attempt=False))
+            # Even the last attempt can be retried manually.
+            task = python_task(2, leak_and_fail)
+            harness.leader.start(replace(task, submitter_id="program", is_last_attempt=True))
         await harness.leader.wait_for_report(token(2))
         assert survivors == [set()]  # one report, at which no process was alive
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("leftover", ["task", "thread", "child"])
+async def test_chunk_stops_and_loses_its_interpreter_only_if_the_failed_call_leaks(
+    tmp_path: Path, leftover: str
+) -> None:
+    """An automatic ``map`` chunk succeeds even if some of its calls fail."""
+
+    async def step(leaks: bool, fails: bool) -> None:
+        if leaks and leftover == "task":
+            vars(sys)["task"] = asyncio.create_task(asyncio.Event().wait())
+        if leaks and leftover == "thread":
+            threading.Thread(target=signal.pause).start()
+        if leaks and leftover == "child":
+            os.posix_spawnp("sleep", ["sleep", "1000"], {})  # noqa: ASYNC221  # it does not wait
+        if fails:
+            raise ValueError
+
+    def run_steps(*steps: tuple[bool, bool]) -> list[bool]:
+        chunks.SLOW_CALL_S = chunks.LIMIT_S = math.inf  # only in the interpreter
+        outcomes, _ = chunks.run_chunk(lambda: (step, (), {}), list(map(pickle.dumps, steps)))
+        return [has_succeeded for has_succeeded, _ in outcomes]
+
+    leak, fail, leak_and_fail, succeed = (True, False), (False, True), (True, True), (False, False)
+    async with make_harness(tmp_path) as harness:
+        pid = await run_call(harness, python_task(1, os.getpid))
+        assert await run_call(harness, python_task(2, run_steps, leak, fail, succeed)) == [True, False, True]
+        assert alive({pid})
+        assert await run_call(harness, python_task(3, run_steps, succeed, leak_and_fail, succeed)) == [
+            True,
+            False,
+        ]
+        assert not alive({pid})
 
 
 @pytest.mark.ci

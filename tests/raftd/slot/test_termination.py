@@ -8,9 +8,10 @@ import itertools
 import os
 import select
 import signal
+import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.syscalls import descendants, process_table
+from raftd.slot.syscalls import descendants_in_order, process_table, send_signal
 from raftd.tasks.chunks import EachRow, run_chunk
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import plugin_env
@@ -32,6 +33,16 @@ pytestmark = pytest.mark.ci
 
 NEVER_MS = 60_000
 """A timeout that does not expire during a test."""
+
+
+def as_automatic_chunk(function: Callable[[], object]) -> Callable[[], object]:
+    """Wrap a function like a ``map`` chunk that consists of one call without arguments."""
+    return partial(run_chunk, load_function=lambda: (function, (), {}), rows=[cloudpickle.dumps(())])
+
+
+def as_explicit_chunk(function: Callable[[], object]) -> Callable[[], object]:
+    """Wrap a function like the second call of ``map(..., chunksize=3)``."""
+    return partial(EachRow(lambda step: step(), name="steps"), start=0, rows=[(int,), (function,), (int,)])
 
 
 def reactions() -> dict[str, Callable[[], object]]:
@@ -58,13 +69,13 @@ def reactions() -> dict[str, Callable[[], object]]:
         signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
         return work(lambda: received)
 
-    def restore_handler() -> None:
+    def restore_handler(function: Callable[[], object] = return_early) -> None:
         previous = signal.getsignal(signal.SIGTERM)
-        return_early()
+        function()
         signal.signal(signal.SIGTERM, previous)
 
-    def close_descriptors() -> None:
-        return_early()
+    def close_descriptors(function: Callable[[], object] = return_early) -> None:
+        function()
         os.closerange(3, 1 << 20)
 
     def catch_exception() -> None:
@@ -83,14 +94,9 @@ def reactions() -> dict[str, Callable[[], object]]:
         print("up", flush=True)
         await received.wait()
 
-    def return_early_in_automatic_chunk() -> object:
-        """Run like a ``map`` chunk that consists of one call without arguments."""
-        return run_chunk(load_function=lambda: (return_early, (), {}), rows=[cloudpickle.dumps(())])
-
-    def return_early_in_explicit_chunk() -> object:
-        """Run like ``map(..., chunksize=3)``, where the signal arrives during the second call."""
-        chunk = EachRow(lambda step: step(), name="steps")
-        return chunk(start=0, rows=[(lambda: None,), (return_early,), (lambda: None,)])
+    def run_own_loop() -> None:
+        with closing(asyncio.new_event_loop()) as loop:  # closing it removes the handler
+            loop.run_until_complete(await_signal())
 
     return {
         "return": return_early,
@@ -98,14 +104,21 @@ def reactions() -> dict[str, Callable[[], object]]:
         "catch": catch_exception,
         "ignore": ignore_signal,
         "asyncio": lambda: asyncio.new_event_loop().run_until_complete(await_signal()),
+        "asyncio, remove the handler": run_own_loop,
+        "asyncio, restore the handler": partial(restore_handler, run_own_loop),
+        "async call": await_signal,
+        "wait for a child": partial(subprocess.run, ["sh", "-c", "echo up; exec sleep 600"], check=False),
+        "restore, close descriptors": partial(close_descriptors, restore_handler),
+        "restore in an automatic chunk": as_automatic_chunk(restore_handler),
+        "restore in an explicit chunk": as_explicit_chunk(restore_handler),
         "exit 143": partial(run_with_handler, exit_once),
         "exit 0": partial(run_with_handler, lambda *_: sys.exit(0)),
         "_exit": partial(run_with_handler, lambda *_: os._exit(0)),
         "raise": partial(run_with_handler, lambda *_: 1 / 0),
         "default action": partial(run_with_handler, signal.SIG_DFL),
         "close descriptors": close_descriptors,
-        "automatic chunk": return_early_in_automatic_chunk,
-        "explicit chunk": return_early_in_explicit_chunk,
+        "automatic chunk": as_automatic_chunk(return_early),
+        "explicit chunk": as_explicit_chunk(return_early),
     }
 
 
@@ -167,7 +180,22 @@ async def test_node_shutdown_discards_partial_work(tmp_path: Path) -> None:
     assert report.result is None
 
 
-@pytest.mark.parametrize("reaction", ["return", "exit 143"])
+@pytest.mark.parametrize(
+    "reaction",
+    [
+        "return",
+        "exit 143",
+        "restore the handler",
+        "asyncio",
+        "asyncio, remove the handler",
+        "asyncio, restore the handler",
+        "async call",
+        "wait for a child",
+        "restore, close descriptors",
+        "restore in an automatic chunk",
+        "restore in an explicit chunk",
+    ],
+)
 async def test_sigterm_from_a_service_manager_just_before_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reaction: str
 ) -> None:
@@ -176,14 +204,54 @@ async def test_sigterm_from_a_service_manager_just_before_shutdown(
     async with make_harness(tmp_path) as harness:
         await start_task(harness, make_task(1, reaction))
         slot = harness.executor._pool._links[0].pid
-        for pid in (slot, *descendants((slot,), process_table())):
-            os.kill(pid, signal.SIGTERM)
+        send_signal((slot, *descendants_in_order((slot,), process_table())), signal.SIGTERM)
         await eventually(lambda: not harness.executor.slots.current(0), WAIT_S, "the slot's report")
 
     # Leaving the block has shut the node down.
     [report] = harness.leader.finished
     assert report.outcome is AttemptOutcome.CANCELLED
     assert report.result is None
+
+
+async def test_sigterm_counts_before_it_reaches_the_slot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A service manager signals processes in any order. An earlier call has used asyncio's signal handling."""
+
+    async def use_signal_handler() -> int:
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, print)
+        asyncio.get_running_loop().remove_signal_handler(signal.SIGTERM)
+        return os.getpid()
+
+    monkeypatch.setattr("raftd.executor.slot_core.SIGTERM_WAIT_MS", NEVER_MS)
+    async with make_harness(tmp_path) as harness:
+        pid = await run_call(harness, python_task(1, use_signal_handler))
+        await start_task(harness, replace(make_task(2, "restore the handler"), submitter_id="program"))
+        os.kill(pid, signal.SIGTERM)
+        await eventually(lambda: not harness.executor.slots.current(0), WAIT_S, "the slot's report")
+
+    assert harness.leader.finished[-1].outcome is AttemptOutcome.CANCELLED
+
+
+async def test_only_a_signalled_attempt_is_deferred(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def signal_self() -> int:
+        previous = signal.signal(signal.SIGTERM, lambda *_: None)
+        signal.raise_signal(signal.SIGTERM)
+        signal.signal(signal.SIGTERM, previous)
+        return os.getpid()
+
+    def signal_in_child() -> int:
+        if not (pid := os.fork()):
+            signal_self()
+            os._exit(0)
+        os.waitpid(pid, 0)
+        return os.getpid()
+
+    monkeypatch.setattr("raftd.executor.slot_core.SIGTERM_WAIT_MS", 1)
+    async with make_harness(tmp_path) as harness:
+        pid = await run_call(harness, python_task(1, signal_self))
+        monkeypatch.setattr("raftd.executor.slot_core.SIGTERM_WAIT_MS", 100 * NEVER_MS)
+        assert await run_call(harness, python_task(2, signal_in_child)) == pid
 
 
 async def test_next_attempt_waits_for_a_delayed_stop_signal(tmp_path: Path) -> None:

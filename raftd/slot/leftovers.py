@@ -1,0 +1,89 @@
+"""Detects the asyncio tasks, threads and child processes that a failed call leaves behind.
+
+They could corrupt later calls or overlap with the call's own retry, so the interpreter is then replaced. Whatever
+already existed when the call began does not count. Neither do native threads, such as a BLAS pool.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from typing import Any
+
+from raftd.slot import syscalls
+from raftd.tasks import coroutines
+from raftd.tasks.context import Leftovers
+
+_MIN_START_S = 50e-6
+"""A shorter call is assumed to have started no thread or process. If it did, they count against the next call."""
+
+
+class _Baseline:
+    """The threads and child processes that exist now. Without children, this costs one system call."""
+
+    def __init__(self) -> None:
+        self._workers = _list_workers()
+        self._child_pids = _list_children()
+
+    def is_exceeded(self) -> bool:
+        """Return whether a newer thread or child process is running."""
+        if any(worker.is_alive() for worker in _list_workers() - self._workers):
+            return True
+        try:
+            new_pids = _list_children() - self._child_pids
+            return bool(new_pids and new_pids & syscalls.process_table().keys())  # zombies are harmless
+        except OSError:  # the call used up the descriptors
+            return True
+
+
+def _list_children() -> set[int]:
+    return syscalls.child_pids(thread.native_id for thread in threading.enumerate() if thread.native_id)
+
+
+def _list_workers() -> set[Any]:
+    """Return all ``Thread`` and ``multiprocessing.Process`` objects. A fork server's processes are not our children."""
+    return {*threading.enumerate(), *getattr(sys.modules.get("multiprocessing.process"), "_children", ())}
+
+
+class LeftoverTracker(Leftovers):
+    """Tracks one attempt's leftovers.
+
+    Attributes:
+        were_found: whether the interpreter must be replaced when the attempt finishes.
+    """
+
+    def __init__(self) -> None:
+        self.were_found = False
+        self._is_checked = False
+        self.reset()
+
+    def reset(self) -> None:
+        """Exempt everything that exists now."""
+        self._attempt_baseline = self._call_baseline = _Baseline()
+        self._attempt_tasks = self._call_tasks = coroutines.paused_tasks()
+        self._call_start_s = time.monotonic()
+
+    def begin_call(self) -> None:
+        """Note that a chunk's next call begins."""
+        self._call_tasks = coroutines.paused_tasks()
+        if time.monotonic() - self._call_start_s > _MIN_START_S:
+            self._call_baseline = _Baseline()
+        self._call_start_s = time.monotonic()
+
+    def check_call(self) -> bool:
+        """Handle the failure of a call in a chunk. Return ``were_found``."""
+        self._check(self._call_baseline, self._call_tasks)
+        return self.were_found
+
+    def check_attempt(self) -> None:
+        """Handle the attempt's failure. A retry reruns all its calls, so all their leftovers count. Idempotent."""
+        if not self._is_checked:
+            self._is_checked = True
+            self._check(self._attempt_baseline, self._attempt_tasks)
+
+    def _check(self, baseline: _Baseline, old_tasks: set[Any]) -> None:
+        if coroutines.paused_tasks() - old_tasks:
+            self.were_found = True
+            coroutines.cancel_tasks(keep=old_tasks)
+        self.were_found = self.were_found or baseline.is_exceeded()

@@ -1,0 +1,53 @@
+"""Records that SIGTERM reached an interpreter, whichever Python handler is installed.
+
+Every SIGTERM handler is wrapped as it is installed. Tasks never see the wrapper: ``signal.signal`` and
+``signal.getsignal`` return their own handlers. See "SIGTERM is recorded" in ``docs/internals/decisions/execution.md``.
+"""
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]  # no type stubs
+from collections.abc import Callable
+from signal import SIGTERM
+from typing import Any
+
+_real_signal, _real_getsignal = _signal.signal, _signal.getsignal
+
+
+class RecordingHandler:
+    """A SIGTERM handler that sets ``was_received``, then calls ``handler``."""
+
+    was_received = False
+    """Shared by all instances, and cleared when an attempt begins."""
+
+    def __init__(self, handler: Callable[..., object]) -> None:
+        self.handler = handler
+
+    def __call__(self, *args: object) -> None:
+        """Handle the signal."""
+        RecordingHandler.was_received = True
+        self.handler(*args)
+
+    def install(self) -> bool:
+        """Make this the SIGTERM handler. Return whether another one had replaced it."""
+        # Hot path: this runs after every attempt, and `signal.signal` spends 5 us on an enum conversion.
+        return bool(_unwrap(_real_signal(SIGTERM, self)) != self.handler)
+
+
+def wrap_task_handlers() -> None:
+    """Wrap the SIGTERM handlers that this process installs from now on.
+
+    The ``signal`` module delegates to ``_signal`` on every call, so this also covers names imported from it earlier.
+    """
+
+    def set_handler(signum: int, handler: Any, /) -> Any:
+        if signum == SIGTERM and callable(handler):
+            handler = RecordingHandler(handler)
+        return _unwrap(_real_signal(signum, handler))
+
+    _signal.signal = set_handler
+    _signal.getsignal = lambda signum: _unwrap(_real_getsignal(signum))
+
+
+def _unwrap(handler: object) -> object:
+    return handler.handler if isinstance(handler, RecordingHandler) else handler
