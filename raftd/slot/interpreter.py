@@ -132,9 +132,8 @@ class Interpreter:
         self._shared_memory = SharedMemoryTracker(tmp_dir)
         self._collector = GarbageCollector()
         self._inputs = InputCache()
-        self._undeclared_files: UndeclaredFiles | None = (
-            None  # set if the caller may not expect to lose files
-        )
+        # Set if the caller may not expect to lose files.
+        self._undeclared_files: UndeclaredFiles | None = None
         self._kind: TaskKind | None = None
         self.must_exit = False
         self._has_program = False  # whether the program's modules are importable

@@ -8,15 +8,11 @@ from __future__ import annotations
 
 import sys
 import threading
-import time
 from typing import Any
 
 from raftd.slot import syscalls
 from raftd.tasks import coroutines
 from raftd.tasks.context import Leftovers
-
-_MIN_START_S = 50e-6
-"""A shorter call is assumed to have started no thread or process. If it did, they count against the next call."""
 
 
 class _Baseline:
@@ -60,30 +56,29 @@ class LeftoverTracker(Leftovers):
 
     def reset(self) -> None:
         """Exempt everything that exists now."""
-        self._attempt_baseline = self._call_baseline = _Baseline()
+        self._baseline = _Baseline()
         self._attempt_tasks = self._call_tasks = coroutines.paused_tasks()
-        self._call_start_s = time.monotonic()
 
     def begin_call(self) -> None:
-        """Note that a chunk's next call begins."""
+        """Note that a chunk's next call begins.
+
+        Threads and children count from the attempt's start, because listing them can cost far more than a short call.
+        """
         self._call_tasks = coroutines.paused_tasks()
-        if time.monotonic() - self._call_start_s > _MIN_START_S:
-            self._call_baseline = _Baseline()
-        self._call_start_s = time.monotonic()
 
     def check_call(self) -> bool:
         """Handle the failure of a call in a chunk. Return ``were_found``."""
-        self._check(self._call_baseline, self._call_tasks)
+        self._check(self._call_tasks)
         return self.were_found
 
     def check_attempt(self) -> None:
         """Handle the attempt's failure. A retry reruns all its calls, so all their leftovers count. Idempotent."""
         if not self._is_checked:
             self._is_checked = True
-            self._check(self._attempt_baseline, self._attempt_tasks)
+            self._check(self._attempt_tasks)
 
-    def _check(self, baseline: _Baseline, old_tasks: set[Any]) -> None:
+    def _check(self, old_tasks: set[Any]) -> None:
         if coroutines.paused_tasks() - old_tasks:
             self.were_found = True
             coroutines.cancel_tasks(keep=old_tasks)
-        self.were_found = self.were_found or baseline.is_exceeded()
+        self.were_found = self.were_found or self._baseline.is_exceeded()

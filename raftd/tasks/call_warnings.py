@@ -34,9 +34,7 @@ _ONCE = "raftctl.once"  # pseudo-module for `warn_once`, which uses the subject 
 _issued_subjects: set[str] = set()  # `warn_once` subjects already issued in this process
 
 _pending: dict[_Record, str] = {}  # warning -> originating module
-_unconfirmed: dict[
-    str, _Record
-] = {}  # by subject: the `warn_once` warnings since the last successful attempt
+_unconfirmed: dict[str, _Record] = {}  # subject -> `warn_once` warning since the last success
 _issued: dict[_Record, tuple[object, list[Any]]] = {}  # warning -> (filter list when issued, its copy)
 
 

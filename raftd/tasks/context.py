@@ -152,9 +152,7 @@ class TaskContext:
         self._link = link
         self._open_cached: Callable[..., RawIOBase] | None = None  # an interpreter's `InputCache.open`
         self._leftovers = _NO_LEFTOVERS
-        self._remote_workdir: Path | None = (
-            None  # the working directory, if it is a remote node's temporary one
-        )
+        self._remote_workdir: Path | None = None  # set in a remote node's temporary directory
         self._payload = payload
         self._digests = files or {}
         self._files: TaskFiles | None = None

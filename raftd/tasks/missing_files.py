@@ -46,6 +46,7 @@ def _missing_path(error: FileNotFoundError) -> str:
 
 def _is_inside(path: str, directory: Path) -> bool:
     """Return whether a path is in the directory, or relative to it."""
-    return bool(path) and Path(path if os.path.isabs(path) else ".").resolve().is_relative_to(
-        directory.resolve()
-    )
+    if not path:
+        return False
+    location = Path(path) if os.path.isabs(path) else Path.cwd()
+    return location.resolve().is_relative_to(directory.resolve())
