@@ -82,6 +82,7 @@ class AsyncClient(Caller, FileTransfers):
         """Create a client. It connects on the first request. See `Client` for the arguments."""
         endpoints = find_endpoints(cluster, address, token)
         connection = Connection(endpoints, to_s(timeout), to_s(unreachable_timeout), max_in_flight)
+        current_interrupt()  # so that it spares this client's calls, whichever task makes them
         connection.on_collected(self, connection.retain_if_busy)
         self._connection = connection
         self._router, self._sender = connection.router, connection.sender

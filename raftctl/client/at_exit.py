@@ -6,8 +6,8 @@ could not be written, make the program fail. Executors wait for their results fi
 
 from __future__ import annotations
 
-import atexit
 import logging
+import sys
 
 from raftctl.client.calls import interrupts, unretrieved
 from raftctl.client.connection import open_connections
@@ -15,10 +15,10 @@ from raftctl.client.process.exit import (
     fail_exit,
     is_multiprocessing_child,
     register_exit_hook,
+    register_last_exit_hook,
     uncaught_exception,
 )
-from raftd.errors import ClientClosed
-from raftd.tasks.context import RETURN_CALLBACKS
+from raftd.tasks.context import FINISH_CALLBACKS
 
 
 def _flush(interrupt: BaseException | None) -> None:
@@ -32,42 +32,45 @@ def _flush(interrupt: BaseException | None) -> None:
 
 def _flush_and_report() -> None:
     interrupts.run_exit_wait(_flush)
-    has_failed = uncaught_exception() is not None
     for connection in open_connections():
         loop = connection.driver.loop
         if loop is not None and not loop.is_running():
             connection.drop_unacknowledged(unretrieved.loop_stopped_error())
-        elif has_failed or interrupts.exit_interrupt() is not None:
-            connection.drop_unacknowledged(ClientClosed("the program exited first"))
-        # Otherwise the flush has succeeded, and only daemon threads can have made further calls.
-    if errors := unretrieved.take_all_errors():
-        if not has_failed:
-            fail_exit()
+        else:  # the program has failed, or a callback or daemon thread has made further calls
+            connection.warn_unacknowledged("the program exited first")
+    errors = unretrieved.take_all_errors()
+    if sys.stderr is not None and not getattr(sys.stderr, "closed", False):
         for error in errors:
             # Bypass the program's logging configuration, which could hide the reason for its exit status.
-            message = f"{'warning' if has_failed else 'error'}: {unretrieved.format_error(error)}"
-            logging.StreamHandler().emit(logging.makeLogRecord({"msg": message}))
+            record = logging.makeLogRecord({"msg": f"error: {unretrieved.format_error(error)}"})
+            logging.StreamHandler().emit(record)
+    if errors and uncaught_exception() is None:
+        fail_exit()
 
 
 def _before_joining_threads() -> None:
     if is_multiprocessing_child():
-        atexit.unregister(_flush_and_report)
         _flush_and_report()
     else:
         interrupts.run_exit_wait(_flush)
 
 
-def _after_task() -> None:
+def _after_task(has_returned: bool) -> None:
     """Treat a task's return like an exit. Its clients may stay open for later tasks, but this one's token expires."""
-    for connection in open_connections():
-        connection.flush_from_thread()
-        if connection.driver.loop is not None and connection.driver.loop.is_closed():
+    for connection in open_connections() if has_returned else ():
+        loop = connection.driver.loop
+        if loop is None or loop.is_running():
+            connection.flush_from_thread()
+        elif loop.is_closed():
             connection.drop_unacknowledged(unretrieved.loop_stopped_error())
-    if errors := unretrieved.take_all_errors():
+        elif connection.list_unacknowledged():
+            loop.run_until_complete(connection.flush())
+    errors = unretrieved.take_all_errors()  # also after a failure, or they would fail the next task
+    if errors and has_returned:
         raise errors[0]
 
 
-RETURN_CALLBACKS.append(_after_task)
+FINISH_CALLBACKS.append(_after_task)
 # The first hook precedes the program's own handlers. The second covers the calls that those and other threads make.
 register_exit_hook(_before_joining_threads)
-atexit.register(_flush_and_report)
+register_last_exit_hook(_flush_and_report)

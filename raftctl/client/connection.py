@@ -28,6 +28,7 @@ from __future__ import annotations
 import concurrent.futures
 import logging
 import math
+import sys
 import threading
 import warnings
 import weakref
@@ -41,8 +42,8 @@ from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.calls.blob_store import CallBlobStore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
-from raftctl.client.calls.futures import Future, count_calls, is_unacknowledged
-from raftctl.client.calls.interrupts import Canceller, is_cleanup
+from raftctl.client.calls.futures import Future, count_calls, is_cleanup, is_unacknowledged
+from raftctl.client.calls.interrupts import Canceller
 from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.submitter import CallSubmitter
 from raftctl.client.calls.unretrieved import describe_unacknowledged, format_error
@@ -122,6 +123,13 @@ class Connection:
         """Use a blocking client's event loop."""
         self.thread, self.driver.loop, self.driver.thread_id = thread, thread.loop, thread.ident
         self.maps.resolve_dependencies = lambda submission: thread.run(resolve_dependencies(submission))
+        # These versions cannot start a thread once the main thread has finished, and gRPC crashes if it has to.
+        if (3, 12) <= sys.version_info < (3, 12, 3):
+            thread.run(self._start_threads())
+
+    async def _start_threads(self) -> None:
+        self.driver.start_threads()
+        self.router.stubs(self.router.nodes.best)
 
     def create_submitter(
         self, options: Mapping[str, Any], setup: ExecutorSetup | None = None, client_id: str = ""
@@ -195,6 +203,11 @@ class Connection:
         if count := count_calls(self.list_unacknowledged()):
             self.driver.dropped.record(cause, math.inf, count)
 
+    def warn_unacknowledged(self, reason: str) -> None:
+        """Warn about the calls that the client is leaving behind."""
+        if count := count_calls(self.list_unacknowledged()):
+            log.warning("%s: %s", describe_unacknowledged(count), reason)
+
     def report_unretrieved(self, error: BaseException | None) -> None:
         """Raise a failure that the program has not seen, or only warn if that would replace another.
 
@@ -216,8 +229,7 @@ class Connection:
         _open.discard(self)
         for finalizer in self._finalizers:
             finalizer.detach()  # or it would keep an initializer, and so the program's open files, alive at exit
-        if count := count_calls(self.list_unacknowledged()):
-            log.warning("%s: the client was closed first", describe_unacknowledged(count))
+        self.warn_unacknowledged("the client was closed first")
         self.save_last()
         await self.maps.close()
         try:

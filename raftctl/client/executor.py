@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import concurrent.futures
 import contextlib
 import copy
@@ -11,18 +10,18 @@ import logging
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, overload
 
 from raftctl.base.arguments import Duration, attribute_error, to_s, validate_call
-from raftctl.base.text import pluralize
 from raftctl.client.calls import interrupts
 from raftctl.client.calls.chunks import ChunkDriver, ChunkedFuture
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.fixed_chunks import map_items, split_rows, validate_chunksize
-from raftctl.client.calls.futures import Future, add_inline_callback, is_named, peek_error
+from raftctl.client.calls.futures import Future, add_inline_callback, first_seen_s, is_cleanup, peek_error
 from raftctl.client.calls.interpreters import stop_interpreters
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
 from raftctl.client.calls.unretrieved import mark_retrieved
@@ -145,6 +144,7 @@ class RaftExecutor(concurrent.futures.Executor):
             client_id,
         )
         self._workers = max_workers
+        self._block_error: BaseException | None = None  # passed from `__exit__` to `shutdown`
         # If the executor is garbage collected, close its client once the outstanding calls finish.
         self._pool.on_collected(self, self._pool.shut_down)
 
@@ -307,14 +307,18 @@ class RaftExecutor(concurrent.futures.Executor):
                 self._pool.interrupt()
             raise
         if wait:
-            self._pool.report_unretrieved(sys.exception())
+            self._pool.report_unretrieved(self._block_error)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if interrupt := interrupts.find_interrupt(error):
             self._pool.interrupt(interrupt)
-        self.shutdown()
+        self._block_error = error
+        try:
+            self.shutdown()
+        finally:
+            self._block_error = None
 
 
 class _MapAdapter(concurrent.futures.Executor):
@@ -390,6 +394,7 @@ class _Pool:
         self._client = Client(
             endpoints, unreachable_timeout=unreachable_timeout_s, max_in_flight=max_in_flight
         )
+        self._created_s = time.monotonic()
         self._connection = get_connection(self._client)
         try:
             if (project := options.pop("project", None)) is not None:
@@ -503,33 +508,28 @@ class _Pool:
     def interrupt(self, interrupt: BaseException | None = None) -> None:
         """Cancel all unnamed calls, including running ones, and close the client.
 
-        If a handler of `interrupt` has submitted calls, those continue, and the executor shuts down normally.
+        Calls that were submitted after `interrupt` continue, and the executor then shuts down normally.
         """
         if self._interrupted or not self._connection.fork_guard.is_owner:
             return
-        # Set this first, so that `wait` returns immediately after a second Ctrl-C.
-        self._interrupted = not self._connection.canceller.has_cleanup(interrupt)
+        with self._condition:
+            abandoned = {future for future in self._pending if not is_cleanup(future, interrupt)}
+            is_newer = interrupt is not None and self._created_s >= first_seen_s(interrupt)
+            # Set this first, so that `wait` returns immediately after a second Ctrl-C.
+            self._interrupted = not is_newer and abandoned == self._pending
+            # Ctrl-C may have struck between tracking a call and sending it, so some may never finish.
+            self._pending -= abandoned
+            self._is_shut_down = True
         try:
-            self._cancel_pending(interrupt)
+            # The driver does not know a map's calls until they are assigned to a chunk.
+            for future in abandoned:
+                if isinstance(future, ChunkedFuture):
+                    future.cancel()
+            self.cancel_uncollected(interrupt=interrupt)
         finally:
             closer = self._close() if self._interrupted else None
         if closer is not None:
             closer.join(CLOSE_TIMEOUT_S)
-
-    def _cancel_pending(self, interrupt: BaseException | None) -> None:
-        self.shut_down()
-        with self._condition:
-            unnamed = [future for future in self._pending if not is_named(future)]
-        futures = [future for future in unnamed if not interrupts.is_cleanup(future, interrupt)]
-        if futures and isinstance(interrupt, asyncio.CancelledError):
-            # Unlike Ctrl-C, a timeout may surprise the user.
-            calls = pluralize(len(futures), "call")
-            log.warning("cancelling %s: the asyncio task that owns the executor was cancelled", calls)
-        # The driver does not know a map's calls until they are assigned to a chunk.
-        for future in futures:
-            if isinstance(future, ChunkedFuture):
-                future.cancel()
-        self.cancel_uncollected(interrupt=interrupt)
 
     def _mark_broken(self, error: ClusterLost) -> None:
         self._error = error

@@ -19,7 +19,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.api import Blobs
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
-from raftctl.client.calls.futures import Future, collect_results, interrupted_waits, wait_all
+from raftctl.client.calls.futures import Future, collect_results, record_interrupted_wait, wait_all
 from raftctl.client.calls.interrupts import current_interrupt
 from raftctl.client.calls.progress import CallProgress, show_progress
 from raftctl.client.connection import get_connection, is_failure
@@ -176,6 +176,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
                 max_in_flight=max_in_flight,
             )
 
+        current_interrupt()  # so that it spares this client's calls, whichever thread makes them
         self._thread = LoopThread()
         try:
             self._async = self._thread.run(connect())
@@ -287,8 +288,8 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
                 done = self._thread.run(
                     wait_all(calls, return_exceptions=return_exceptions, timeout_s=to_s(timeout))
                 )
-            except KeyboardInterrupt:
-                interrupted_waits.update(calls)
+            except KeyboardInterrupt as interrupt:
+                record_interrupted_wait(calls, interrupt)
                 raise
         # Raise a call's exception on this thread: a SystemExit would stop the event loop.
         return collect_results(done, return_exceptions=return_exceptions)

@@ -29,8 +29,8 @@ __all__ = [
 STOP_CALLBACKS: list[Callable[[], None]] = []
 """Run after an attempt was stopped, because its interpreter is then killed without running exit handlers."""
 
-RETURN_CALLBACKS: list[Callable[[], None]] = []
-"""Run after a task's function has returned, while its attempt token is still valid. An exception fails the attempt."""
+FINISH_CALLBACKS: list[Callable[[bool], None]] = []
+"""Run with whether a task's function has returned or raised, while its token is valid. They may fail the attempt."""
 
 
 class AttemptCancelled(BaseException):

@@ -4,6 +4,7 @@ The `cluster` fixture uses this module's `shared_cluster`. A task that waits for
 slot, so the node has to add a temporary slot to avoid a deadlock.
 """
 
+import concurrent.futures
 import os
 import subprocess
 import sys
@@ -12,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from raftctl import Client
+from raftctl import AsyncClient, Client
 from raftd.errors import Unauthenticated
 from tests.support.process_cluster import ProcessCluster, new_home, shell
 
@@ -106,8 +107,29 @@ def test_function_returns_once_its_nested_calls_are_acknowledged(cluster: Proces
 
     def fan_out() -> None:
         Client().with_options(name="unawaited").call(abs, 0)
-        Client().with_options(name="unawaited").call(abs, 1)
+
+    async def fan_out_async() -> None:
+        AsyncClient().with_options(name="unawaited").call(abs, 1)
 
     with Client(cluster.endpoints()) as client:
         client.call(fan_out).result(60)
+        client.call(fan_out_async).result(60)
         assert len(list(client.tasks(name="unawaited"))) == 2
+
+
+def test_rejected_nested_call_fails_only_its_parent(cluster: ProcessCluster) -> None:
+    def connect() -> None:
+        vars(sys)["client"] = Client()  # it stays open in the interpreter
+        vars(sys)["client"].call(abs, 1).result()
+
+    def make_rejected_call(then_raise: bool) -> None:
+        concurrent.futures.wait([vars(sys)["client"].with_options(after="t99999").call(abs, 1)])
+        if then_raise:
+            raise KeyError
+
+    with Client(cluster.endpoints()) as client:
+        caller = client.with_options(require={"at": "n1"})
+        caller.call(connect).result(60)
+        assert "1 call may not run" in str(caller.call(make_rejected_call, False).exception(60))
+        assert isinstance(caller.call(make_rejected_call, True).exception(60), KeyError)
+        assert caller.call(abs, -1).result(60) == 1

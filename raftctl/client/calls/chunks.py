@@ -21,9 +21,9 @@ from raftctl.client.calls.futures import (
     Future,
     add_inline_callback,
     inherit_submission,
+    is_marked_cleanup,
     output_context,
     peek_error,
-    submitted_during,
     write_error,
 )
 from raftd import errors
@@ -54,10 +54,7 @@ class ChunkedFuture(Future[Any]):
         self.arguments = arguments
         self.refs = refs
         self.task: Future[Any] | None = None
-
-    @property
-    def _interrupt_tag(self) -> object:  # type: ignore[override]  # the whole map shares it
-        return submitted_during(self._chunker.function.future)
+        self._is_cleanup = chunker.is_cleanup
 
     def running(self) -> bool:
         """Return whether the call's chunk is running."""
@@ -85,9 +82,10 @@ class ChunkDriver:
 
     def __init__(self, driver: CallDriver, function: Call, max_in_flight: int) -> None:
         self.is_cancelled = False
+        self.is_cleanup = is_marked_cleanup(function.future)
         self.tasks: set[Future[Any]] = set()  # the unfinished chunks
         self._driver = driver
-        self.function = function
+        self._function = function
         self._context = contextvars.copy_context()  # the caller's, for the futures to capture
         self._core = ChunkCore[ChunkedFuture](max_in_flight)
         self._wakeup_pending = False  # whether `_send` is scheduled
@@ -98,12 +96,12 @@ class ChunkDriver:
     def create_future(self, index: int, args: tuple[Any, ...]) -> ChunkedFuture | None:
         """Return a future for the call, or None if it cannot be chunked, for example because of large arguments."""
         try:
-            pieces = pickling.dump_arguments(args, by_name=self.function.pickled.by_name)
+            pieces = pickling.dump_arguments(args, by_name=self._function.pickled.by_name)
         except Exception:  # a regular call reports the error, or waits for future arguments
             return None
         if sum(map(len, pieces)) > parts.PAYLOAD_BYTES:
             return None
-        return ChunkedFuture(self, index, b"".join(pieces) + encode_item(index), self.function.refs and args)
+        return ChunkedFuture(self, index, b"".join(pieces) + encode_item(index), self._function.refs and args)
 
     def add(self, future: ChunkedFuture) -> None:
         """Queue a call for the next chunks."""
@@ -145,9 +143,9 @@ class ChunkDriver:
 
     def _start(self, futures: list[ChunkedFuture]) -> None:
         items = [future.index for future in futures]
-        forward_output = output_context(self.function.future) is not None
+        forward_output = output_context(self._function.future) is not None
         task = self._context.run(Future[Any], self._driver, items, forward_output)
-        inherit_submission(task, self.function.future)
+        inherit_submission(task, self._function.future)
         if self._first_tasks is not None and len(self._first_tasks) < STRIPE_WIDTH:
             self._first_tasks.append(task)
         self.tasks.add(task)
@@ -161,7 +159,7 @@ class ChunkDriver:
         elif self._connection_error is not None:
             self._driver.fail(task, self._connection_error)
         else:
-            rows, function = [future.arguments for future in futures], self.function
+            rows, function = [future.arguments for future in futures], self._function
             if len(rows) == 1:
                 pickled = function.pickled.passed_to(run_single, *rows)
             else:

@@ -149,8 +149,12 @@ class CallDriver:
             self.loop, self.thread_id = asyncio.get_running_loop(), threading.get_ident()
         futures.bind_to_thread(call.future, self.thread_id)
         if call.arguments:
-            self._completer.start()  # Python 3.12 cannot start a thread once the program is exiting
+            self.start_threads()
         self._enqueue(call, self.loop)
+
+    def start_threads(self) -> None:
+        """Start the result and callback threads early, because Python 3.12 cannot once the program is exiting."""
+        self._completer.start()
 
     def adopt(self, map_futures: Iterable[Future[Any]]) -> bool:
         """Bind a named map's futures to the event loop, like `start`. Return whether this is the loop's thread."""
@@ -277,6 +281,15 @@ class CallDriver:
 
     # --- futures as arguments -----------------------------------------------------------------------------------------
 
+    def find_ancestors(self, arguments: Iterable[object]) -> list[Future[Any]]:
+        """Return the unfinished calls that these future arguments are, or are waiting for. Thread-safe."""
+        needed, ancestors = set(arguments), []
+        for call in reversed((*self._core.calls, *self._inbox)) if needed else ():  # arguments are older
+            if call.future in needed:
+                ancestors.append(call.future)
+                needed.update(call.arguments)
+        return ancestors
+
     def _await_arguments(self, call: Call) -> None:
         """Send a call once its future arguments are done."""
         loop = asyncio.get_running_loop()
@@ -304,7 +317,7 @@ class CallDriver:
             except BaseException as unpicklable:  # pickling runs user code, which can raise anything
                 error = unpicklable
         if error is not None and not call.future.done():
-            if self.dropped.includes(error):
+            if isinstance(error, errors.ClientClosed) or self.dropped.includes(error):
                 self.dropped.record(error, futures.submit_time_s(call.future))
             with contextlib.suppress(concurrent.futures.InvalidStateError):  # the future was cancelled
                 call.future.set_exception(error)

@@ -77,7 +77,7 @@ class Future(concurrent.futures.Future[T]):
     reason_code: str | None = None
     _is_named = False
     _is_cancel_requested = False  # through `Client.cancel`
-    _interrupt_tag: object = None  # see `mark_cleanup`
+    _is_cleanup = False  # see `mark_cleanup`
     _write_error: OSError | None = None
 
     def __init__(
@@ -166,8 +166,8 @@ class Future(concurrent.futures.Future[T]):
         except Exception as error:
             mark_retrieved(error)
             raise
-        except KeyboardInterrupt:
-            interrupted_waits.add(self)
+        except KeyboardInterrupt as interrupt:
+            record_interrupted_wait([self], interrupt)
             raise
         except SystemExit as error:
             if error is self._exception:  # Python would exit without printing its cause or notes
@@ -325,9 +325,14 @@ class Completer:
 
     def __init__(self) -> None:
         self._results, self._callbacks = _Worker("raftctl-futures"), _Worker("raftctl-callbacks")
-        self.run, self.start = self._results.run, self._results.start
+        self.run = self._results.run
         # The id of the thread inside `succeed` or `fail`, or 0. See `run_callback`.
         self._completing_thread = 0
+
+    def start(self) -> None:
+        """Start both threads, which otherwise start on first use. Thread-safe."""
+        self._results.start()
+        self._callbacks.start()
 
     def succeed(self, future: Future[Any], value: object) -> None:
         """Set a future's result unless it is done. Its callbacks run on the callback thread."""
@@ -393,14 +398,31 @@ def is_named(future: Future[Any]) -> bool:
     return future._is_named
 
 
-def mark_cleanup(future: Future[Any], interrupt_tag: object) -> None:
-    """Record which interrupt's handler submitted the call, if any. That interrupt does not cancel it."""
-    future._interrupt_tag = interrupt_tag
+def mark_cleanup(future: Future[Any]) -> None:
+    """Record that an interrupt's handler needs this call, although its submission time does not show that."""
+    future._is_cleanup = True
 
 
-def submitted_during(future: Future[Any]) -> object:
+def is_marked_cleanup(future: Future[Any]) -> bool:
     """See `mark_cleanup`."""
-    return future._interrupt_tag
+    return future._is_cleanup
+
+
+def is_cleanup(future: Future[Any], interrupt: BaseException | None) -> bool:
+    """Return whether a call was submitted in response to an interrupt, which therefore does not cancel it."""
+    return interrupt is not None and (future._is_cleanup or future._submitted_s >= first_seen_s(interrupt))
+
+
+def first_seen_s(interrupt: BaseException) -> float:
+    """Return the monotonic time at which this function was first called with an interrupt."""
+    seen_s: float = vars(interrupt).setdefault("_raftctl_seen_s", time.monotonic())
+    return seen_s
+
+
+def record_interrupted_wait(futures: Iterable[Future[Any]], interrupt: KeyboardInterrupt) -> None:
+    """Record that Ctrl-C ended a wait for these futures."""
+    first_seen_s(interrupt)
+    interrupted_waits.update(futures)
 
 
 def mark_cancel_requested(future: Future[Any]) -> None:
@@ -454,7 +476,7 @@ def set_write_error(future: Future[Any], error: OSError) -> None:
 
 def inherit_submission(chunk: Future[Any], template: Future[Any]) -> None:
     """Make a chunk count as submitted when its ``map`` was, although the event loop creates it later."""
-    chunk._submitted_s, chunk._interrupt_tag = template._submitted_s, template._interrupt_tag
+    chunk._submitted_s, chunk._is_cleanup = template._submitted_s, template._is_cleanup
 
 
 def add_note(error: BaseException, note: str) -> None:

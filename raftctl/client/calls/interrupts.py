@@ -1,7 +1,7 @@
 """What Ctrl-C does to function calls: an interrupt that leaves nobody to collect a call cancels it, running or not.
 
 That happens when it ends a ``map``, closes a client or executor, or terminates the program. Named calls continue,
-because another program can find them. So do *cleanup* calls, which the program submits while it handles the interrupt.
+because another program can find them. So do *cleanup* calls, which the program submits after the interrupt.
 """
 
 from __future__ import annotations
@@ -21,7 +21,15 @@ from typing import Any, TypeVar
 
 from raftctl.base.text import pluralize
 from raftctl.client.calls.driver import FLUSH_TIMEOUT_S, CallDriver
-from raftctl.client.calls.futures import Future, interrupted_waits, is_named, mark_cleanup, submitted_during
+from raftctl.client.calls.futures import (
+    Future,
+    count_calls,
+    first_seen_s,
+    interrupted_waits,
+    is_cleanup,
+    is_named,
+    mark_cleanup,
+)
 from raftctl.client.pickling import RemoteTraceback
 from raftctl.client.process import weak_sets
 from raftctl.client.process.exit import uncaught_exception
@@ -40,11 +48,14 @@ T = TypeVar("T")
 MAX_LISTED_TASKS = 100
 
 _cancellers: weakref.WeakSet[Canceller] = weakref.WeakSet()
-_was_exit_interrupted = threading.Event()
-_ANY_INTERRUPT = object()
+_exit_interrupts: list[_CaughtInterrupt] = []  # those that arrived while the program was already exiting
 
 interrupted_clusters: set[str] = set()
 """The names of the clusters on which an interrupt has cancelled calls, which may still be in their grace period."""
+
+
+class _CaughtInterrupt(KeyboardInterrupt):
+    """Stands for a Ctrl-C that leaves no traceback."""
 
 
 def find_interrupt(error: BaseException | None) -> BaseException | None:
@@ -57,9 +68,8 @@ def find_interrupt(error: BaseException | None) -> BaseException | None:
     if isinstance(error, asyncio.CancelledError) and _is_task_cancelling():
         return error  # not as a context: every asyncio timeout has one
     while error is not None:
-        if isinstance(error, KeyboardInterrupt | AttemptCancelled) and not isinstance(
-            error.__cause__, RemoteTraceback
-        ):
+        is_remote = isinstance(error.__cause__, RemoteTraceback)
+        if isinstance(error, KeyboardInterrupt | AttemptCancelled) and not is_remote:
             return error
         error = error.__context__
     return None
@@ -74,25 +84,10 @@ def _is_task_cancelling() -> bool:
 
 
 def current_interrupt() -> BaseException | None:
-    """Return the interrupt that this thread is handling, if any."""
-    return find_interrupt(sys.exception())
-
-
-def is_cleanup(future: Future[Any], interrupt: BaseException | None) -> bool:
-    """Return whether a handler of `interrupt` submitted this call."""
-    return _matches(submitted_during(future), interrupt)
-
-
-def _get_tag(interrupt: BaseException) -> object:
-    """Return an object that identifies an interrupt, without keeping its traceback and the program's data alive."""
-    # asyncio raises another exception in each task that it cancels, and finally KeyboardInterrupt.
-    if isinstance(interrupt, asyncio.CancelledError):
-        return _ANY_INTERRUPT
-    return vars(interrupt).setdefault("_raftctl_tag", object())
-
-
-def _matches(tag: object, interrupt: BaseException | None) -> bool:
-    return interrupt is not None and tag in (_ANY_INTERRUPT, _get_tag(interrupt))
+    """Return the interrupt that this thread is handling, if any. All calls from now on count as its cleanup."""
+    if (interrupt := find_interrupt(sys.exception())) is not None:
+        first_seen_s(interrupt)
+    return interrupt
 
 
 class Canceller:
@@ -103,19 +98,19 @@ class Canceller:
         self.endpoints = endpoints
         self._fork_guard = fork_guard
         self._reported: list[str | None] = []
-        self._cleanup_tag: object = None  # of the latest cleanup call
         _cancellers.add(self)
 
-    def record_cleanup(self, futures: Iterable[Future[Any]]) -> None:
-        """Mark new calls as cleanup calls, if this thread is handling an interrupt."""
-        if (interrupt := current_interrupt()) is not None:
-            self._cleanup_tag = tag = _get_tag(interrupt)
+    def record_cleanup(self, futures: Iterable[Future[Any]], arguments: Iterable[object] = ()) -> None:
+        """If this thread is handling an interrupt, protect new calls, and those whose futures are their arguments."""
+        if (interrupt := current_interrupt()) is None:
+            return
+        if isinstance(
+            interrupt, asyncio.CancelledError
+        ):  # each task gets another exception, with its own time
             for future in futures:
-                mark_cleanup(future, tag)
-
-    def has_cleanup(self, interrupt: BaseException | None) -> bool:
-        """Return whether a handler of `interrupt` has submitted calls."""
-        return _matches(self._cleanup_tag, interrupt)
+                mark_cleanup(future)
+        for future in self._driver.find_ancestors(arguments):
+            mark_cleanup(future)
 
     def cancel_uncollected(
         self, futures: Collection[Future[Any]] | None = None, interrupt: BaseException | None = None
@@ -156,6 +151,12 @@ class Canceller:
         ]
         if uncollected:
             interrupted_clusters.add(self.endpoints.cluster)
+        count = count_calls(future for future in uncollected if not future.done())
+        if count and isinstance(
+            interrupt, asyncio.CancelledError | _CaughtInterrupt
+        ):  # no traceback will tell
+            cause = "Ctrl-C" if isinstance(interrupt, KeyboardInterrupt) else "an asyncio cancellation"
+            log.warning("cancelling %s because of %s", pluralize(count, "call"), cause)
         return uncollected
 
     def _abort(self, futures: Collection[Future[Any]] | None, interrupt: BaseException | None) -> bool:
@@ -266,10 +267,12 @@ def iter_interruptible(results: Iterator[T], on_interrupt: Callable[[], object])
 
 def exit_interrupt() -> BaseException | None:
     """Return the interrupt that is terminating the program, if any."""
+    if _exit_interrupts:
+        return _exit_interrupts[-1]
+    if (interrupt := find_interrupt(uncaught_exception())) is not None:
+        return interrupt
     has_given_up = not all(future.done() for future in weak_sets.snapshot(interrupted_waits))
-    if has_given_up or _was_exit_interrupted.is_set():
-        return KeyboardInterrupt()  # the original was caught
-    return find_interrupt(uncaught_exception())
+    return _CaughtInterrupt() if has_given_up else None
 
 
 def run_exit_wait(wait: Callable[[BaseException | None], None]) -> None:
@@ -278,7 +281,7 @@ def run_exit_wait(wait: Callable[[BaseException | None], None]) -> None:
         try:
             return wait(exit_interrupt())
         except KeyboardInterrupt:
-            _was_exit_interrupted.set()
+            _exit_interrupts.append(_CaughtInterrupt())
 
 
 STOP_CALLBACKS.append(cancel_all_uncollected)

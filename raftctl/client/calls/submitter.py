@@ -113,6 +113,7 @@ class CallSubmitter:
         Raises:
             InvalidArguments: the calls cannot form a job, so ``futures`` would find an older map instead.
         """
+        current_interrupt()  # first, so that the calls are newer
         name = self.template.name
         env, pickled = self.runtime_env.pack(), MapInput()
         pickled.add(pickling.dump_value(fn, env.by_name))
@@ -190,11 +191,12 @@ class CallSubmitter:
         """Pickle a call without sending it. Pickling errors are set on its future. `items` are its ``map`` indexes."""
         _validate_callable(fn)
         futures.interrupted_waits.clear()
+        interrupt = (
+            None if sys.exception() is None else current_interrupt()
+        )  # first, so that the call is newer
         future = Future[T](self._driver, items, self._forward_output)
         if self.survives_interrupt:
             futures.mark_named(future)
-        if sys.exception() is not None:  # fast path
-            self.maps.canceller.record_cleanup([future])
         try:
             env = self._pack_env()
             message = self._get_message(self.template.name or pickling.function_name(fn), env)
@@ -203,6 +205,8 @@ class CallSubmitter:
         except Exception as error:  # pickling runs user code, which can raise anything
             futures.fail_call(future, error)
             return Call(future, pb.Submission(), NO_CALL)
+        if interrupt is not None:
+            self.maps.canceller.record_cleanup([future], dependencies)
         if pickled.size_bytes > LARGE_CALL_BYTES and message.name not in self.muted_functions:
             self.muted_functions.add(message.name)
             log.warning(_LARGE_CALL_WARNING, message.name, pickled.size_bytes / 1_000_000)

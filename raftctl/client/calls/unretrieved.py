@@ -21,7 +21,7 @@ _TAG = "_raftctl_tracker"
 
 _trackers = weakref.WeakValueDictionary[str, "UnretrievedErrors"]()
 _pending: set[UnretrievedErrors] = set()  # strong references, because the client may be garbage collected
-os.register_at_fork(after_in_child=_pending.clear)
+os.register_at_fork(after_in_child=_trackers.clear)
 
 
 class UnretrievedErrors:
@@ -89,8 +89,9 @@ def mark_retrieved(error: BaseException) -> None:
 
 
 def take_all_errors() -> list[BaseException]:
-    """Return the unretrieved errors of all clients."""
-    return [error for tracker in tuple(_pending) if (error := tracker.take()) is not None]
+    """Return the unretrieved errors of all clients. Later failures of the calls made so far are not reported."""
+    trackers = [tracker for reference in _trackers.valuerefs() if (tracker := reference()) is not None]
+    return [error for tracker in trackers if (error := tracker.take()) is not None]
 
 
 def format_error(error: BaseException) -> str:

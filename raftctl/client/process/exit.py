@@ -17,10 +17,27 @@ def register_exit_hook(hook: Callable[[], None]) -> None:
         atexit.register(hook)
 
 
+def register_last_exit_hook(hook: Callable[[], None]) -> None:
+    """Run a function after all ``atexit`` handlers, even those that were registered earlier."""
+    # Python releases the handlers once they have all run, while other threads can still run.
+    atexit.register(id, _OnRelease(hook))
+
+
+class _OnRelease:
+    def __init__(self, hook: Callable[[], None]) -> None:
+        self._hook = hook
+
+    def __del__(self) -> None:
+        self._hook()
+
+
 def uncaught_exception() -> BaseException | None:
     """Return the exception that is terminating the program, if any. ``SystemExit`` does not count."""
-    # In an interactive session, which has `sys.ps1`, every uncaught exception sets `sys.last_value`.
-    return None if hasattr(sys, "ps1") else getattr(sys, "last_value", None)
+    error: BaseException | None = getattr(sys, "last_value", None)
+    # Interactive sessions, which have `sys.ps1`, and hosts such as pytest also store exceptions that they survive.
+    if error is None or hasattr(sys, "ps1") or (error.__traceback__ and error.__traceback__.tb_frame.f_back):
+        return None
+    return error
 
 
 def is_multiprocessing_child() -> bool:
@@ -30,7 +47,7 @@ def is_multiprocessing_child() -> bool:
 
 
 def fail_exit() -> None:
-    """Make the exiting interpreter return a non-zero status.
+    """Make the exiting interpreter return a non-zero status. Call this last, after any output.
 
     An exit hook cannot set the status, and ``os._exit`` would skip the other hooks and lose buffered writes. But Python
     exits with status 120 if its final flush of stderr fails.
@@ -39,6 +56,8 @@ def fail_exit() -> None:
 
 
 class _UnflushableStream:
+    closed = False  # or Python would skip the flush
+
     def __init__(self, stream: TextIO | None) -> None:
         self._stream = stream
 
@@ -46,7 +65,6 @@ class _UnflushableStream:
         return getattr(self._stream, name)
 
     def flush(self) -> None:
-        if self._stream is not None:
+        if self._stream is not None and not getattr(self._stream, "closed", False):
             self._stream.flush()
-        if sys.is_finalizing() or is_multiprocessing_child():
-            raise OSError("the program has lost work")
+        raise OSError("the program has lost work")

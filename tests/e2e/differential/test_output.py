@@ -206,6 +206,17 @@ def test_full_disk_fails_the_call(cluster: ProcessCluster, statement: str) -> No
     FORKED.assert_same(cluster, program, exit_code=errno.ENOSPC)
 
 
+@pytest.mark.requires(files=["/dev/full"])
+def test_full_disk_fails_a_program_that_never_waits(cluster: ProcessCluster) -> None:
+    program = """
+        os.dup2(os.open("/dev/full", os.O_WRONLY), 1)
+        pool().submit(print, "row")
+    """
+    actual = FORKED.run_on_cluster(cluster, program)
+    assert actual.exit_code != 0
+    assert "raftctl logs" in actual.stderr
+
+
 def test_broken_pipe_stops_an_endless_call(cluster: ProcessCluster) -> None:
     program = """
         def yes():

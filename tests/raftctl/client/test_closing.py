@@ -64,6 +64,14 @@ def test_block_that_raises_only_warns(cluster: ThreadedCluster, caplog: pytest.L
     assert isinstance(dependent.exception(TIMEOUT_S), errors.ClientClosed)
 
 
+def test_close_raises_if_argument_came_from_closed_client(cluster: ThreadedCluster) -> None:
+    client = Client(cluster.endpoints)
+    with Client(cluster.endpoints) as other:
+        client.call(print, other.call(abs, 1))
+    with pytest.raises(errors.ClientClosed, match="1 call "):
+        client.close()
+
+
 def test_close_raises_if_calls_were_rejected(cluster: ThreadedCluster) -> None:
     cluster.fail_rpcs("BlobPut", Failure("disk_full", "the disk of n1 is full"))
     client = Client(cluster.endpoints)

@@ -68,6 +68,8 @@ def test_interpreter_exit_waits_for_submitted_calls(
 
 UNCLOSED_PRELUDE = """
 import asyncio, atexit, concurrent.futures, gc, multiprocessing, pickle, sys, threading
+early_handlers = []
+atexit.register(lambda: [handler() for handler in early_handlers])
 from raftctl import AsyncClient, Client, RaftExecutor
 
 endpoints = pickle.loads(bytes.fromhex(sys.argv[1]))
@@ -92,6 +94,9 @@ UNCLOSED_PROGRAMS = {
     "exit": "with Client(endpoints, max_in_flight=2, unreachable_timeout=TIMEOUT_S) as c: submit(c); sys.exit(0)",
     "thread": "threading.Thread(target=submit_after_main_thread).start()",
     "child process": "submit_in_child()",
+    "earlier exit handler": "early_handlers.append(submit)",
+    "handled exception": "import code; submit(); code.InteractiveInterpreter().runsource('1 / 0')",
+    "closed stderr": "submit(); sys.stderr.close()",
 }
 
 
@@ -103,14 +108,14 @@ def test_exit_waits_until_calls_are_acknowledged(
     assert len(cluster.tasks) == 5
 
 
-@pytest.mark.parametrize("case", ["collected client", "child process"])
+@pytest.mark.parametrize("case", ["collected client", "child process", "closed stderr"])
 def test_exit_fails_if_cluster_is_unreachable(cluster: ThreadedCluster, tmp_path: Path, case: str) -> None:
     cluster.stop("n1")
     unflushed = f"log = open({str(tmp_path / 'log')!r}, 'w'); atexit.register(log.write, 'exited')\n"
     source = f"TIMEOUT_S = 0.3{UNCLOSED_PRELUDE}{unflushed}{UNCLOSED_PROGRAMS[case]}"
     result = run_program(cluster, source, warnings="ignore", check=False)
     assert result.returncode > 0
-    assert "5 calls" in result.stderr
+    assert "5 calls" in result.stderr or case == "closed stderr"
     assert (tmp_path / "log").read_text() == "exited"  # the program's own cleanup is unaffected
 
 

@@ -8,11 +8,12 @@ import contextlib
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
-from raftctl import AsyncClient, Client, RaftExecutor, Submission
+from raftctl import AsyncClient, Client, Future, RaftExecutor, Submission
 from raftctl.client.calls.interrupts import iter_interruptible
 from raftd.errors.futures import TaskCancelled
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -283,3 +284,57 @@ async def test_async_client_sends_call_submitted_by_cancellation_handler(cluster
     await asyncio.wait([task])
     assert set(cluster.tasks) == {"t1", "t2"}
     assert cancelled_ids(cluster) == {"t1"}
+
+
+def test_client_opened_in_interrupt_handler_keeps_calls_of_other_threads(cluster: ThreadedCluster) -> None:
+    try:
+        raise KeyboardInterrupt
+    except KeyboardInterrupt:
+        with Client(cluster.endpoints) as client, ThreadPoolExecutor() as threads:
+            threads.submit(client.call, abs, 1).result()
+    assert set(cluster.tasks) == {"t1"}
+    assert not cancelled_ids(cluster)
+
+
+def test_interrupt_spares_arguments_of_cleanup_call(cluster: ThreadedCluster) -> None:
+    saved: list[Future[str]] = []
+
+    def main() -> None:
+        with contextlib.ExitStack() as stack, RaftExecutor(cluster=cluster.endpoints) as executor:
+            argument = executor.submit(str, executor.submit(abs, -1))
+            try:
+                raise KeyboardInterrupt
+            finally:
+                saved.append(executor.submit(str, argument))
+                stack.enter_context(FunctionRunner(cluster))
+
+    with pytest.raises(KeyboardInterrupt):
+        main()
+    assert saved[0].result(0) == "1"
+
+
+def test_executor_does_not_wait_for_call_whose_submission_was_interrupted(cluster: ThreadedCluster) -> None:
+    def main() -> None:
+        with FunctionRunner(cluster), RaftExecutor(cluster=cluster.endpoints) as executor:
+            executor._pool.track(Future[None]())  # `submit` does this before it sends the call
+            try:
+                raise KeyboardInterrupt
+            finally:
+                executor.submit(abs, 1)
+
+    with pytest.raises(KeyboardInterrupt):
+        main()
+    assert set(cluster.tasks) == {"t1"}
+
+
+async def test_calls_cancelled_by_timeout_are_reported(
+    cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main() -> None:
+        async with asyncio.timeout(0), AsyncClient(cluster.endpoints) as client:
+            client.call(abs, 1)
+            await asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError):
+        await main()
+    assert "cancelling 1 call" in caplog.text

@@ -133,10 +133,10 @@ async def test_chunk_stops_and_loses_its_interpreter_only_if_the_failed_call_lea
     leak, fail, leak_and_fail, succeed = (True, False), (False, True), (True, True), (False, False)
     async with make_harness(tmp_path) as harness:
         pid = await run_call(harness, python_task(1, os.getpid))
-        await run_call(harness, python_task(10, run_steps, leak))
-        assert await run_call(harness, python_task(2, run_steps, fail, succeed)) == [False, True]
+        await run_call(harness, python_task(2, run_steps, leak))
+        assert await run_call(harness, python_task(3, run_steps, fail, succeed)) == [False, True]
         assert alive({pid})
-        assert await run_call(harness, python_task(3, run_steps, succeed, leak_and_fail, succeed)) == [
+        assert await run_call(harness, python_task(4, run_steps, succeed, leak_and_fail, succeed)) == [
             True,
             False,
         ]
