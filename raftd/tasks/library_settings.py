@@ -7,14 +7,13 @@ setting until a call imports its library. Defaults are not sent, so they do not 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
-from importlib.machinery import ModuleSpec
-from types import ModuleType
 from typing import Any, NamedTuple
 
-from raftd.tasks.path_modules import search_meta_path
+from raftd.tasks.import_hooks import when_imported
 
 
 class _Setting(NamedTuple):
@@ -73,47 +72,14 @@ def apply(values: Mapping[str, object], previous: Mapping[str, object]) -> None:
             _pending[name] = values.get(name, setting.default)
             if setting.module in sys.modules:
                 _apply_pending(setting.module)
-    if _pending and _Finder not in sys.meta_path:
-        sys.meta_path.insert(0, _Finder)
-
-
-def _pending_names(module: str) -> list[str]:
-    return [name for name, setting in _SETTINGS.items() if setting.module == module and name in _pending]
+            else:
+                when_imported(setting.module, partial(_apply_pending, setting.module))
 
 
 def _apply_pending(module: str) -> None:
-    for name in _pending_names(module):
-        _SETTINGS[name].apply(sys.modules[module], _pending.pop(name))
-
-
-class _Finder:
-    """An import hook for libraries with pending settings."""
-
-    @staticmethod
-    def find_spec(
-        fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        """See ``importlib.abc.MetaPathFinder.find_spec``."""
-        spec = search_meta_path(fullname, path, skip=_Finder) if _pending_names(fullname) else None
-        if spec is not None and spec.loader is not None:
-            spec.loader = _Loader(spec.loader)  # type: ignore[assignment]  # importlib.abc is slow to import
-        return spec
-
-
-class _Loader:
-    """Wraps a library's loader to apply its settings at the end of the import."""
-
-    def __init__(self, loader: Any) -> None:
-        self._loader = loader
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-    def exec_module(self, module: Any) -> None:
-        """See ``importlib.abc.Loader.exec_module``."""
-        module.__loader__ = module.__spec__.loader = self._loader
-        self._loader.exec_module(module)
-        _apply_pending(module.__name__)
+    for name, setting in _SETTINGS.items():
+        if setting.module == module and name in _pending:
+            setting.apply(sys.modules[module], _pending.pop(name))
 
 
 def load_jax_array(factory: Callable[..., Any], args: tuple[Any, ...]) -> Any:
