@@ -42,7 +42,7 @@ from raftctl.client.calls.submitter import CallSubmitter
 from raftctl.client.models import Accepted, Task
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
-from raftctl.client.program.main_program import ExecutorSetup
+from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.reads.watch import Watcher
@@ -73,6 +73,7 @@ class Connection:
         self.endpoints = endpoints
         self.router = Router(endpoints)
         self.sender = sender = Sender(self.router, endpoints.timeout_s(timeout_s))
+        MAIN_TRACKER.invalidate()
         self.runtime_env = RuntimeEnvPacker(endpoints.state, endpoints.cluster)
         self.keepalive = BlobKeepalive(sender)
         self.blobs = CallBlobStore(sender, self._on_transfer_progress, self.keepalive)

@@ -267,7 +267,7 @@ def _pickle_error(error: BaseException, traceback_text: str) -> bytes:
     try:
         data = dump_result((error, traceback_text))
         # Some exceptions can be pickled but not unpickled.
-        if isinstance(load(data)[0], BaseException):
+        if isinstance(load(data, is_call=False)[0], BaseException):
             return data
     except Exception as cause:  # custom pickling code can raise anything
         text = f"raftd: {name} cannot be pickled: {type(cause).__name__}: {cause}\n"

@@ -6,6 +6,7 @@ calls do not need.
 
 Each call carries the globals that its function uses, each with a *stamp*: a fingerprint of its value. A global is
 reassigned only when its stamp changes, so mutations by a call or initializer persist until the submitter changes it.
+Copies of another module's objects are then replaced by the originals (``raftd.tasks.module_objects``).
 
 With the "spawn" start method, `set_up` imports the main script instead, and functions are pickled by reference.
 
@@ -14,14 +15,17 @@ Pickles written by ``raftd.tasks.pickles`` refer to this module's functions, so 
 
 from __future__ import annotations
 
+import io
 import os
 import pickle
 import re
 import sys
+import types
 from _thread import get_ident
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import cache, lru_cache
+from contextvars import ContextVar
+from functools import cache, lru_cache, partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from pathlib import Path
@@ -31,8 +35,10 @@ from typing import Any, BinaryIO
 from weakref import WeakKeyDictionary
 
 from raftd.base.paths import is_file
-from raftd.tasks import cloudpickle, library_settings, type_hints
+from raftd.tasks import cloudpickle, library_settings, module_objects, type_hints
 from raftd.tasks.coroutines import invoke
+from raftd.tasks.import_hooks import when_imported
+from raftd.tasks.module_objects import TABLE, Link
 from raftd.tasks.runtime_env import SETUP, MainProgram, Setup, entered, note_main
 
 MAIN = ModuleType("__main__")
@@ -42,9 +48,12 @@ _globals: dict[str, Any] = vars(MAIN)
 _definitions: dict[str, bytes] = {}  # as in `MainProgram`
 _loading: set[tuple[str, int]] = set()  # (name, thread id) of definitions being unpickled
 _stamps: dict[str, str | None] = {}  # the latest stamp received for each name
+_pending_objects: dict[str, dict[str, bytes]] = {}  # the part of `MainProgram.module_objects` not yet applied
 
 NO_BYTECODE = "-B"
 """The only Python option that can be applied equally well after startup."""
+
+LAZY_IMPORT_TYPE = getattr(types, "LazyImportType", None)  # since Python 3.15
 
 MEMBERS = "_attributes_of_members"
 """The key for per-member attributes in a pickled enum's state."""
@@ -88,6 +97,11 @@ def enter(program: MainProgram, directory: Path | None) -> None:
         import decimal  # lazy: rarely needed
 
         decimal.setcontext(pickle.loads(program.decimal_context))
+    for module, tables in program.module_objects.items():
+        if tables != previous.module_objects.get(module):
+            if module not in sys.modules and module not in _pending_objects:
+                when_imported(module, partial(_on_import, module))
+            _pending_objects[module] = tables
     library_settings.apply(program.library_settings, previous.library_settings)
     for name in program.extensions:
         with suppress(ImportError):  # not installed here; calls that need it will fail anyway
@@ -166,18 +180,101 @@ def _run_setup(setup: Setup) -> None:
 # --- unpickling -------------------------------------------------------------------------------------------------------
 
 
-def load(data: bytes | BinaryIO) -> Any:
+_links: ContextVar[list[Link] | None] = ContextVar("links", default=None)
+"""The links of the pickle being loaded. They wait until its end, because objects in a cycle are incomplete before."""
+
+
+def load(data: bytes | BinaryIO, *, is_call: bool = True) -> Any:
     """Unpickle a call or definition from bytes or a file.
+
+    Args:
+        is_call: False for a definition or any other pickle whose copies of module objects may be outdated. It can be
+            followed by a second pickle with their table.
 
     Raises:
         ImportError: a module called ``sys.exit`` at import time, for example while parsing options.
         Exception: unpickling runs user code, which can raise anything.
     """
+    links: list[Link] = []
+    token = _links.set(links)
     try:
-        return pickle.loads(data) if isinstance(data, bytes) else pickle.load(data)
+        if not isinstance(data, bytes):
+            value = pickle.load(data)
+        else:
+            value = pickle.loads(data) if is_call else _load_with_table(data)
+        if _pending_objects and is_call:
+            _apply_pending_objects()
+        while links:
+            links[0].apply(is_current=is_call)
+            del links[0]
+        return value
     except SystemExit as error:
         name = _imported_module(error.__traceback__)
         raise ImportError(f"{name} called sys.exit({error.code!r}) on import") from error
+    finally:
+        _links.reset(token)
+        for link in links:  # there are none unless it failed
+            _discard_link(link)
+
+
+def _load_with_table(data: bytes) -> Any:
+    file = io.BytesIO(data)
+    unpickler = pickle.Unpickler(file)
+    value = unpickler.load()
+    if file.tell() == len(data):
+        return value
+    return module_objects.relink(value, module_objects.adopt(unpickler.load(), is_current=False), {})
+
+
+def _defer_link(link: Link) -> None:
+    if (links := _links.get()) is not None:  # plain ``pickle.loads`` keeps the copies
+        links.append(link)
+
+
+def _discard_link(link: Link) -> None:
+    """Make the next call assign the variables again, since they may still hold copies."""
+    prefix = f"{id(link.owner)}." if isinstance(link.owner, type) else ""
+    for name in link.stamps:
+        _stamps.pop(prefix + name, None)
+    name = link.owner.__name__
+    if link.is_new and shared.get(name) is link.owner:
+        del shared[name]
+
+
+def _apply_pending_objects() -> None:
+    """Give the objects that ``__main__`` refers to the submitter's state, if their modules have been imported.
+
+    This precedes any user code that could change them. It follows a call's imports, which may add to them too.
+    """
+    while module := next(filter(_is_imported, _pending_objects), None):
+        _apply_objects(module)
+
+
+def _is_imported(module: str) -> bool:
+    spec = getattr(sys.modules.get(module), "__spec__", None)
+    return module in sys.modules and not getattr(spec, "_initializing", False)
+
+
+def _apply_objects(module: str) -> None:
+    tables = _pending_objects.pop(module)
+    if not module_objects.accepts_state(module):
+        return
+    for name, data in tables.items():
+        try:
+            if data:
+                module_objects.adopt(load(data, is_call=False)[0])
+            elif (entered()[1] or MainProgram()).setup.initializer:
+                module_objects.record_state((module, name))
+        except BaseException as error:
+            _pending_objects[module] = tables  # so that later calls fail too
+            note = f"cannot give {module}.{name} the state that it has in your program"
+            vars(error).setdefault("__notes__", []).append(note)
+            raise
+
+
+def _on_import(module: str) -> None:
+    if _links.get() is None and module in _pending_objects:  # imported by a running function, not by `load`
+        _apply_objects(module)
 
 
 def missing_module(error: BaseException) -> str:
@@ -216,7 +313,8 @@ def add_advice(error: BaseException) -> None:
     cannot_copy = not names.isdisjoint(("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate"))
     cannot_import = {"load", "<module>"} <= names and not isinstance(error, ImportError | SyntaxError)
     is_django = type(error).__name__ in ("AppRegistryNotReady", "ImproperlyConfigured")
-    if (cannot_copy or cannot_import or is_django) and not (entered()[1] or MainProgram()).setup.source:
+    is_likely = cannot_copy or cannot_import or is_django or _is_unregistered_class(error, "load" in names)
+    if is_likely and not (entered()[1] or MainProgram()).setup.source:
         note = (
             "your main program has not run in this call's process\n"
             "try: define classes in a module, and do any setup in "
@@ -224,6 +322,16 @@ def add_advice(error: BaseException) -> None:
         )
         # Avoid `add_note`: the class may forbid attribute assignment.
         vars(error).setdefault("__notes__", []).append(note)
+
+
+def _is_unregistered_class(error: BaseException, is_loading: bool) -> bool:
+    """Return whether a library failed to look up a class of the main program by name, as Keras does for a layer."""
+    text = " ".join(argument for argument in error.args if isinstance(argument, str))
+    if not (is_loading or isinstance(error, KeyError) or re.search(r"(?i)regist|unknown|locate", text)):
+        return False
+    names = _definitions.keys() & re.findall(r"\w+", text)
+    # Inspect the pickles, since loading a definition could import modules.
+    return any(set_class.__name__.encode() in _definitions[name] for name in names)
 
 
 def _imported_module(trace: TracebackType | None) -> str:
@@ -237,19 +345,26 @@ def _imported_module(trace: TracebackType | None) -> str:
 
 
 def _load_definition(name: str) -> Any:
-    """Unpickle a definition on first access. Installed as ``__main__.__getattr__``."""
+    """Unpickle a definition on first access."""
     key = name, get_ident()
     if name not in _definitions or key in _loading:
         raise AttributeError(f"module '__main__' has no attribute {name!r}")
     _loading.add(key)
     try:
-        value = load(_definitions[name])
+        value = load(_definitions[name], is_call=False)
     finally:
         _loading.discard(key)
+    if _links.get() is None:  # a running function may use the modules that this has imported
+        _apply_pending_objects()
     return _globals.setdefault(name, shared.setdefault(name, value))
 
 
-_globals["__getattr__"] = _load_definition
+def _get_attribute(name: str) -> Any:
+    value = _load_definition(name)
+    return value.resolve() if type(value) is LAZY_IMPORT_TYPE else value
+
+
+_globals["__getattr__"] = _get_attribute
 
 
 def variables(complete: bool) -> dict[str, Any]:
@@ -269,7 +384,7 @@ def load_if_possible(names: Iterable[str]) -> None:
     for name in names:
         if name in _definitions and name not in _globals:
             with suppress(Exception):
-                getattr(MAIN, name)
+                _load_definition(name)
 
 
 def _load_annotations(value: Any) -> None:
@@ -322,11 +437,15 @@ def _select_changed(
     }
 
 
-def _set_globals(function: FunctionType, state: Any) -> None:
-    """Move the globals from cloudpickle's function state into the function's namespace."""
+def _set_globals(function: FunctionType, state: Any, *, is_new: bool = True) -> None:
+    """Move the globals from cloudpickle's function state into the function's namespace. See `Link` for `is_new`."""
+    stamps = state[1].pop("_stamps", {})
     used_globals, state[1]["__globals__"] = state[1]["__globals__"], {}
     if function.__globals__ is _globals:  # not so for a wrapper from another module's decorator
-        used_globals = _select_changed(used_globals, state[1].pop("_stamps", {}), _globals)
+        used_globals = _select_changed(used_globals, stamps, _globals)
+    if TABLE in stamps:
+        assigned = {name: stamps.get(name, "") for name in used_globals}
+        _defer_link(Link(stamps[TABLE], function, assigned, is_new))
     function.__globals__.update(used_globals)
 
 
@@ -338,8 +457,8 @@ def sentinel(cls: type, object_id: int) -> object:
 
 def set_function(function: FunctionType, state: Any) -> None:
     """Restore a top-level ``__main__`` function. If it is already installed, keep its defaults and closure."""
-    _set_globals(function, state)
     name = state[1]["__name__"]
+    _set_globals(function, state, is_new=shared.get(name) is not function)
     if shared.get(name) is not function:
         cloudpickle._function_setstate(function, state)
         _globals[name] = shared[name] = function
@@ -361,7 +480,10 @@ def set_attributes(cls: type, state: Any) -> None:
 def set_class(cls: type, state: Any) -> None:
     """Restore a top-level ``__main__`` class. Its attributes are stamped and persist like globals."""
     attributes, stamps = state
-    set_attributes(cls, (_select_changed(attributes, stamps, vars(cls), f"{id(cls)}."), {}))
+    attributes = _select_changed(attributes, stamps, vars(cls), f"{id(cls)}.")
+    if TABLE in stamps:
+        _defer_link(Link(stamps[TABLE], cls, {name: stamps.get(name, "") for name in attributes}))
+    set_attributes(cls, (attributes, {}))
     _globals[cls.__name__] = shared[cls.__name__] = cls
     _load_annotations(cls)
 
@@ -378,7 +500,7 @@ def set_defined_function(function: FunctionType, state: tuple[Sequence[str], Any
     for name in names:
         # Load eagerly, because global lookups bypass `__main__.__getattr__`.
         if name in _definitions and name not in _globals and (name, get_ident()) not in _loading:
-            getattr(MAIN, name)
+            _load_definition(name)
     _load_annotations(function)
 
 

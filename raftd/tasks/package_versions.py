@@ -16,7 +16,7 @@ from importlib.metadata import Distribution, distributions
 from types import FunctionType, ModuleType
 
 from raftd.tasks import call_warnings
-from raftd.tasks.runtime_env import OF_PROJECT, own_modules
+from raftd.tasks.runtime_env import MISMATCHED_PACKAGES, OF_PROJECT, own_modules
 
 _SDK_DEPENDENCIES = {
     "blake3",
@@ -59,6 +59,7 @@ def compare(packages: Mapping[str, tuple[str, str]], node: str, *, in_project: b
         name, version = packages[module]
         local = _installed_versions(module, name)
         if any(local) and version not in local:
+            MISMATCHED_PACKAGES.add(module)
             call_warnings.warn_once(*_mismatch(name, version, "in this program", local[0], node, in_project))
 
 

@@ -9,25 +9,28 @@ This module takes several milliseconds to import, so clients defer that until th
 from __future__ import annotations
 
 import copyreg
-import dataclasses
+import gc
 import io
 import pickle
 import sys
 import threading
 import warnings
 from collections import ChainMap
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum
 from functools import _lru_cache_wrapper, cached_property, partial
-from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, ClassVar, ForwardRef, NamedTuple, TypeAlias, is_typeddict
 from weakref import WeakKeyDictionary
 
 from raftd.errors import InvalidArguments
-from raftd.tasks import cloudpickle, library_settings, main_program, type_hints
+from raftd.tasks import cloudpickle, library_settings, main_program, module_index, type_hints
+from raftd.tasks.module_index import INDEX, Home, owner_of
+from raftd.tasks.module_objects import NESTED, STATELESS, TABLE, Table
+from raftd.tasks.object_state import held_values
 from raftd.tasks.pickle_parts import known_part
 from raftd.tasks.runtime_env import own_places
 
@@ -88,6 +91,37 @@ def _reduce_cached_property(value: cached_property[Any]) -> tuple[Any, ...]:
 def _reduce_weak_keys(value: WeakKeyDictionary[Any, Any]) -> tuple[Any, ...]:
     """Support ``functools.singledispatch``, which uses this type for its cache."""
     return WeakKeyDictionary, (dict(value),)
+
+
+def _reduce_lazy_import(value: Any) -> tuple[Any, ...]:
+    """Repeat a ``lazy import`` statement (Python 3.15), so that neither side imports the module before it is used."""
+    target = repr(value).split("'")[1]  # there is no public accessor
+    if target in gc.get_referents(value):  # a from-import holds only the last name
+        # All of a package's lazily imported submodules share one variable.
+        name = target.partition(".")[0]
+        siblings = [module for module in sorted(vars(sys)["lazy_modules"]) if module.startswith(f"{name}.")]
+        statement = f"lazy import {', '.join([*siblings, target] if target != name else [name])}"
+    else:
+        parent, _, name = target.rpartition(".")
+        statement = f"lazy from {parent if parent.strip('.') else f'{parent}.'} import {name}"
+    namespace = {"__package__": vars(sys.modules["__main__"]).get("__package__")}
+    return eval, (f"exec({statement!r}) or globals()[{name!r}]", namespace)
+
+
+def _is_named_sentinel(value: Any) -> bool:
+    """Return whether a value is a ``sentinel("NAME")`` (Python 3.15, or its backport) from ``__main__``."""
+    cls = type(value)
+    is_sentinel = cls.__name__ == "sentinel" and cls.__module__ in ("builtins", "typing_extensions")
+    return is_sentinel and value.__module__ in MAIN_NAMES
+
+
+def _reduce_named_sentinel(value: Any) -> tuple[Any, ...]:
+    """Pickle a named sentinel by value. Each process binds the first copy that it receives."""
+    name = value.__name__
+    key = name if vars(sys.modules["__main__"]).get(name) is value else f"<sentinel {id(value)}>"
+    cls: Any = type(value)
+    factory = cls if repr(value) == name else partial(cls, repr=repr(value))
+    return main_program.define, (key, _DeferredCall(factory, (name,))), (None, {"__module__": "__main__"})
 
 
 def _reduce_class(cls: type) -> tuple[Any, ...]:
@@ -182,19 +216,26 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is unt
         cloudpickle._PICKLE_BY_VALUE_MODULES = by_value_modules()
 
     def reducer_override(self, value: Any) -> Any:
-        if issubclass(type(value), type) and _is_sdk_class(value):
-            return getattr, (sys.modules["raftctl"], value.__name__)
+        if issubclass(type(value), type):
+            if _is_sdk_class(value):
+                return getattr, (sys.modules["raftctl"], value.__name__)
+            reduced = super().reducer_override(value)
+            is_copied = reduced is not NotImplemented and reduced[-1] is cloudpickle._class_setstate
+            return _reduce_class(value) if is_copied else reduced
         if type_hints.is_named_hint(value):
             return value.__name__ if _is_importable_hint(value) else type_hints.reduce_named_hint(value)
         if type(value) is ForwardRef and type_hints.HAS_LAZY_ANNOTATIONS:
             return type_hints.reduce_forward_ref(value)
-        if value is dataclasses.MISSING:  # a copy would become the default of every required field
-            return getattr, (dataclasses, "MISSING")
+        if _is_stateless(
+            value
+        ):  # a module's sentinel, such as ``dataclasses.MISSING``, is compared by identity
+            for module, name in INDEX.find([value]):
+                return getattr, (sys.modules[module], name)
         if type(value).__name__ == "ArrayImpl" and type(value).__module__.startswith("jax"):
             return library_settings.load_jax_array, value.__reduce__()
-        reduced = super().reducer_override(value)
-        is_copied_class = reduced is not NotImplemented and reduced[-1] is cloudpickle._class_setstate
-        return _reduce_class(value) if is_copied_class else reduced
+        if type(value) is main_program.LAZY_IMPORT_TYPE:
+            return _reduce_lazy_import(value)
+        return super().reducer_override(value)
 
     def _dynamic_function_reduce(self, function: FunctionType) -> tuple[Any, ...]:
         """Add what cloudpickle drops: lazy annotations and type parameters."""
@@ -225,17 +266,31 @@ class _DeferredCall:
 _LOCKS: dict[type, Any] = {type(factory()): factory for factory in (threading.Lock, threading.RLock)}
 """Global locks are recreated in each process, as in a process pool."""
 
+_DISPATCHED_TYPES = frozenset((CodeType, CellType, ModuleType))
+"""Frequent types that only need the dispatch table. Listing them skips all other checks."""
+
 _GLOBALS = _DeferredCall(main_program.variables, (False,))
 _ALL_GLOBALS = _DeferredCall(main_program.variables, (True,))
 
 
+_MAX_MEMO_BYTES = 512 * 1024
+"""A variable is searched for module objects if the pickler's memo is this small, which means about 10,000 objects."""
+
+
 def stamp(value: Any) -> str:
     """Return a fingerprint that changes whenever the value does. Pickling errors propagate."""
-    # The first two cases are fast paths.
+    return _inspect(value)[0]
+
+
+def _inspect(value: Any) -> tuple[str, Mapping[Home, Any]]:
+    """Return a value's stamp, and the module objects within it, which may include the value itself."""
+    # The first three cases are fast paths.
     if type(value) in _SCALAR_TYPES and sys.getsizeof(value) < 100:
-        return repr(value)
+        return repr(value), {}
     if _is_main_function(value) and not any(_function_state(value)):
-        return _function_id(value)
+        return _function_id(value), {}
+    if type(value) is ModuleType and cloudpickle._should_pickle_by_reference(value):
+        return f"module {value.__name__}", {}
     from raftd.base.digests import digest_of  # lazy: a task's Python may not have blake3
 
     digests: list[str] = []
@@ -244,21 +299,44 @@ def stamp(value: Any) -> str:
         view = pickle.PickleBuffer(data).raw()  # needed for Fortran-ordered arrays
         digests.append(digest_of(view) if (part := known_part(view)) is None else part.digest)
 
-    _FingerprintPickler(SimpleNamespace(write=write)).dump(value)
-    return digest_of("".join(digests).encode())[:32]
+    def list_contents() -> list[Any]:
+        is_small = sys.getsizeof(pickler) <= _MAX_MEMO_BYTES  # copying a memo takes longer than pickling
+        return [item for _, item in pickler.memo.copy().values()] if is_small else [value, owner_of(value)]
+
+    pickler = _FingerprintPickler(SimpleNamespace(write=write))
+    pickler.dump(value)
+    digest = digest_of("".join(digests).encode())[:32]
+    is_annotate = type(value) is partial and value.func is type_hints.annotate  # added by `_reduce_class`
+    found = {} if is_annotate else INDEX.find_within(value, digest, list_contents)
+    for module, name in found:  # a variable must be reassigned when its object gains or loses a home
+        digest += f"{NESTED}{module}.{name}"
+    return digest, found
 
 
 def _is_main_function(value: object) -> bool:
     return type(value) is FunctionType and value.__globals__ is vars(sys.modules["__main__"])
 
 
+def _is_stateless(value: Any) -> bool:
+    """Return whether a value is an ``object()``, or an empty instance of a class that has only special methods."""
+    cls: Any = type(value)
+    return cls is object or (
+        cls.__init__ is object.__init__
+        and cls.__new__ is object.__new__
+        and cls.__reduce__ is object.__reduce__
+        and cls.__base__ is object
+        and all(name.startswith("__") for name in vars(cls))
+        and object.__getstate__(value) is None
+    )
+
+
 def _is_sentinel(value: Any) -> bool:
-    """Return whether a value is a stateless sentinel: ``object()``, or a global like ``MISSING = Missing()``."""
+    """Return whether a value is a sentinel of the main program: ``object()``, or a global like ``UNSET = Unset()``."""
     cls = type(value)
     if cls.__module__ in MAIN_NAMES and cls.__base__ is object and "__reduce__" not in vars(cls):
         variables = vars(sys.modules["__main__"])
         return object.__getstate__(value) is None and id(value) in map(id, list(variables.values()))
-    return cls is object
+    return cls is object and not INDEX.find([value])
 
 
 def _function_id(function: FunctionType) -> str:
@@ -273,7 +351,13 @@ class _FingerprintPickler(_Pickler):
     """Pickles for hashing only. Classes and globals are omitted, because they have their own stamps."""
 
     def reducer_override(self, value: Any) -> Any:
-        if type_hints.is_named_hint(value) or type_hints.is_annotate_function(value):
+        if value is str or type(value) in _DISPATCHED_TYPES:  # ``str`` is the callable of the results below
+            return NotImplemented
+        if (
+            type_hints.is_named_hint(value)
+            or type_hints.is_annotate_function(value)
+            or _is_named_sentinel(value)
+        ):
             return str, (id(value),)
         if _is_main_function(value):
             return str, (_function_id(value),), _function_state(value)
@@ -326,7 +410,8 @@ class CallPickler(_Pickler):
     def __init__(self, file: Any) -> None:
         super().__init__(file)
         # Memoized by id, because several functions may use the same large value.
-        self._stamps: dict[int, tuple[object, str]] = {}
+        self._stamps: dict[int, tuple[object, str, Mapping[Home, Any]]] = {}
+        self.homes: set[Home] = set()  # those in all tables so far
         self.main: dict[str, Any] = vars(sys.modules["__main__"])
         # cloudpickle substitutes this placeholder for the globals dict.
         self.globals_ref[id(self.main)] = _GLOBALS
@@ -340,18 +425,26 @@ class CallPickler(_Pickler):
                 return type_hints.reduce_annotate_function(value)
             is_main = value.__module__ in MAIN_NAMES
             return self._dynamic_function_reduce(value) if is_main else self._function_reduce(value)
-        if issubclass(type(value), type) and value.__module__ in MAIN_NAMES:
+        if type(value) in _DISPATCHED_TYPES:
+            return NotImplemented
+        if issubclass(type(value), type):
+            if value.__module__ not in MAIN_NAMES:
+                return super().reducer_override(value)
             factory, values, (attributes, _), *_ = reduced = _reduce_class(value)
             if not self.is_attribute(value):
                 return reduced
             # Skip metadata such as ``__dataclass_fields__``, which is large and never holds user state.
             stateful = {name: item for name, item in attributes.items() if name[:2] != "__" or callable(item)}
             stamps = self._fingerprint_all(stateful, "the attribute {} of the class {}", value)
+            if table := self.build_table(stateful.values()):
+                stamps[TABLE] = table
             return factory, values, (attributes, stamps), None, None, main_program.set_class
         if type(value) is _DeferredCall:
             return value.__reduce__()  # skip the slow dispatch table lookup
         if _is_sentinel(value):
             return main_program.sentinel, (type(value), id(value))
+        if _is_named_sentinel(value):
+            return _reduce_named_sentinel(value)
         if hasattr(type(value), "__array__"):
             self._warn_if_shared(value)
         return super().reducer_override(value)
@@ -361,12 +454,11 @@ class CallPickler(_Pickler):
         if (warning := _shared_memory_warning(array)) and type(array) not in self.dispatch_table:
             warnings.warn(warning, RuntimeWarning, stacklevel=1)
 
-    def _fingerprint_all(self, values: Mapping[str, Any], label: str, owner: Any) -> dict[str, str]:
+    def _fingerprint_all(self, values: Mapping[str, Any], label: str, owner: Any) -> dict[str, Any]:
         """Return each variable's stamp by name. Raises a ``PicklingError`` that names any unpicklable variable."""
         for name, value in values.items():
             try:
-                if id(value) not in self._stamps:
-                    self._stamps[id(value)] = value, stamp(value)
+                self._inspect(value)
             except InvalidArguments:  # it already has a better hint
                 raise
             except Exception as error:  # custom pickling code can raise anything
@@ -376,6 +468,27 @@ class CallPickler(_Pickler):
                     _NOT_PICKLABLE.format(what=label, error=error, spawn=spawn)
                 ) from error
         return {name: self._stamps[id(value)][1] for name, value in values.items()}
+
+    def _inspect(self, value: Any) -> tuple[object, str, Mapping[Home, Any]]:
+        if id(value) not in self._stamps:
+            self._stamps[id(value)] = value, *_inspect(value)
+        return self._stamps[id(value)]
+
+    def build_table(self, variables: Iterable[Any], others: Sequence[Any] = ()) -> Table:
+        """Return the table of the module objects within `variables`, and of those among `others`."""
+        found: dict[Home, Any] = {}
+        for value in (*variables, *INDEX.find(others).values()) if others else variables:
+            if type(value) not in _SCALAR_TYPES:
+                found.update(self._inspect(value)[2])
+        if not found:
+            return ()
+        self.homes.update(found)
+        return [(home, item, self._stamp_state(home, item)) for home, item in found.items()]
+
+    def _stamp_state(self, home: Home, value: Any) -> str | None:
+        if type(value) is object or module_index.is_per_process(home, value):
+            return None
+        return STATELESS if _is_stateless(value) else self._inspect(value)[1]
 
     def is_attribute(self, value: Any) -> bool:
         """Return whether a function or class is an attribute of ``__main__``."""
@@ -394,7 +507,15 @@ class CallPickler(_Pickler):
                     captured[name] = _DeferredCall(_LOCKS[type(value)])
             if not _DYNAMIC_LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(code)):
                 variables = _ALL_GLOBALS
-        return self._add_globals(function, (factory, (code, variables, *rest)), state, setter)
+        reduced = self._add_globals(function, (factory, (code, variables, *rest)), state, setter)
+        # Only stamped variables are searched for nested objects, because that requires pickling them.
+        stamps, values = state[1].get("_stamps", {}), list(state[1]["__globals__"].values())
+        stamped, others = (values, []) if stamps else ([], values)
+        if table := self.build_table(stamped, others + held_values(function)):
+            state[1]["_stamps"] = {**stamps, TABLE: table}
+            if reduced[-1] is cloudpickle._function_setstate:  # which would not look for the table
+                return *reduced[:2], ((), state), None, None, main_program.set_defined_function
+        return reduced
 
     def _add_globals(self, function: FunctionType, call: Any, state: Any, setter: Any) -> tuple[Any, ...]:
         """Build a function's reduce tuple, adding stamps so that the interpreter can keep unchanged globals.
@@ -502,10 +623,10 @@ class _LimitedBuffer(io.BytesIO):
 class _DefinitionPickler(CallPickler):
     """Pickles one ``__main__`` attribute, referring to other top-level functions and classes by name."""
 
-    def __init__(self, file: _LimitedBuffer, definition: Any) -> None:
+    def __init__(self, file: _LimitedBuffer, definition: Any, *, is_needed: bool) -> None:
         super().__init__(file)
         self._definition = definition
-        self._is_code = _is_code(definition)
+        self._is_needed = is_needed
 
     def reducer_override(self, value: Any) -> Any:
         """Reject objects that are too expensive to pickle."""
@@ -519,7 +640,11 @@ class _DefinitionPickler(CallPickler):
                 factory, arguments, *state = type_hints.reduce_named_hint(value)
                 return main_program.define, (value.__name__, _DeferredCall(factory, arguments)), *state
         else:
-            _check_cost(value, is_needed=self._is_code)
+            try:
+                _check_cost(value, is_needed=self._is_needed)
+            except _TooExpensiveError:
+                self.homes.update(INDEX.find([value]))
+                raise
         return super().reducer_override(value)
 
     def _warn_if_shared(self, array: Any) -> None:
@@ -554,14 +679,64 @@ def _check_cost(value: object, *, is_needed: bool) -> None:
         raise _TooExpensiveError
 
 
-def dump_definition(value: object) -> tuple[bytes, str] | None:
-    """Return a pickled ``__main__`` attribute and its stamp, or None if it is too expensive or unpicklable."""
-    buffer = _LimitedBuffer()
+class Definition(NamedTuple):
+    """A pickled ``__main__`` attribute, its stamp, and the homes of the module objects within it."""
+
+    data: bytes
+    stamp: str
+    homes: AbstractSet[Home]
+
+
+def dump_definition(value: object) -> Definition:
+    """Pickle a ``__main__`` attribute. The data is empty if it is too expensive or unpicklable."""
     if type(value) in _LOCKS:
         value = _DeferredCall(_LOCKS[type(value)])
+    buffer = _LimitedBuffer()
+    pickler = _DefinitionPickler(buffer, value, is_needed=_is_code(value))
     try:
         _check_cost(value, is_needed=_is_code(value))
-        _DefinitionPickler(buffer, value).dump(value)
-        return buffer.getvalue(), stamp(value)
+        pickler.dump(value)
+        if not _is_code(value) and (table := pickler.build_table([value])):
+            pickler.dump(table)  # with the same memo. Older nodes stop reading before it.
+        return Definition(buffer.getvalue(), pickler._inspect(value)[1], pickler.homes)
     except (Exception, SystemExit):  # custom pickling code can raise anything
-        return None
+        return Definition(b"", "", pickler.homes)
+
+
+def dump_module_objects(
+    variables: Iterable[Any], homes: Iterable[Home], epoch: int, previous: Mapping[str, Mapping[str, bytes]]
+) -> dict[str, dict[str, bytes]]:
+    """Return ``MainProgram.module_objects``.
+
+    Args:
+        variables: the values in ``__main__``.
+        homes: those of the objects within its definitions.
+        epoch: a new value makes interpreters apply the tables again, even if a call has delivered another state since.
+        previous: the last result. A library's object that was too expensive then is not tried again.
+    """
+    # Skip the executor, so that a program without other objects never builds the index.
+    values = [value for value in variables if not _is_sdk_class(type(value))]
+    values += map(module_index.object_at, homes)
+    modules = [value for value in values if type(value) is ModuleType]
+    tables: dict[str, dict[str, bytes]] = {}
+    for (module, name), value in INDEX.find(values, reread=modules).items():
+        if type(value) is not object and not module_index.is_per_process((module, name), value):
+            is_library = not own_places(sys.modules[module])
+            is_skipped = is_library and previous.get(module, {}).get(name) == b""
+            data = b"" if is_skipped else _dump_table(value, epoch, is_library=is_library)
+            tables.setdefault(module, {})[name] = data
+    return tables
+
+
+def _dump_table(value: Any, epoch: int, *, is_library: bool) -> bytes:
+    """Pickle a module object's table. A library's object holds settings, whereas the user's may be a slow model."""
+    buffer = _LimitedBuffer()
+    try:
+        _check_cost(value, is_needed=is_library)
+        # Stamps have no size limit, so first find out whether it is large.
+        _DefinitionPickler(_LimitedBuffer(), None, is_needed=is_library).dump(value)
+        pickler = _DefinitionPickler(buffer, None, is_needed=is_library)
+        pickler.dump((pickler.build_table([value]), epoch))
+    except (Exception, SystemExit):  # a call that uses the object carries it, or reports the error
+        return b""
+    return buffer.getvalue()

@@ -74,6 +74,8 @@ class MainProgram(Struct):
         setup: the executor's per-interpreter initialization.
         forwarding: None unless the submitter asks for log records (``raftd.tasks.call_logging``).
         library_settings: see ``raftd.tasks.library_settings``.
+        module_objects: the pickled table (``raftd.tasks.module_objects``) of each module attribute that ``__main__``
+            refers to, by module and name. It is empty if the object is too expensive to pickle.
     """
 
     argv: tuple[bytes, ...] = (b"",)
@@ -91,6 +93,7 @@ class MainProgram(Struct):
     setup: Setup = Setup()
     forwarding: Forwarding | None = None
     library_settings: dict[str, Any] = {}
+    module_objects: dict[str, dict[str, bytes]] = {}
 
 
 class RuntimeEnv(Struct):
@@ -342,6 +345,9 @@ class _SetupProgress(Struct):
 
 
 SETUP = _SetupProgress()
+
+MISMATCHED_PACKAGES: set[str] = set()
+"""The import names of packages whose version here differs from the submitter's (``package_versions.compare``)."""
 
 
 class _SourceFinder:  # not a MetaPathFinder: importlib.abc costs 0.7 MB per slot

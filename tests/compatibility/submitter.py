@@ -105,8 +105,8 @@ def portable_calls() -> tuple[dict[str, bytes], dict[str, bytes]]:
 def other_pickles() -> list[bytes]:
     """Return pickles that depend on a local file, a library version or an interpreter's state."""
     definition = pickles.dump_definition([compute, Box, Client])
-    assert definition is not None
-    payloads = [definition[0]]
+    assert definition.data
+    payloads = [definition.data]
     with tempfile.NamedTemporaryFile() as file:
         array = np.memmap(file.name, mode="w+", shape=1)
         array.flags.writeable = False

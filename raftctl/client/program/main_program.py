@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cache, cached_property
 from pathlib import Path
 from types import FunctionType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -20,6 +20,9 @@ from raftctl.client.process.identity import new_submitter_id
 from raftd.base.paths import is_file
 from raftd.tasks import library_settings
 from raftd.tasks.runtime_env import Forwarding, MainProgram, Setup, entered
+
+if TYPE_CHECKING:
+    from raftd.tasks.pickles import Definition
 
 log = logging.getLogger(__name__)  # warnings go to stderr unless logging is configured
 
@@ -44,11 +47,16 @@ class MainTracker:
     """Maintains a snapshot of the main program, picking up new definitions such as those from notebook cells."""
 
     def __init__(self) -> None:
-        # The number of names in ``__main__``, the recursion limit, the authkey, root handlers, and ``sys.argv``.
-        self._cache_key: tuple[int, int, bytes, bool, list[str]] | None = None
+        # The size of ``__main__``, the recursion limit, the authkey, root handlers, `_epoch` and ``sys.argv``.
+        self._cache_key: tuple[int, int, bytes, bool, int, list[str]] | None = None
         self._program = MainProgram()
         # The functions and classes in `_program.definitions`. Other values can be large and must not be kept alive.
-        self._code: dict[str, object] = {}
+        self._code: dict[str, tuple[object, Definition]] = {}
+        self._epoch = 0
+
+    def invalidate(self) -> None:
+        """Take a new snapshot for the next call. A new client does this, just as a new process pool forks again."""
+        self._epoch += 1
 
     def refresh(self) -> MainProgram:
         """Return the current snapshot, which is the same object as long as nothing changes.
@@ -58,15 +66,16 @@ class MainTracker:
         """
         variables = vars(sys.modules["__main__"])
         settings = library_settings.read()
-        key = len(variables), sys.getrecursionlimit(), _authkey(), bool(logging.root.handlers), sys.argv
+        has_handler = bool(logging.root.handlers)
+        key = len(variables), sys.getrecursionlimit(), _authkey(), has_handler, self._epoch, sys.argv
         if key != self._cache_key or not getattr(_LEVEL_PROBE, "_cache", True):
             _LEVEL_PROBE.disabled = False  # ``dictConfig`` disables existing loggers
             _LEVEL_PROBE.isEnabledFor(logging.INFO)  # refills its cache
-            key = (*key[:4], [*sys.argv])  # copied, because the program can mutate the list
+            key = (*key[:5], [*sys.argv])  # copied, because the program can mutate the list
             program = replace(
                 entered()[1] or self._describe(variables),
                 authkey=key[2],
-                forwarding=Forwarding(_log_levels(), key[3]),
+                forwarding=Forwarding(_log_levels(), has_handler),
                 library_settings=settings,
             )
             if program != self._program:
@@ -78,7 +87,13 @@ class MainTracker:
 
     def _describe(self, variables: Mapping[str, Any]) -> MainProgram:
         spec, file = variables.get("__spec__"), variables.get("__file__")
+        from raftd.tasks.pickles import OF_MODULE, dump_module_objects  # lazy: it loads cloudpickle
+
+        excluded_names = OF_MODULE.union(("__doc__",), _ipython_names(variables))
+        variables = {name: value for name, value in dict(variables).items() if name not in excluded_names}
         definitions = self._dump_definitions(variables)
+        homes = {home for definition in definitions.values() for home in definition.homes}
+        definitions = {name: definition for name, definition in definitions.items() if definition.data}
         return MainProgram(
             argv=tuple(os.fsencode(str(argument)) for argument in sys.argv),
             file=os.path.abspath(file) if file else "",
@@ -86,32 +101,27 @@ class MainTracker:
             options=interpreter_options(),
             hash_seed=_hash_seed(),
             executable=sys.executable or "",
-            definitions={name: data for name, (data, _) in definitions.items()},
-            stamps={name: stamp for name, (_, stamp) in definitions.items()},
+            definitions={name: definition.data for name, definition in definitions.items()},
+            stamps={name: definition.stamp for name, definition in definitions.items()},
+            module_objects=dump_module_objects(
+                variables.values(), homes, self._epoch, self._program.module_objects
+            ),
             recursion_limit=sys.getrecursionlimit(),
             decimal_context=_decimal_context(),
             extensions=tuple(name for name in _EXTENSIONS if name in sys.modules),
         )
 
-    def _dump_definitions(self, variables: Mapping[str, Any]) -> dict[str, tuple[bytes, str]]:
-        """Pickle the program's functions, classes, modules and constants. Return ``(pickle, stamp)`` by name."""
-        # Imported lazily: it loads cloudpickle.
-        from raftd.tasks.pickles import OF_MODULE, dump_definition
+    def _dump_definitions(self, variables: Mapping[str, Any]) -> dict[str, Definition]:
+        """Pickle the program's functions, classes, modules and constants."""
+        from raftd.tasks.pickles import dump_definition
 
-        excluded_names = OF_MODULE.union(("__doc__",), _ipython_names(variables))
-        definitions: dict[str, tuple[bytes, str]] = {}
-        code: dict[str, object] = {}
-        cached = self._program
-        for name, value in dict(variables).items():
-            if name in excluded_names:
-                continue
-            is_code = isinstance(value, FunctionType | type)
-            is_cached = is_code and self._code.get(name) is value
-            data = (cached.definitions[name], cached.stamps[name]) if is_cached else dump_definition(value)
-            if data is not None:
-                definitions[name] = data
-                if is_code:
-                    code[name] = value
+        definitions: dict[str, Definition] = {}
+        code: dict[str, tuple[object, Definition]] = {}
+        for name, value in variables.items():
+            cached = self._code.get(name)
+            definitions[name] = cached[1] if cached and cached[0] is value else dump_definition(value)
+            if definitions[name].data and isinstance(value, FunctionType | type):
+                code[name] = value, definitions[name]
         self._code = code
         return definitions
 
@@ -155,7 +165,7 @@ class ExecutorSetup:
     def add_to(self, main: MainProgram) -> MainProgram:
         """Return `main` with this setup attached. Errors from pickling the initializer propagate."""
         main = replace(main, setup=self.payload[0])
-        return replace(main, definitions={}, stamps={}) if self._source else main
+        return replace(main, definitions={}, stamps={}, module_objects={}) if self._source else main
 
 
 def _read_main_source() -> bytes:

@@ -119,10 +119,12 @@ def test_shared_future_result_is_stored_once(cluster: ThreadedCluster, client: C
 
 
 def test_each_call_gets_its_own_copy(client: Client) -> None:
+    captured = TABLE[:]  # `TABLE` itself belongs to a module, so changes to it would persist
+
     def grow(table: array[int]) -> int:
         table.append(0)
-        TABLE.append(0)
-        return len(table) + len(TABLE)
+        captured.append(0)
+        return len(table) + len(captured)
 
     results = client.gather(client.map(grow, [TABLE] * 5), timeout=TIMEOUT_S)
     assert len(set(results)) == 1  # a shared table would grow from call to call

@@ -80,7 +80,7 @@ def test_copying_writable_memmap_warns(tmp_path: Path) -> None:
     array = np.memmap(tmp_path / "file", mode="w+", shape=2)
     # Copies and read-only memmaps do not warn.
     dump_call(id, args=(array.copy(), np.memmap(tmp_path / "file", mode="r")), kwargs={})
-    assert dump_definition(array)  # a global that calls might never use
+    assert dump_definition(array).data  # a global that calls might never use
     with pytest.warns(RuntimeWarning, match="mode='r'"):
         dump_call(lambda: array.fill(1), args=(), kwargs={})
 
