@@ -176,7 +176,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
                 max_in_flight=max_in_flight,
             )
 
-        current_interrupt()  # so that it spares this client's calls, whichever thread makes them
+        current_interrupt()  # so that it spares this client's calls, and counts as older than an executor
         self._thread = LoopThread()
         try:
             self._async = self._thread.run(connect())

@@ -90,6 +90,17 @@ def current_interrupt() -> BaseException | None:
     return interrupt
 
 
+def interrupt_for_new_calls() -> BaseException | None:
+    """Like `current_interrupt`, but include the main thread's, whose handler may have delegated its work to this one."""
+    if threading.get_ident() == threading.main_thread().ident:
+        return None if sys.exception() is None else current_interrupt()
+    handled: Any = sys._current_exceptions().get(threading.main_thread().ident or 0)  # noqa: SLF001  # documented API
+    error = handled[1] if isinstance(handled, tuple) else handled  # a tuple before Python 3.12
+    if (interrupt := current_interrupt() or find_interrupt(error)) is not None:
+        first_seen_s(interrupt)
+    return interrupt
+
+
 class Canceller:
     """Cancels one client's calls after an interrupt, and warns about those that may have been left running."""
 
@@ -100,10 +111,10 @@ class Canceller:
         self._reported: list[str | None] = []
         _cancellers.add(self)
 
-    def record_cleanup(self, futures: Iterable[Future[Any]], arguments: Iterable[object] = ()) -> None:
-        """If this thread is handling an interrupt, protect new calls, and those whose futures are their arguments."""
-        if (interrupt := current_interrupt()) is None:
-            return
+    def record_cleanup(
+        self, interrupt: BaseException, futures: Iterable[Future[Any]], arguments: Iterable[object] = ()
+    ) -> None:
+        """Protect the calls of an interrupt's handler, and those whose futures are their arguments."""
         if isinstance(
             interrupt, asyncio.CancelledError
         ):  # each task gets another exception, with its own time
@@ -270,6 +281,7 @@ def exit_interrupt() -> BaseException | None:
     if _exit_interrupts:
         return _exit_interrupts[-1]
     if (interrupt := find_interrupt(uncaught_exception())) is not None:
+        first_seen_s(interrupt)  # before the program's exit handlers make calls
         return interrupt
     has_given_up = not all(future.done() for future in weak_sets.snapshot(interrupted_waits))
     return _CaughtInterrupt() if has_given_up else None

@@ -22,7 +22,7 @@ from raftctl.client.calls import futures
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
 from raftctl.client.calls.fixed_chunks import split_futures
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.interrupts import Canceller
+from raftctl.client.calls.interrupts import Canceller, interrupt_for_new_calls
 from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.calls.unretrieved import loop_stopped_error, mark_retrieved
 from raftctl.client.map_input import MapInput
@@ -153,13 +153,15 @@ class NamedMap:
         self._driver = maps.driver
         self._name = name
         self._layout = layout
+        interrupt = interrupt_for_new_calls()  # first, so that the futures are newer
         # One future per task, keyed by array index.
         self._pending = dict(
             enumerate(Future[Any](self, items, layout.forward_output) for items in layout.task_items())
         )
         for future in self._pending.values():
             futures.mark_named(future)
-        maps.canceller.record_cleanup(self._pending.values())
+        if interrupt is not None:
+            maps.canceller.record_cleanup(interrupt, self._pending.values())
         self._indexes = {id(future): index for index, future in self._pending.items()}
         self._fetching: set[Future[Any]] = set()
         self._group = asyncio.TaskGroup()

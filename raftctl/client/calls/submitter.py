@@ -19,7 +19,7 @@ from raftctl.client.calls import futures
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.fixed_chunks import Row, map_items, split_futures, split_rows, validate_chunksize
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.interrupts import current_interrupt
+from raftctl.client.calls.interrupts import current_interrupt, interrupt_for_new_calls
 from raftctl.client.calls.named_map import MapLayout, MapRegistry, NamedMap
 from raftctl.client.map_input import MapInput
 from raftctl.client.parts import NO_CALL, pickle_call
@@ -113,7 +113,6 @@ class CallSubmitter:
         Raises:
             InvalidArguments: the calls cannot form a job, so ``futures`` would find an older map instead.
         """
-        current_interrupt()  # first, so that the calls are newer
         name = self.template.name
         env, pickled = self.runtime_env.pack(), MapInput()
         pickled.add(pickling.dump_value(fn, env.by_name))
@@ -191,9 +190,7 @@ class CallSubmitter:
         """Pickle a call without sending it. Pickling errors are set on its future. `items` are its ``map`` indexes."""
         _validate_callable(fn)
         futures.interrupted_waits.clear()
-        interrupt = (
-            None if sys.exception() is None else current_interrupt()
-        )  # first, so that the call is newer
+        interrupt = interrupt_for_new_calls()  # first, so that the call is newer
         future = Future[T](self._driver, items, self._forward_output)
         if self.survives_interrupt:
             futures.mark_named(future)
@@ -206,7 +203,7 @@ class CallSubmitter:
             futures.fail_call(future, error)
             return Call(future, pb.Submission(), NO_CALL)
         if interrupt is not None:
-            self.maps.canceller.record_cleanup([future], dependencies)
+            self.maps.canceller.record_cleanup(interrupt, [future], dependencies)
         if pickled.size_bytes > LARGE_CALL_BYTES and message.name not in self.muted_functions:
             self.muted_functions.add(message.name)
             log.warning(_LARGE_CALL_WARNING, message.name, pickled.size_bytes / 1_000_000)

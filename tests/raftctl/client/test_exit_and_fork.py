@@ -126,6 +126,13 @@ def test_exit_fails_if_event_loop_stopped_before_calls_were_sent(cluster: Thread
     assert "5 calls" in result.stderr
 
 
+def test_exit_handler_can_submit_after_ctrl_c(cluster: ThreadedCluster) -> None:
+    program = "atexit.register(Client(endpoints).call, abs, 1); raise KeyboardInterrupt"
+    run_program(cluster, UNCLOSED_PRELUDE + program, warnings="ignore", check=False)
+    assert set(cluster.tasks) == {"t1"}
+    assert not cluster.requests("Cancel")
+
+
 def test_exit_after_uncaught_exception_only_warns(cluster: ThreadedCluster) -> None:
     program = "Client(endpoints).call(abs, concurrent.futures.Future()); 1 / 0"
     result = run_program(cluster, UNCLOSED_PRELUDE + program, warnings="ignore", check=False)

@@ -338,3 +338,18 @@ async def test_calls_cancelled_by_timeout_are_reported(
     with pytest.raises(TimeoutError):
         await main()
     assert "cancelling 1 call" in caplog.text
+
+
+def test_interrupt_spares_call_that_its_handler_delegates_to_thread(cluster: ThreadedCluster) -> None:
+    def main() -> None:
+        with Client(cluster.endpoints) as client, ThreadPoolExecutor() as threads:
+            try:
+                raise KeyboardInterrupt
+            except KeyboardInterrupt:
+                threads.submit(client.call, abs, 1).result()
+                sys.exit(0)
+
+    with pytest.raises(SystemExit):
+        main()
+    assert set(cluster.tasks) == {"t1"}
+    assert not cancelled_ids(cluster)
