@@ -500,10 +500,13 @@ class _Pool:
         with self._condition:
             self._condition.wait_for(lambda: not self._pending)
         self._close_if_done()
-        closer = self._closer
-        if closer is not None and closer is not threading.current_thread():
+        if not self._is_shut_down or self._interrupted:
+            return
+        if (closer := self._closer) is None:
+            self._close_client()
+        elif closer is not threading.current_thread():
             closer.join()
-            self._connection.driver.join(None)  # callbacks may still be saving results
+        self._connection.driver.join(None)  # callbacks may still be saving results
 
     def interrupt(self, interrupt: BaseException | None = None) -> None:
         """Cancel all unnamed calls, including running ones, and close the client.
@@ -564,22 +567,24 @@ class _Pool:
                     error.hint or self._endpoints.command("status"),
                 )
 
-    def _close(self) -> threading.Thread:
-        """Close the client.
+    def _close(self) -> threading.Thread | None:
+        """Start closing the client, and return the thread that does so, if one can be started.
 
         This needs a new thread, because the current one may belong to the client or be running a finalizer.
         """
+        with self._condition:
+            if self._closer is None:
+                closer = threading.Thread(target=self._close_client, name="raftctl-closing", daemon=True)
+                with contextlib.suppress(RuntimeError):  # Python 3.12 is exiting; `wait` closes it instead
+                    closer.start()
+                    self._closer = closer
+            return self._closer
 
-        def close() -> None:
+    def _close_client(self) -> None:
+        if not self._stop_keepalive.is_set():
             self._stop_keepalive.set()
             self._stop_interpreters()
             self._connection.close_thread()  # `Client.close` would raise its errors on this thread
-
-        with self._condition:
-            if self._closer is None:
-                self._closer = threading.Thread(target=close, name="raftctl-closing", daemon=True)
-                self._closer.start()
-            return self._closer
 
 
 _pools: weakref.WeakSet[_Pool] = weakref.WeakSet()

@@ -91,7 +91,7 @@ def current_interrupt() -> BaseException | None:
 
 
 def interrupt_for_new_calls() -> BaseException | None:
-    """Like `current_interrupt`, but include the main thread's, whose handler may have delegated its work to this one."""
+    """Like `current_interrupt`, but also consider the main thread, whose handler may delegate to this one."""
     if threading.get_ident() == threading.main_thread().ident:
         return None if sys.exception() is None else current_interrupt()
     handled: Any = sys._current_exceptions().get(threading.main_thread().ident or 0)  # noqa: SLF001  # documented API
