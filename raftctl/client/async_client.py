@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+import weakref
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -83,7 +84,8 @@ class AsyncClient(Caller, FileTransfers):
         endpoints = find_endpoints(cluster, address, token)
         connection = Connection(endpoints, to_s(timeout), to_s(unreachable_timeout), max_in_flight)
         current_interrupt()  # so that it spares this client's calls, whichever task makes them
-        connection.on_collected(self, connection.retain_if_busy)
+        self._finalizer = weakref.finalize(self, connection.retain_if_busy)
+        self._finalizer.atexit = False
         self._connection = connection
         self._router, self._sender = connection.router, connection.sender
         Caller.__init__(self, connection.maps, connection.runtime_env)

@@ -107,14 +107,7 @@ class Connection:
             max_in_flight,
         )
         self._last = self._saved_last = ("", "")  # the task id and request id for the ``last`` selector
-        self._finalizers: list[weakref.finalize[[], object]] = []
         _open.add(self)
-
-    def on_collected(self, owner: object, callback: Callable[[], None]) -> None:
-        """Run `callback` if `owner` is garbage collected before the connection is closed."""
-        finalizer = weakref.finalize(owner, callback)
-        finalizer.atexit = False
-        self._finalizers.append(finalizer)
 
     def attach(
         self,
@@ -228,8 +221,6 @@ class Connection:
     async def close(self) -> None:
         """Close all components. The router is last, because the driver still sends cancellations."""
         _open.discard(self)
-        for finalizer in self._finalizers:
-            finalizer.detach()  # or it would keep an initializer, and so the program's open files, alive at exit
         self.warn_unacknowledged("the client was closed first")
         self.save_last()
         await self.maps.close()

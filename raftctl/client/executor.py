@@ -146,7 +146,7 @@ class RaftExecutor(concurrent.futures.Executor):
         self._workers = max_workers
         self._block_error: BaseException | None = None  # passed from `__exit__` to `shutdown`
         # If the executor is garbage collected, close its client once the outstanding calls finish.
-        self._pool.on_collected(self, self._pool.shut_down)
+        weakref.finalize(self, self._pool.shut_down).atexit = False
 
     @property
     def _max_workers(self) -> int:
@@ -406,7 +406,6 @@ class _Pool:
             self._client.close()
             raise
         self.cancel_uncollected = self._connection.canceller.cancel_uncollected
-        self.on_collected = self._connection.on_collected
         self.report_unretrieved = self._connection.report_unretrieved
         self._connection.driver.on_lost = self._mark_broken
         self._condition = threading.Condition()
@@ -585,6 +584,8 @@ class _Pool:
             self._stop_keepalive.set()
             self._stop_interpreters()
             self._connection.close_thread()  # `Client.close` would raise its errors on this thread
+            if self._setup is not None:
+                self._setup.release()
 
 
 _pools: weakref.WeakSet[_Pool] = weakref.WeakSet()

@@ -191,7 +191,8 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
         lifetime = _Lifetime()
         self.admin = BlockingAdministration(self._async.admin, self._thread, lifetime)
         self.blobs = BlockingBlobs(self._async.blobs, self._thread, lifetime)
-        self._connection.on_collected(lifetime, self._connection.abandon)
+        self._finalizer = weakref.finalize(lifetime, self._connection.abandon)
+        self._finalizer.atexit = False
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
 
     def __enter__(self) -> Self:
@@ -230,6 +231,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
             raise
         finally:
             connection.close_thread()
+        self._finalizer.detach()
         connection.report_unretrieved(error or interrupt)
 
     submit = _blocking(AsyncClient.submit)

@@ -167,6 +167,10 @@ class ExecutorSetup:
         blobs = {digest: part.data for digest, part in call.parts.items()}
         return Setup(self._source, call.payload(), tuple(blobs)), blobs
 
+    def release(self) -> None:
+        """Drop the initializer after the last call. It would keep the program's globals alive at exit."""
+        self._initializer, self._initargs = None, ()
+
     def add_to(self, main: MainProgram) -> MainProgram:
         """Return `main` with this setup attached. Errors from pickling the initializer propagate."""
         main = replace(main, setup=self.payload[0])

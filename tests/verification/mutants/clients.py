@@ -124,8 +124,8 @@ MUTANTS = (
         (
             Edit(
                 "raftctl/client/calls/chunks.py",
-                "len(futures) == 1 or isinstance(error, TaskCancelled)",
-                "len(futures) == 1",
+                "not isinstance(peek_error(task), TaskCancelled) and ",
+                "",
             ),
         ),
         checks=(TESTS,),
@@ -155,7 +155,7 @@ MUTANTS = (
     Mutant(
         "pickle an SDK class by its internal module",
         "pickles name only raftd.tasks and raftd.errors",
-        (Edit("raftd/tasks/pickles.py", "and _is_sdk_class(value)", "and False"),),
+        (Edit("raftd/tasks/pickles.py", "if _is_sdk_class(value):", "if False:"),),
         checks=(TESTS,),
         tests=("tests/compatibility/test_samples.py",),
     ),
