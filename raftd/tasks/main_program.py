@@ -35,7 +35,14 @@ from typing import Any, BinaryIO
 from weakref import WeakKeyDictionary
 
 from raftd.base.paths import is_file
-from raftd.tasks import cloudpickle, library_settings, missing_files, module_objects, type_hints
+from raftd.tasks import (
+    call_warnings,
+    cloudpickle,
+    library_settings,
+    missing_files,
+    module_objects,
+    type_hints,
+)
 from raftd.tasks.coroutines import invoke
 from raftd.tasks.import_hooks import when_imported
 from raftd.tasks.module_objects import TABLE, Link
@@ -241,22 +248,41 @@ def _discard_link(link: Link) -> None:
         del shared[name]
 
 
-def _apply_pending_objects() -> None:
+def _apply_pending_objects(finished: str = "") -> None:
     """Give the objects that ``__main__`` refers to the submitter's state, if their modules have been imported.
 
     This precedes any user code that could change them. It follows a call's imports, which may add to them too.
+
+    Args:
+        finished: a module whose code has run, although its import has not returned yet.
     """
-    while module := next(filter(_is_imported, _pending_objects), None):
-        _apply_objects(module)
+    while modules := _imported_pending_modules() - _initializing_modules(finished):
+        for module in sorted(modules):
+            _apply_objects(module)
 
 
-def _is_imported(module: str) -> bool:
-    spec = getattr(sys.modules.get(module), "__spec__", None)
-    return module in sys.modules and not getattr(spec, "_initializing", False)
+def _imported_pending_modules() -> set[str]:
+    return _pending_objects.keys() & sys.modules.keys()
+
+
+def _initializing_modules(finished: str) -> set[str]:
+    specs = {name: getattr(sys.modules.get(name), "__spec__", None) for name in _imported_pending_modules()}
+    return {
+        name for name, spec in specs.items() if name != finished and getattr(spec, "_initializing", False)
+    }
+
+
+def _on_import(module: str) -> None:
+    """Handle an import by a running function, rather than by `load`.
+
+    First let the importing modules finish that the submitter has imported too, since the state includes their changes.
+    """
+    if _links.get() is None and not _initializing_modules(module):
+        _apply_pending_objects(module)
 
 
 def _apply_objects(module: str) -> None:
-    tables = _pending_objects.pop(module)
+    tables = _pending_objects.pop(module, {})
     if not module_objects.accepts_state(module):
         return
     for name, data in tables.items():
@@ -265,16 +291,17 @@ def _apply_objects(module: str) -> None:
                 module_objects.adopt(load(data, is_call=False)[0])
             elif (entered()[1] or MainProgram()).setup.initializer:
                 module_objects.record_state((module, name))
-        except BaseException as error:
-            _pending_objects[module] = tables  # so that later calls fail too
-            note = f"cannot give {module}.{name} the state that it has in your program"
-            vars(error).setdefault("__notes__", []).append(note)
+        except (
+            Exception
+        ) as error:  # the call may not use the object. If it refers to it, its own copy fails too.
+            call_warnings.warn_once(
+                f"state of {module}.{name}",
+                f"calls do not see your program's changes to {module}.{name}, because it cannot be unpickled:"
+                f" {type(error).__name__}: {error}\ntry: make any changes in RaftExecutor(initializer=FUNCTION)",
+            )
+        except BaseException:  # the attempt is aborted; the next one retries
+            _pending_objects[module] = tables
             raise
-
-
-def _on_import(module: str) -> None:
-    if _links.get() is None and module in _pending_objects:  # imported by a running function, not by `load`
-        _apply_objects(module)
 
 
 def missing_module(error: BaseException) -> str:

@@ -51,7 +51,7 @@ def owner_of(value: Any) -> Any:
 
 def has_identity(value: Any) -> bool:
     """Exclude code, which is pickled by name, and immutable values, which hash by content."""
-    cls: Any = type(value.__self__ if type(value) in METHOD_TYPES else value)  # `owner_of`, inlined
+    cls: Any = type(owner_of(value))
     return cls.__hash__ in (None, object.__hash__) and not issubclass(cls, _CODE_TYPES)
 
 
@@ -104,8 +104,6 @@ def _search(ids: set[int]) -> dict[int, Home]:
     """Return the homes of these objects by id."""
     homes: dict[int, Home] = {}
     for home, value in iter_attributes(ids):
-        if _is_function(value):
-            continue
         # Prefer a package to its submodules, which are often private and may differ in a node's version.
         is_better = id(value) not in homes or homes[id(value)][0].startswith(f"{home[0]}.")
         if is_better and not cloudpickle._is_registered_pickle_by_value(sys.modules[home[0]]):
@@ -135,8 +133,10 @@ class _Index:
         Args:
             reread: unless None, first look for rebound attributes in these modules and the watched ones.
         """
-        ids = {id(item) for value in objects if has_identity(value) for item in (value, owner_of(value))}
-        if not ids:
+        items = {
+            id(item): item for value in objects if has_identity(value) for item in (value, owner_of(value))
+        }
+        if not items:
             return {}
         with self._lock:
             if len(sys.modules) != self._module_count:
@@ -144,7 +144,8 @@ class _Index:
             if reread is not None:
                 for module in (*reread, *map(sys.modules.get, self._watched)):
                     self._ids.update(map(id, list(_namespace(module).values())))
-            if unknown := {key for key in ids & self._ids if not self._is_current(key)}:
+            ids = {key for key in items if key in self._ids and not _is_function(items[key])}
+            if unknown := {key for key in ids if not self._is_current(key)}:
                 self._add_homes(unknown)
             return self._resolve(ids & self._ids)
 
@@ -161,6 +162,11 @@ class _Index:
                 self._contents.clear()
             self._contents[id(value), digest] = tuple(map(id, found.values()))
             return found
+
+    def list_watched(self) -> list[str]:
+        """Return the names of the user's own modules, and of those that have been a home."""
+        with self._lock:
+            return sorted(self._watched)
 
     def _read_new_modules(self) -> None:
         self._module_count = len(sys.modules)

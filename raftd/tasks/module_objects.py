@@ -11,6 +11,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 from importlib import import_module
+from operator import is_not
 from types import MethodType
 from typing import Any, NamedTuple, TypeAlias
 
@@ -169,9 +170,10 @@ class Link(NamedTuple):
         namespace = vars(owner) if is_class else owner.__globals__
         assign = partial(setattr, owner) if is_class else namespace.__setitem__
         variables = {name: namespace[name] for name in self.stamps if name in namespace}
+        copies: list[Any] = []
         if any(has_identity(value) and id(value) not in originals for value in variables.values()):
             for _, copy, _ in self.table:
-                _add_fields(copy, originals)
+                _add_fields(copy, originals, copies)
         for name, value in variables.items():
             is_nested = NESTED in self.stamps[name]  # the others may be large
             linked = relink(value, originals, {}) if is_nested else _original_of(value, originals)
@@ -192,31 +194,30 @@ def _relink_function(function: Any, originals: Originals) -> None:
             cell.cell_contents = original
 
 
-def _add_fields(copy: Any, originals: Originals, depth: int = 0) -> None:
-    """Also map a copy's fields to those of its original, for variables such as ``DB = CFG["db"]``."""
+def _add_fields(copy: Any, originals: Originals, copies: list[Any], depth: int = 0) -> None:
+    """Also map a copy's fields to those of its original, for variables such as ``DB = CFG["db"]``.
+
+    Args:
+        copies: keeps the fields alive, and so their ids unique. ``__getstate__`` may have just created them.
+    """
     original = originals.get(id(copy), copy)
-    if (
-        original is not copy
-        and depth < MAX_DEPTH
-        and not (type(copy) is dict and len(copy) > _MAX_SHARED_ITEMS)
-    ):
-        current = read_fields(original) or {}
-        for key, item in (read_fields(copy) or {}).items():
-            if has_identity(item) and type(current.get(key)) is type(item) and id(item) not in originals:
-                originals[id(item)] = current[key]
-                originals[-id(item)] = (
-                    item  # ``__getstate__`` may have created it; keep its id from being reused
-                )
-                _add_fields(item, originals, depth + 1)
+    if original is copy or depth == MAX_DEPTH or (type(copy) is dict and len(copy) > _MAX_SHARED_ITEMS):
+        return
+    current = read_fields(original) or {}
+    for key, item in (read_fields(copy) or {}).items():
+        if has_identity(item) and type(current.get(key)) is type(item) and id(item) not in originals:
+            originals[id(item)] = current[key]
+            copies.append(item)
+            _add_fields(item, originals, copies, depth + 1)
 
 
 def _original_of(value: Any, originals: Originals) -> Any:
     """Return the object to use in place of a newly unpickled one."""
     if id(value) not in originals and type(value) in METHOD_TYPES and id(value.__self__) in originals:
         owner = originals[id(value.__self__)]
-        return (
-            MethodType(value.__func__, owner) if type(value) is MethodType else getattr(owner, value.__name__)
-        )
+        if type(value) is MethodType:
+            return MethodType(value.__func__, owner)
+        return getattr(owner, value.__name__)
     return originals.get(id(value), value)
 
 
@@ -226,7 +227,7 @@ def relink(value: Any, originals: Originals, seen: dict[int, Any]) -> Any:
         return original
     if isinstance(value, tuple | frozenset):
         items = [relink(item, originals, seen) for item in value]
-        if all(item is old for item, old in zip(items, value, strict=True)):
+        if not any(map(is_not, items, value)):
             return value
         base: Any = tuple if isinstance(value, tuple) else frozenset
         return base.__new__(type(value), items)
@@ -246,10 +247,10 @@ def _relink_contents(value: Any, originals: Originals, seen: dict[int, Any]) -> 
     elif type(value) in METHOD_TYPES:
         link(value.__self__)
     elif type(value) in object_state.COLLECTION_TYPES:
-        write_fields(value, {CONTENTS: [link(item) for item in value]})
+        if any(map(is_not, items := [link(item) for item in value], value)):
+            write_fields(value, {CONTENTS: items})
     elif (fields := read_fields(value)) is not None:
         linked = {(kind, link(key)): link(item) for (kind, key), item in fields.items()}
-        if CONTENTS in fields or any(
-            key not in fields or item is not fields[key] for key, item in linked.items()
-        ):
+        is_changed = any(key not in fields or item is not fields[key] for key, item in linked.items())
+        if is_changed or CONTENTS in fields:
             write_fields(value, linked)

@@ -23,7 +23,7 @@ Fields: TypeAlias = dict[tuple[str, Any], Any]
 CONTENTS = "contents", None  # all items of a collection
 _STATE = "state", None  # an argument for ``__setstate__`` that is not a dict
 
-SCALAR_TYPES = frozenset((int, float, bool, str, bytes, type(None)))
+SCALAR_TYPES = frozenset((int, float, complex, bool, str, bytes, type(None)))
 COLLECTION_TYPES = list, set, deque, bytearray
 _STANDARD_TYPES = OrderedDict, defaultdict, Counter, SimpleNamespace  # these have a custom ``__reduce__``
 _NEW_OBJECT = vars(copyreg)["__newobj__"]  # the default constructor in a pickle
@@ -33,6 +33,19 @@ MAX_DEPTH = 5
 
 _MAX_MERGE_BYTES = 1024 * 1024
 """So are objects with a larger pickle, because a fingerprint takes several times as much memory."""
+
+
+def is_stateless(value: Any) -> bool:
+    """Return whether a value is an ``object()``, or an empty instance of a class that has only special methods."""
+    cls: Any = type(value)
+    return cls is object or (
+        cls.__init__ is object.__init__
+        and cls.__new__ is object.__new__
+        and cls.__reduce__ is object.__reduce__
+        and cls.__base__ is object
+        and all(name.startswith("__") for name in vars(cls))
+        and object.__getstate__(value) is None
+    )
 
 
 def read_fields(value: Any) -> Fields | None:
@@ -92,9 +105,8 @@ def write_fields(target: Any, fields: Fields) -> None:
 
 
 def _dict_class(value: dict[Any, Any]) -> Any:
-    return (
-        OrderedDict if isinstance(value, OrderedDict) else dict
-    )  # ``dict`` methods would corrupt its linked list
+    """Return the base class that stores the items. ``dict`` methods would corrupt an ``OrderedDict``."""
+    return OrderedDict if isinstance(value, OrderedDict) else dict
 
 
 def _write_contents(target: Any, items: Iterable[Any]) -> None:
@@ -138,8 +150,18 @@ def _fingerprint(value: Any, homes: Mapping[int, Home], parents: tuple[int, ...]
         if cls in (list, tuple, deque):
             return cls, [_fingerprint(item, homes, path) for item in value]
         if cls is not bytearray and (fields := read_fields(value)) is not None:
+            if not all(_equals_its_copy(key, homes) for _, key in fields):
+                parts = (part for (_, key), item in fields.items() for part in (key, item))
+                return cls, [_fingerprint(part, homes, path) for part in parts]
             return {key: _fingerprint(item, homes, path) for key, item in fields.items()} | {None: cls}
     return cls, _measure(value)
+
+
+def _equals_its_copy(key: Any, homes: Mapping[int, Home]) -> bool:
+    """Return whether a dict key matches the client's. If not, the dict is compared and replaced as a whole."""
+    if isinstance(key, tuple | frozenset):
+        return all(_equals_its_copy(part, homes) for part in key)
+    return type(key) in SCALAR_TYPES or id(key) in homes or not has_identity(key)
 
 
 class _StatePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is untyped

@@ -15,7 +15,7 @@ import pickle
 import sys
 import threading
 import warnings
-from collections import ChainMap
+from collections import ChainMap, Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
@@ -28,9 +28,9 @@ from weakref import WeakKeyDictionary
 
 from raftd.errors import InvalidArguments
 from raftd.tasks import cloudpickle, library_settings, main_program, module_index, type_hints
-from raftd.tasks.module_index import INDEX, Home, owner_of
+from raftd.tasks.module_index import INDEX, Home, has_identity, owner_of
 from raftd.tasks.module_objects import NESTED, STATELESS, TABLE, Table
-from raftd.tasks.object_state import held_values
+from raftd.tasks.object_state import SCALAR_TYPES, held_values, is_stateless
 from raftd.tasks.pickle_parts import known_part
 from raftd.tasks.runtime_env import own_places
 
@@ -226,9 +226,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is unt
             return value.__name__ if _is_importable_hint(value) else type_hints.reduce_named_hint(value)
         if type(value) is ForwardRef and type_hints.HAS_LAZY_ANNOTATIONS:
             return type_hints.reduce_forward_ref(value)
-        if _is_stateless(
-            value
-        ):  # a module's sentinel, such as ``dataclasses.MISSING``, is compared by identity
+        if is_stateless(value):
+            # A module's sentinel, such as ``dataclasses.MISSING``, is compared by identity.
             for module, name in INDEX.find([value]):
                 return getattr, (sys.modules[module], name)
         if type(value).__name__ == "ArrayImpl" and type(value).__module__.startswith("jax"):
@@ -272,6 +271,9 @@ _DISPATCHED_TYPES = frozenset((CodeType, CellType, ModuleType))
 _GLOBALS = _DeferredCall(main_program.variables, (False,))
 _ALL_GLOBALS = _DeferredCall(main_program.variables, (True,))
 
+_latest_stamps: dict[Home, str] = {}
+_versions: Counter[Home] = Counter()
+"""Counts each module object's stamps. Its table in a snapshot must change if a call has sent another state since."""
 
 _MAX_MEMO_BYTES = 512 * 1024
 """A variable is searched for module objects if the pickler's memo is this small, which means about 10,000 objects."""
@@ -285,7 +287,7 @@ def stamp(value: Any) -> str:
 def _inspect(value: Any) -> tuple[str, Mapping[Home, Any]]:
     """Return a value's stamp, and the module objects within it, which may include the value itself."""
     # The first three cases are fast paths.
-    if type(value) in _SCALAR_TYPES and sys.getsizeof(value) < 100:
+    if type(value) in SCALAR_TYPES and sys.getsizeof(value) < 100:
         return repr(value), {}
     if _is_main_function(value) and not any(_function_state(value)):
         return _function_id(value), {}
@@ -315,19 +317,6 @@ def _inspect(value: Any) -> tuple[str, Mapping[Home, Any]]:
 
 def _is_main_function(value: object) -> bool:
     return type(value) is FunctionType and value.__globals__ is vars(sys.modules["__main__"])
-
-
-def _is_stateless(value: Any) -> bool:
-    """Return whether a value is an ``object()``, or an empty instance of a class that has only special methods."""
-    cls: Any = type(value)
-    return cls is object or (
-        cls.__init__ is object.__init__
-        and cls.__new__ is object.__new__
-        and cls.__reduce__ is object.__reduce__
-        and cls.__base__ is object
-        and all(name.startswith("__") for name in vars(cls))
-        and object.__getstate__(value) is None
-    )
 
 
 def _is_sentinel(value: Any) -> bool:
@@ -478,7 +467,7 @@ class CallPickler(_Pickler):
         """Return the table of the module objects within `variables`, and of those among `others`."""
         found: dict[Home, Any] = {}
         for value in (*variables, *INDEX.find(others).values()) if others else variables:
-            if type(value) not in _SCALAR_TYPES:
+            if type(value) not in SCALAR_TYPES:
                 found.update(self._inspect(value)[2])
         if not found:
             return ()
@@ -488,7 +477,11 @@ class CallPickler(_Pickler):
     def _stamp_state(self, home: Home, value: Any) -> str | None:
         if type(value) is object or module_index.is_per_process(home, value):
             return None
-        return STATELESS if _is_stateless(value) else self._inspect(value)[1]
+        state = STATELESS if is_stateless(value) else self._inspect(value)[1]
+        if _latest_stamps.get(home) != state:
+            _latest_stamps[home] = state
+            _versions[home] += 1
+        return state
 
     def is_attribute(self, value: Any) -> bool:
         """Return whether a function or class is an attribute of ``__main__``."""
@@ -576,8 +569,7 @@ class _ResultPickler(_Pickler):
         return super().reducer_override(value)
 
 
-_SCALAR_TYPES = frozenset((int, float, complex, bool, str, bytes, type(None)))
-_ATOMIC_TYPES = _SCALAR_TYPES | {FunctionType, ModuleType, type}
+_ATOMIC_TYPES = SCALAR_TYPES | {FunctionType, ModuleType, type}
 """Types for which aliasing does not matter, so that receiving a value twice is harmless."""
 
 
@@ -590,7 +582,7 @@ class WithReducers(NamedTuple):
 
 def dump_result(value: object) -> bytes:
     """Pickle a call's result."""
-    if type(value) in _SCALAR_TYPES:
+    if type(value) in SCALAR_TYPES:
         return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)  # ten times faster than creating a pickler
     if type(value) is WithReducers:
         with using(value.reducers):
@@ -670,7 +662,8 @@ def _check_cost(value: object, *, is_needed: bool) -> None:
         is_needed: whether it is part of a function or class, which every call serializes regardless of cost.
     """
     package = type(value).__module__.partition(".")[0]
-    size_bytes = getattr(value, "nbytes", None)  # NumPy arrays
+    # For NumPy arrays. Ask the class first, because an instance's ``__getattr__`` can raise anything.
+    size_bytes = getattr(value, "nbytes", None) if hasattr(type(value), "nbytes") else None
     if (
         isinstance(value, io.IOBase)  # cloudpickle would read the whole file
         or not (is_needed or package in _CHEAP_PACKAGES or own_places(sys.modules[package]))
@@ -703,40 +696,46 @@ def dump_definition(value: object) -> Definition:
         return Definition(b"", "", pickler.homes)
 
 
-def dump_module_objects(
-    variables: Iterable[Any], homes: Iterable[Home], epoch: int, previous: Mapping[str, Mapping[str, bytes]]
-) -> dict[str, dict[str, bytes]]:
-    """Return ``MainProgram.module_objects``.
+class _TablePickler(_DefinitionPickler):
+    """Pickles a module object for interpreters, which unpickle it even if no call refers to it."""
 
-    Args:
-        variables: the values in ``__main__``.
-        homes: those of the objects within its definitions.
-        epoch: a new value makes interpreters apply the tables again, even if a call has delivered another state since.
-        previous: the last result. A library's object that was too expensive then is not tried again.
-    """
+    def reducer_override(self, value: Any) -> Any:
+        """Reject objects whose copy would affect the original, such as the owner of a directory, or a singleton."""
+        cls = type(value)
+        if has_identity(value) and (hasattr(cls, "__del__") or isinstance(cls.__new__, FunctionType)):
+            raise pickle.PicklingError(f"copying a {cls.__name__} has side effects")
+        return super().reducer_override(value)
+
+
+def find_homes(variables: Iterable[Any]) -> set[Home]:
+    """Return the homes of the values in ``__main__``. One search for all of them is much faster than one for each."""
     # Skip the executor, so that a program without other objects never builds the index.
     values = [value for value in variables if not _is_sdk_class(type(value))]
-    values += map(module_index.object_at, homes)
-    modules = [value for value in values if type(value) is ModuleType]
+    return set(INDEX.find(values, reread=[value for value in values if type(value) is ModuleType]))
+
+
+def dump_module_objects(homes: Iterable[Home]) -> dict[str, dict[str, bytes]]:
+    """Return ``MainProgram.module_objects`` for the objects in ``__main__`` and within its definitions."""
     tables: dict[str, dict[str, bytes]] = {}
-    for (module, name), value in INDEX.find(values, reread=modules).items():
+    for (module, name), value in INDEX.find(map(module_index.object_at, homes), reread=()).items():
         if type(value) is not object and not module_index.is_per_process((module, name), value):
-            is_library = not own_places(sys.modules[module])
-            is_skipped = is_library and previous.get(module, {}).get(name) == b""
-            data = b"" if is_skipped else _dump_table(value, epoch, is_library=is_library)
-            tables.setdefault(module, {})[name] = data
-    return tables
+            tables.setdefault(module, {})[name] = _dump_table((module, name), value)
+    if not tables:
+        return {}
+    importers = [*INDEX.list_watched(), *(module.partition(".")[0] for module in tables)]
+    return {module: {} for module in importers} | tables
 
 
-def _dump_table(value: Any, epoch: int, *, is_library: bool) -> bytes:
+def _dump_table(home: Home, value: Any) -> bytes:
     """Pickle a module object's table. A library's object holds settings, whereas the user's may be a slow model."""
+    is_library = not own_places(sys.modules[home[0]])
     buffer = _LimitedBuffer()
     try:
         _check_cost(value, is_needed=is_library)
         # Stamps have no size limit, so first find out whether it is large.
-        _DefinitionPickler(_LimitedBuffer(), None, is_needed=is_library).dump(value)
+        _TablePickler(_LimitedBuffer(), None, is_needed=is_library).dump(value)
         pickler = _DefinitionPickler(buffer, None, is_needed=is_library)
-        pickler.dump((pickler.build_table([value]), epoch))
+        pickler.dump((pickler.build_table([value]), _versions[home]))
     except (Exception, SystemExit):  # a call that uses the object carries it, or reports the error
         return b""
     return buffer.getvalue()

@@ -75,7 +75,8 @@ class MainProgram(Struct):
         forwarding: None unless the submitter asks for log records (``raftd.tasks.call_logging``).
         library_settings: see ``raftd.tasks.library_settings``.
         module_objects: the pickled table (``raftd.tasks.module_objects``) of each module attribute that ``__main__``
-            refers to, by module and name. It is empty if the object is too expensive to pickle.
+            refers to, by module and name. It is empty if the object is too expensive to pickle. Modules without tables
+            are those whose import may have changed these objects.
     """
 
     argv: tuple[bytes, ...] = (b"",)

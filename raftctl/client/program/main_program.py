@@ -89,12 +89,13 @@ class MainTracker:
 
     def _describe(self, variables: Mapping[str, Any]) -> MainProgram:
         spec, file = variables.get("__spec__"), variables.get("__file__")
-        from raftd.tasks.pickles import OF_MODULE, dump_module_objects  # lazy: it loads cloudpickle
+        from raftd.tasks.pickles import OF_MODULE, dump_module_objects, find_homes  # lazy: slow to import
 
         excluded_names = OF_MODULE.union(("__doc__",), _ipython_names(variables))
         variables = {name: value for name, value in dict(variables).items() if name not in excluded_names}
+        homes = find_homes(variables.values())
         definitions = self._dump_definitions(variables)
-        homes = {home for definition in definitions.values() for home in definition.homes}
+        homes.update(*(definition.homes for definition in definitions.values()))
         definitions = {name: definition for name, definition in definitions.items() if definition.data}
         return MainProgram(
             argv=tuple(os.fsencode(str(argument)) for argument in sys.argv),
@@ -105,9 +106,7 @@ class MainTracker:
             executable=sys.executable or "",
             definitions={name: definition.data for name, definition in definitions.items()},
             stamps={name: definition.stamp for name, definition in definitions.items()},
-            module_objects=dump_module_objects(
-                variables.values(), homes, self._epoch, self._program.module_objects
-            ),
+            module_objects=dump_module_objects(homes),
             recursion_limit=sys.getrecursionlimit(),
             decimal_context=_decimal_context(),
             extensions=tuple(name for name in _EXTENSIONS if name in sys.modules),

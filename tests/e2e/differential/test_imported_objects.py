@@ -1,7 +1,7 @@
 """An attribute of an importable module is that module's own object in every process, and gets the client's state.
 
-Each program has top-level code, code under the main guard, and the output that it must print. It can import `CONFIG` as
-``config``, and `LIBRARY` as the installed module ``library``. ``test_object_cases.py`` covers more combinations.
+Each program has top-level code, code under the main guard, and the output that it must print. It can import
+``config``, ``services``, ``plugin`` and the installed module ``library``. See also ``test_object_cases.py``.
 """
 
 import sys
@@ -31,6 +31,31 @@ def rate(): return cfg.lr
 def connect(): SETTINGS["db"]["url"] = WORDS["new"] = "set"
 def origin(): return ORIGIN["host"], ORIGIN["file"] == __file__
 def make_sampler(): return lambda: random()
+"""
+
+SERVICES = """
+import os, tempfile
+class Scratch:
+    def __init__(self): self.path = tempfile.mkdtemp(dir=".")
+    def __del__(self, remove=os.rmdir): remove(self.path)
+class Database:
+    instance = None
+    def __new__(cls):
+        cls.instance = cls.instance or super().__new__(cls)
+        return cls.instance
+    def __init__(self): self.is_open, self.queries = False, 0
+class Attributes(dict):
+    __getattr__ = dict.__getitem__
+database, flags, RESOURCES, PLUGINS = Database(), Attributes(verbose=False), {}, []
+def open_database(): database.is_open = True
+def is_open(): return database.is_open
+def is_verbose(): return flags.verbose
+"""
+
+PLUGIN = """
+from services import PLUGINS
+class Plugin: pass
+PLUGINS.append(Plugin)
 """
 
 LIBRARY = """
@@ -79,7 +104,8 @@ class Program(NamedTuple):
     def run(self, directory: Path, executor: str, environment: dict[str, str]) -> str:
         guarded = textwrap.indent(textwrap.dedent(self.guarded), "    ")
         main = f"{_HELPERS}{textwrap.dedent(self.top_level)}\nif __name__ == '__main__':\n{guarded}"
-        files = {"main.py": main, "config.py": CONFIG, "site-packages/library.py": LIBRARY}
+        files = {"main.py": main, "config.py": CONFIG, "services.py": SERVICES, "plugin.py": PLUGIN}
+        files["site-packages/library.py"] = LIBRARY
         return run_program(directory, files, executor, environment)
 
 
@@ -250,6 +276,56 @@ PROGRAMS = {
         "print(call(read))",
         "[1]",
     ),
+    "finalizer does not run on a copy that no call needs": Program(
+        "from services import RESOURCES, Scratch, is_open",
+        """
+        RESOURCES["scratch"] = Scratch()
+        with Pool() as pool:
+            pool.submit(is_open).result()
+            RESOURCES["version"] = new_variable = 2
+            pool.submit(is_open).result()
+        with Pool() as pool:
+            RESOURCES["scratch"].version = 3
+            pool.submit(is_open).result()
+        print(os.path.isdir(RESOURCES["scratch"].path))
+        """,
+        "True",
+    ),
+    "singleton keeps the initializer's changes": Program(
+        "from services import database, is_open, open_database",
+        """
+        with Pool(initializer=open_database) as pool:
+            before = pool.submit(is_open).result()
+            database.queries += 1
+            print(before, pool.submit(is_open).result())
+        """,
+        "True True",
+    ),
+    "client changes a dict whose items are attributes": Program(
+        "from services import flags, is_verbose\nflags['verbose'] = True", "print(call(is_verbose))", "True"
+    ),
+    "call imports a module that adds to a registry": Program(
+        """
+        import plugin as _
+        from services import PLUGINS
+        def count(): return len(__import__("plugin").PLUGINS)
+        """,
+        "print(call(count))",
+        "1",
+    ),
+    "module that only a call imports sees the client's state": Program(
+        """
+        from config import cfg
+        cfg.lr = 0.1
+        def read(): return __import__("training").RATE
+        """,
+        """
+        with open("training.py", "w") as file:
+            file.write("from config import cfg; RATE = cfg.lr")
+        print(call(read))
+        """,
+        "0.1",
+    ),
     "unused object does not import its module": Program(
         """
         from library import params
@@ -362,21 +438,24 @@ def test_other_version_of_library_keeps_its_state(make_cluster: ClusterFactory, 
     assert program.run(tmp_path / "program", CLUSTER, remote_environment(cluster, tmp_path)) == program.output
 
 
-def test_state_that_cannot_be_loaded_fails_every_call(
+def test_state_that_cannot_be_loaded_fails_only_the_calls_that_refer_to_it(
     one_slot_cluster: ProcessCluster, tmp_path: Path
 ) -> None:
     program = Program(
         """
+        import warnings
         from config import cfg, rate
         class Unloadable:
             def __reduce__(self): return int, ("x",)
         cfg.extra = Unloadable()
+        def read(): return cfg.lr
         """,
         """
-        with Pool() as pool:
-            print(["config.cfg" in str(pool.submit(rate).exception().__notes__) for _ in range(2)])
+        with warnings.catch_warnings(record=True) as caught, Pool() as pool:
+            print(pool.submit(rate).result(), type(pool.submit(read).exception()).__name__)
+        print(["config.cfg" in str(warning.message) for warning in caught])
         """,
-        "[True, True]",
+        "1.0 ValueError\n[True]",
     )
     assert program.run(tmp_path, CLUSTER, one_slot_cluster.environment) == program.output
 

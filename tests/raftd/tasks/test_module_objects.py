@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from raftctl.client.pickling import dump_call
+from raftctl.client.program.main_program import MainTracker
 from raftd.tasks import cloudpickle, module_index, module_objects
 from raftd.tasks.module_index import INDEX
 from raftd.tasks.pickles import stamp
@@ -117,6 +118,13 @@ def test_unchanged_parts_keep_their_identity() -> None:
     assert [key for key in before if before[key] is not after[key]] == ["size"]
 
 
+@pytest.mark.parametrize("key", ["KEYS[0]", "(1, KEYS[0])"])
+def test_unchanged_dict_keeps_keys_that_compare_by_identity(key: str) -> None:
+    pair = Pair(f"KEYS = [Box()]; X = dict(table={{{key}: 1}}, size=1)")
+    pair.send("X['size'] = 2")
+    assert pair.evaluate(f"X['table'].get({key}), X['size']") == (1, 2)
+
+
 @pytest.mark.parametrize(
     ("definition", "change", "expression"),
     [
@@ -191,6 +199,23 @@ def test_new_values_do_not_read_all_modules_again(module: Any, monkeypatch: pyte
     monkeypatch.delattr(module_index, "_iter_modules")
     assert [has_home([number]) for number in range(3)] == [False] * 3
     assert has_home({"nested": module.X})
+
+
+def test_new_executor_reuses_an_unchanged_snapshot(module: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "__main__", create_module("__main__", f"from {NAME} import X"))
+    tracker = MainTracker()
+    first = tracker.refresh()
+    tracker.invalidate()
+    assert tracker.refresh() is first
+
+
+def test_many_imported_objects_need_one_search(module: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    vars(module).update({f"X{number}": [number] for number in range(20)})
+    monkeypatch.setitem(sys.modules, "__main__", create_module("__main__", f"from {NAME} import *"))
+    searches, search = count(), module_index._search
+    monkeypatch.setattr(module_index, "_search", lambda ids: (next(searches), search(ids))[1])
+    assert len(MainTracker().refresh().module_objects[NAME]) == 21
+    assert next(searches) == 1
 
 
 @pytest.mark.ci
