@@ -84,7 +84,12 @@ def cancel_tasks(keep: set[Task[Any]]) -> None:
     for task in tasks:
         # It ignored the cancellation, and must not resume during the chunk's next call.
         with suppress(BaseException):
-            task.get_coro().close()
+            task.get_loop().run_until_complete(_close(task))
+
+
+async def _close(task: Task[Any]) -> None:
+    """Close a task's coroutine. This needs a running loop, or one that retries a failed ``await`` would spin forever."""
+    task.get_coro().close()
 
 
 @cache
