@@ -49,7 +49,7 @@ class AttemptLink:
     Attributes:
         in_setup: whether the current attempt's task code has yet to start.
         stopped: whether the current attempt has received a stop request.
-        handler_was_replaced: whether the last attempt left its own SIGTERM handler installed.
+        handler_was_replaced: whether the last attempt left its own SIGTERM handler installed, or ever ignored SIGTERM.
     """
 
     def __init__(self, channel: Channel, run_dir: Path, workdir: WorkDir | None = None) -> None:
@@ -75,7 +75,7 @@ class AttemptLink:
         self._token = request.token
         self.in_setup = True
         self.stopped = False
-        RecordingHandler.was_received = False
+        RecordingHandler.was_received = RecordingHandler.was_ignored = False
         self._progress_at, self._done_sent = 0.0, False
         self._context = TaskContext(
             self,

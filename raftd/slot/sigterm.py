@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # no type stubs
 from collections.abc import Callable
-from signal import SIGTERM
+from signal import SIG_IGN, SIGTERM
 from typing import Any
 
 _real_signal, _real_getsignal = _signal.signal, _signal.getsignal
@@ -19,6 +19,8 @@ class RecordingHandler:
 
     was_received = False
     """Shared by all instances, and cleared when an attempt begins."""
+    was_ignored = False
+    """Whether a task has set ``SIG_IGN``, which hides the signal. Shared and cleared likewise."""
 
     def __init__(self, handler: Callable[..., object]) -> None:
         self.handler = handler
@@ -29,9 +31,9 @@ class RecordingHandler:
         self.handler(*args)
 
     def install(self) -> bool:
-        """Make this the SIGTERM handler. Return whether another one had replaced it."""
+        """Make this the SIGTERM handler. Return whether another one had replaced it, or ``was_ignored``."""
         # Hot path: this runs after every attempt, and `signal.signal` spends 5 us on an enum conversion.
-        return bool(_unwrap(_real_signal(SIGTERM, self)) != self.handler)
+        return bool(_unwrap(_real_signal(SIGTERM, self)) != self.handler) or self.was_ignored
 
 
 def wrap_task_handlers() -> None:
@@ -43,6 +45,8 @@ def wrap_task_handlers() -> None:
     def set_handler(signum: int, handler: Any, /) -> Any:
         if signum == SIGTERM and callable(handler):
             handler = RecordingHandler(handler)
+        elif signum == SIGTERM and handler == SIG_IGN:
+            RecordingHandler.was_ignored = True
         return _unwrap(_real_signal(signum, handler))
 
     _signal.signal = set_handler

@@ -88,6 +88,10 @@ def reactions() -> dict[str, Callable[[], object]]:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         return work(signal.sigpending)
 
+    def discard_signal() -> None:
+        ignore_signal()
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
     async def await_signal() -> None:
         received = asyncio.Event()
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, received.set)
@@ -108,6 +112,7 @@ def reactions() -> dict[str, Callable[[], object]]:
         "asyncio, restore the handler": partial(restore_handler, run_own_loop),
         "async call": await_signal,
         "wait for a child": partial(subprocess.run, ["sh", "-c", "echo up; exec sleep 600"], check=False),
+        "ignore, restore the handler": partial(restore_handler, discard_signal),
         "restore, close descriptors": partial(close_descriptors, restore_handler),
         "restore in an automatic chunk": as_automatic_chunk(restore_handler),
         "restore in an explicit chunk": as_explicit_chunk(restore_handler),
@@ -191,6 +196,7 @@ async def test_node_shutdown_discards_partial_work(tmp_path: Path) -> None:
         "asyncio, restore the handler",
         "async call",
         "wait for a child",
+        "ignore, restore the handler",
         "restore, close descriptors",
         "restore in an automatic chunk",
         "restore in an explicit chunk",
