@@ -12,6 +12,7 @@ import contextlib
 import contextvars
 import io
 import logging
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -155,6 +156,11 @@ class OutputForwarder:
                 self._deliver([self._losses.flush])
                 await self._follower.flush_acks()
                 await self._wait_until_printed()
+        if self._unprinted_bytes:  # the result thread is blocked, so it cannot report this itself
+            text = (
+                f"about {self._unprinted_bytes:,} bytes of call output had not been printed at the interrupt"
+            )
+            self.write_errors.record(OSError(text), time.monotonic())
 
     def stop(self) -> list[asyncio.Task[None]]:
         """Release all results, and cancel and return the background tasks. The next call restarts them."""

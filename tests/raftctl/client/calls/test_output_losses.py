@@ -50,9 +50,11 @@ class SlowPipe(io.StringIO):
 
     def __init__(self) -> None:
         super().__init__()
+        self.is_blocked = threading.Event()
         self.may_write = threading.Event()
 
     def write(self, text: str) -> int:
+        self.is_blocked.set()
         self.may_write.wait(2 * TIMEOUT_S)
         return super().write(text)
 
@@ -363,3 +365,22 @@ def test_interrupt_releases_results_that_wait_for_output(
 
     assert future.result(TIMEOUT_S) == 7
     assert "raftctl logs t1" in capsys.readouterr().err
+
+
+def test_interrupt_reports_output_that_a_blocked_stdout_has_not_accepted(
+    cluster: ThreadedCluster,
+    client: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(forwarding, "INTERRUPT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(sys, "stdout", stdout := SlowPipe())
+    client.call(abs, 7)
+    run_task(cluster, "t1", b"123456\n")
+    assert stdout.is_blocked.wait(TIMEOUT_S)
+
+    with pytest.raises(KeyboardInterrupt), client:
+        raise KeyboardInterrupt
+
+    stdout.may_write.set()
+    assert reported_bytes(caplog.text) == 7
