@@ -322,6 +322,8 @@ class Interpreter:
         can_continue = is_clean and is_intact and not (kind.isolated or _must_recycle(request))
         # A retry must run a failed initializer again.
         report.wants_exit = can_continue and (leftovers.were_found or runtime_env.SETUP.error is not None)
+        if report.wants_exit and (threads := leftovers.list_earlier_threads()):
+            interpreter_shutdown.join_threads(threads, request.exit_grace_ms / 1000)
         report.finished_at_ms = syscalls.boottime_ms()
         return report, can_continue and not report.wants_exit
 

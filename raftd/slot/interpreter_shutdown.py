@@ -25,6 +25,20 @@ def exit_normally() -> None:
     ctypes.pythonapi.Py_Exit(0)
 
 
+def join_threads(threads: list[threading.Thread], timeout_s: float) -> None:
+    """Let thread pools drain their queues and wait for these threads, as Python does at exit, but not forever."""
+    deadline_s = time.monotonic() + timeout_s
+    # `concurrent.futures` registers these hooks. Each blocks until its pools have finished.
+    hooks = [threading.Thread(target=hook, daemon=True) for hook in vars(threading)["_threading_atexits"]]
+    for hook in hooks:
+        hook.start()
+    for thread in (*threads, *hooks):
+        thread.join(max(deadline_s - time.monotonic(), 0))
+    if names := ", ".join(sorted(thread.name for thread in threads if thread.is_alive())):
+        text = f"raftd: killing threads of earlier calls, because a failed call left work running: {names}\n"
+        os.write(2, text.encode(errors="replace"))  # the call may have replaced `sys.stderr`
+
+
 def abandon_leftovers() -> None:
     """Keep ``exit_normally`` from waiting for threads and children, which a failed call may have left running."""
     vars(threading)["_shutdown"] = lambda: None  # Python calls it to join the threads

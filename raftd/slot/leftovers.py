@@ -19,12 +19,12 @@ class _Baseline:
     """The threads and child processes that exist now. Without children, this costs one system call."""
 
     def __init__(self) -> None:
-        self._workers = _list_workers()
+        self.workers = _list_workers()
         self._child_pids = _list_children()
 
     def is_exceeded(self) -> bool:
         """Return whether a newer thread or child process is running."""
-        if any(worker.is_alive() for worker in _list_workers() - self._workers):
+        if any(worker.is_alive() for worker in _list_workers() - self.workers):
             return True
         try:
             new_pids = _list_children() - self._child_pids
@@ -76,6 +76,11 @@ class LeftoverTracker(Leftovers):
         if not self._is_checked:
             self._is_checked = True
             self._check(self._attempt_tasks)
+
+    def list_earlier_threads(self) -> list[threading.Thread]:
+        """Return the threads of earlier calls and the initializer that Python would join at exit."""
+        threads = self._baseline.workers.intersection(threading.enumerate()) - {threading.main_thread()}
+        return [thread for thread in threads if not thread.daemon]
 
     def _check(self, old_tasks: set[Any]) -> None:
         if coroutines.paused_tasks() - old_tasks:

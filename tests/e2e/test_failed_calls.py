@@ -14,7 +14,7 @@ from tests.support.process_cluster import ClusterFactory, ProcessCluster
 pytestmark = pytest.mark.ci
 
 COMMON = """
-import asyncio, raftctl, subprocess
+import asyncio, raftctl, subprocess, time
 
 def start_thread():
     threading.Thread(target=threading.Event().wait).start()
@@ -176,6 +176,55 @@ def test_replaced_interpreter_saves_the_data_of_earlier_calls(cluster: ProcessCl
             executor.submit(fail_after, leak).exception()
             assert Path("log").read_text() == gzip.open("log.gz", "rt").read() == "saved"
             assert os.path.exists("exited")
+    """
+    run(cluster, program)
+
+
+def test_replaced_interpreter_finishes_the_background_work_of_earlier_calls(cluster: ProcessCluster) -> None:
+    program = """
+        def upload(name):
+            while not sys.modules["concurrent.futures.thread"]._shutdown:  # until the interpreter is exiting
+                time.sleep(0.01)
+            Path(name).touch()
+
+        def start_uploads():
+            sys.pool = ThreadPoolExecutor(1)
+            for name in ("running", "queued"):
+                sys.pool.submit(upload, name)
+            threading.Thread(target=upload, args=["thread"]).start()
+
+        with Executor() as executor:
+            executor.submit(start_uploads).result()
+            executor.submit(fail_after, start_thread).exception()
+            assert all(map(os.path.exists, ["running", "queued", "thread"]))
+    """
+    run(cluster, program)
+
+
+def test_killing_the_thread_of_an_earlier_call_is_reported(cluster: ProcessCluster) -> None:
+    program = """
+        with Executor() as executor:
+            executor.submit(lambda: threading.Thread(target=threading.Event().wait, name="uploader").start()).result()
+            executor.submit(fail_after, start_thread).exception()
+    """
+    result = POOL.run_on_cluster(cluster, COMMON + textwrap.dedent(program))
+    assert "uploader" in result.stderr
+
+
+def test_task_that_swallows_every_exception_does_not_hang_the_call(cluster: ProcessCluster) -> None:
+    program = """
+        async def poll():
+            while True:
+                try:
+                    await asyncio.sleep(1000)
+                except:
+                    pass
+
+        async def fail():
+            await asyncio.gather(poll(), check("bad"))
+
+        with Executor(run_timeout=20) as executor:
+            assert type(executor.submit(fail).exception()) is ValueError
     """
     run(cluster, program)
 
