@@ -88,7 +88,7 @@ def cancel_tasks(keep: set[Task[Any]]) -> None:
 
 
 async def _close(task: Task[Any]) -> None:
-    """Close a task's coroutine. This needs a running loop, or one that retries a failed ``await`` would spin forever."""
+    """Close a task's coroutine. Without a running loop, one that retries a failed ``await`` would spin forever."""
     task.get_coro().close()
 
 
