@@ -14,7 +14,7 @@ from tests.support.process_cluster import ClusterFactory, ProcessCluster
 pytestmark = pytest.mark.ci
 
 COMMON = """
-import asyncio, raftctl, subprocess, time
+import asyncio, raftctl, subprocess
 
 def start_thread():
     threading.Thread(target=threading.Event().wait).start()
@@ -183,12 +183,12 @@ def test_replaced_interpreter_saves_the_data_of_earlier_calls(cluster: ProcessCl
 def test_replaced_interpreter_finishes_the_background_work_of_earlier_calls(cluster: ProcessCluster) -> None:
     program = """
         def upload(name):
-            while not sys.modules["concurrent.futures.thread"]._shutdown:  # until the interpreter is exiting
-                time.sleep(0.01)
+            sys.idle_worker.join()  # until the interpreter is exiting
             Path(name).touch()
 
         def start_uploads():
-            sys.pool = ThreadPoolExecutor(1)
+            sys.pool, sys.idle_pool = ThreadPoolExecutor(1), ThreadPoolExecutor(1)
+            sys.idle_worker = sys.idle_pool.submit(threading.current_thread).result()
             for name in ("running", "queued"):
                 sys.pool.submit(upload, name)
             threading.Thread(target=upload, args=["thread"]).start()
@@ -216,7 +216,7 @@ def test_task_that_swallows_every_exception_does_not_hang_the_call(cluster: Proc
         async def poll():
             while True:
                 try:
-                    await asyncio.sleep(1000)
+                    await asyncio.Event().wait()
                 except:
                     pass
 

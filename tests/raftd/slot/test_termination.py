@@ -59,8 +59,7 @@ def reactions() -> dict[str, Callable[[], object]]:
         work()
 
     def exit_once(*_: object) -> None:
-        # A service manager's SIGTERM arrives twice, because the slot also forwards it. A second SystemExit, raised
-        # while the first is being reported, would crash the interpreter.
+        # A service manager's SIGTERM arrives again through the slot, and a second SystemExit would cause a crash.
         signal.signal(signal.SIGTERM, lambda *_: None)
         sys.exit(128 + signal.SIGTERM)
 
@@ -82,14 +81,10 @@ def reactions() -> dict[str, Callable[[], object]]:
         with suppress(BaseException):
             work()
 
-    def ignore_signal() -> str:
+    def ignore_signal() -> None:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        # A blocked signal stays pending, which tells the task when to return.
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-        return work(signal.sigpending)
-
-    def discard_signal() -> None:
-        ignore_signal()
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # so that it stays pending
+        work(signal.sigpending)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
     async def await_signal() -> None:
@@ -112,7 +107,7 @@ def reactions() -> dict[str, Callable[[], object]]:
         "asyncio, restore the handler": partial(restore_handler, run_own_loop),
         "async call": await_signal,
         "wait for a child": partial(subprocess.run, ["sh", "-c", "echo up; exec sleep 600"], check=False),
-        "ignore, restore the handler": partial(restore_handler, discard_signal),
+        "ignore, restore the handler": partial(restore_handler, ignore_signal),
         "restore, close descriptors": partial(close_descriptors, restore_handler),
         "restore in an automatic chunk": as_automatic_chunk(restore_handler),
         "restore in an explicit chunk": as_explicit_chunk(restore_handler),
