@@ -180,6 +180,55 @@ def test_replaced_interpreter_saves_the_data_of_earlier_calls(cluster: ProcessCl
     run(cluster, program)
 
 
+def test_replaced_interpreter_finishes_the_background_work_of_earlier_calls(cluster: ProcessCluster) -> None:
+    program = """
+        def upload(name):
+            sys.idle_worker.join()  # until the interpreter is exiting
+            Path(name).touch()
+
+        def start_uploads():
+            sys.pool, sys.idle_pool = ThreadPoolExecutor(1), ThreadPoolExecutor(1)
+            sys.idle_worker = sys.idle_pool.submit(threading.current_thread).result()
+            for name in ("running", "queued"):
+                sys.pool.submit(upload, name)
+            threading.Thread(target=upload, args=["thread"]).start()
+
+        with Executor() as executor:
+            executor.submit(start_uploads).result()
+            executor.submit(fail_after, start_thread).exception()
+            assert all(map(os.path.exists, ["running", "queued", "thread"]))
+    """
+    run(cluster, program)
+
+
+def test_killing_the_thread_of_an_earlier_call_is_reported(cluster: ProcessCluster) -> None:
+    program = """
+        with Executor() as executor:
+            executor.submit(lambda: threading.Thread(target=threading.Event().wait, name="uploader").start()).result()
+            executor.submit(fail_after, start_thread).exception()
+    """
+    result = POOL.run_on_cluster(cluster, COMMON + textwrap.dedent(program))
+    assert "uploader" in result.stderr
+
+
+def test_task_that_swallows_every_exception_does_not_hang_the_call(cluster: ProcessCluster) -> None:
+    program = """
+        async def poll():
+            while True:
+                try:
+                    await asyncio.Event().wait()
+                except:
+                    pass
+
+        async def fail():
+            await asyncio.gather(poll(), check("bad"))
+
+        with Executor(run_timeout=20) as executor:
+            assert type(executor.submit(fail).exception()) is ValueError
+    """
+    run(cluster, program)
+
+
 def test_manual_retry_does_not_overlap_with_the_failed_attempt(cluster: ProcessCluster) -> None:
     program = """
         def fail_once():
