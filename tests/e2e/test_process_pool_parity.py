@@ -229,7 +229,8 @@ def test_spawn_and_initializer_work_on_remote_cluster(run: ProgramRunner, argv: 
     with Pool(initializer=setup, initargs=(bytes(400_000),)) as pool:
         assert pool.submit(lambda: (__name__, len(CALLS[0]))).result() == ("__mp_main__", 400_000)
 """
-    run(SPAWN + extra_checks, *argv, is_local=False)
+    program = SPAWN.replace('"log.txt"', "os.devnull")  # a remote node would warn that it deletes the file
+    run(program + extra_checks, *argv, is_local=False)
 
 
 BROKEN = """
