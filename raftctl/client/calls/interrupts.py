@@ -115,9 +115,8 @@ class Canceller:
         self, interrupt: BaseException, futures: Iterable[Future[Any]], arguments: Iterable[object] = ()
     ) -> None:
         """Protect the calls of an interrupt's handler, and those whose futures are their arguments."""
-        if isinstance(
-            interrupt, asyncio.CancelledError
-        ):  # each task gets another exception, with its own time
+        # asyncio raises another exception in each task, so the block's owner will see a later time.
+        if isinstance(interrupt, asyncio.CancelledError):
             for future in futures:
                 mark_cleanup(future)
         for future in self._driver.find_ancestors(arguments):
@@ -163,9 +162,8 @@ class Canceller:
         if uncollected:
             interrupted_clusters.add(self.endpoints.cluster)
         count = count_calls(future for future in uncollected if not future.done())
-        if count and isinstance(
-            interrupt, asyncio.CancelledError | _CaughtInterrupt
-        ):  # no traceback will tell
+        # Otherwise, a traceback tells the user what has happened.
+        if count and isinstance(interrupt, asyncio.CancelledError | _CaughtInterrupt):
             cause = "Ctrl-C" if isinstance(interrupt, KeyboardInterrupt) else "an asyncio cancellation"
             log.warning("cancelling %s because of %s", pluralize(count, "call"), cause)
         return uncollected
