@@ -14,7 +14,7 @@ from raftd.base.paths import list_names
 
 FORK_HINT = (
     "create a client in each child, and do not use one in the parent, or close it before forking; "
-    'or use the "spawn" start method, or omit gunicorn\'s --preload'
+    'or use the "spawn" start method, or turn off gunicorn\'s preload option'
 )
 
 SHUTDOWN_TIMEOUT_S = 2.0  # gRPC needs about a millisecond, but another library may keep it running
