@@ -54,6 +54,7 @@ class ChildReaper:
         self._pid = os.getpid()
         self._statuses: dict[int, int] = {}  # wait statuses of interpreters and awaited children
         self._unkillable_pids: set[int] = set()  # other users' processes, which we cannot kill
+        self._leftover_pids: set[int] = set()  # the children that `has_task_processes` last found
         self._wakeup_reader, self._wakeup_writer = os.pipe()
         for fd in (self._wakeup_reader, self._wakeup_writer):
             os.set_blocking(fd, False)
@@ -186,7 +187,11 @@ class ChildReaper:
 
     def has_task_processes(self) -> bool:
         """Return whether ``kill_task_processes`` has any child to kill or reap."""
-        return bool(syscalls.child_pids() - self.interpreter_pids - self._unkillable_pids)
+        spared = self.interpreter_pids | self._unkillable_pids
+        # Callers poll, and on some kernels `child_pids` scans all of /proc.
+        if not any(map(_is_child, self._leftover_pids - spared)):
+            self._leftover_pids = syscalls.child_pids() - spared
+        return bool(self._leftover_pids)
 
     def kill_task_processes(self) -> dict[int, str]:
         """Kill and reap all descendants except the interpreters' process trees.

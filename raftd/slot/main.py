@@ -148,7 +148,7 @@ class Slot:
                 self._send_report(result)
                 return None
             process = result
-            process.usage = usage_monitor(request, lambda _: {result.pid})
+            process.usage = usage_monitor(request, result.pid, lambda _: {result.pid})
         # Do not forward an earlier attempt's SIGTERM. The interpreter polls for a pending stop request itself.
         self._children.was_terminated = process.was_terminated = False
         process.channel.send(request)

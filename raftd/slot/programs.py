@@ -25,6 +25,7 @@ from raftd.slot.children import ChildReaper
 from raftd.slot.frames import AttemptReport, RunRequest, describe_error, shorten
 from raftd.slot.launch import Launch, set_limits
 from raftd.slot.log_files import REPLICATION_INTERVAL_MS, LogFiles, open_log_files
+from raftd.slot.process_tree import ProcessTree, RootFinder
 from raftd.slot.resource_limits import (
     USAGE_POLL_MS,
     UsageMonitor,
@@ -177,7 +178,7 @@ class ProgramRunner:
             syscalls.kill_group_on_hangup(pipe, child.pid)
             child.returncode = 0  # `children` reaps it, so Popen must not
             try:
-                usage = usage_monitor(request, children.task_roots)
+                usage = usage_monitor(request, child.pid, children.task_roots)
                 violation = self._wait_for_exit(child.pid, usage, logs)
                 status = children.pop_status(child.pid)
                 if violation:  # the whole tree is being killed, so do not report stragglers
@@ -346,13 +347,11 @@ def open_payload(payload: bytes, payload_file: Path | None) -> IO[bytes]:
     return file
 
 
-def usage_monitor(
-    request: RunRequest, find_roots: Callable[[Mapping[int, int]], set[int]]
-) -> UsageMonitor | None:
-    """Return a ``UsageMonitor``, or None if there are no limits to enforce or no /proc."""
+def usage_monitor(request: RunRequest, pid: int, find_roots: RootFinder) -> UsageMonitor | None:
+    """Return a ``UsageMonitor`` for a new process, or None if there are no limits to enforce or no /proc."""
     if not (request.memory_bytes or request.node_limit_bytes) or not syscalls.LINUX:
         return None
-    return UsageMonitor(request.node_limit_bytes, request.memory_bytes, find_roots)
+    return UsageMonitor(request.node_limit_bytes, request.memory_bytes, ProcessTree(pid, find_roots))
 
 
 def describe_spawn_error(error: Exception) -> str:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from raftd.slot.process_tree import ProcessTree
 from raftd.slot.resource_limits import UsageMonitor, total_pss_bytes
 from raftd.slot.syscalls import process_table
 from raftd.spec.resources import MIB
@@ -78,6 +79,7 @@ def task_with_child(start_child: str, directory: Path) -> Iterator[int]:
 )
 def test_new_child_does_not_change_memory_usage(tmp_path: Path, start_child: str) -> None:
     with task_with_child(start_child, tmp_path) as pid:
-        monitor = UsageMonitor(node_limit_bytes=0, requested_bytes=100 * MIB, find_roots=lambda _: {pid})
+        tree = ProcessTree(pid, lambda _: {pid})
+        monitor = UsageMonitor(node_limit_bytes=0, requested_bytes=100 * MIB, tree=tree)
         wait_until(lambda: monitor.check_limits() or monitor.peak_bytes, 60, "the first sample")
     assert SHARED_BYTES < monitor.peak_bytes < 100 * MIB
