@@ -18,7 +18,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from raftd.base import installation
-from raftd.slot import shared_memory, syscalls
+from raftd.slot import oom_score, shared_memory, syscalls
 from raftd.slot.children import ChildReaper
 from raftd.slot.frames import Channel, Frame, InterpreterOwner, QueueReader, RunRequest, interpreter_owner
 from raftd.slot.interpreter import Interpreter, main, serve
@@ -170,10 +170,11 @@ class InterpreterPool:
             pipe = stack.enter_context(hangup_pipe())
             with child_sock:
                 command = self._spawn_command(launch, tmp_dir, stack)
-                if command is None:
-                    pid = self._fork(owner.kind, child_sock.detach(), pipe, tmp_dir, threads)
-                else:
-                    pid = self._spawn(command, launch, child_sock.fileno(), pipe, tmp_dir, threads)
+                with oom_score.for_task(owner.memory_bytes):
+                    if command is None:
+                        pid = self._fork(owner.kind, child_sock.detach(), pipe, tmp_dir, threads)
+                    else:
+                        pid = self._spawn(command, launch, child_sock.fileno(), pipe, tmp_dir, threads)
             syscalls.kill_group_on_hangup(pipe, pid)
             self._children.interpreter_pids.add(pid)
             program_fd = _open_submitter_pidfd(launch)

@@ -25,7 +25,7 @@ from raftd.base import installation
 from raftd.base.attempt_stats import Usage
 from raftd.base.paths import is_dir
 from raftd.base.reasons import Reason, ReasonCode
-from raftd.slot import debugging, syscalls
+from raftd.slot import debugging, oom_score, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import ChildReaper
 from raftd.slot.frames import (
@@ -318,7 +318,7 @@ def main(arguments: list[str]) -> None:
         syscalls.exclude_suspend()
     enter_session(int(nice))
     syscalls.set_process_name(syscalls.ADDED_SLOT_NAME if int(is_added) else syscalls.SLOT_NAME)
-    syscalls.raise_oom_score()
+    oom_score.raise_for_slot()
     syscalls.become_subreaper()
     set_up_stdio()
     run_dir = make_run_dir(Path(work_dir), int(supervisor_pid), int(serial))

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.base.reasons import Reason, ReasonCode
-from raftd.slot import syscalls
+from raftd.slot import oom_score, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import ChildReaper
 from raftd.slot.frames import AttemptReport, RunRequest, describe_error, shorten
@@ -156,18 +156,19 @@ class ProgramRunner:
         children.reset_usage()
         with hangup_pipe() as pipe, open_payload(request.payload, launch.context.payload_file) as stdin:
             try:
-                child = subprocess.Popen(
-                    list(map(from_utf8, argv)),
-                    stdin=stdin,
-                    stdout=logs.descriptors.get(1),
-                    stderr=logs.descriptors.get(2),
-                    cwd=directory,
-                    env=env,
-                    process_group=0,
-                    pass_fds=[pipe],
-                    umask=-1 if launch.umask is None else launch.umask,
-                    preexec_fn=self._limits_setter(launch),  # noqa:PLW1509  # slots are single-threaded
-                )
+                with oom_score.for_task(request.memory_bytes):
+                    child = subprocess.Popen(
+                        list(map(from_utf8, argv)),
+                        stdin=stdin,
+                        stdout=logs.descriptors.get(1),
+                        stderr=logs.descriptors.get(2),
+                        cwd=directory,
+                        env=env,
+                        process_group=0,
+                        pass_fds=[pipe],
+                        umask=-1 if launch.umask is None else launch.umask,
+                        preexec_fn=self._limits_setter(launch),  # noqa:PLW1509  # slots are single-threaded
+                    )
             except OSError as error:
                 if error.filename is None or error.errno == errno.E2BIG:
                     raise  # not a problem with the executable

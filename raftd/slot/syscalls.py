@@ -44,8 +44,6 @@ _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _F_SETSIG = 10
 EXIT_POLL_S = 0.005
-_OOM_SCORE_INCREMENT = 500
-_OOM_SCORE_MAX = 1_000
 _HIGH_FD_END = 1_000
 _HIGH_FD_COUNT = 100
 """The size of the range below ``_HIGH_FD_END`` that ``move_to_high_fd`` uses."""
@@ -217,19 +215,6 @@ def lower_autogroup(nice: int) -> bool:
     except OSError:
         return True  # autogroups are unsupported, or permission was denied
     return True
-
-
-def raise_oom_score() -> None:
-    """Make the OOM killer prefer this process and its descendants to raftd (Linux only).
-
-    The OOM killer picks the largest process. Adding 500 out of 1000, which needs no privileges, counts as an extra half
-    of system memory, so even small tasks are killed before a large raftd.
-    """
-    if LINUX:
-        with open("/proc/self/oom_score_adj", "r+", encoding="ascii") as file:
-            score = int(file.read())
-            file.seek(0)
-            file.write(str(min(score + _OOM_SCORE_INCREMENT, _OOM_SCORE_MAX)))
 
 
 def is_memory_low() -> bool:

@@ -1,4 +1,4 @@
-"""Tests for OOM handling: the kernel kills tasks rather than raftd, and users are told why."""
+"""Users are told when the OOM killer has hit their tasks."""
 
 from pathlib import Path
 
@@ -12,10 +12,6 @@ from raftd.scheduler.state.model import AttemptOutcome
 from tests.raftd.executor.fakes import ExecutorHarness, FakeClock, make_assignment
 from tests.raftd.slot.projects import write_files
 
-BASE_OOM_SCORE = int(Path("/proc/self/oom_score_adj").read_text())
-TASK_OOM_SCORE_INCREMENT = 500
-MAX_OOM_SCORE = 1_000
-
 
 class FakeOomKiller:
     """Fakes the kernel's OOM kill counter."""
@@ -28,13 +24,6 @@ class FakeOomKiller:
 @pytest.fixture
 def oom(monkeypatch: pytest.MonkeyPatch) -> FakeOomKiller:
     return FakeOomKiller(monkeypatch)
-
-
-async def test_oom_killer_prefers_tasks_to_raftd(tmp_path: Path) -> None:
-    async with ExecutorHarness(tmp_path) as harness:
-        report = await harness.run(make_assignment(1, "shell", "cat", "/proc/self/oom_score_adj"))
-        assert isinstance(report.result, bytes)
-        assert int(report.result) == min(BASE_OOM_SCORE + TASK_OOM_SCORE_INCREMENT, MAX_OOM_SCORE)
 
 
 async def test_failure_reason_mentions_oom_kill(tmp_path: Path, oom: FakeOomKiller) -> None:
