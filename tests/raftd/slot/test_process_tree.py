@@ -1,6 +1,7 @@
 """A slot finds all of its task's processes, and reads no others except new ones."""
 
 import subprocess
+import sys
 import threading
 from collections.abc import Mapping
 from pathlib import Path
@@ -65,7 +66,9 @@ def test_only_members_and_new_processes_are_read(proc: FakeProc, new_pid: int) -
     assert proc.read_pids == {PROGRAM}
 
 
-@pytest.mark.parametrize("pid", [PROGRAM + 2, PROGRAM + 500, 50], ids=["few forks", "many forks", "wraparound"])
+@pytest.mark.parametrize(
+    "pid", [PROGRAM + 2, PROGRAM + 500, 50], ids=["few forks", "many forks", "wraparound"]
+)
 @pytest.mark.parametrize("parent", [PROGRAM, SLOT], ids=["child", "daemon"])
 def test_new_process_is_found_by_the_next_poll(proc: FakeProc, pid: int, parent: int) -> None:
     proc.poll()
@@ -122,3 +125,22 @@ def test_threads_are_not_processes() -> None:
             thread.join()
     assert child.pid in pids
     assert thread.native_id not in pids
+
+
+POLL_LEFTOVER = """
+import os, subprocess
+from raftd.slot import syscalls
+from raftd.slot.children import ChildReaper
+
+scans, child_pids = [], syscalls.child_pids
+syscalls.child_pids = lambda: scans.append(None) or child_pids()
+reaper = ChildReaper(os.getppid())
+with subprocess.Popen(["cat"], stdin=subprocess.PIPE):
+    assert all(reaper.has_task_processes() for _ in range(10))
+    print(len(scans))
+assert not reaper.has_task_processes()
+"""
+
+
+def test_waiting_for_a_leftover_takes_one_scan() -> None:
+    assert int(subprocess.check_output([sys.executable, "-c", POLL_LEFTOVER])) == 1
