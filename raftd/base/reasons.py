@@ -91,6 +91,7 @@ class ReasonCode(StrEnum):
     SOME_CALLS_FAILED = auto()
     ALL_CALLS_FAILED = auto()
     LEFTOVERS_KILLED = auto()
+    UNEXPLAINED_OOM_KILL = auto()
 
 
 PROCESS_CRASH_CODES = (ReasonCode.PROCESS_DIED, ReasonCode.OUT_OF_MEMORY)

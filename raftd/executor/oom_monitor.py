@@ -12,19 +12,34 @@ OOM_WINDOW_MS = 10_000
 Heartbeats report whether a kill occurred within this window, so it must exceed the heartbeat interval.
 """
 
+NO_KILLS = range(0)
+
+_WARNING = (
+    "the OOM killer ended a process on this machine while the program ran, so its output may be truncated; "
+    "with `set -o pipefail` (bash or zsh), a kill inside a pipe reruns the task"
+)
+"""Travels as the reason's text, because 1.0.0rc1's members have no message for its code.
+
+Clients find a job's warnings by searching for "OOM killer".
+"""
+
 
 class OomMonitor:
     """Polls the kernel's OOM kill counter.
 
     The counter covers the node's whole cgroup and does not identify the victim, so ``explain`` infers the cause
     from how an attempt died. There is no change notification; call ``killed_recently`` periodically.
+
+    A kill is identified by the counter's value before it. Slots report which kills occurred while a program ran
+    (``raftd.slot.oom_kills``), since raftd learns too late when a program starts and ends.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._kill_count = capacity.count_oom_kills()
         self._last_kill_ms: int | None = None
-        self._unclaimed_kills = 0  # recent kills that no attempt has been matched with
+        self._first_recent_kill = self._kill_count
+        self._claimed_kills: set[int] = set()  # one per victim; a program of any age may ask about them
 
     def killed_recently(self) -> bool:
         """Return whether the OOM killer ran within the last ``OOM_WINDOW_MS``."""
@@ -34,26 +49,45 @@ class OomMonitor:
         except OSError:  # out of descriptors or memory; the next call sees any kill
             kill_count = self._kill_count
         if not self._is_recent(now_ms):
-            self._unclaimed_kills = 0
+            self._first_recent_kill = self._kill_count
         if kill_count > self._kill_count:
-            self._unclaimed_kills += kill_count - self._kill_count
             self._kill_count, self._last_kill_ms = kill_count, now_ms
         return self._is_recent(now_ms)
 
     def _is_recent(self, now_ms: int) -> bool:
         return self._last_kill_ms is not None and now_ms - self._last_kill_ms < OOM_WINDOW_MS
 
-    def explain(self, reason: Reason, *, sigkill: bool) -> Reason:
-        """Annotate a failure reason if the OOM killer ran recently.
+    def explain(self, reason: Reason, *, sigkill: bool, kills: range = NO_KILLS) -> Reason:
+        """Annotate a failure reason if the OOM killer may have caused it.
 
         Args:
             sigkill: whether the attempt died from SIGKILL, as an OOM victim would.
+            kills: the kills while it ran, if it is a program.
         """
-        if not self.killed_recently():
+        is_recent = self.killed_recently()
+        if sigkill:
+            # A shell reports a victim only once the rest of its pipe has finished, which can be much later.
+            kill = self._find_unclaimed(kills) if reason.code == ReasonCode.EXIT_STATUS else None
+            if kill is None:
+                kill = self._find_unclaimed(range(self._first_recent_kill, self._kill_count))
+            if kill is not None:
+                self._claimed_kills.add(kill)
+                return reason.wrapped(ReasonCode.OUT_OF_MEMORY)
+        if not is_recent:
             return reason
-        if sigkill and self._unclaimed_kills:
-            self._unclaimed_kills -= 1
-            return reason.wrapped(ReasonCode.OUT_OF_MEMORY)
         return reason.with_note("(the OOM killer just ran on this machine)", " ").with_fields(
             oom_killer="true"
         )
+
+    def warning_for(self, kills: range) -> Reason | None:
+        """Return a warning for a program that succeeded during these kills, unless each has a known victim.
+
+        The warning claims no kill, because any program that was running may have been hit.
+        """
+        if self._find_unclaimed(kills) is None:
+            return None
+        return Reason.of(ReasonCode.UNEXPLAINED_OOM_KILL, _WARNING)
+
+    def _find_unclaimed(self, kills: range) -> int | None:
+        """Return the latest of these kills that no attempt has been matched with."""
+        return next((kill for kill in reversed(kills) if kill not in self._claimed_kills), None)

@@ -276,7 +276,7 @@ class AttemptReport(Frame, tag=21):
     """An attempt has finished. Even a failed attempt can have a result.
 
     Attributes:
-        reason: why it did not succeed. The text is one line.
+        reason: why it did not succeed, or a note on its success. The text is one line.
         result: the result's location: ``none``, ``inline`` (in ``data``), ``file`` (at ``path``, which raftd
             deletes) or ``stdout`` (the tail of the output that raftd captured).
         started_at_ms, finished_at_ms: in ``syscalls.boottime_ms``; both 0 if the attempt never started.
@@ -293,6 +293,7 @@ class AttemptReport(Frame, tag=21):
         disk_error: the attempt failed because the slot's own I/O did, or because its directory was deleted.
         in_setup: the attempt failed before any task code ran.
         wants_exit: the interpreter must be replaced, but may run its exit handlers first.
+        oom_kills: the kernel's OOM kill counter before and after a program, if it rose.
     """
 
     token: str
@@ -314,6 +315,7 @@ class AttemptReport(Frame, tag=21):
     disk_error: bool = False
     in_setup: bool = False
     wants_exit: bool = False
+    oom_kills: tuple[int, int] | None = None
 
 
 # --- between a slot and its interpreters -----------------------------------------------------------------------------

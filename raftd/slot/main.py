@@ -47,6 +47,7 @@ from raftd.slot.frames import (
 )
 from raftd.slot.interpreter_pool import InterpreterPool, InterpreterProcess
 from raftd.slot.launch import Environment, Launch, ThreadBudget
+from raftd.slot.oom_kills import VICTIM_WAIT_MS, OomKillCounter
 from raftd.slot.programs import (
     BuildFailed,
     ProgramRunner,
@@ -94,6 +95,7 @@ class Slot:
         self._programs = ProgramRunner(self._link, self._children)
         self._environment = Environment()
         self._thread_budget = ThreadBudget()
+        self._oom_kills = OomKillCounter()
         self._interpreters = InterpreterPool(
             self._children, self._programs, channel, queue, lock_fd, run_dir, self._environment, is_added
         )
@@ -184,7 +186,9 @@ class Slot:
         started_at_ms = syscalls.boottime_ms()
         if started_at_ms >= request.deadline_ms:
             return AttemptReport(request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED))
+        self._oom_kills.start()
         report = self._try_launch(request, lambda launch: self._programs.run(argv, launch))
+        report.oom_kills = self._oom_kills.finish()
         # Some programs, such as Node.js, leave the pipes non-blocking. The next program would then lose output.
         for fd in (1, 2):
             os.set_blocking(fd, True)
@@ -192,7 +196,15 @@ class Slot:
         if self._link.stopped:
             report.outcome, report.result, report.only_status = "stopped", "none", False
         report.started_at_ms, report.finished_at_ms = started_at_ms, syscalls.boottime_ms()
+        if report.oom_kills and report.outcome == "succeeded":
+            self._wait_for_victim()
         return self._link.diagnose(report)
+
+    def _wait_for_victim(self) -> None:
+        """Wait ``VICTIM_WAIT_MS``. A stop request ends the wait, so that the success is reported in time."""
+        deadline_ms = syscalls.boottime_ms() + VICTIM_WAIT_MS
+        while not self._children.was_terminated and (left_ms := deadline_ms - syscalls.boottime_ms()) > 0:
+            self._children.wait((), left_ms)
 
     def _send_report(self, report: AttemptReport, *, from_interpreter: bool = False) -> None:
         """Report an attempt whose processes are all gone, and wait for raftd to drain its output."""

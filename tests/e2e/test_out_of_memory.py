@@ -1,6 +1,8 @@
 """Memory pressure with the kernel's OOM killer. Needs permission to create a memory cgroup below this process's."""
 
 import os
+import shlex
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -92,3 +94,23 @@ def test_only_oversized_tasks_fail_under_memory_pressure(
         [oversized] = submit_allocations(cluster, kind, megabytes=[2000])
         cluster.run("wait", oversized, code=ExitCode.TASK_FAILED)
         assert cluster.task(oversized)["reason_fields"]["attempts"] == "3"
+
+
+def test_kill_inside_a_pipe_is_reported(cgroup: Path) -> None:
+    pipe = f"""{shlex.quote(sys.executable)} -c 'b"x" * 2_000_000_000' | cat"""
+    with new_home() as home:
+        cluster = ProcessCluster("test", home)
+        start_in_cgroup(cluster, cgroup, node_count=1, slots=1)
+
+        def run(*argv: str) -> str:
+            """Submit a program, and return its id."""
+            return cluster.run("run", "-dq", *argv).stdout.strip()
+
+        hit, successor = run("sh", "-c", pipe), run("true")
+        cluster.run("wait", hit, successor)
+        assert cluster.task(hit)["attempts"][0]["reason_code"] == "unexplained_oom_kill"
+        assert not cluster.task(successor)["attempts"][0]["reason_code"]
+
+        strict = run("bash", "-o", "pipefail", "-c", pipe)
+        cluster.run("wait", strict, code=ExitCode.TASK_FAILED)
+        assert cluster.task(strict)["reason_code"] == "out_of_memory"

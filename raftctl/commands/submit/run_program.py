@@ -21,6 +21,7 @@ from raftctl.commands.submit.send import prepare_for_wait, send
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.follow import TaskWatch, follow_task, open_transcript, watch_task
 from raftctl.commands.waiting.messages import format_submitted, post_submit_error, timeout_error
+from raftctl.commands.waiting.oom_warnings import warn_oom_kill_after_output
 from raftd import errors
 from raftd.base.reasons import ReasonCode
 from raftd.errors import ExitCode, RaftdError
@@ -121,6 +122,7 @@ class AttachedProgram:
                 background_task(self._handle_signals(watch, signals)),
             ):
                 self._finished_task = task = await follow_task(options, client, watch, transcript=transcript)
+            warn_oom_kill_after_output(task)
             status, needs_message = exit_status(task, was_interrupted=self._interrupt_count > 0)
             if status != ExitCode.INTERRUPTED:
                 transcript.check_complete(task)

@@ -31,6 +31,11 @@ from raftctl.commands.waiting.messages import (
     warn_unhealthy,
     warn_unschedulable,
 )
+from raftctl.commands.waiting.oom_warnings import (
+    warn_oom_kill_after_output,
+    warn_oom_kills,
+    warn_oom_kills_in_job,
+)
 from raftctl.commands.waiting.progress import show_progress
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
 from raftd.errors import ExitCode, RaftdError, TaskFailed, TaskNotFound
@@ -165,12 +170,14 @@ async def _watch(
         finished[task.task_id] = task
         if not is_silent:
             output.show(views.tasks.format_outcome(task))
+        warn_oom_kills([task])
 
     async def watch_job(job_id: str) -> None:
         async with stream_limit:  # the stream reports only job completion, not individual tasks
             finished[job_id] = job = await client.wait_job(job_id)
         if not is_silent:
             await _summarize(options, client, job, output.show)
+        await warn_oom_kills_in_job(client, job)
         warn_evicted(job)
 
     async with show_progress(options, client, ids, finished), task_group() as watches:
@@ -200,12 +207,14 @@ async def _follow(
                 finished[ident] = task = await follow_task(options, client, watch, transcript=transcript)
             transcript.check_complete(task)
         notify(options, views.tasks.format_outcome(task))
+        warn_oom_kill_after_output(task)
         return
     async with show_progress(options, client, ids, finished):
         task_ids = (await client.job(ident)).task_ids
         printed = await printer.run(task_ids, ident)
         finished[ident] = job = await client.wait_job(ident)
     await _summarize(options, client, job, partial(notify, options))
+    warn_oom_kills(printed)
     unsuccessful = [task.task_id for task in printed if task.state is not TaskState.SUCCEEDED]
     if unsuccessful and printer.downloader is not None:
         printer.downloader.suggest_download(ident)

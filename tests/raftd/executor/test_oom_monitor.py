@@ -6,11 +6,18 @@ import pytest
 
 from raftd.base import capacity
 from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import Reason, ReasonCode
+from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.executor.oom_monitor import OOM_WINDOW_MS, OomMonitor
+from raftd.executor.slot_link import SlotLink
+from raftd.executor.slot_pool import SlotPool
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.slot import oom_kills
+from raftd.slot.frames import AttemptReport, Frame
 from tests.raftd.executor.fakes import ExecutorHarness, FakeClock, make_assignment
 from tests.raftd.slot.projects import write_files
+
+SIGKILL = Reason.of(ReasonCode.KILLED_BY_SIGNAL, signal=9)
+EXIT_137 = Reason.of(ReasonCode.EXIT_STATUS, status=137)
 
 
 class FakeOomKiller:
@@ -18,7 +25,12 @@ class FakeOomKiller:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.kills = 7  # kills from before raftd started
-        monkeypatch.setattr(capacity, "count_oom_kills", lambda: self.kills)
+        self.reads = 0
+        monkeypatch.setattr(capacity, "count_oom_kills", self._read)
+
+    def _read(self) -> int:
+        self.reads += 1
+        return self.kills
 
 
 @pytest.fixture
@@ -51,6 +63,33 @@ async def test_failure_reason_mentions_oom_kill(tmp_path: Path, oom: FakeOomKill
         assert describe_reason(report.reason).startswith("exit status 1: ")
 
 
+async def test_warning_reaches_stderr_and_the_reason(
+    tmp_path: Path, oom: FakeOomKiller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    on_frames = SlotPool.on_frames
+
+    def report_a_kill(pool: SlotPool, link: SlotLink, frames: list[Frame]) -> bool:
+        for frame in frames:
+            if isinstance(frame, AttemptReport):  # the slot process reads the real counter
+                frame.oom_kills = (oom.kills - 1, oom.kills)
+        return on_frames(pool, link, frames)
+
+    monkeypatch.setattr(SlotPool, "on_frames", report_a_kill)
+    async with ExecutorHarness(tmp_path) as harness:
+        report = await harness.run(make_assignment(1, "shell", "sh", "-c", "printf partial >&2"))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
+        assert code_of(report.reason) == ReasonCode.UNEXPLAINED_OOM_KILL
+        own_line, warning = harness.output(1, "stderr").splitlines()
+        assert own_line == b"partial"
+        assert b"pipefail" in warning
+
+        # Once the victim is known, its neighbours are not warned.
+        report = await harness.run(make_assignment(2, "shell", "sh", "-c", "exit 137"))
+        assert code_of(report.reason) == ReasonCode.OUT_OF_MEMORY
+        report = await harness.run(make_assignment(3, "shell", "true"))
+        assert report.reason is None
+
+
 def test_only_recent_oom_kills_count(oom: FakeOomKiller) -> None:
     clock = FakeClock()
     monitor = OomMonitor(clock)
@@ -63,10 +102,67 @@ def test_only_recent_oom_kills_count(oom: FakeOomKiller) -> None:
 
 def test_one_oom_kill_explains_only_one_sigkill(oom: FakeOomKiller) -> None:
     monitor = OomMonitor(FakeClock())
-    killed = Reason.of(ReasonCode.KILLED_BY_SIGNAL, signal=9)
     oom.kills += 1
-    assert monitor.explain(killed, sigkill=True).code == ReasonCode.OUT_OF_MEMORY
-    assert monitor.explain(killed, sigkill=True).code == ReasonCode.KILLED_BY_SIGNAL
+    assert monitor.explain(SIGKILL, sigkill=True).code == ReasonCode.OUT_OF_MEMORY
+    assert monitor.explain(SIGKILL, sigkill=True).code == ReasonCode.KILLED_BY_SIGNAL
+
+
+def test_every_program_that_overlaps_an_unexplained_kill_is_warned(oom: FakeOomKiller) -> None:
+    clock = FakeClock()
+    monitor = OomMonitor(clock)
+    oom.kills = 8
+    assert monitor.killed_recently()
+    clock.now_ms += 1_000 * OOM_WINDOW_MS
+    assert not monitor.killed_recently()
+    for _ in range(2):
+        assert code_of(monitor.warning_for(range(7, 8))) == ReasonCode.UNEXPLAINED_OOM_KILL
+
+
+def test_a_victim_explains_only_its_own_kill(oom: FakeOomKiller) -> None:
+    monitor = OomMonitor(FakeClock())
+    oom.kills = 9
+    assert monitor.explain(EXIT_137, sigkill=True, kills=range(7, 8)).code == ReasonCode.OUT_OF_MEMORY
+    assert monitor.warning_for(range(7, 8)) is None
+    assert monitor.warning_for(range(7, 9)) is not None
+
+    assert monitor.explain(SIGKILL, sigkill=True).code == ReasonCode.OUT_OF_MEMORY
+    assert monitor.warning_for(range(7, 9)) is None
+
+
+def test_only_a_shell_can_report_a_victim_late(oom: FakeOomKiller) -> None:
+    clock = FakeClock()
+    monitor = OomMonitor(clock)
+    oom.kills = 8
+    assert monitor.killed_recently()
+    clock.now_ms += OOM_WINDOW_MS
+    assert monitor.explain(SIGKILL, sigkill=True, kills=range(7, 8)) == SIGKILL
+    assert monitor.explain(EXIT_137, sigkill=True, kills=range(8, 8)) == EXIT_137
+    assert monitor.explain(EXIT_137, sigkill=True, kills=range(7, 8)).code == ReasonCode.OUT_OF_MEMORY
+
+
+def test_slot_reports_only_kills_during_the_program(
+    oom: FakeOomKiller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(oom_kills, "_MAX_AGE_S", -1)  # the slot is idle between programs
+    counter = oom_kills.OomKillCounter()
+    counter.start()
+    oom.kills = 9
+    assert counter.finish() == (7, 9)
+
+    oom.kills = 10
+    counter.start()
+    assert counter.finish() is None
+
+
+def test_back_to_back_programs_cost_one_read_each(
+    oom: FakeOomKiller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(oom_kills, "_MAX_AGE_S", 1e9)
+    counter = oom_kills.OomKillCounter()
+    for _ in range(10):
+        counter.start()
+        counter.finish()
+    assert oom.reads == 11
 
 
 def test_machine_id_follows_the_limiting_cgroup(tmp_path: Path) -> None:

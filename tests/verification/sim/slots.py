@@ -15,7 +15,7 @@ from typing import ParamSpec, TypeVar, cast
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.errors import StaleToken, TooManyWaiting
 from raftd.executor.config import ExecutorConfig
-from raftd.executor.oom_monitor import OomMonitor
+from raftd.executor.oom_monitor import NO_KILLS, OomMonitor
 from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_link import BlobTransfers, SlotLink
 from raftd.executor.slot_pool import SlotPool
@@ -140,7 +140,7 @@ class FakeOomMonitor(OomMonitor):
     def __init__(self) -> None:
         self._is_oom = cycle((True, False))
 
-    def explain(self, reason: Reason, *, sigkill: bool) -> Reason:
+    def explain(self, reason: Reason, *, sigkill: bool, kills: range = NO_KILLS) -> Reason:
         return reason.wrapped(ReasonCode.OUT_OF_MEMORY) if sigkill and next(self._is_oom) else reason
 
 
