@@ -25,7 +25,7 @@ from raftd.base import installation
 from raftd.base.attempt_stats import Usage
 from raftd.base.paths import is_dir
 from raftd.base.reasons import Reason, ReasonCode
-from raftd.slot import debugging, syscalls
+from raftd.slot import debugging, oom_score, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import ChildReaper
 from raftd.slot.frames import (
@@ -47,6 +47,7 @@ from raftd.slot.frames import (
 )
 from raftd.slot.interpreter_pool import InterpreterPool, InterpreterProcess
 from raftd.slot.launch import Environment, Launch, ThreadBudget
+from raftd.slot.oom_kills import VICTIM_WAIT_MS, OomKillCounter
 from raftd.slot.programs import (
     BuildFailed,
     ProgramRunner,
@@ -94,6 +95,7 @@ class Slot:
         self._programs = ProgramRunner(self._link, self._children)
         self._environment = Environment()
         self._thread_budget = ThreadBudget()
+        self._oom_kills = OomKillCounter()
         self._interpreters = InterpreterPool(
             self._children, self._programs, channel, queue, lock_fd, run_dir, self._environment, is_added
         )
@@ -148,7 +150,7 @@ class Slot:
                 self._send_report(result)
                 return None
             process = result
-            process.usage = usage_monitor(request, lambda _: {result.pid})
+            process.usage = usage_monitor(request, result.pid, lambda _: {result.pid})
         # Do not forward an earlier attempt's SIGTERM. The interpreter polls for a pending stop request itself.
         self._children.was_terminated = process.was_terminated = False
         process.channel.send(request)
@@ -184,7 +186,9 @@ class Slot:
         started_at_ms = syscalls.boottime_ms()
         if started_at_ms >= request.deadline_ms:
             return AttemptReport(request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED))
+        self._oom_kills.start()
         report = self._try_launch(request, lambda launch: self._programs.run(argv, launch))
+        report.oom_kills = self._oom_kills.finish()
         # Some programs, such as Node.js, leave the pipes non-blocking. The next program would then lose output.
         for fd in (1, 2):
             os.set_blocking(fd, True)
@@ -192,7 +196,15 @@ class Slot:
         if self._link.stopped:
             report.outcome, report.result, report.only_status = "stopped", "none", False
         report.started_at_ms, report.finished_at_ms = started_at_ms, syscalls.boottime_ms()
+        if report.oom_kills and report.outcome == "succeeded":
+            self._wait_for_victim()
         return self._link.diagnose(report)
+
+    def _wait_for_victim(self) -> None:
+        """Wait ``VICTIM_WAIT_MS``. A stop request ends the wait, so that the success is reported in time."""
+        deadline_ms = syscalls.boottime_ms() + VICTIM_WAIT_MS
+        while not self._children.was_terminated and (left_ms := deadline_ms - syscalls.boottime_ms()) > 0:
+            self._children.wait((), left_ms)
 
     def _send_report(self, report: AttemptReport, *, from_interpreter: bool = False) -> None:
         """Report an attempt whose processes are all gone, and wait for raftd to drain its output."""
@@ -318,7 +330,7 @@ def main(arguments: list[str]) -> None:
         syscalls.exclude_suspend()
     enter_session(int(nice))
     syscalls.set_process_name(syscalls.ADDED_SLOT_NAME if int(is_added) else syscalls.SLOT_NAME)
-    syscalls.raise_oom_score()
+    oom_score.raise_for_slot()
     syscalls.become_subreaper()
     set_up_stdio()
     run_dir = make_run_dir(Path(work_dir), int(supervisor_pid), int(serial))
