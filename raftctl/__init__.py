@@ -75,6 +75,7 @@ __all__ = [
     "TaskFailed",
     "TaskResult",
     "TaskState",
+    "Throttle",
     "Unauthenticated",
     "Unavailable",
     "Usage",
@@ -139,6 +140,7 @@ if TYPE_CHECKING:
         Task,
         TaskResult,
         TaskState,
+        Throttle,
         Usage,
         Value,
     )

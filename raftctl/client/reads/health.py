@@ -14,7 +14,7 @@ from raftctl.base.durations import format_rough_duration
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.base.text import join_names, pluralize, sanitize
-from raftctl.client.models import NodeRow, Status
+from raftctl.client.models import NodeRow, Status, Throttle
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.routing.probe import find_leader
@@ -64,6 +64,7 @@ class Code(StrEnum):
     ALL_CORDONED = auto()
     CORDONED = auto()
     DRAINING = auto()
+    THROTTLED = auto()
     CERTIFICATE_EXPIRING = auto()
     VERSION_MISMATCH = auto()
     CLOCK_SKEW = auto()
@@ -129,6 +130,7 @@ def diagnose(view: ClusterView) -> list[Finding]:
             findings += _check_self_report(view, node, view.infos[node.name])
     findings += _check_connectivity(view, voters)
     findings += _check_eligibility(nodes)
+    findings += map(_describe_throttle, view.status.throttles)
     findings += _check_versions(view)
     findings += _check_blobs(view.status)
     severities, codes = list(Severity), list(Code)
@@ -220,6 +222,20 @@ def _check_eligibility(nodes: Sequence[NodeRow]) -> Iterator[Finding]:
                 f"{prog()} node uncordon {node.name}",
             )
             yield Finding(Code(node.eligibility), severity, node.name, message, hint)
+
+
+def _describe_throttle(throttle: Throttle) -> Finding:
+    victims, pace = join_names(throttle.victim_ids), f"run {throttle.max_tasks} at a time"
+    if throttle.exclusive_ms:
+        remaining = format_rough_duration(throttle.exclusive_ms / 1000)
+        effect = f"all tasks {pace} for up to {remaining}, because of {victims}"
+    elif len(throttle.victim_ids) == 1:
+        effect = f"{victims} and its job or program {pace}"
+    else:
+        effect = f"{victims} and their jobs or programs {pace}"
+    message = f"{join_names(throttle.nodes)} ran out of memory: {effect}"
+    hint = f"wait, or {prog()} cancel {throttle.victim_ids[0]} and resubmit with --mem"
+    return Finding(Code.THROTTLED, WARNING, throttle.nodes[0], message, hint)
 
 
 def _check_versions(view: ClusterView) -> Iterator[Finding]:

@@ -20,12 +20,13 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from raftd.base.reasons import Reason, ReasonCode, code_of
+from raftd.scheduler.planning.machine_sizes import MachineSizes
 from raftd.scheduler.rules.crashes import MAX_OOM_MACHINES, crash_signature
 from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.model import AttemptOutcome, Node, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.task_class import TaskClass, classify
+from raftd.scheduler.state.task_class import TaskClass, WorkloadKey, classify, workload_key
 
 MAX_FAILURES = 3
 MAX_TOLERANCE = 32
@@ -144,7 +145,7 @@ class Exclusions:
     """The leader's exclusion table. Only workloads that have had a failure are tracked."""
 
     def __init__(self) -> None:
-        self._workloads: dict[tuple[str, int | str], _Workload] = {}
+        self._workloads: dict[WorkloadKey, _Workload] = {}
 
     def observe(self, state: State, report: AttemptFinished, now_ms: int) -> AttemptFinished:
         """Record an attempt's result, and return the report to commit."""
@@ -229,7 +230,7 @@ def restrict_rerun(
     """Add the nodes that a crashed task must skip to ``avoided``. At least one feasible node always remains.
 
     A crash is confirmed on another node. An OOM victim eventually stays on the machines that it has throttled, so that
-    its limits converge.
+    its limits converge, unless a larger one has capacity. Before its last chance, it waits for the largest.
     """
     names = set()
     for attempt in task.attempts_since_retry:
@@ -238,23 +239,28 @@ def restrict_rerun(
             run_ms, MIN_CRASH_WAIT_MS
         ):
             names.add(attempt.node)
-    if len(task.oom_limits) == MAX_OOM_MACHINES:
-        machines = {limit.machine for limit in task.oom_limits}
-        names.update(node.name for node in state.nodes.values() if node.machine not in machines)
+    if task.oom_limits:
+        sizes = MachineSizes(state)
+        task_class = _avoid(state, task_class, sizes.too_small(task, unusable, now_ms), unusable, now_ms)
+        if len(task.oom_limits) == MAX_OOM_MACHINES:
+            throttled = {limit.machine for limit in task.oom_limits}
+            machines = throttled | sizes.larger_than(throttled)
+            names.update(node.name for node in state.nodes.values() if node.machine not in machines)
+    return _avoid(state, task_class, names, unusable, now_ms)
+
+
+def _avoid(
+    state: State, task_class: TaskClass, names: AbstractSet[str], unusable: AbstractSet[str], now_ms: int
+) -> TaskClass:
+    """Add nodes to ``avoided``, unless no feasible node would remain."""
     if names and any(_other_nodes(state, task_class, names | unusable, now_ms)):
-        return replace(task_class, avoided=task_class.avoided | names)
+        return task_class.avoiding(names)
     return task_class
 
 
 def _missing_module(reason: Reason | None) -> str:
     """Return the uninstalled module that kept an attempt's calls from starting, or ""."""
     return "" if reason is None else dict(reason.truncated().fields).get("module", "")
-
-
-def workload_key(task: Task | TaskSpec) -> tuple[str, int | str]:
-    """Return the owner, and the job or program, that a task belongs to."""
-    spec, job_id = (task.spec, task.job_id) if isinstance(task, Task) else (task, None)
-    return spec.owner, job_id if job_id and spec.kind != "python" else spec.submitter_id
 
 
 def _unexpired(expiry_ms: dict[str, int], now_ms: int) -> set[str]:

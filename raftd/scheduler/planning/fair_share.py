@@ -24,15 +24,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
-from heapq import heapify, heappop, heapreplace
+from heapq import heapify, heappop, heapreplace, merge
 from itertools import chain, islice
 
 from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.planning.placement import Ranking, bottleneck
 from raftd.scheduler.state.indexes import key_task_id
 from raftd.scheduler.state.model import Task, TaskSpec, TaskState
+from raftd.scheduler.state.ordered_keys import OrderedKeys
 from raftd.scheduler.state.replicated import State
-from raftd.scheduler.state.task_class import TaskClass, classify
+from raftd.scheduler.state.task_class import TaskClass, WorkloadKey, classify, workload_key
 
 MAX_CLASSES = 1_000
 """Maximum number of task classes per owner that one plan considers."""
@@ -65,7 +66,7 @@ class PlannerState:
     exclusions: Exclusions = field(default_factory=Exclusions)
 
 
-def queues_to_plan(state: State, memo: PlannerState) -> dict[TaskClass, Iterable[int]]:
+def queues_to_plan(state: State, memo: PlannerState) -> dict[TaskClass, OrderedKeys[int]]:
     """Select the class queues for the next plan.
 
     For an owner with more than ``MAX_CLASSES`` classes, successive plans rotate through them. That owner's tasks may
@@ -143,7 +144,8 @@ class FairShareQueue:
     of the class is skipped.
 
     Args:
-        queues: each class's queue keys, ascending.
+        queues: each class's queue keys.
+        due: the ascending keys of tasks that are about to enter the queues.
         skipped: ids of queued tasks to ignore.
         placing: pending tasks with in-flight placements.
 
@@ -154,20 +156,28 @@ class FairShareQueue:
     def __init__(
         self,
         state: State,
-        queues: Mapping[TaskClass, Iterable[int]],
+        queues: Mapping[TaskClass, OrderedKeys[int]],
+        due: Mapping[TaskClass, Sequence[int]],
         skipped: AbstractSet[int],
         placing: Iterable[Task],
         memo: PlannerState,
     ) -> None:
         self._state, self._skipped = state, skipped
+        self._queued, self._due = queues, due
         self._queues = {task_class: iter(keys) for task_class, keys in queues.items()}
+        for task_class, keys in due.items():
+            self._queues[task_class] = iter(merge(queues.get(task_class, ()), keys))
+        self._skipped_workloads: dict[TaskClass, dict[WorkloadKey, OrderedKeys[int]]] = {}
         self._heads: dict[TaskClass, int] = {}
-        for task_class in queues:
+        for task_class in self._queues:
             self._advance(task_class)
         heads = self._heads
         self.slots = _OwnerQueue(heads, heads, memo.slot_turns)
         self.gpus = _OwnerQueue(filter(_milli_gpus, heads), heads, memo.gpu_turns)
-        self._pinned: dict[TaskClass, None] = {}  # a pin applies to the current head of the task's class
+        self._pinned: dict[
+            TaskClass, int
+        ] = {}  # the pinned task's key; the pin applies to the head of its class
+        self._skipped_key: int | None = None  # set if the current task's workload was skipped
         self.top_owners: set[str] = set()
         if len(self.slots.usage) > 1:
             for task in filter(None, map(state.tasks.get, memo.pinned)):
@@ -178,13 +188,13 @@ class FairShareQueue:
                     and task.state is TaskState.PENDING
                     and not task.spec.paused
                 ):
-                    self._pinned[task_class] = None
+                    self._pinned[task_class] = state.indexes.queue_key(task)
             self._count_usage(placing)
             peak = max(self.slots.usage.values())
             self.top_owners = {owner for owner, usage in self.slots.usage.items() if usage == peak}
 
     def __iter__(self) -> Iterator[tuple[Task, TaskClass]]:
-        for task_class in chain(self._pinned, iter(self._next_class, None)):
+        for task_class in chain(self._pinned_turns(), iter(self._next_class, None)):
             yield self._state.tasks[key_task_id(self._heads.pop(task_class))], task_class
 
     def record_placement(self, task_class: TaskClass) -> None:
@@ -197,6 +207,30 @@ class FairShareQueue:
     def skip_task(self, task_class: TaskClass) -> None:
         """Advance past a task that was not placed, although the rest of its class may be."""
         self._advance(task_class)
+
+    def skip_workload(self, task: Task, task_class: TaskClass) -> None:
+        """Like ``skip_task``, but also skip the rest of the task's job or program, without visiting it."""
+        if task_class.submitter_id:
+            return  # the class holds nothing else
+        indexes, workload = self._state.indexes, workload_key(task)
+        key, keys = indexes.queue_key(task), indexes.workload_queues.get((task_class, workload))
+        self._skipped_key = key
+        if workload[1] and keys and keys.has_above(key) and task_class in self._queued:
+            skipped = self._skipped_workloads.setdefault(task_class, {})
+            skipped[workload] = keys
+            queued = self._queued[task_class].difference_above(key, skipped.values())
+            due = [other for other in self._due.get(task_class, ()) if other > key]
+            self._queues[task_class] = iter(merge(queued, due))
+        self._advance(task_class)
+
+    def _pinned_turns(self) -> Iterator[TaskClass]:
+        """Yield each pinned class, and again while throttled tasks ahead of the pinned one use up its turn."""
+        for task_class, pinned_key in self._pinned.items():
+            while task_class in self._heads:
+                self._skipped_key = None
+                yield task_class
+                if self._skipped_key is None or self._skipped_key >= pinned_key:
+                    break
 
     def _next_class(self) -> TaskClass | None:
         if len(self._heads) == 1:  # fast path: bypass the heaps

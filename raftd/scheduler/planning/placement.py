@@ -18,7 +18,7 @@ from heapq import heappop, heappush, merge
 
 from msgspec.structs import replace
 
-from raftd.scheduler.planning.throttle import find_throttles
+from raftd.scheduler.planning.throttle import covering, find_throttles
 from raftd.scheduler.state.capacity import FreeCapacity, can_run, filter_waiting, free_capacity
 from raftd.scheduler.state.indexes import node_load
 from raftd.scheduler.state.model import Node, Task, TaskSpec
@@ -172,12 +172,31 @@ class Ranking:
         self._capacities: dict[str, FreeCapacity] = {}
         self._planned_limits: Counter[str] = Counter()
         self._unplaceable, self._unholdable = _NegativeCache(), _NegativeCache()
-        self.throttles = find_throttles(state, now_ms)
-        for name, throttle in self.throttles.items():
-            throttle.running += len(in_flight.get(name, ()))
+        self.throttles = find_throttles(state, excluded, now_ms)
         for task, name in placing:
+            self.charge_throttle(name, task)
             if task.spec.resources is not None and name in state.nodes:
                 self._charge(name, task.spec.resources)
+
+    def charge_throttle(self, name: str, task: Task) -> None:
+        """Count a task that is being placed on a node toward the machine's throttle, if that covers it."""
+        if name in self.throttles and self.throttles[name].covers(task):
+            self.throttles[name].running += 1
+
+    def apply_throttles(
+        self, task: Task, startable: TaskClass, prefetchable: TaskClass
+    ) -> tuple[TaskClass, TaskClass]:
+        """Restrict the classes with which a task is started and prefetched, to obey the throttles that cover it.
+
+        Exclusive throttles are omitted from the first. They treat all tasks alike, so ``can_place`` enforces them.
+        """
+        if not self.throttles:
+            return startable, prefetchable
+        throttles = covering(self.throttles, task)
+        full = {
+            name for name, throttle in throttles.items() if throttle.is_full and not throttle.exclusive_ms
+        }
+        return startable.avoiding(full), prefetchable.avoiding(throttles.keys())
 
     def allocate(
         self, task_class: TaskClass, avoided: AbstractSet[str] = frozenset(), max_nodes: float = math.inf
@@ -199,8 +218,6 @@ class Ranking:
         slots = self._free_slots(name)[: task_class.slots]
         self._planned.setdefault(name, set()).update(slots)
         self.touched.append(name)
-        if name in self.throttles:
-            self.throttles[name].running += 1
         if task_class.resources is not None:
             self._charge(name, task_class.resources)
         return name, self._state.nodes[name].incarnation, slots[0], tuple(slots[1:])
@@ -294,7 +311,9 @@ class Ranking:
         return (
             node is not None
             and self.spare_slots(name) >= task_class.slots
-            and not (name in self.throttles and self.throttles[name].is_full)
+            and not (
+                name in self.throttles and self.throttles[name].exclusive_ms and self.throttles[name].is_full
+            )
             and self.fits_except_slots(node, task_class)
         )
 

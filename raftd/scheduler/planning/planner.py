@@ -15,7 +15,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from copy import copy
 from dataclasses import dataclass, field
-from heapq import merge
 from itertools import islice, takewhile
 
 from raftd.base.reasons import Reason, ReasonCode
@@ -29,6 +28,7 @@ from raftd.scheduler.planning.fair_share import (
 )
 from raftd.scheduler.planning.placement import Hold, Ranking
 from raftd.scheduler.planning.prefetch import Prefetcher
+from raftd.scheduler.planning.throttle import covering
 from raftd.scheduler.state.attach import NodeKey
 from raftd.scheduler.state.commands import (
     Cancel,
@@ -368,17 +368,16 @@ def _plan_placements(
 ) -> list[Occupy]:
     state, in_flight, prefetcher, memo = view.state, view.in_flight, view.prefetcher, view.memo
     if prefetcher is not None:
-        no_prefetch = ranking.excluded | ranking.throttles.keys()
-        prefetcher.begin_plan(state, in_flight.prefetched, in_flight.stopping, no_prefetch, now_ms)
+        prefetcher.begin_plan(state, in_flight.prefetched, in_flight.stopping, ranking.excluded, now_ms)
     commands: list[Occupy] = []
     due = due_tasks(state, now_ms, limit + len(in_flight.tasks))
     if limit <= 0:
         return commands
     queues = queues_to_plan(state, memo)
-    queues.update({task_class: merge(queues.get(task_class, ()), keys) for task_class, keys in due.items()})
     skipped = in_flight.tasks | in_flight.expiring | expiring
-    queue = FairShareQueue(state, queues, skipped, _pending_tasks(state, in_flight.nodes), memo)
+    queue = FairShareQueue(state, queues, due, skipped, _pending_tasks(state, in_flight.nodes), memo)
     prefetching: set[TaskClass] = set()
+    waiting: set[TaskClass] = set()
     unplaced: list[TaskClass] = []
     blocked = BlockedTasks(state, ranking)
     wasted, probes = dict.fromkeys(queue.slots.usage, 0), 0
@@ -386,44 +385,57 @@ def _plan_placements(
         if wasted[task_class.owner] > MAX_PROBES:
             continue
         shared, prefetchable = memo.exclusions.restrict(state, task, task_class, ranking.excluded, now_ms)
+        throttled, prefetchable = ranking.apply_throttles(task, shared, prefetchable)
         restricted = (
-            restrict_rerun(state, task, shared, ranking.excluded, now_ms) if task.attempts else shared
+            restrict_rerun(state, task, shared, ranking.excluded, now_ms).avoiding(throttled.avoided)
+            if task.attempts
+            else throttled
         )
         command = None if restricted in prefetching else _place(view, ranking, task, restricted)
         if command is None and prefetcher is not None and prefetcher.accepts(task):
             prefetching.add(restricted)
             if target := prefetcher.allocate(prefetchable):
                 command = Occupy(task.id, *target, prefetch=True)
-        elif command is None:
-            if queue.top_owners:
+        elif command is None and restricted not in waiting:
+            waiting.add(restricted)
+            if queue.top_owners and (throttled is shared or ranking.has_feasible_node(throttled)):
                 blocked.add(task, task_class)
             _prevent_starvation(
                 ranking, prefetcher, task, restricted, is_top_owner=task_class.owner in queue.top_owners
             )
         baseline, probes = probes, ranking.probes + (0 if prefetcher is None else prefetcher.probes)
         wasted[task_class.owner] += probes - baseline - (0 if command is None else _PROBES_PER_PLACEMENT)
-        if command is None and restricted is not shared and ranking.fits_anywhere(shared):
-            queue.skip_task(task_class)
-        elif command is None:
-            unplaced.append(task_class)
-        else:
+        if command is not None:
             commands.append(command)
             queue.record_placement(task_class)
             if len(commands) == limit:
                 break
+        elif restricted != throttled and ranking.fits_anywhere(throttled):
+            queue.skip_task(task_class)
+        elif throttled is not shared:
+            queue.skip_workload(task, task_class)
+        else:
+            unplaced.append(task_class)
     memo.slot_turns, memo.gpu_turns = queue.slots.last_turns, queue.gpus.last_turns
-    memo.deferred = frozenset(
-        [item for item in (*memo.deferred, *unplaced) if wasted.get(item.owner, 0) > MAX_PROBES]
+    _defer_classes(memo, unplaced, wasted)
+    memo.wasted_probes = _PROBES_PER_CLASS * len(queues.keys() | due.keys() if due else queues) + sum(
+        wasted.values()
     )
-    if not memo.deferred:
-        memo.plan_count += 1
-    memo.wasted_probes = _PROBES_PER_CLASS * len(queues) + sum(wasted.values())
     if queue.top_owners:
         started = _pending_tasks(state, [*in_flight.nodes, *[command.task_id for command in commands]])
         memo.pinned = blocked.pinned(_pending_tasks(state, memo.pinned), {task.id: task for task in started})
     else:
         memo.pinned = [hold.task_id for hold in ranking.holds.values() if hold.is_partial]
     return commands
+
+
+def _defer_classes(memo: PlannerState, unplaced: Iterable[TaskClass], wasted: Mapping[str, int]) -> None:
+    """Defer the unplaced classes of the owners who exhausted their probes."""
+    memo.deferred = frozenset(
+        [item for item in (*memo.deferred, *unplaced) if wasted.get(item.owner, 0) > MAX_PROBES]
+    )
+    if not memo.deferred:
+        memo.plan_count += 1
 
 
 def _place(view: PlanningView, ranking: Ranking, task: Task, task_class: TaskClass) -> Occupy | None:
@@ -433,6 +445,7 @@ def _place(view: PlanningView, ranking: Ranking, task: Task, task_class: TaskCla
     )
     if target is None:
         return None
+    ranking.charge_throttle(target[0], task)
     if view.prefetcher is not None and task_class.slots == 1:
         view.prefetcher.record_placement(target[0], target[2], task_class)
     return Occupy(task.id, *target)
@@ -543,6 +556,8 @@ def place_new_tasks(
         array, spec = command.array, command.spec
         # Leave suspect nodes to the next plan, which uses them last.
         _, task_class = view.memo.exclusions.restrict(state, spec, classify(spec), ranking.excluded, now_ms)
+        if ranking.throttles:  # ``InFlight`` could not count a task without an id toward them
+            task_class = task_class.avoiding(covering(ranking.throttles, spec).keys())
         count = len(command.requests)
         if array is not None:
             count = min(array.size, array.max_running or array.size, state.settings.array_window)

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 
 from raftd.scheduler.planning.exclusions import Exclusions
-from raftd.scheduler.planning.throttle import find_throttles
+from raftd.scheduler.planning.throttle import covering, find_throttles
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.commands import MarkStopping
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility, Node, StopReason, Task
@@ -316,15 +316,14 @@ def plan_retractions(
 
     A task is retracted if its slot's running task is overdue or stopping, or if it faces a long wait while a suitable
     slot is idle and no queued task needs that slot. It is also retracted from a node on which its workload keeps
-    failing, or whose machine is throttled. Cordoned and draining nodes are left to ``planner._plan_drains``.
+    failing or is throttled. Cordoned and draining nodes are left to ``planner._plan_drains``.
 
     Args:
         stopping: tasks with in-flight stop requests.
         excluded: names of nodes that must receive no tasks.
     """
     idle_slots: dict[TaskClass, int] = {}
-    throttles = find_throttles(state, now_ms)
-    unusable = excluded | throttles.keys()
+    throttles = find_throttles(state, excluded, now_ms)
     for name in state.indexes.prefetching:
         node = state.nodes[name]
         if node.eligibility is not Eligibility.READY:
@@ -334,8 +333,8 @@ def plan_retractions(
                 continue
             running = state.tasks[node.executing[slot] or 0]
             stalled = running.attempts[-1].stopping is not None or _is_overdue(state, node, slot, now_ms)
-            stalled = stalled or name in throttles
-            if not stalled and not state.indexes.free and name not in exclusions.last_resorts(running):
+            must_check = stalled or name in throttles
+            if not must_check and not state.indexes.free and name not in exclusions.last_resorts(running):
                 continue  # no other slot is idle
             # Assume that a late task will run as long again.
             elapsed_ms = now_ms - running.attempts[-1].occupied_at_ms
@@ -348,11 +347,13 @@ def plan_retractions(
                     continue
                 task_class = classify(task.spec)
                 restricted, prefetchable = exclusions.restrict(state, task, task_class, excluded, now_ms)
-                if not stalled and name not in prefetchable.avoided:
+                throttled = covering(throttles, task) if throttles else throttles
+                if not stalled and name not in prefetchable.avoided and name not in throttled:
                     if wait_us <= MIN_RETRACT_WAIT_US or task_class in state.indexes.queue:
                         continue
+                    restricted = restricted.avoiding(throttled.keys())
                     if restricted not in idle_slots:
-                        idle_slots[restricted] = _count_idle_slots(state, restricted, unusable, now_ms)
+                        idle_slots[restricted] = _count_idle_slots(state, restricted, excluded, now_ms)
                     if not idle_slots[restricted]:
                         continue
                     idle_slots[restricted] -= 1

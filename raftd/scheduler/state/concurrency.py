@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from raftd.scheduler.state.ordered_keys import OrderedKeys
-from raftd.scheduler.state.task_class import TaskClass
+from raftd.scheduler.state.task_class import TaskClass, WorkloadKey
 from raftd.spec.limits import MAX_TIME_MS
 
 
@@ -42,6 +42,7 @@ class Backlog:
         blocked: the rest. The planner never sees them, so they cost it nothing.
     """
 
+    workload: WorkloadKey
     admitted: OrderedKeys[int]
     blocked: OrderedKeys[int]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, Generic, Protocol, TypeVar, cast
 
 
@@ -84,6 +84,35 @@ class OrderedKeys(Generic[K]):  # noqa:PLW1641  # mutable, hence unhashable
         i = bisect_left(self._maxes, key)
         below = sum(map(len, self._blocks[:i]))
         return below if i == len(self._blocks) else below + bisect_left(self._blocks[i], key)
+
+    def difference_above(self, low: K, subsets: Collection[OrderedKeys[K]]) -> Iterator[K]:
+        """Yield the keys greater than ``low`` that are in none of ``subsets``, which must be disjoint subsets.
+
+        A run of omitted keys costs one binary search, whatever its length.
+        """
+
+        def count_kept_below(rank: int) -> int:
+            key = self._key_at(rank)
+            return rank - sum([subset.count_below(key) for subset in subsets])
+
+        rank = self.count_below(low) + (low in self)
+        while rank < self._count:
+            if any(self._key_at(rank) in subset for subset in subsets):
+                # The count stays the same up to and including the next key that is kept.
+                rank = (
+                    bisect_right(range(self._count), count_kept_below(rank), rank, key=count_kept_below) - 1
+                )
+            key = self._key_at(rank)
+            if not any(key in subset for subset in subsets):  # the last key may be an omitted one
+                yield key
+            rank += 1
+
+    def _key_at(self, rank: int) -> K:
+        for block in self._blocks:
+            if rank < len(block):
+                return block[rank]
+            rank -= len(block)
+        raise IndexError(rank)
 
     @property
     def first(self) -> K | None:

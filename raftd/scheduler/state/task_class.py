@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Set as AbstractSet
+
 from msgspec.structs import replace
 
-from raftd.scheduler.state.model import TaskSpec
+from raftd.scheduler.state.model import Task, TaskSpec
 from raftd.spec.encoding import Record
 from raftd.spec.resources import Resources
 
 _TIME_STEPS_MS = (86_400_000, 3_600_000, 600_000, 60_000, 10_000)
+
+WorkloadKey = tuple[str, int | str]
+"""An owner, and a job id or submitter id. The latter is empty if the client sent none."""
 
 
 class TaskClass(Record):
@@ -33,6 +38,10 @@ class TaskClass(Record):
     submitter_id: str = ""
     avoided: frozenset[str] = frozenset()
 
+    def avoiding(self, names: AbstractSet[str]) -> TaskClass:
+        """Return the class with these nodes added to ``avoided``; the same object if none is new."""
+        return self if names <= self.avoided else replace(self, avoided=self.avoided.union(names))
+
 
 def classify(spec: TaskSpec) -> TaskClass:
     """Return a spec's scheduling class."""
@@ -52,6 +61,12 @@ def classify(spec: TaskSpec) -> TaskClass:
             spec.submitter_id,
         )
     return TaskClass(spec.kind, spec.require, spec.slots, resources, spec.owner, time_ms)
+
+
+def workload_key(task: Task | TaskSpec) -> WorkloadKey:
+    """Return the owner, and the job or program, that a task belongs to."""
+    spec, job_id = (task.spec, task.job_id) if isinstance(task, Task) else (task, None)
+    return spec.owner, job_id if job_id and spec.kind != "python" else spec.submitter_id
 
 
 def _quantize(time_ms: int) -> int:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftctl import AsyncClient, Client, __version__
 from raftctl.client import diagnostics
-from raftctl.client.models import Quorum
+from raftctl.client.models import Quorum, Throttle
 from raftctl.client.nodes import PeerProgress
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import Code, diagnose, is_degraded
@@ -101,6 +101,9 @@ VIEWS = {
     ),
     Code.CORDONED: with_row(eligibility="cordoned"),
     Code.DRAINING: with_row(eligibility="draining"),
+    Code.THROTTLED: with_status(
+        throttles=(Throttle(("n2",), max_tasks=2, victim_ids=("t7",), exclusive_ms=0),)
+    ),
     Code.CERTIFICATE_EXPIRING: with_info(overdue_certificate_expires_at_ms=samples.NOW),
     Code.VERSION_MISMATCH: with_info(version="0.1.0"),
     Code.CLOCK_SKEW: replace(HEALTHY, clocks_ahead_ms={"n2": -60_000}),

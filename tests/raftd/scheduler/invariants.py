@@ -600,6 +600,7 @@ def _check_indexes(state: State, tasks: Tasks) -> None:
     _require(actual.queue.keys() == expected.queue.keys(), "IndexesDerived", "queue: {}", list(actual.queue))
     for task_class, keys in actual.queue.items():
         _require_same_index(f"queue of {task_class}", keys, expected.queue[task_class])
+    _require(actual.workload_queues == expected.workload_queues, "IndexesDerived", "workload queues differ")
     _require(actual.oom_limits == expected.oom_limits, "IndexesDerived", "OOM limits: {}", actual.oom_limits)
     _require(actual.classes == expected.classes, "IndexesDerived", "classes: {}", actual.classes)
     _require(sorted(actual.free) == sorted(expected.free), "IndexesDerived", "free: {}", sorted(actual.free))

@@ -572,6 +572,20 @@ CRASHES = (
         checks=(TESTS,),
         tests=CRASH_TESTS,
     ),
+    Mutant(
+        "let every OOM limit cover all tasks",
+        "one kill does not delay unrelated tasks",
+        (Edit(THROTTLE, "self.exclusive_ms > 0", "True"),),
+        checks=(TESTS,),
+        tests=CRASH_TESTS,
+    ),
+    Mutant(
+        "never wait for a larger machine",
+        "an OOM victim reaches the largest machine before it fails",
+        (Edit("raftd/scheduler/planning/machine_sizes.py", "if not could_fail or", "if True or"),),
+        checks=(TESTS,),
+        tests=CRASH_TESTS,
+    ),
 )
 
 MUTANTS = (

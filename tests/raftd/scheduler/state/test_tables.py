@@ -83,6 +83,19 @@ def test_ordered_keys_behave_like_sorted_list(operations: list[tuple[bool, int]]
     assert len(ordered) == len(model)
 
 
+@given(
+    st.lists(st.tuples(st.integers(0, 2), st.sampled_from((1, 2, 600))), max_size=8), st.integers(-1, 1_000)
+)
+def test_difference_omits_subsets(runs: list[tuple[int, int]], low: int) -> None:
+    groups = [group for group, length in runs for _ in range(length)]
+    kept, *subsets = (
+        OrderedKeys(2 * rank for rank, other in enumerate(groups) if other == group) for group in range(3)
+    )
+    ordered = OrderedKeys(range(0, 2 * len(groups), 2))
+
+    assert list(ordered.difference_above(low, subsets)) == [key for key in kept if key > low]
+
+
 def test_key_ranges_can_be_inserted_anywhere() -> None:
     ordered = OrderedKeys[int]()
     model: list[int] = []
