@@ -225,16 +225,15 @@ def _check_eligibility(nodes: Sequence[NodeRow]) -> Iterator[Finding]:
 
 
 def _describe_throttle(throttle: Throttle) -> Finding:
-    victims, pace = join_names(throttle.victim_ids), f"run {throttle.max_tasks} at a time"
+    victims = join_names(throttle.victim_ids)
     if throttle.exclusive_ms:
         remaining = format_rough_duration(throttle.exclusive_ms / 1000)
-        effect = f"all tasks {pace} for up to {remaining}, because of {victims}"
-    elif len(throttle.victim_ids) == 1:
-        effect = f"{victims} and its job or program {pace}"
+        scope = f"everyone, for up to {remaining}, because of {victims}"
     else:
-        effect = f"{victims} and their jobs or programs {pace}"
-    message = f"{join_names(throttle.nodes)} ran out of memory: {effect}"
-    hint = f"wait, or {prog()} cancel {throttle.victim_ids[0]} and resubmit with --mem"
+        scope = f"the {'jobs or programs' if len(throttle.victim_ids) > 1 else 'job or program'} of {victims}"
+    limit = pluralize(throttle.max_tasks, "task")
+    message = f"{join_names(throttle.nodes)} ran out of memory: {limit} at a time for {scope}"
+    hint = "wait for the killed tasks, or cancel them and resubmit with --mem"
     return Finding(Code.THROTTLED, WARNING, throttle.nodes[0], message, hint)
 
 

@@ -208,10 +208,10 @@ class FairShareQueue:
         """Advance past a task that was not placed, although the rest of its class may be."""
         self._advance(task_class)
 
-    def skip_workload(self, task: Task, task_class: TaskClass) -> None:
-        """Like ``skip_task``, but also skip the rest of the task's job or program, without visiting it."""
+    def skip_workload(self, task: Task, task_class: TaskClass) -> bool:
+        """Advance past a task and the rest of its job or program. Return whether its class has other tasks."""
         if task_class.submitter_id:
-            return  # the class holds nothing else
+            return False  # the class holds nothing else
         indexes, workload = self._state.indexes, workload_key(task)
         key, keys = indexes.queue_key(task), indexes.workload_queues.get((task_class, workload))
         self._skipped_key = key
@@ -222,6 +222,7 @@ class FairShareQueue:
             due = [other for other in self._due.get(task_class, ()) if other > key]
             self._queues[task_class] = iter(merge(queued, due))
         self._advance(task_class)
+        return task_class in self._heads
 
     def _pinned_turns(self) -> Iterator[TaskClass]:
         """Yield each pinned class, and again while throttled tasks ahead of the pinned one use up its turn."""

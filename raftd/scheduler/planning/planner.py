@@ -384,13 +384,13 @@ def _plan_placements(
     for task, task_class in queue:
         if wasted[task_class.owner] > MAX_PROBES:
             continue
+        # Each class adds nodes to avoid: exclusions, then full throttles, then the task's own history.
         shared, prefetchable = memo.exclusions.restrict(state, task, task_class, ranking.excluded, now_ms)
         throttled, prefetchable = ranking.apply_throttles(task, shared, prefetchable)
-        restricted = (
-            restrict_rerun(state, task, shared, ranking.excluded, now_ms).avoiding(throttled.avoided)
-            if task.attempts
-            else throttled
-        )
+        restricted = throttled
+        if task.attempts:
+            rerun = restrict_rerun(state, task, shared, ranking.excluded, now_ms)
+            restricted = rerun.avoiding(throttled.avoided)
         command = None if restricted in prefetching else _place(view, ranking, task, restricted)
         if command is None and prefetcher is not None and prefetcher.accepts(task):
             prefetching.add(restricted)
@@ -412,21 +412,29 @@ def _plan_placements(
                 break
         elif restricted != throttled and ranking.fits_anywhere(throttled):
             queue.skip_task(task_class)
-        elif throttled is not shared:
-            queue.skip_workload(task, task_class)
-        else:
+        elif throttled is shared or not queue.skip_workload(task, task_class):
             unplaced.append(task_class)
     memo.slot_turns, memo.gpu_turns = queue.slots.last_turns, queue.gpus.last_turns
     _defer_classes(memo, unplaced, wasted)
     memo.wasted_probes = _PROBES_PER_CLASS * len(queues.keys() | due.keys() if due else queues) + sum(
         wasted.values()
     )
-    if queue.top_owners:
-        started = _pending_tasks(state, [*in_flight.nodes, *[command.task_id for command in commands]])
-        memo.pinned = blocked.pinned(_pending_tasks(state, memo.pinned), {task.id: task for task in started})
-    else:
-        memo.pinned = [hold.task_id for hold in ranking.holds.values() if hold.is_partial]
+    memo.pinned = _next_pins(view, ranking, queue, blocked, commands)
     return commands
+
+
+def _next_pins(
+    view: PlanningView,
+    ranking: Ranking,
+    queue: FairShareQueue,
+    blocked: BlockedTasks,
+    commands: Iterable[Occupy],
+) -> list[int]:
+    """Return the ids of the tasks that go first in the next plan."""
+    if not queue.top_owners:
+        return [hold.task_id for hold in ranking.holds.values() if hold.is_partial]
+    started = _pending_tasks(view.state, [*view.in_flight.nodes, *[command.task_id for command in commands]])
+    return blocked.pinned(_pending_tasks(view.state, view.memo.pinned), {task.id: task for task in started})
 
 
 def _defer_classes(memo: PlannerState, unplaced: Iterable[TaskClass], wasted: Mapping[str, int]) -> None:

@@ -309,9 +309,9 @@ def test_bystanders_keep_their_order_among_interleaved_throttled_programs() -> N
 
 def test_short_tasks_do_not_starve_bystander_behind_throttled_backlog() -> None:
     world, leader = make_leader(slots=2)
+    leader.train("noop", SHORT_RUN_MS)
     submit_all(world, [replace(PROGRAM, kind="render-tile")] * 10)
     throttle(world)
-    leader.train("noop", SHORT_RUN_MS)
     world.submit()
     leader.place()
     world.submit("render-tile")
@@ -322,16 +322,16 @@ def test_short_tasks_do_not_starve_bystander_behind_throttled_backlog() -> None:
 
 def test_small_tasks_do_not_starve_wide_bystander_behind_throttled_backlog() -> None:
     world = make_machine()
-    submit_all(world, [replace(PROGRAM, slots=4)] * 10)
+    submit_all(world, [replace(PROGRAM, slots=2)] * 10)
+    throttle(world)
     throttle(world)
     stream = submit_all(world, [TaskSpec("noop", owner="bob")] * 20)
     world.place()
-    bystander = world.submit(slots=4)
-    for task_id in stream[:8]:
-        if task_id in running(world):
-            world.vacate(task_id)
-            world.place()
-    assert running(world) == [1, bystander]
+    bystander = world.submit(slots=2)
+    for task_id in stream[:2]:
+        world.vacate(task_id)
+        world.place()
+    assert running(world) == [1, *stream[2:6], bystander]
 
 
 def test_throttled_backlog_does_not_take_other_owners_turns() -> None:

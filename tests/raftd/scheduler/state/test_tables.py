@@ -88,9 +88,9 @@ def test_ordered_keys_behave_like_sorted_list(operations: list[tuple[bool, int]]
 )
 def test_difference_omits_subsets(runs: list[tuple[int, int]], low: int) -> None:
     groups = [group for group, length in runs for _ in range(length)]
-    kept, *subsets = (
-        OrderedKeys(2 * rank for rank, other in enumerate(groups) if other == group) for group in range(3)
-    )
+    kept, *subsets = parts = [OrderedKeys[int]() for _ in range(3)]
+    for rank, group in enumerate(groups):
+        parts[group].add(2 * rank)
     ordered = OrderedKeys(range(0, 2 * len(groups), 2))
 
     assert list(ordered.difference_above(low, subsets)) == [key for key in kept if key > low]
