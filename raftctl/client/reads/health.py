@@ -233,7 +233,7 @@ def _describe_throttle(throttle: Throttle) -> Finding:
         scope = f"the {'jobs or programs' if len(throttle.victim_ids) > 1 else 'job or program'} of {victims}"
     limit = pluralize(throttle.max_tasks, "task")
     message = f"{join_names(throttle.nodes)} ran out of memory: {limit} at a time for {scope}"
-    hint = "wait for the killed tasks, or cancel them and resubmit with --mem"
+    hint = "wait for the killed tasks, or resubmit them with a memory request"
     return Finding(Code.THROTTLED, WARNING, throttle.nodes[0], message, hint)
 
 

@@ -177,7 +177,7 @@ class FairShareQueue:
         self._pinned: dict[
             TaskClass, int
         ] = {}  # the pinned task's key; the pin applies to the head of its class
-        self._skipped_key: int | None = None  # set if the current task's workload was skipped
+        self._skipped_at: dict[TaskClass, int] = {}  # the key at which a workload was last skipped
         self.top_owners: set[str] = set()
         if len(self.slots.usage) > 1:
             for task in filter(None, map(state.tasks.get, memo.pinned)):
@@ -214,7 +214,7 @@ class FairShareQueue:
             return False  # the class holds nothing else
         indexes, workload = self._state.indexes, workload_key(task)
         key, keys = indexes.queue_key(task), indexes.workload_queues.get((task_class, workload))
-        self._skipped_key = key
+        self._skipped_at[task_class] = key
         if workload[1] and keys and keys.has_above(key) and task_class in self._queued:
             skipped = self._skipped_workloads.setdefault(task_class, {})
             skipped[workload] = keys
@@ -228,9 +228,8 @@ class FairShareQueue:
         """Yield each pinned class, and again while throttled tasks ahead of the pinned one use up its turn."""
         for task_class, pinned_key in self._pinned.items():
             while task_class in self._heads:
-                self._skipped_key = None
                 yield task_class
-                if self._skipped_key is None or self._skipped_key >= pinned_key:
+                if self._skipped_at.pop(task_class, pinned_key) >= pinned_key:
                     break
 
     def _next_class(self) -> TaskClass | None:
