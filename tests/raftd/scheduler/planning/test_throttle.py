@@ -328,9 +328,12 @@ def test_small_tasks_do_not_starve_wide_bystander_behind_throttled_backlog() -> 
     stream = submit_all(world, [TaskSpec("noop", owner="bob")] * 20)
     world.place()
     bystander = world.submit(slots=2)
-    for task_id in stream[:2]:
-        world.vacate(task_id)
-        world.place()
+    world.vacate(stream[0])
+    world.place()  # holds the slot, and pins the bystander
+
+    world.submit(owner="carol")  # would otherwise go first
+    world.vacate(stream[1])
+    world.place()
     assert running(world) == [1, *stream[2:6], bystander]
 
 
