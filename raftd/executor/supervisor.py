@@ -439,14 +439,17 @@ class Supervisor:
             slot.cause = cause
             self._next_kill_ms = 0
 
-    def _reap(self) -> None:
+    def _reap(self) -> bool:
+        """Reap all exited children, and return whether there were any."""
+        has_reaped = False
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
             except ChildProcessError:
-                return
+                return has_reaped
             if pid == 0:
-                return
+                return has_reaped
+            has_reaped = True
             self._next_kill_ms = 0
             for slot in self._slots:
                 if slot.pid == pid and slot.status is None:
@@ -468,6 +471,10 @@ class Supervisor:
         dying = [slot for slot in self._slots if slot.dying]
         if not dying or syscalls.boottime_ms() < self._next_kill_ms:
             return
+        if syscalls.LINUX:
+            # Signal first: the scan allocates memory, so it stalls in a cgroup that exceeds memory.high. The kernel
+            # kills a dead slot's program and interpreters (``syscalls.kill_group_on_hangup``), and we adopt the rest.
+            self._kill_groups()
         table = process_table()
         # A dying slot's orphans are reparented to this process, so kill every child that is not a healthy slot. Healthy
         # slots are subreapers and keep their own orphans.
@@ -476,15 +483,20 @@ class Supervisor:
         # Kill parents first, or a slot could report its child's death as a task crash.
         kill_order = [*roots, *syscalls.descendants_in_order(roots, table)]
         to_kill = set(kill_order)
+        # A slot leads a session, which identifies most of its orphans.
+        sessions = {pid: _get_session(pid) for pid in roots}
+        for slot in dying:
+            slot.tree |= {pid for pid in roots if sessions[pid] == slot.pid}
         update_trees(self._slots, to_kill, table)
         survivors = to_kill - send_signal(kill_order, signal.SIGKILL)
-        if not syscalls.LINUX:
+        if not syscalls.LINUX:  # without subreapers, an earlier signal would hide the orphans from the scan
             self._kill_groups()
         if survivors != self._survivors:
             self._kill_backoff.reset()
         self._survivors = survivors
         self._next_kill_ms = syscalls.boottime_ms() + self._kill_backoff.next_delay()
-        self._reap()
+        if self._reap():
+            return  # scan again: a process that exited during the scan may have hidden its children from it
         for slot in dying:
             if slot.status is not None and not slot.tree & survivors:
                 self._slots.remove(slot)
@@ -493,10 +505,7 @@ class Supervisor:
     def _kill_groups(self) -> None:
         for slot in self._slots:
             if slot.dying and slot.status is None:
-                try:
-                    os.killpg(slot.pid, signal.SIGKILL)
-                except OSError:  # the slot has exited, or has no process group yet
-                    send_signal((slot.pid,), signal.SIGKILL)
+                send_signal((-slot.pid, slot.pid), signal.SIGKILL)  # a new slot has no group yet
 
     def _report_exit(self, slot: SlotProcess) -> None:
         self._send(
@@ -511,6 +520,14 @@ class Supervisor:
         else:
             self._start_backoffs[slot.index].reset()
             self._start_at_ms[slot.index] = 0
+
+
+def _get_session(pid: int) -> int | None:
+    """Return a process's session id, or None if it has exited or a security policy hides it."""
+    try:
+        return os.getsid(pid)
+    except (ProcessLookupError, PermissionError):
+        return None
 
 
 def update_trees(slots: list[SlotProcess], to_kill: set[int], table: ProcessTable) -> None:

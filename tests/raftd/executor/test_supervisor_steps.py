@@ -9,80 +9,150 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import pytest
 
 from raftd.executor import supervisor
-from raftd.executor.supervisor import MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
+from raftd.executor.supervisor import ExitCause, Op, SupervisorMessage
+from raftd.slot import syscalls
 from raftd.slot.syscalls import boottime_ms
 from tests.support.waiting import wait_until
 
 WAIT_S = 30.0
 
 
-class FakeProcessTable:
-    """A fake process table, because a test cannot create a process that survives SIGKILL."""
+class FakeKernel:
+    """Fake processes, because real ones neither survive SIGKILL nor exit at a chosen point of a scan.
 
-    def __init__(self, table: dict[int, int], unkillable: int) -> None:
-        self.table = table
-        self.unkillable = {unkillable}
+    There are two slots: the first has the processes 10 -> 11 -> 12, and the second has 20 -> 21.
+
+    Attributes:
+        on_scan: receives each scan's result, and may change it.
+    """
+
+    def __init__(self) -> None:
+        self.table = {10: os.getpid(), 11: 10, 12: 11, 20: os.getpid(), 21: 20}
+        self.sessions = {10: 10, 11: 10, 12: 10, 20: 20, 21: 20}
+        self.unkillable: set[int] = set()
+        self.zombies: list[int] = []
         self.scan_count = 0
+        self.on_scan: Callable[[dict[int, int]], None] = lambda _: None
 
     def scan(self) -> dict[int, int]:
         self.scan_count += 1
-        return dict(self.table)
+        table = dict(self.table)
+        self.on_scan(table)
+        return table
 
-    def send(self, pids: list[int], number: signal.Signals) -> set[int]:
+    def send(self, pids: Iterable[int], number: signal.Signals) -> set[int]:
         """Kill the processes, and reparent their children to the supervisor."""
-        killed = set(pids) - self.unkillable
-        survivors = {pid: parent for pid, parent in self.table.items() if pid not in killed}
-        self.table = {
-            pid: parent if parent in survivors else os.getpid() for pid, parent in survivors.items()
-        }
+        for pid in pids:
+            if pid in self.table and pid not in self.unkillable:
+                if self.table.pop(pid) == os.getpid():
+                    self.zombies.append(pid)
+                self.table |= {child: os.getpid() for child, parent in self.table.items() if parent == pid}
         return set()
 
+    def waitpid(self, pid: int, options: int) -> tuple[int, int]:
+        return (self.zombies.pop(), signal.SIGKILL) if self.zombies else (0, 0)
 
-def test_unkillable_process_blocks_only_its_own_slot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    own_pid = os.getpid()
-    # The first slot has the processes 10 -> 11 -> 12, and the second has 20 -> 21.
-    processes = FakeProcessTable({10: own_pid, 11: 10, 12: 11, 20: own_pid, 21: 20}, unkillable=12)
-    monkeypatch.setattr(supervisor, "process_table", processes.scan)
-    monkeypatch.setattr(supervisor, "send_signal", processes.send)
+
+@pytest.fixture
+def kernel(monkeypatch: pytest.MonkeyPatch) -> FakeKernel:
+    kernel = FakeKernel()
+    monkeypatch.setattr(syscalls, "LINUX", True)
+    monkeypatch.setattr(supervisor, "process_table", kernel.scan)
+    monkeypatch.setattr(supervisor, "send_signal", kernel.send)
+    monkeypatch.setattr(os, "waitpid", kernel.waitpid)
+    monkeypatch.setattr(os, "getsid", kernel.sessions.__getitem__)
+    return kernel
+
+
+@pytest.fixture
+def instance(tmp_path: Path, kernel: FakeKernel) -> Iterator[supervisor.Supervisor]:
+    """A supervisor of the fake kernel's two slots."""
     node_end, supervisor_end = socket.socketpair()
     with node_end, supervisor_end:
-        node_end.settimeout(WAIT_S)
-        supervisor_end.setblocking(False)
         instance = supervisor.Supervisor(supervisor_end, str(tmp_path), mark=1, slots=2, nice=0)
-        first = supervisor.SlotProcess(index=0, serial=1, pid=10)
-        second = supervisor.SlotProcess(index=1, serial=2, pid=20)
-        instance._slots = [first, second]
+        instance._slots = [
+            supervisor.SlotProcess(index=0, serial=1, pid=10),
+            supervisor.SlotProcess(index=1, serial=2, pid=20),
+        ]
+        instance._start_at_ms.clear()  # from now on, it lists the slots that were reported as exited
+        yield instance
 
-        def poll_until(done: Callable[[], bool], description: str) -> None:
-            def poll() -> bool:
-                instance._kill_dying()
-                return done()
 
-            wait_until(poll, WAIT_S, description)
+def kill_until(instance: supervisor.Supervisor, done: Callable[[], bool], description: str) -> None:
+    def step() -> bool:
+        instance._reap()
+        instance._kill_dying()
+        return done()
 
-        # Both slots are killed, but only the second is reported as exited.
-        for slot in (first, second):
-            instance._start_killing(slot, ExitCause.KILLED)
-            instance._kill_dying()
-            slot.status = signal.SIGKILL  # stands in for waitpid, which cannot reap a fake process
-        poll_until(lambda: instance._slots == [first], "only the second process to be removed")
-        assert decode(node_end.recv(MESSAGE_BYTES)).serial == second.serial
+    wait_until(step, WAIT_S, description)
 
-        # Retries back off exponentially from 10 ms, so a few scans take the delay past 160 ms.
-        scans_before = processes.scan_count
-        poll_until(lambda: instance._next_kill_ms - boottime_ms() > 160, "the checks to become less frequent")
-        assert processes.scan_count - scans_before < 10
 
-        # The first slot is reported once its last process dies.
-        processes.unkillable.clear()
-        poll_until(lambda: not instance._slots, "the first process to be removed")
-        assert decode(node_end.recv(MESSAGE_BYTES)).serial == first.serial
+def test_unkillable_process_blocks_only_its_own_slot(
+    instance: supervisor.Supervisor, kernel: FakeKernel
+) -> None:
+    kernel.unkillable = {12}
+    first, second = instance._slots
+
+    # Both slots are killed, but only the second is reported as exited.
+    for slot in (first, second):
+        instance._start_killing(slot, ExitCause.KILLED)
+    kill_until(instance, lambda: instance._slots == [first], "only the second process to be removed")
+    assert [*instance._start_at_ms] == [second.index]
+
+    # Retries back off exponentially from 10 ms, so a few scans take the delay past 160 ms.
+    scans_before = kernel.scan_count
+    kill_until(instance, lambda: instance._next_kill_ms - boottime_ms() > 160, "less frequent checks")
+    assert kernel.scan_count - scans_before < 10
+
+    # The first slot is reported once its last process dies.
+    kernel.unkillable.clear()
+    kill_until(instance, lambda: not instance._slots, "the first process to be removed")
+    assert [*instance._start_at_ms] == [second.index, first.index]
+
+
+def test_slot_is_killed_before_first_scan(instance: supervisor.Supervisor, kernel: FakeKernel) -> None:
+    """A scan allocates memory, so it can stall for minutes in a cgroup that exceeds ``memory.high``."""
+    scans: list[dict[int, int]] = []
+    kernel.on_scan = scans.append
+    instance._start_killing(instance._slots[0], ExitCause.EXPIRED)
+    kill_until(instance, lambda: len(instance._slots) == 1, "the slot to be removed")
+    assert 10 not in scans[0]
+    assert kernel.table.keys() == {20, 21}
+
+
+def test_daemon_forked_during_scan_dies_before_slot_is_reported(
+    instance: supervisor.Supervisor, kernel: FakeKernel
+) -> None:
+    def fork_and_die(table: dict[int, int]) -> None:
+        """After the scan has listed /proc, the program forks a daemon, and then dies with its slot."""
+        if kernel.scan_count == 1:
+            kernel.table[13] = 11
+            kernel.sessions[13] = 13
+            kernel.send((11, 12), signal.SIGKILL)
+            del table[11], table[12]
+
+    kernel.on_scan = fork_and_die
+    instance._start_killing(instance._slots[0], ExitCause.EXPIRED)
+    kill_until(instance, lambda: len(instance._slots) == 1, "the slot to be removed")
+    assert kernel.table.keys() == {20, 21}
+
+
+def test_scan_comes_first_without_subreapers(
+    instance: supervisor.Supervisor, kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On macOS, init adopts a dead slot's children, so no later scan could attribute them."""
+    monkeypatch.setattr(syscalls, "LINUX", False)
+    scans: list[dict[int, int]] = []
+    kernel.on_scan = scans.append
+    instance._start_killing(instance._slots[0], ExitCause.EXPIRED)
+    instance._kill_dying()
+    assert scans[0][11] == 10
 
 
 def test_slot_that_outlived_lease_is_covered_by_next_lease(tmp_path: Path) -> None:
@@ -154,8 +224,8 @@ def test_failed_slot_start_is_retried_later(
 
 
 @pytest.mark.parametrize("has_group", [True, False])
-def test_group_kill_fallback_spares_healthy_slots(tmp_path: Path, has_group: bool) -> None:
-    """Outside Linux, slots are also killed by process group. A slot that has just started has no group yet."""
+def test_group_kill_spares_healthy_slots(tmp_path: Path, has_group: bool) -> None:
+    """A slot that has just started has no process group yet."""
     with (
         socket.socket() as control,
         subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=has_group) as dying,
