@@ -57,6 +57,8 @@ class NodeInfo(Record):
         format: the cluster's data format version; 0 if unknown.
         blocked_links: the injected partitions that involve this node.
         election_timeout_ms: its minimum election timeout; 0 if unknown.
+        has_oom_group: whether its cgroup's `memory.oom.group` makes an OOM kill end the whole node.
+        has_memory_high: whether its cgroup's `memory.high` throttles it before any hard limit is reached.
     """
 
     name: str
@@ -95,6 +97,8 @@ class NodeInfo(Record):
     health_error: str = ""
     restart_required: bool = False
     election_timeout_ms: int = 0
+    has_oom_group: bool = False
+    has_memory_high: bool = False
 
 
 class Member(Record):

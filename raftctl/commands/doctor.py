@@ -1,7 +1,7 @@
 """``raftctl doctor``: diagnose problems with this machine and the cluster, and suggest fixes.
 
 The cluster's findings come from `raftctl.client.reads.health`. This module adds the checks that concern the local
-machine or need further requests. OK findings show the user what was checked.
+machine or the nodes' cgroups, or need further requests. OK findings show the user what was checked.
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ from raftctl.discovery.target import state_home
 from raftctl.errors import format_error
 from raftctl.views.data import dump_fields
 from raftctl.views.style import SEVERITY_STYLES
+from raftd.base import capacity
 from raftd.base.paths import exists
 from raftd.errors import CorruptState, ExitCode, NotFound, RaftdError
 from raftd.tasks.render import INSTALL, PACKAGE
@@ -116,6 +117,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
                 findings.append(structs.replace(finding, message=cause.message, hint=cause.hint))
             else:
                 findings.append(finding)
+        findings += _check_cgroups(view)
         if has_leader(view) and (await client.admin.members()).certificates.count("BEGIN") > 1:
             message = "key rotation is incomplete: the old signing key is still accepted"
             findings.append(
@@ -340,6 +342,17 @@ def _describe_cluster(view: ClusterView) -> Iterator[Finding]:
             f"raftctl has version {raftctl.__version__}, but the nodes have {', '.join(sorted(versions))}"
         )
         yield Finding(Code.VERSION_MISMATCH, WARNING, None, message, upgrade_hint(view))
+
+
+def _check_cgroups(view: ClusterView) -> Iterator[Finding]:
+    """Warn about the cgroup settings that defeat recovery from running out of memory."""
+    for name, info in sorted(view.infos.items()):
+        if info.has_oom_group:
+            message = f"{name}'s cgroup {capacity.OOM_GROUP_PROBLEM}"
+            yield Finding(Code.CGROUP_OOM_GROUP, WARNING, name, message, capacity.OOM_GROUP_HINT)
+        if info.has_memory_high:
+            message = f"{name}'s cgroup {capacity.MEMORY_HIGH_PROBLEM}"
+            yield Finding(Code.CGROUP_MEMORY_HIGH, WARNING, name, message, capacity.MEMORY_HIGH_HINT)
 
 
 async def _list_unavailable_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:

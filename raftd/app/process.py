@@ -81,6 +81,7 @@ def serve(config: NodeConfig, join_file: JoinFile) -> int:
     """
     _configure_logging(config)
     config = _with_default_labels(config, is_worker=join_file.role == WORKER)
+    _warn_about_cgroups()
     raise_limit()
     if config.single_host:
         exclude_suspend()
@@ -146,6 +147,16 @@ def _with_default_labels(config: NodeConfig, *, is_worker: bool) -> NodeConfig:
     except InvalidRequest as error:
         raise ConfigError(error.message, hint=error.hint) from None
     return replace(config, labels={PYTHON_LABEL: PYTHON_VERSION} | labels)
+
+
+def _warn_about_cgroups() -> None:
+    """Warn about the cgroup v2 settings that defeat recovery from running out of memory."""
+    if group := capacity.find_oom_group():
+        log.warning("the cgroup %s %s; try: %s", group, capacity.OOM_GROUP_PROBLEM, capacity.OOM_GROUP_HINT)
+    if group := capacity.find_throttling_group():
+        log.warning(
+            "the cgroup %s %s; try: %s", group, capacity.MEMORY_HIGH_PROBLEM, capacity.MEMORY_HIGH_HINT
+        )
 
 
 def build_server(

@@ -23,6 +23,14 @@ GPU_VARIABLES = (NVIDIA, AMD, "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", GPU_O
 
 DRIVER_TIMEOUT_S = 10.0
 
+OOM_GROUP_PROBLEM = "sets memory.oom.group, so a task that runs out of memory kills the whole node"
+OOM_GROUP_HINT = (
+    "give every task --mem, or set the kubelet's singleProcessOOMKill or systemd's OOMPolicy=continue"
+)
+MEMORY_HIGH_PROBLEM = "sets memory.high, above which the node freezes and its tasks can outlive their lease"
+MEMORY_HIGH_HINT = "replace systemd's MemoryHigh= with MemoryMax= (memory.max), or give every task --mem"
+"""The warnings for ``find_oom_group`` and ``find_throttling_group``, shared by the node's log and ``doctor``."""
+
 _DRIVERS = {
     NVIDIA: ("nvidia-smi", "--query-gpu=index", "--format=csv,noheader"),
     AMD: ("rocm-smi", "--showid", "--csv"),
@@ -64,12 +72,45 @@ def machine_id(root: Path = Path("/")) -> str:
     by its inode, because its path differs between containers.
     """
     boot_id = _read(root / "proc/sys/kernel/random/boot_id").strip()
-    lowest_bytes, inode = _physical_bytes(), 0
+    _, group = _find_hard_limit(root)
+    inode = group.stat().st_ino if group else 0
+    return f"{boot_id}/{inode}" if boot_id else ""
+
+
+def find_oom_group(root: Path = Path("/")) -> Path | None:
+    """Return the cgroup that the OOM killer kills as a whole if this process's children run out of memory, if any.
+
+    The kernel looks for ``memory.oom.group`` from the victim's cgroup up to the one that ran out. The highest wins.
+    """
+    _, limiting_group = _find_hard_limit(root)
+    oom_group = None
+    for group in _cgroups(root):
+        if _read_limits(group / "memory.oom.group") == [1]:
+            oom_group = group
+        if group == limiting_group:
+            break
+    return oom_group
+
+
+def find_throttling_group(root: Path = Path("/")) -> Path | None:
+    """Return the cgroup whose ``memory.high`` throttles this process before any hard limit is reached, if any."""
+    lowest_bytes, _ = _find_hard_limit(root)
+    throttling_group = None
+    for group in _cgroups(root):
+        for high_bytes in _read_limits(group / "memory.high"):
+            if high_bytes < lowest_bytes:
+                lowest_bytes, throttling_group = high_bytes, group
+    return throttling_group
+
+
+def _find_hard_limit(root: Path) -> tuple[int, Path | None]:
+    """Return the lowest hard memory limit in bytes, and its cgroup. That is None if physical memory is the limit."""
+    lowest_bytes, limiting_group = _physical_bytes(), None
     for group in _cgroups(root):
         for limit_bytes in _read_limits(group / "memory.max", group / "memory.limit_in_bytes"):
             if limit_bytes <= lowest_bytes:  # on a tie, the ancestor runs out first
-                lowest_bytes, inode = limit_bytes, group.stat().st_ino
-    return f"{boot_id}/{inode}" if boot_id else ""
+                lowest_bytes, limiting_group = limit_bytes, group
+    return lowest_bytes, limiting_group
 
 
 def _physical_bytes() -> int:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import raftd
+from raftd.base import capacity
 from raftd.base.config import NodeConfig
 from raftd.executor.executor import Executor
 from raftd.pb import admin_pb2
@@ -59,6 +60,9 @@ class ServingNode:
             restart_required=self.executor.slots.restart_required,
             overdue_certificate_expires_at_ms=overdue_certificate_expires_at_ms(self.local),
             clock_ms=time.time_ns() // 1_000_000,
+            # Not cached, because `systemctl set-property` changes a running node's cgroup.
+            has_oom_group=capacity.find_oom_group() is not None,
+            has_memory_high=capacity.find_throttling_group() is not None,
         )
 
 

@@ -12,6 +12,7 @@ from raftctl.client.routing import timeouts
 from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
 from raftctl.discovery.cluster_files import ClusterDirectory
+from raftd.base import capacity
 from raftd.tasks import runtime_env
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -48,6 +49,13 @@ def join_path(
 def _fake_session_id(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fake a session id. A container may have none, which would change the meaning of ``last``."""
     monkeypatch.setattr(os, "getsid", lambda _: os.getpid())
+
+
+@pytest.fixture(autouse=True)
+def _hide_cgroup_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep ``doctor`` from warning about the cgroup in which the tests run, as it would on Kubernetes."""
+    monkeypatch.setattr(capacity, "find_oom_group", lambda: None)
+    monkeypatch.setattr(capacity, "find_throttling_group", lambda: None)
 
 
 @pytest.fixture(autouse=True)

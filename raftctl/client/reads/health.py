@@ -70,10 +70,12 @@ class Code(StrEnum):
     SLOW_DISK = auto()
     OVERLOADED = auto()
     NOT_READY = auto()
-    # Only `raftctl doctor` reports the following codes, which need further requests or concern the local machine.
+    # Only `raftctl doctor` reports the following codes. docs/reference/health.md says why.
     CHECK_PASSED = auto()
     CHECK_FAILED = auto()
     KEY_ROTATION_INCOMPLETE = auto()
+    CGROUP_OOM_GROUP = auto()
+    CGROUP_MEMORY_HIGH = auto()
     RENDERER_UNAVAILABLE = auto()
     LOW_DISK_SPACE = auto()
     LOW_FILE_LIMIT = auto()

@@ -75,6 +75,8 @@ def sanitize_info(node: MemberView, cluster_id: int, info: pb.NodeInfoResponse) 
         started_at_ms=min(info.started_at_ms, MAX_TIME_MS),
         overdue_certificate_expires_at_ms=min(info.overdue_certificate_expires_at_ms, MAX_TIME_MS),
         clock_ms=min(info.clock_ms, MAX_TIME_MS),
+        has_oom_group=info.has_oom_group,
+        has_memory_high=info.has_memory_high,
     )
 
 

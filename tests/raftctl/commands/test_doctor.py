@@ -21,7 +21,7 @@ from raftctl.commands import doctor
 from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
 from raftctl.discovery.defaults import config_file
 from raftctl.discovery.process import identify
-from raftd.base import last_error
+from raftd.base import capacity, last_error
 from raftd.errors import ExitCode
 from raftd.pb.admin_pb2 import PeerProgress
 from raftd.scheduler.state.commands import SetEligibility
@@ -70,6 +70,34 @@ def test_node_faults_are_errors_with_hints(cli: CliRunner, cluster: ThreadedClus
     assert result.code == ExitCode.ERROR
     for part in ("n3 is unreachable", "raftctl node replace n3", "n2's disk is full", "try: free"):
         assert part in result.out
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("detector", "code", "remedy"),
+    [
+        ("find_oom_group", "cgroup_oom_group", "singleProcessOOMKill"),
+        ("find_throttling_group", "cgroup_memory_high", "MemoryMax="),
+    ],
+)
+def test_cgroup_settings_are_warnings_for_members_and_workers(
+    cli: CliRunner,
+    cluster: ThreadedCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    detector: str,
+    code: str,
+    remedy: str,
+) -> None:
+    cluster.start_worker("w1")
+    monkeypatch.setattr(capacity, detector, lambda: Path("/sys/fs/cgroup"))
+
+    result = cli("doctor", "-o", "json")
+
+    warnings = [finding for finding in result.json() if finding["severity"] == "warning"]
+    assert [(finding["code"], finding["node"]) for finding in warnings] == [(code, "n1"), (code, "w1")]
+    assert remedy in warnings[0]["hint"]
+    assert result.code == 0
+    assert cli("status", "--check").code == 0
 
 
 def cordon_all(cluster: ThreadedCluster) -> None:

@@ -143,6 +143,26 @@ def test_capacity_is_detected_unless_configured(
     assert configured.labels == {"mem": "2G", "gpus": "0,1", "python": PYTHON_VERSION}
 
 
+@pytest.mark.usefixtures("opened_directories")
+@pytest.mark.parametrize("oom_group", [None, Path("/sys/fs/cgroup/a")])
+@pytest.mark.parametrize("throttling_group", [None, Path("/sys/fs/cgroup/b")])
+def test_startup_warns_about_cgroup_settings(
+    raftd: Raftd,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    oom_group: Path | None,
+    throttling_group: Path | None,
+) -> None:
+    monkeypatch.setattr(capacity, "find_oom_group", lambda: oom_group)
+    monkeypatch.setattr(capacity, "find_throttling_group", lambda: throttling_group)
+
+    assert raftd(*node_args(tmp_path)).exit_code == 0
+
+    assert bool(re.search("WARNING.*cgroup/a .*singleProcessOOMKill", caplog.text)) == bool(oom_group)
+    assert bool(re.search("WARNING.*cgroup/b .*MemoryMax=", caplog.text)) == bool(throttling_group)
+
+
 def test_initial_members_have_identical_first_entry(tmp_path: Path) -> None:
     members = ("n1=1@127.0.0.1:1", "n2=ff@127.0.0.1:2", "n3=3@[::1]:3")
     entries = []

@@ -28,6 +28,15 @@ def write_script(path: Path, script: str) -> None:
     path.chmod(0o755)
 
 
+def write_cgroups(root: Path, cgroups: str | None, files: dict[str, object]) -> None:
+    contents = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    if cgroups:
+        contents["proc/self/cgroup"] = cgroups
+    for name, text in contents.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"{text}\n")
+
+
 @pytest.mark.parametrize(
     ("cgroups", "files", "cores", "gib"),
     [
@@ -76,15 +85,63 @@ def test_lowest_cgroup_limit_applies(
     tmp_path: Path, cgroups: str | None, files: dict[str, object], cores: int, gib: int
 ) -> None:
     """`cgroups` is the content of /proc/self/cgroup. A CPU limit is a quota divided by a period."""
-    contents = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
-    if cgroups:
-        contents["proc/self/cgroup"] = cgroups
-    for name, text in contents.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(f"{text}\n")
+    write_cgroups(tmp_path, cgroups, files)
 
     assert capacity.cores(tmp_path) == cores
     assert capacity.memory_mib(tmp_path) == gib * 1024
+
+
+@pytest.mark.parametrize(
+    ("files", "group"),
+    [
+        pytest.param({}, None, id="no-memory-controller"),
+        pytest.param({"a/b/memory.oom.group": 0, "a/b/memory.max": GIB}, None, id="off"),
+        pytest.param({"a/b/memory.oom.group": 1, "a/b/memory.max": GIB}, "a/b", id="own"),
+        pytest.param({"a/b/memory.oom.group": 1, "a/memory.max": GIB}, "a/b", id="below-the-limit"),
+        pytest.param({"a/b/memory.oom.group": 0, "a/memory.oom.group": 1}, "a", id="parent-without-limit"),
+        pytest.param({"a/b/memory.oom.group": 1, "a/memory.oom.group": 1}, "a", id="highest-wins"),
+        pytest.param({"a/memory.oom.group": 1, "a/b/memory.max": GIB}, None, id="above-the-limit"),
+        pytest.param({"a/memory.oom.group": 1, "a/b/memory.max": 99 * GIB}, "a", id="limit-above-hardware"),
+        pytest.param(
+            {"a/memory.oom.group": 1, "a/memory.max": GIB, "a/b/memory.max": GIB}, "a", id="equal-limits"
+        ),
+        pytest.param({"a/c/memory.oom.group": 1, "a/b/c/memory.oom.group": 1}, None, id="sibling-and-child"),
+        pytest.param({"memory.oom.group": 1, "memory.max": GIB}, ".", id="container-mount"),
+    ],
+)
+def test_oom_group_counts_up_to_cgroup_that_runs_out(
+    tmp_path: Path, files: dict[str, object], group: str | None
+) -> None:
+    write_cgroups(tmp_path, "0::/a/b", files)
+    assert capacity.find_oom_group(tmp_path) == (group and tmp_path / "sys/fs/cgroup" / group)
+
+
+@pytest.mark.parametrize(
+    ("files", "group"),
+    [
+        pytest.param({}, None, id="no-memory-controller"),
+        pytest.param({"a/b/memory.high": "max", "a/b/memory.max": GIB}, None, id="off"),
+        pytest.param({"a/b/memory.high": GIB, "a/b/memory.max": "max"}, "a/b", id="own"),
+        pytest.param({"a/b/memory.high": GIB, "a/b/memory.max": 2 * GIB}, "a/b", id="below-max"),
+        pytest.param({"a/b/memory.high": GIB, "a/b/memory.max": GIB}, None, id="equal-to-max"),
+        pytest.param({"a/b/memory.high": 2 * GIB, "a/memory.max": GIB}, None, id="above-parent-max"),
+        pytest.param({"a/memory.high": 2 * GIB, "a/b/memory.max": GIB}, None, id="parent-above-max"),
+        pytest.param({"a/memory.high": GIB, "a/b/memory.high": 2 * GIB}, "a", id="lowest-wins"),
+        pytest.param({"a/b/memory.high": 99 * GIB}, None, id="above-hardware"),
+        pytest.param({"memory.high": GIB}, ".", id="container-mount"),
+    ],
+)
+def test_memory_high_counts_only_below_every_hard_limit(
+    tmp_path: Path, files: dict[str, object], group: str | None
+) -> None:
+    write_cgroups(tmp_path, "0::/a/b", files)
+    assert capacity.find_throttling_group(tmp_path) == (group and tmp_path / "sys/fs/cgroup" / group)
+
+
+def test_settings_are_found_in_cgroup_namespace(tmp_path: Path) -> None:
+    write_cgroups(tmp_path, "0::/", {"memory.oom.group": 1, "memory.high": GIB, "memory.max": 2 * GIB})
+    assert capacity.find_oom_group(tmp_path) == tmp_path / "sys/fs/cgroup"
+    assert capacity.find_throttling_group(tmp_path) == tmp_path / "sys/fs/cgroup"
 
 
 @pytest.mark.parametrize(
