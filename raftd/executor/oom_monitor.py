@@ -39,7 +39,8 @@ class OomMonitor:
         self._kill_count = capacity.count_oom_kills()
         self._last_kill_ms: int | None = None
         self._first_recent_kill = self._kill_count
-        self._claimed_kills: set[int] = set()  # one per victim; a program of any age may ask about them
+        # One per victim, with the earliest kill that may have hit it instead. A program of any age may ask about them.
+        self._claimed_kills: dict[int, int] = {}
 
     def killed_recently(self) -> bool:
         """Return whether the OOM killer ran within the last ``OOM_WINDOW_MS``."""
@@ -67,11 +68,11 @@ class OomMonitor:
         is_recent = self.killed_recently()
         if sigkill:
             # A shell reports a victim only once the rest of its pipe has finished, which can be much later.
-            kill = self._find_unclaimed(kills) if reason.code == ReasonCode.EXIT_STATUS else None
-            if kill is None:
-                kill = self._find_unclaimed(range(self._first_recent_kill, self._kill_count))
-            if kill is not None:
-                self._claimed_kills.add(kill)
+            if reason.code == ReasonCode.EXIT_STATUS and (kill := self._find_unclaimed(kills)) is not None:
+                self._claimed_kills[kill] = kills.start
+                return reason.wrapped(ReasonCode.OUT_OF_MEMORY)
+            if (kill := self._find_unclaimed(range(self._first_recent_kill, self._kill_count))) is not None:
+                self._claimed_kills[kill] = kill
                 return reason.wrapped(ReasonCode.OUT_OF_MEMORY)
         if not is_recent:
             return reason
@@ -84,9 +85,14 @@ class OomMonitor:
 
         The warning claims no kill, because any program that was running may have been hit.
         """
-        if self._find_unclaimed(kills) is None:
-            return None
-        return Reason.of(ReasonCode.UNEXPLAINED_OOM_KILL, _WARNING)
+        first_kill, kill = kills.start, kills.stop - 1
+        while kill >= first_kill:
+            if kill not in self._claimed_kills:
+                return Reason.of(ReasonCode.UNEXPLAINED_OOM_KILL, _WARNING)
+            # Its victim is certain only if the earlier kills that may have hit that victim are explained too.
+            first_kill = min(first_kill, self._claimed_kills[kill])
+            kill -= 1
+        return None
 
     def _find_unclaimed(self, kills: range) -> int | None:
         """Return the latest of these kills that no attempt has been matched with."""

@@ -129,6 +129,24 @@ def test_a_victim_explains_only_its_own_kill(oom: FakeOomKiller) -> None:
     assert monitor.warning_for(range(7, 9)) is None
 
 
+def test_late_victim_does_not_hide_a_later_kill_in_another_pipe(oom: FakeOomKiller) -> None:
+    monitor = OomMonitor(FakeClock())
+    oom.kills = 9
+    # This shell ran during both kills, so it may have been hit by the first.
+    assert monitor.explain(EXIT_137, sigkill=True, kills=range(7, 9)).code == ReasonCode.OUT_OF_MEMORY
+    assert monitor.warning_for(range(8, 9)) is not None
+
+    assert monitor.explain(EXIT_137, sigkill=True, kills=range(7, 9)).code == ReasonCode.OUT_OF_MEMORY
+    assert monitor.warning_for(range(8, 9)) is None
+
+
+def test_prompt_victim_explains_the_latest_kill(oom: FakeOomKiller) -> None:
+    monitor = OomMonitor(FakeClock())
+    oom.kills = 9
+    assert monitor.explain(SIGKILL, sigkill=True, kills=range(7, 9)).code == ReasonCode.OUT_OF_MEMORY
+    assert monitor.warning_for(range(8, 9)) is None
+
+
 def test_only_a_shell_can_report_a_victim_late(oom: FakeOomKiller) -> None:
     clock = FakeClock()
     monitor = OomMonitor(clock)
