@@ -174,9 +174,8 @@ class FairShareQueue:
         heads = self._heads
         self.slots = _OwnerQueue(heads, heads, memo.slot_turns)
         self.gpus = _OwnerQueue(filter(_milli_gpus, heads), heads, memo.gpu_turns)
-        self._pinned: dict[
-            TaskClass, int
-        ] = {}  # the pinned task's key; the pin applies to the head of its class
+        # The pinned tasks' keys. A pin applies to the current head of the task's class.
+        self._pinned: dict[TaskClass, int] = {}
         self._skipped_at: dict[TaskClass, int] = {}  # the key at which a workload was last skipped
         self.top_owners: set[str] = set()
         if len(self.slots.usage) > 1:

@@ -347,7 +347,7 @@ def plan_retractions(
                     continue
                 task_class = classify(task.spec)
                 restricted, prefetchable = exclusions.restrict(state, task, task_class, excluded, now_ms)
-                throttled = covering(throttles, task) if throttles else throttles
+                throttled = covering(throttles, task)
                 if not stalled and name not in prefetchable.avoided and name not in throttled:
                     if wait_us <= MIN_RETRACT_WAIT_US or task_class in state.indexes.queue:
                         continue
