@@ -18,6 +18,7 @@ from raftd.raft.ready import ProgressStatus, Ready, Status
 from raftd.raft.types import (
     Config,
     Configuration,
+    Entry,
     Event,
     HardState,
     LostEntries,
@@ -240,7 +241,7 @@ class RawNode:
             state.messages
             or state.held
             or state.log.unstable.has_untaken()
-            or state.log.has_committed(state.durability.commit)
+            or self._may_apply()
             or state.reads.confirmed
             or state.reads.dropped
             or self._hard_state_changed()
@@ -286,9 +287,7 @@ class RawNode:
             must_sync=must_sync,
             messages=tuple(messages),
             messages_after_persist=tuple(held),
-            committed_entries=state.log.take_committed(
-                state.config.max_committed_bytes_per_ready, state.durability.commit
-            ),
+            committed_entries=self._take_committed(),
             read_states=tuple(reads.confirmed),
             reads_dropped=tuple(reads.dropped),
             snapshot=snapshot,
@@ -366,6 +365,21 @@ class RawNode:
                 for node, progress in state.tracker.progress.items()
             ),
         )
+
+    def _may_apply(self) -> bool:
+        """Return whether there are committed entries for the host to apply.
+
+        They wait until the current term is durable. A snapshot records their commit, and could reach the disk first.
+        After a crash, the node would then accept a deposed leader whose log conflicts with that snapshot.
+        """
+        state = self.state
+        return state.durability.term == state.term and state.log.has_committed(state.durability.commit)
+
+    def _take_committed(self) -> tuple[Entry, ...]:
+        state = self.state
+        if not self._may_apply():
+            return ()
+        return state.log.take_committed(state.config.max_committed_bytes_per_ready, state.durability.commit)
 
     def _require_leader(self) -> None:
         if self.state.role is not Role.LEADER:

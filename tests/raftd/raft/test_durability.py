@@ -14,7 +14,7 @@ tick. The election timeout is 10 ticks for node 1, 11 for node 2, and so on.
 
 import pytest
 
-from raftd.raft.messages import AppendEntriesReply, RequestVote, RequestVoteReply
+from raftd.raft.messages import AppendEntries, AppendEntriesReply, RequestVote, RequestVoteReply
 from raftd.raft.types import NO_NODE, Configuration, HardState, InvariantViolation, Role
 from tests.raftd.raft.appends import make_append
 from tests.raftd.raft.builders import make_slow_peer
@@ -36,6 +36,50 @@ def test_vote_is_persisted_before_reply() -> None:
     peer.persist()
     assert peer.disk.hard_state == HardState(term=4, vote=2)
     assert peer.sent == [RequestVoteReply(sender=1, receiver=2, term=4, granted=True)]
+
+
+def test_commit_from_new_term_is_applied_once_that_term_is_durable() -> None:
+    """Otherwise a snapshot could reach the disk first, and a crash would leave that commit index with the old term."""
+    peer = make_slow_peer(log=make_log(1, 1))
+    peer.step(make_append(sender=2, term=3, prev_index=2, prev_term=1, commit=2))
+    assert peer.commit == 2
+    assert not peer.applied
+    assert not peer.raw.has_ready()
+
+    peer.persist()
+    peer.process_ready()
+    assert len(peer.applied) == 2
+    assert not peer.pending  # the term's own write was enough
+
+
+@pytest.mark.parametrize("kept_entries", [0, 5])
+def test_crash_before_term_is_durable_does_not_revive_deposed_leader(kept_entries: int) -> None:
+    logs = {node: make_log(1, 1) if node <= 2 else make_log(1) for node in range(1, 6)}
+    cluster = CoreCluster(voters=5, logs=logs)
+    cluster.should_drop = lambda message: isinstance(message, AppendEntries)
+    cluster.elect(5)  # in term 2; its own entry 2 reaches nobody
+    cluster.should_drop = lambda message: not {2, 5}.isdisjoint((message.sender, message.receiver))
+    cluster.elect(1)  # in term 3; it commits entry 2 of term 1
+    cluster.tick(2, only=[1])
+
+    # Node 2 learns the term and the commit from one message, but its disk stalls. It snapshots whatever it can.
+    follower = cluster[2]
+    follower.auto_persist = False
+    cluster.heal()
+    cluster.isolate(5)
+    follower.campaign()
+    cluster.settle()
+    assert (follower.term, follower.commit, follower.disk.hard_state.term) == (3, 2, 2)
+    if follower.can_snapshot():
+        follower.take_snapshot(keep=kept_entries)
+    follower.auto_persist = True
+    cluster.crash(2)
+    cluster.restart(2)
+
+    cluster.heal()
+    cluster.isolate(2, 5)
+    cluster.tick(3, only=[5])  # the oracle checks every step
+    assert follower.raw.lost_entries is None
 
 
 def test_candidate_persists_own_vote_before_requesting_votes() -> None:

@@ -15,6 +15,13 @@ LOST_ENTRIES_TESTS = ("tests/raftd/raft/test_lost_entries.py",)
 
 MUTANTS = (
     Mutant(
+        "apply before the term is durable",
+        "a snapshot never reaches the disk before the term in which its entries were committed",
+        (Edit("raftd/raft/raw_node.py", "state.durability.term == state.term and ", ""),),
+        checks=(TESTS,),
+        tests=("tests/raftd/raft/test_durability.py",),
+    ),
+    Mutant(
         "acknowledge the last index of its own log",
         "a follower acknowledges only entries that match the append, not later ones in its log",
         (Edit(FOLLOWER, "_accept(state, message, last_matched)", "_accept(state, message, log.last_index)"),),
