@@ -234,6 +234,19 @@ def test_tasks_on_draining_node_move_at_deadline() -> None:
     assert placements(world.plan()) == [(task_id, "n2", (0, 1))]
 
 
+def test_drain_deadline_stops_tasks_that_are_waiting_for_others() -> None:
+    """Such a task has released its slot, so the node looks idle."""
+    world = SchedulerWorld(["n1"], slots=1)
+    task_id = world.submit()
+    world.occupy(task_id, "n1", 0)
+    world.wait(task_id)
+    world.set_eligibility("n1", Eligibility.DRAINING, world.now_ms + 1_000)
+
+    world.advance(1_000)
+    token = world.attempt(task_id).token
+    assert world.plan() == (MarkStopping(task_id, attempt=1, token=token, reason=StopReason.DRAINED),)
+
+
 def test_cordon_and_drain_without_deadline_never_stop_tasks() -> None:
     world = SchedulerWorld(["n1", "n2"])
     for node, eligibility in (("n1", Eligibility.DRAINING), ("n2", Eligibility.CORDONED)):
