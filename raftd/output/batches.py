@@ -195,17 +195,19 @@ class BatchStore:
         self._last_id = 0  # absolute value of the last id
 
     def load(self) -> None:
-        """Rebuild the index from disk, deleting unfinished and corrupt files."""
+        """Rebuild the index from disk, deleting unfinished and corrupt files, and skipping unreadable ones."""
         make_directories(self._directory, 0o700)
         remove_abandoned(self._directory)
         names = os.listdir(self._directory)
         for batch_id in sorted((int(name) for name in names if name.removeprefix("-").isdecimal()), key=abs):
             path = self._path(batch_id)
-            with path.open("rb") as file:
-                header = file.readline()
-                size_bytes = os.fstat(file.fileno()).st_size
             try:
+                with path.open("rb") as file:
+                    header = file.readline()
+                    size_bytes = os.fstat(file.fileno()).st_size
                 self._index_file(batch_id, _parse_header(header, size_bytes), len(header), size_bytes)
+            except OSError as error:  # keep the file: it may be readable after the next restart
+                log.warning("skipping the task output in %s: %s", path, error.strerror)
             except InvalidRequest as error:
                 log.warning("deleting %s: %s", path, error.message)
                 remove_or_warn(path)

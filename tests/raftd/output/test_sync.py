@@ -71,6 +71,21 @@ async def test_one_sync_makes_many_outputs_durable(tmp_path: Path, syncs: SyncRe
     assert {read(store, task_id) for task_id in range(100)} == {b"text"}
 
 
+async def test_unreadable_batch_costs_only_its_own_output(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = open_store(tmp_path)
+    for task_id in (1, 2):
+        finish(store, task_id)
+        await store.sync()
+    unreadable = min(tmp_path.iterdir())
+    unreadable.unlink()
+    unreadable.mkdir()  # unlike a file mode, this stops root too
+
+    assert batched_task_ids(open_store(tmp_path)) == [2]
+    assert str(unreadable) in caplog.text
+
+
 async def test_attempts_without_output_cause_no_disk_writes(tmp_path: Path, syncs: SyncRecorder) -> None:
     store = open_store(tmp_path)
     store.begin(task_id=1, attempt=1).end()
