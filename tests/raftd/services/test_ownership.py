@@ -367,7 +367,7 @@ REVIEWED_FIELD_COUNTS: dict[Any, int] = {
     pb.Job: 23,
     pb.JobRow: 11,
     pb.ExecutingRow: 13,
-    pb.StatusResponse: 27,
+    pb.StatusResponse: 28,
     pb.ExplainResponse: 11,
     pb.Event: 7,
     pb.ListAttemptsResponse: 12,
