@@ -125,7 +125,9 @@ async def _cancel_on_stop(coroutine: Coroutine[Any, Any, Any]) -> Any:
         try:
             slot_handler(*args)
         except AttemptCancelled:
-            if asyncio.current_task() is task:  # it may be blocking, and never reach an `await`
+            # It may be blocking, and never reach an `await`. The task is also current while asyncio schedules its next
+            # step, which an exception would lose.
+            if asyncio.current_task() is task and getattr(task.get_coro(), "cr_running", False):
                 raise asyncio.CancelledError from None
             task.get_loop().call_soon_threadsafe(task.cancel)
 
