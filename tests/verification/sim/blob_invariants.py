@@ -43,7 +43,7 @@ class BlobInvariants:
         self._destroyed_at_s: dict[tuple[str, str], float] = {}
         """(Node, digest) -> when a fault last destroyed that replica."""
         self._removals: dict[str, tuple[float, set[str]]] = {}
-        """Member -> when its removal was first requested, and the blobs that existed then."""
+        """Member -> when its removal was first requested, and the blobs that it stored then."""
 
     def record_destroyed(self, name: str, digest: str) -> None:
         """Record that a fault destroyed a replica."""
@@ -51,9 +51,8 @@ class BlobInvariants:
 
     def record_removal_request(self, name: str) -> None:
         """Record a request to remove or replace a member."""
-        self._removals.setdefault(
-            name, (self._world.loop.time(), {record.ref.digest for record in self.records})
-        )
+        digests = {record.ref.digest for record in self.records if name in record.locations}
+        self._removals.setdefault(name, (self._world.loop.time(), digests))
 
     def on_applied(self, state: State) -> None:
         """Check the state after the latest entry."""
@@ -97,7 +96,7 @@ class BlobInvariants:
             # A replica destroyed during the membership change may already have been verified.
             exempt = {name for name in voters if self._destroyed_at_s.get((name, digest), -1) >= requested_s}
             replicas = self._intact_nodes(digest, voters) | exempt
-            # A newer blob's write may have started before the change and completed after the last check.
+            # A write or repair may have added this location after the last check.
             required = len(voters) // 2 + 1 if was_reachable and digest in digests else 1
             if len(replicas) < required:
                 world.checker.fail(

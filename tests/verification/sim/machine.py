@@ -125,6 +125,20 @@ class CheckedSnapshotFiles:
         return self._store.open(snapshot)
 
 
+class CheckedRawNode(RawNode):
+    """A Raft core whose commit index is checked after every message.
+
+    One event can deliver many messages: a leader may commit and then step down, which hides the commit's term.
+    """
+
+    host: SimulatedNode
+
+    def step(self, message: Message) -> None:
+        super().step(message)
+        if not self.host.process.fenced:
+            self.host.world.checker.safety.check_commit(self.host)
+
+
 class CheckedStorage(SteppedStorage):
     """Node storage that reports every appended entry to the invariant checker."""
 
@@ -264,7 +278,7 @@ class SimulatedNode:
             on_full=self._on_full,
         )
         self.storage.host = self
-        self.raw = RawNode(
+        raw = CheckedRawNode(
             plan.raft_config(machine.store_id, machine.rng.randrange),
             initial.configuration,
             recovered.hard_state,
@@ -273,6 +287,8 @@ class SimulatedNode:
             on_transition=self._on_transition,
             snapshot=initial.snapshot,
         )
+        raw.host = self
+        self.raw: RawNode = raw
         loop = RaftLoop(
             raw=self.raw,
             storage=self.storage,
