@@ -5,6 +5,7 @@ has started threads, a helper thread in its interpreter, the reader, writes the 
 the main thread, and finally uses faulthandler, which needs no GIL but dumps only the main thread.
 """
 
+import asyncio
 import os
 import pickle
 import re
@@ -105,6 +106,25 @@ async def test_hung_call_is_located_while_running_and_after_cancel(tmp_path: Pat
 
     with pytest.raises(Exception, match=rf"(?s)\S+:\d+ {frame}.*\nin item 35 "):
         make_cancelled_future(report.reason).result()
+
+
+@pytest.mark.parametrize("has_threads", [False, True])
+async def test_dump_says_whether_it_omits_threads(tmp_path: Path, has_threads: bool) -> None:
+    def hang() -> None:
+        if has_threads:
+            threading.Thread(target=threading.Event().wait, daemon=True).start()
+        buggy_calls.hold_gil()
+
+    async with ExecutorHarness(tmp_path, kinds=("python",), stop_grace_ms=3000) as harness:
+        await start_task(harness, make_chunk(1, hang))
+        async with asyncio.timeout(WAIT_S):
+            while "Main thread" not in (stacks := await harness.executor.stack(task_id=1)):
+                pass  # the call has not taken the GIL yet
+        harness.leader.stop(token(1), StopReason.CANCELLED)
+        await harness.leader.wait_for_report(token(1))
+        for dump in (stacks, harness.output(1, "stderr").decode(errors="replace")):
+            assert "in hold_gil" in dump
+            assert ("Main thread only" in dump) == has_threads
 
 
 async def run_to_failure(tmp_path: Path, task: Assignment) -> str:
