@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from raftctl.base.hints import prog
-from raftctl.base.text import pluralize, sanitize
+from raftctl.base.text import format_flags, pluralize, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -52,9 +52,8 @@ async def backup(
       raftctl backup --check monday.backup
     """
     if check:
-        if allow_missing or without_results:
-            option = "--allow-missing" if allow_missing else "--without-results"
-            raise UsageError(f"--check cannot be used with {option}", f"{prog()} backup --check {file}")
+        if flags := format_flags(allow_missing=allow_missing, without_results=without_results, force=force):
+            raise UsageError(f"--check cannot be used with {flags[0]}", f"{prog()} backup --check {file}")
         with interrupts.interruptible():
             report = validate_backup(file)
     else:

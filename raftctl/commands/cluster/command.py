@@ -191,8 +191,8 @@ async def down(
       raftctl cluster down
       raftctl cluster down --all
     """
-    if all_ and cluster_name is not None:
-        raise UsageError("--all cannot be used with a name", "raftctl cluster down --all")
+    if all_ and options.target.cluster is not None:
+        raise UsageError("--all cannot be used with a name or -c", "raftctl cluster down --all")
     names = cluster_names() if all_ else (options.cluster_name(),)
     for name in names:  # validate every cluster before deleting any
         local_directory(options.for_cluster(name))

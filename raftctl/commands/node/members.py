@@ -81,8 +81,8 @@ async def add(
       raftctl node add
       raftctl node add --worker
     """
-    if worker and learner:
-        raise UsageError("--worker cannot be used with --learner", f"{prog()} node add --worker")
+    if worker and (flags := format_flags(learner=learner, advertise=advertise is not None)):
+        raise UsageError(f"--worker cannot be used with {flags[0]}", f"{prog()} node add --worker")
     _check_new_node(options, name, advertise, "node add --worker" if worker else "node add")
     if worker:
         await _add_worker(options, client, name or "")

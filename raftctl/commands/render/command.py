@@ -16,7 +16,7 @@ from raftctl import views
 from raftctl.base.durations import format_duration
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_selector
-from raftctl.base.text import join_names, pluralize, sanitize
+from raftctl.base.text import format_flags, join_names, pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.input_files import read_file
@@ -104,6 +104,13 @@ async def render(
       raftctl render --width 800 --height 450 -o spheres.png
       raftctl render scene.xml -D angle=20 -o frame_2.png
     """
+    job_flags = format_flags(
+        detach=detach, name=bool(name), priority=bool(priority), request_id=bool(request_id)
+    )
+    if assemble is not None and job_flags:
+        raise UsageError(
+            f"{job_flags[0]} cannot be used with --assemble, which submits no job", f"omit {job_flags[0]}"
+        )
     start_s = time.monotonic()
     file = options.output_file or DEFAULT_FILE
     parameters = dict(split_pair(text, "define") for text in define or ())
@@ -116,10 +123,7 @@ async def render(
         size, failure_hint = _inspect_scene(options, scene, parameters, bundle, size)
         name = name or _default_name(scene)
     if assemble is not None:
-        try:
-            image.write_image(image.assemble(image.read_tiles(read_file(assemble))), file)
-        except TileError as error:
-            raise CliError(f"{assemble}: {error}") from None
+        _assemble(assemble, file, width, height)
         output.emit(options, {"output": str(file)}, [str(file)], lambda: str(file))
         return
     args, files = [], {}
@@ -187,6 +191,20 @@ def _resolve_size(settings: Mapping[str, int], size: Size) -> Size:
     elif scene_width and scene_height and height and not width:
         width = max(1, round(height * scene_width / scene_height))
     return width or scene_width, height or scene_height, samples or settings.get("samples")
+
+
+def _assemble(tile_file: Path, image_file: Path, width: int | None, height: int | None) -> None:
+    """Convert a tile file to an image. Raises UsageError if it does not have the requested size."""
+    try:
+        assembled = image.assemble(image.read_tiles(read_file(tile_file)))
+    except TileError as error:
+        raise CliError(f"{tile_file}: {error}") from None
+    if width not in (None, assembled.width) or height not in (None, assembled.height):
+        raise UsageError(
+            f"{tile_file} has {assembled.width}x{assembled.height} pixels, and --assemble cannot resize it",
+            "omit --width and --height",
+        )
+    image.write_image(assembled, image_file)
 
 
 def _pack_scene(scene: Path, parameters: Mapping[str, str]) -> bytes:

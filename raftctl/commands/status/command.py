@@ -8,6 +8,7 @@ import typer
 from msgspec.structs import replace
 
 from raftctl import views
+from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -21,6 +22,7 @@ from raftctl.client.routing.retry import retry
 from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.commands.status.details import read_details, read_recent_jobs
 from raftctl.commands.status.event_lines import EventPrinter, print_raft_events, watch_raft
+from raftctl.errors import UsageError
 from raftd.errors import ExitCode, RaftdError, Unavailable
 
 app = CommandGroup()
@@ -49,6 +51,8 @@ async def status(
       raftctl status
       raftctl status --watch
     """
+    if watch and check:
+        raise UsageError("--check cannot be used with --watch", f"{prog()} status --check")
     # By default, wait only briefly for a leader: a stale status is better than none.
     fetch = partial(
         diagnostics.cluster_view, client, stale=stale, leader_timeout=options.timeout_s(LEADER_TIMEOUT_S)

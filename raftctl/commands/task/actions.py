@@ -68,6 +68,8 @@ async def result(
       raftctl result last
       raftctl result j3 --into frames
     """
+    if into and options.output_file:
+        raise UsageError("-o FILE cannot be used with --into", "omit one of them")
     ids = await resolve_newest(options, client, ids, runs=True)
     task_ids = await resolve_ids(client, ids, IdKind.TASKS)
     tasks = await read_tasks(client, task_ids)

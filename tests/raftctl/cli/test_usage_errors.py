@@ -193,3 +193,26 @@ def test_endless_input_stops_before_disk_is_full(
     code, _, err = invoke(capsys, "submit", "noop", "--stdin", "/dev/zero")
     assert code == ExitCode.USAGE
     assert "disk is nearly full" in err
+
+
+@pytest.mark.parametrize(
+    ("line", "ignored"),
+    [
+        ("status --watch --check", "--check"),
+        ("watch --check", "--check"),
+        ("backup --check --force monday.backup", "--force"),
+        ("result j1 --into out -o frame.png", "-o"),
+        ("-c staging cluster down --all", "--all"),
+        ("--address 127.0.0.1:1 node add w1 --worker --advertise w1:7411", "--advertise"),
+        ("render --assemble a.tiles --detach", "--detach"),
+        ("render --assemble a.tiles --name frame", "--name"),
+        ("render --assemble a.tiles --priority 3", "--priority"),
+        ("render --assemble a.tiles --request-id frame", "--request-id"),
+    ],
+)
+def test_option_that_would_be_ignored_is_rejected(
+    line: str, ignored: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    code, _, err = invoke(capsys, *line.split())
+    assert code == ExitCode.USAGE
+    assert ignored in err.splitlines()[0]

@@ -182,6 +182,19 @@ def test_assemble_option_converts_tile_file_to_image(cli: CliRunner, tmp_path: P
     assert (tmp_path / "out.png").read_bytes() == encode_png(assemble(make_tiles(FRAME)))
 
 
+@pytest.mark.parametrize("name", ["width", "height"])
+def test_assemble_rejects_a_size_that_the_tiles_do_not_have(
+    cli: CliRunner, tmp_path: Path, name: str
+) -> None:
+    tiles, file = tmp_path / "reference.tiles", tmp_path / "out.png"
+    tiles.write_bytes(b"".join(tile_bytes(FRAME, number) for number in range(FRAME.tile_count)))
+    command = ("render", "--assemble", str(tiles), "-o", str(file), f"--{name}")
+
+    assert f"--{name}" in cli(*command, str(getattr(FRAME, name) + 1)).err
+    assert not file.exists()
+    assert cli(*command, str(getattr(FRAME, name))).code == 0
+
+
 @pytest.mark.parametrize(
     ("name", "message"),
     [
