@@ -1,7 +1,8 @@
 """Shell completion scripts and the backend that they call.
 
-``raftctl __complete SHELL WORD LINE`` prints one candidate per line, with a tab-separated description, or exits with
-`FILES_EXIT_CODE` to request file name completion. It never prints errors and always exits within `TIMEOUT_S`.
+``raftctl __complete SHELL WORD LINE [WHOLE_LINE]`` prints one candidate per line, with a tab-separated description, or
+exits with `FILES_EXIT_CODE` to request file name completion. It never prints errors and always exits within
+`TIMEOUT_S`.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ import shlex
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass, field
 from importlib.metadata import entry_points
 from typing import Any, TypeAlias
@@ -43,7 +46,7 @@ _PATH_METAVAR = r"FILE|DIR|PATH|PROGRAM|ARGS|\.[a-z]+$"
 _BASH = """\
 _raftctl() {
     local IFS=$'\\n' found
-    found=$(raftctl __complete bash "$2" "${COMP_LINE:0:COMP_POINT}" 2>/dev/null)
+    found=$(raftctl __complete bash "$2" "${COMP_LINE:0:COMP_POINT}" "$COMP_LINE" 2>/dev/null)
     if [ $? = 3 ]; then COMPREPLY=(); return; fi
     compopt +o default 2>/dev/null
     case "$found" in *=) compopt -o nospace 2>/dev/null ;; esac
@@ -57,7 +60,7 @@ _ZSH = """\
 _raftctl() {
     local found line
     local -a values shown
-    found=$(raftctl __complete zsh '' "${(j: :)words[1,CURRENT]}" 2>/dev/null)
+    found=$(raftctl __complete zsh '' "${(j: :)words[1,CURRENT]}" "${(j: :)words}" 2>/dev/null)
     if (( $? == 3 )); then compset -P '--[^=]#='; _files; return; fi
     for line in ${(f)found}; do
         values+=("${line%%$'\\t'*}")
@@ -70,7 +73,8 @@ compdef _raftctl raftctl
 
 _FISH = """\
 function __raftctl_complete
-    set -l found (raftctl __complete fish '' (commandline -cp) 2>/dev/null)
+    set -l lines (commandline -cp | string collect) (commandline -p | string collect)
+    set -l found (raftctl __complete fish '' $lines 2>/dev/null)
     if test $status = 3
         __fish_complete_path (commandline -ct)
     else
@@ -98,15 +102,17 @@ def main(arguments: Sequence[str]) -> None:
     """Print the candidates for a command line, and exit.
 
     Args:
-        arguments: the shell, the word that the shell replaces, and the command line up to the cursor.
+        arguments: the shell, the word that the shell replaces, the command line up to the cursor, and optionally the
+            whole line.
     """
     signal.signal(signal.SIGALRM, lambda *_: os._exit(0))
     signal.setitimer(signal.ITIMER_REAL, TIMEOUT_S)
     code = 0
     try:
-        shell, current_word, line = arguments
+        shell, current_word, line = arguments[:3]
         words = split_line(line)
-        for value, description in complete(words).items():
+        later_words = split_line(f"raftctl {arguments[-1].removeprefix(line)}")
+        for value, description in complete(words, later_words).items():
             # bash replaces only the text after the last `=` or `:`, so strip everything before it.
             entry = f"{value}\t{description}" if description else value
             text = value[len(words[-1]) - len(current_word) :] if shell == "bash" else entry
@@ -135,21 +141,27 @@ def split_line(line: str) -> list[str]:
     return words[start + 1 :] or [""]
 
 
-def complete(words: Sequence[str]) -> Candidates:
-    """Return the candidates for the last word. Raises CompleteFiles if it is a file name."""
+def complete(words: Sequence[str], later_words: Sequence[str] = ()) -> Candidates:
+    """Return the candidates for the last word. Raises CompleteFiles if it is a file name.
+
+    Args:
+        later_words: the words after the cursor, which may select the cluster.
+    """
     prefix, parser = words[-1], _LineParser(root.get_root())
-    for word in words[:-1]:
+    for word in words[1 if words[0] == "help" else 0 : -1]:
         parser.feed(word)
     if prefix.startswith((".", "/", "~")):
         raise CompleteFiles
-    option, equals, value = prefix.partition("=")
-    if parser.option is None and equals and option.startswith("--") and not parser.after_separator:
-        parser.feed(option)
-        return {
-            f"{option}={choice}": text
-            for choice, text in _filter_prefix(parser.complete_value(), value).items()
-        }
-    return _filter_prefix(parser.complete_word(prefix), prefix)
+    lookahead = copy(parser)  # shares `options`
+    with suppress(LookupError):  # the command's name is incomplete
+        for word in (prefix, *later_words):
+            lookahead.feed(word)
+    option, value = parser.split_option(prefix)
+    if value is None:
+        return _filter_prefix(parser.complete_word(prefix), prefix)
+    parser.option = option
+    choices = _filter_prefix(parser.complete_value(), value)
+    return {prefix.removesuffix(value) + choice: text for choice, text in choices.items()}
 
 
 def _filter_prefix(candidates: Candidates, prefix: str) -> Candidates:
@@ -179,14 +191,14 @@ class _LineParser:
     def feed(self, word: str) -> None:
         """Consume the next word before the cursor."""
         if self.option is not None:
-            if self.option.name in ("cluster", "address", "join_file"):
-                self.options.set_option(self.option.name, word)
+            self._record_target(self.option.name, word)
             self.option = None
         elif word == "--":
             self.after_separator = True
-        elif word.startswith("-") and not self.after_separator:
-            option = self._options_by_flag().get(word)
-            self.option = None if option is None or option.is_flag else option
+        elif word.startswith("-") and word != "-" and not self.after_separator:
+            self.option, value = self.split_option(word)
+            if value is not None:
+                self.feed(value)
         elif alias := get_aliases(self.path).get(word):
             self.command, self.path = root.get_root(), ""
             self.options.prefer_jobs = alias.prefer_jobs
@@ -194,12 +206,40 @@ class _LineParser:
                 self.feed(part)
         elif hasattr(self.command, "list_commands"):
             self.command = self.command.get_command(None, word)
-            self.path = f"{self.path} {word}".strip()
+            self.path, self.after_separator = f"{self.path} {word}".strip(), False
             if self.command is None:
                 raise LookupError(word)
         else:
+            if argument := self._next_argument():
+                self._record_target(argument.name, word)
             self.argument_count += 1
             self.after_separator |= not self.command.allow_interspersed_args
+
+    def split_option(self, word: str) -> tuple[Any, str | None]:
+        """Return the option in the next word that takes a value, and its attached value. Either may be None.
+
+        As in the real parser, ``--cluster=a``, ``-ca`` and ``-qca`` all attach the value ``a``.
+        """
+        if self.option is not None or self.after_separator or not word.startswith("-"):
+            return None, None
+        options = {flag: option for flag, option in self._options_by_flag().items() if not option.is_flag}
+        if word.startswith("--"):
+            flag, equals, value = word.partition("=")
+            return options.get(flag), value if equals and flag in options else None
+        for index, letter in enumerate(word):
+            if option := options.get(f"-{letter}"):
+                return option, word[index + 1 :] or None
+        return None, None
+
+    def _record_target(self, parameter: str, word: str) -> None:
+        """Record a value that selects the cluster. The shell has not expanded it yet."""
+        name = "cluster" if parameter == "cluster_name" else parameter
+        if name in ("cluster", "address", "join_file") and word:
+            self.options.set_option(name, os.path.expanduser(os.path.expandvars(word)))
+
+    def _next_argument(self) -> Any:
+        arguments = [param for param in self.command.params if param.param_type_name == "argument"]
+        return arguments[min(self.argument_count, len(arguments) - 1)] if arguments else None
 
     def complete_word(self, prefix: str) -> Candidates:
         """Return the candidates for the word at the cursor."""
@@ -218,12 +258,9 @@ class _LineParser:
 
     def complete_value(self) -> Candidates:
         """Return the candidate values for the option or argument at the cursor."""
-        parameter = self.option
+        parameter = self.option or self._next_argument()
         if parameter is None:
-            arguments = [param for param in self.command.params if param.param_type_name == "argument"]
-            if not arguments:
-                return {}
-            parameter = arguments[min(self.argument_count, len(arguments) - 1)]
+            return {}
         metavar = parameter.metavar or ""
         if re.search(_PATH_METAVAR, metavar) or (parameter.name == "output" and self.path == "render"):
             raise CompleteFiles

@@ -46,6 +46,11 @@ def get_candidates(line: str) -> list[str]:
         ("raftctl task list --sta", ["--state", "--stale"]),
         ("raftctl task list --state f", ["failed"]),
         ("raftctl task list --state=f", ["--state=failed"]),
+        ("raftctl -ojs", ["-ojson"]),
+        ("raftctl task list -qo js", ["json"]),
+        ("raftctl task list --state=failed --sta", ["--state", "--stale"]),
+        ("raftctl help task ex", ["explain"]),
+        ("raftctl -- task list --stal", ["--stale"]),
         ("raftctl status --verb", ["--verbose"]),
         ("raftctl settings max_q", ["max_queue=", "max_queue_bytes=", "max_queue_memory_bytes="]),
         ("raftctl cluster up --allow n", ["none"]),
@@ -72,6 +77,37 @@ def test_candidates_include_live_nodes_and_tasks(local_cluster: ThreadedCluster)
     assert get_candidates("raftctl logs ") == ["last", "j1", "t3", "t2", "t1"]
     assert get_candidates("raftctl job wait j") == ["j1"]
     assert get_candidates("raftctl submit noop --after t2") == ["t2"]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--cluster=staging logs j",
+        "-cstaging logs j",
+        "-qc staging logs j",
+        "logs -fcstaging j",
+        "-c other logs --cluster=staging j",
+        "--join-file=$HOME/anna.join logs j",
+        "--join-file ~/anna.join logs j",
+    ],
+)
+def test_every_spelling_of_a_target_option_selects_the_cluster(
+    local_cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    monkeypatch.setenv("RAFTCTL_CLUSTER", "other")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    local_cluster.write_join_file(tmp_path / "anna.join")
+    with Client(local_cluster.endpoints) as client:
+        client.submit(Submission("noop", array=range(1, 3)))
+    assert get_candidates(f"raftctl {line}") == ["j1"]
+
+
+@pytest.mark.usefixtures("local_cluster")
+def test_cluster_can_be_an_argument_or_follow_the_cursor(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTCTL_CLUSTER", "other")
+    assert get_candidates("raftctl cluster recover staging --lost n") == ["n1"]
+    assert list(completion.complete(["node", "drain", "n"], ["-c", "staging"])) == ["n1"]
+    assert list(completion.complete(["-c", "s"], ["no-such-command"])) == ["staging"]
 
 
 @pytest.mark.parametrize(
