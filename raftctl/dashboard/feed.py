@@ -26,7 +26,7 @@ from raftctl.client.reads.cluster_view import POLL_DELAY_PER_NODE_S
 from raftctl.client.reads.history import AttemptHistory
 from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
 from raftctl.dashboard.elections import Election, find_elections
-from raftctl.dashboard.logs import LogTail, read_logs
+from raftctl.dashboard.logs import LogTail, find_last_contacts, read_logs
 from raftctl.dashboard.state import dump_state
 from raftctl.views.failure_groups import shorten_reason
 from raftd.base.cancellation import cancel_and_wait
@@ -89,6 +89,7 @@ class Feed:
         self._elections: list[Election] = []
         self._logs: dict[str, LogTail] = {}
         self._infos: Mapping[str, NodeInfo] = {}
+        self._last_contacts_ms: Mapping[str, int] = {}
         self._infos_updated = asyncio.Event()
         self._state: Data | None = None
         self._errors: dict[str, str] = {}
@@ -210,7 +211,14 @@ class Feed:
             infos = await self._wait_for_infos()
             nodes = self._state["nodes"] if self._state is not None else ()
             members = [node["name"] for node in nodes if node["role"] != "worker"]
-            logs = await read_logs(self._client, members, self._follower.process_states(), self._logs, infos)
+            logs = await read_logs(
+                self._client,
+                members,
+                self._follower.process_states(),
+                self._logs,
+                infos,
+                self._last_contacts_ms,
+            )
             self._set_error("logs")
             if logs != self._logs:
                 self._logs = logs
@@ -238,7 +246,7 @@ class Feed:
             view = await diagnostics.cluster_view(
                 self._client, timeout=LEADER_TIMEOUT_S, recent_count=estimate_count, leader_timeout=0
             )
-            self._infos = view.infos
+            self._infos, self._last_contacts_ms = view.infos, find_last_contacts(view.status)
             self._infos_updated.set()
             self._set_error("state")
             state = dump_state(view, jobs, identity)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import now_ms
+from raftctl.client.models import Status, now_ms
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import timeouts
 from raftd.errors import NodeNotFound, Unavailable
@@ -24,7 +24,7 @@ class LogTail:
     Attributes:
         terms: the entries' terms, up to `last_index`.
         commit_index: the highest index that this node knows to be committed.
-        last_contact_at_ms: when the node stopped responding; None if it is reachable.
+        last_contact_at_ms: when the node stopped responding; None if it is reachable, or the time is unknown.
     """
 
     node: str
@@ -51,12 +51,22 @@ def _extend_tail(tail: LogTail, info: NodeInfo) -> LogTail | None:
     return LogTail(tail.node, (*old_terms, *new_terms), info.last_index, info.commit_index)
 
 
+def find_last_contacts(status: Status) -> dict[str, int]:
+    """Return when the leader last heard from each node that it cannot reach, if ever. `status` must be fresh."""
+    return {
+        row.name: now_ms() - row.since_contact_ms
+        for row in status.nodes
+        if not row.reachable and row.since_contact_ms is not None
+    }
+
+
 async def read_logs(
     client: AsyncClient,
     nodes: Iterable[str],
     process_states: Collection[str],
     previous: Mapping[str, LogTail],
     infos: Mapping[str, NodeInfo],
+    last_contacts_ms: Mapping[str, int],
 ) -> dict[str, LogTail]:
     """Read all log tails concurrently. Sequential reads would make some nodes appear to lag.
 
@@ -64,19 +74,23 @@ async def read_logs(
         process_states: nodes to skip because they are down or frozen.
         previous: the last result, used as a fallback for unreachable nodes.
         infos: the nodes' current log positions, which usually make a request unnecessary.
+        last_contacts_ms: the result of `find_last_contacts`, which dates the outages that began before the first read.
     """
 
     async def read(node: str) -> LogTail:
         tail = previous.get(node, LogTail(node))
         if node in infos and (extended := _extend_tail(tail, infos[node])):
             return extended
-        with suppress(Unavailable, NodeNotFound):  # reported through `last_contact_at_ms`
+        with suppress(Unavailable, NodeNotFound):  # the cluster state reports the outage
             if node not in process_states:
                 log = await diagnostics.read_log(
                     client, node, entry_count=TAIL_LENGTH, only_terms=True, timeout=timeouts.CLUSTER_PROBE_S
                 )
                 terms = tuple(entry.term for entry in log.entries)
                 return LogTail(node, terms, log.last_index, log.commit_index)
-        return tail if tail.last_contact_at_ms is not None else replace(tail, last_contact_at_ms=now_ms())
+        if tail.last_contact_at_ms is not None:
+            return tail
+        has_responded = tail.last_index > 0
+        return replace(tail, last_contact_at_ms=now_ms() if has_responded else last_contacts_ms.get(node))
 
     return {log.node: log for log in await asyncio.gather(*map(read, nodes))}

@@ -96,8 +96,11 @@ export class RaftPanel {
     })
     blocks.ariaLabel = `The log ends at index ${log.last_index}; ${uncommitted ? `${uncommitted} not committed` : 'all are committed'}.`
     const fault = cluster.faultState(log.node)
-    const status = log.last_contact_at_ms ? `${fault || 'unreachable'} since ${formatTime(log.last_contact_at_ms)}` : fault
-    setText(note, status ? status + (uncommitted && !log.last_contact_at_ms ? `, ${formatCount(uncommitted)} not committed` : '') : isLeader ? 'leader' : '')
+    // A new leader has no last contact with its predecessor, but the Raft events may record the exit.
+    const downtime = fault && cluster.absences.find(absence => absence.node === log.node && absence.cause === 'down' && !absence.end)
+    const since = log.last_contact_at_ms ?? downtime?.start
+    const status = since ? `${fault || 'unreachable'} since ${formatTime(since)}` : fault
+    setText(note, status ? status + (uncommitted && !since ? `, ${formatCount(uncommitted)} not committed` : '') : isLeader ? 'leader' : '')
     note.className = status ? 'danger' : 'muted'
   }
 

@@ -15,6 +15,7 @@ from contextlib import aclosing
 import msgspec
 import pytest
 
+from raftctl.client.models import now_ms
 from raftctl.client.routing import timeouts
 from raftctl.dashboard import feed as feed_module
 from raftd.pb import scheduler_pb2 as pb
@@ -267,6 +268,29 @@ async def test_last_known_log_of_stopped_node_is_retained(cluster: ThreadedClust
         late = subscribe()
         await late.wait_for_snapshots(1)
         assert late.logs == subscriber.logs
+
+
+@pytest.mark.ci
+@pytest.mark.cluster(size=3)
+@pytest.mark.parametrize("since_contact_ms", [None, 120_000])
+async def test_earlier_outage_is_not_dated_from_the_first_subscriber(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, since_contact_ms: int | None
+) -> None:
+    cluster.lose_node("n3")
+    monkeypatch.setattr(
+        cluster.nodes["n1"].leadership.sessions,
+        "since_contact_ms",
+        lambda name: since_contact_ms if name == "n3" else 0,
+    )
+    opened_at_ms = now_ms()
+    async with open_feed(cluster) as (_, subscribe):
+        subscriber = subscribe()
+        await subscriber.read_until(lambda: len(subscriber.logs) == 3, "the logs")
+        last_contact_at_ms = subscriber.logs["n3"]["last_contact_at_ms"]
+    if since_contact_ms is None:
+        assert last_contact_at_ms is None
+    else:
+        assert opened_at_ms <= last_contact_at_ms + since_contact_ms <= now_ms()
 
 
 async def test_unreachable_cluster_is_reported(cluster: ThreadedCluster) -> None:

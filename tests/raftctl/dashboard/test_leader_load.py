@@ -49,14 +49,16 @@ def _tail_length(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 
 async def read_tail(client: AsyncClient) -> logs.LogTail:
     """Read n1's log tail from scratch."""
-    tails = await logs.read_logs(client, ["n1"], process_states=(), previous={}, infos={})
+    tails = await logs.read_logs(
+        client, ["n1"], process_states=(), previous={}, infos={}, last_contacts_ms={}
+    )
     return tails["n1"]
 
 
 async def update_tail(client: AsyncClient, previous: logs.LogTail, info: NodeInfo) -> logs.LogTail:
     """Update n1's log tail as the feed does: from its node info if possible, or else by reading the log."""
     tails = await logs.read_logs(
-        client, ["n1"], process_states=(), previous={"n1": previous}, infos={"n1": info}
+        client, ["n1"], process_states=(), previous={"n1": previous}, infos={"n1": info}, last_contacts_ms={}
     )
     return tails["n1"]
 
