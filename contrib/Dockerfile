@@ -1,6 +1,7 @@
 # An image with raftd and raftctl. Build it from the repository root:
 #     docker build -f contrib/Dockerfile -t raft-scheduler .
 # Tasks run in this image, so choose a BASE that has their dependencies, Python 3.11 or later, and useradd.
+# They get the container's soft limit on open files. To raise it: docker run --ulimit nofile=65536:524288
 ARG BASE=python:3.13-slim
 
 FROM $BASE AS build

@@ -57,6 +57,8 @@ spec:
               fi
               # Kubernetes may add group permissions to every file when it mounts the volume.
               chmod 600 /mnt/data/member.join
+              # Tasks get the soft limit on open files, which is 1024 under containerd 2.
+              ulimit -Sn "$(ulimit -Hn)"
               exec raftd run --join-file /mnt/data/member.join --data-dir /mnt/data/node --metrics 0.0.0.0:7413 "$@"
             - raftd
           args: {{ toJson (toStrings .Values.members.args) }}

@@ -20,6 +20,8 @@ spec:
             - -ec
             - |
               install -m 600 /mnt/join/workers.join "$HOME/workers.join"
+              # Tasks get the soft limit on open files, which is 1024 under containerd 2.
+              ulimit -Sn "$(ulimit -Hn)"
               exec raftd run --join-file "$HOME/workers.join" --metrics 0.0.0.0:7413 "$@"
             - raftd
           args: {{ toJson (toStrings .Values.workers.args) }}
