@@ -14,7 +14,7 @@ from raftctl.base.durations import format_rough_duration
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.base.text import join_names, pluralize, sanitize
-from raftctl.client.models import NodeRow, Status, Throttle
+from raftctl.client.models import NodeRow, Status, Throttle, now_ms
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.routing.probe import find_leader
@@ -25,6 +25,8 @@ from raftd.base.formats import version_key
 SLOW_FSYNC_MS = 10.0
 MAX_LOOP_LAG_MS = 100.0
 MAX_CLOCK_SKEW_MS = 2_000
+LONG_OUTAGE_MS = 300_000
+"""Hints suggest replacing or removing a node, which is irreversible, only once it has had this long to reboot."""
 
 
 class Severity(StrEnum):
@@ -338,9 +340,16 @@ def _describe_node_state(view: ClusterView, node: NodeRow, code: Code) -> Findin
         case Code.NODE_DOWN | Code.NODE_STOPPED:
             hint = local_start_hint(name) if view.is_local else remote_start_hint(name)
         case _:
-            restart = f"{prog()} node restart {name}" if view.is_local else remote_start_hint(name)
-            hint = f"{restart}, or {prog()} node {'replace' if node.is_member else 'remove'} {name}"
+            hint = f"{prog()} node restart {name}" if view.is_local else remote_start_hint(name)
+            if _min_outage_ms(view.status, node) >= LONG_OUTAGE_MS:
+                hint += f", or {prog()} node {'replace' if node.is_member else 'remove'} {name}"
     return Finding(code, ERROR, name, message, hint)
+
+
+def _min_outage_ms(status: Status, node: NodeRow) -> int:
+    """Return how long the cluster is known to have been without a node. A new leader has no last contact."""
+    down_ms = now_ms(status.read) - node._down_at_ms if node._down_at_ms else 0
+    return max(down_ms, node.since_contact_ms or 0)
 
 
 def _check_self_report(view: ClusterView, node: NodeRow, info: NodeInfo) -> Iterator[Finding]:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftctl import AsyncClient, Client, __version__
 from raftctl.client import diagnostics
-from raftctl.client.models import Quorum, Throttle
+from raftctl.client.models import Quorum, Throttle, now_ms
 from raftctl.client.nodes import PeerProgress
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import Code, diagnose, is_degraded
@@ -207,6 +207,44 @@ def test_presenters_agree(
 def test_only_unexpected_worker_absence_degrades(health: str, labels: dict[str, str], expected: bool) -> None:
     view = without_response(with_row(role="worker", health=health, labels=labels))
     assert is_degraded(diagnose(view)) == expected
+
+
+@pytest.mark.parametrize(("role", "command"), [("voter", "node replace"), ("worker", "node remove")])
+@pytest.mark.parametrize(
+    ("health", "since_contact_ms", "down_ms", "is_suggested"),
+    [
+        pytest.param("lost", 20_000, 10_000, False, id="seconds"),
+        pytest.param("lost", None, 10_000, False, id="seconds-with-new-leader"),
+        pytest.param("up", 100, None, False, id="unreachable-only-from-here"),
+        pytest.param("lost", None, None, False, id="unknown"),
+        pytest.param("lost", 600_000, None, True, id="minutes"),
+        pytest.param("lost", None, 600_000, True, id="minutes-with-new-leader"),
+    ],
+)
+def test_giving_up_on_a_node_is_suggested_only_after_minutes(
+    role: str,
+    command: str,
+    health: str,
+    since_contact_ms: int | None,
+    down_ms: int | None,
+    is_suggested: bool,
+) -> None:
+    down_at_ms = down_ms and now_ms(HEALTHY.status.read) - down_ms
+    view = with_row(role=role, health=health, since_contact_ms=since_contact_ms, _down_at_ms=down_at_ms)
+    [finding] = diagnose(without_response(view))
+    assert finding.hint is not None
+    assert "start n2" in finding.hint
+    assert (command in finding.hint) == is_suggested
+
+
+@pytest.mark.cluster(size=3)
+def test_new_leader_knows_when_a_node_was_lost(cluster: ThreadedCluster) -> None:
+    with Client(cluster.endpoints) as client:
+        cluster.lose_node("n3")
+        cluster.make_leader("n2")
+        status = client.status()
+    assert [row.name for row in status.nodes if row._down_at_ms is not None] == ["n3"]
+    assert 0 <= now_ms(status.read) - (status.nodes[2]._down_at_ms or 0) < 600_000
 
 
 def test_node_without_files_is_replaced_rather_than_started() -> None:
