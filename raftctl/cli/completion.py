@@ -111,7 +111,7 @@ def main(arguments: Sequence[str]) -> None:
     try:
         shell, current_word, line = arguments[:3]
         words = split_line(line)
-        later_words = split_line(f"raftctl {arguments[-1].removeprefix(line)}")
+        later_words = _split_words(arguments[-1].removeprefix(line))
         for value, description in complete(words, later_words).items():
             # bash replaces only the text after the last `=` or `:`, so strip everything before it.
             entry = f"{value}\t{description}" if description else value
@@ -125,8 +125,8 @@ def main(arguments: Sequence[str]) -> None:
     os._exit(code)  # skip the slow connection shutdown
 
 
-def split_line(line: str) -> list[str]:
-    """Split a line into the words after ``raftctl``. The last one is incomplete and may be empty."""
+def _split_words(line: str) -> list[str]:
+    """Split text like a shell. The last word is incomplete and may be empty."""
     for quote in ("", "'", '"'):
         try:
             words = shlex.split(line + quote)
@@ -137,6 +137,12 @@ def split_line(line: str) -> list[str]:
         words = line.split()
     if line[-1:].isspace() and not quote:
         words.append("")
+    return words
+
+
+def split_line(line: str) -> list[str]:
+    """Split a line into the words after ``raftctl``. The last one is incomplete and may be empty."""
+    words = _split_words(line)
     start = next((index for index, word in enumerate(words) if os.path.basename(word) == "raftctl"), 0)
     return words[start + 1 :] or [""]
 

@@ -104,13 +104,8 @@ async def render(
       raftctl render --width 800 --height 450 -o spheres.png
       raftctl render scene.xml -D angle=20 -o frame_2.png
     """
-    job_flags = format_flags(
-        detach=detach, name=bool(name), priority=bool(priority), request_id=bool(request_id)
-    )
-    if assemble is not None and job_flags:
-        raise UsageError(
-            f"{job_flags[0]} cannot be used with --assemble, which submits no job", f"omit {job_flags[0]}"
-        )
+    if assemble is not None:
+        _reject_job_options(detach=detach, name=name, priority=priority, request_id=request_id)
     start_s = time.monotonic()
     file = options.output_file or DEFAULT_FILE
     parameters = dict(split_pair(text, "define") for text in define or ())
@@ -191,6 +186,14 @@ def _resolve_size(settings: Mapping[str, int], size: Size) -> Size:
     elif scene_width and scene_height and height and not width:
         width = max(1, round(height * scene_width / scene_height))
     return width or scene_width, height or scene_height, samples or settings.get("samples")
+
+
+def _reject_job_options(**values: object) -> None:
+    """Raise UsageError if any of these options is set, since ``--assemble`` would ignore it."""
+    if flags := format_flags(**{name: bool(value) for name, value in values.items()}):
+        raise UsageError(
+            f"{flags[0]} cannot be used with --assemble, which submits no job", f"omit {flags[0]}"
+        )
 
 
 def _assemble(tile_file: Path, image_file: Path, width: int | None, height: int | None) -> None:
