@@ -68,7 +68,7 @@ def test_node_faults_are_errors_with_hints(cli: CliRunner, cluster: ThreadedClus
     cluster.stop("n3")
     result = cli("doctor")
     assert result.code == ExitCode.ERROR
-    for part in ("n3 is unreachable", "raftctl node replace n3", "n2's disk is full", "try: free"):
+    for part in ("n3 is unreachable", "start n3", "n2's disk is full", "try: free"):
         assert part in result.out
 
 
