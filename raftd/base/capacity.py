@@ -21,6 +21,21 @@ GPU_ORDER = "CUDA_DEVICE_ORDER"
 GPU_VARIABLES = (NVIDIA, AMD, "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", GPU_ORDER)
 """Variables that select GPUs. AMD's HIP reads the first four, applying the others on top of ROCR_VISIBLE_DEVICES."""
 
+THREAD_VARIABLES = (
+    "OMP_NUM_THREADS",
+    "NUMBA_NUM_THREADS",
+    "POLARS_MAX_THREADS",
+    "OPENCV_FOR_THREADS_NUM",
+    "TF_NUM_INTRAOP_THREADS",
+    "LOKY_MAX_CPU_COUNT",
+)
+"""The variables that size the thread pools of numeric libraries. Each defaults to the attempt's share of the cores.
+
+OpenBLAS, MKL, BLIS, NumExpr and PyTorch fall back to ``OMP_NUM_THREADS``. Setting their own variables would override a
+user's value for it. LightGBM's scikit-learn estimators ask joblib, which reads ``LOKY_MAX_CPU_COUNT``.
+``TF_NUM_INTEROP_THREADS`` is omitted: with one thread, a ``tf.py_function`` that calls a ``tf.function`` deadlocks.
+"""
+
 DRIVER_TIMEOUT_S = 10.0
 
 OOM_GROUP_PROBLEM = "sets memory.oom.group, so a task that runs out of memory kills the whole node"

@@ -24,12 +24,7 @@ from raftd.tasks import builtin, runtime_env
 from raftd.tasks.context import AttemptFailed, TaskContext
 from raftd.tasks.runtime_env import RuntimeEnv
 
-_THREAD_VARIABLES = (b"OMP_NUM_THREADS", b"NUMBA_NUM_THREADS", b"POLARS_MAX_THREADS")
-"""The variables that size the thread pools of numeric libraries. Each defaults to the attempt's share of the cores.
-
-OpenBLAS, MKL, BLIS, NumExpr and PyTorch fall back to ``OMP_NUM_THREADS``. Setting their own variables would override a
-user's value for it.
-"""
+_THREAD_VARIABLES = tuple(map(str.encode, capacity.THREAD_VARIABLES))
 
 _NOT_INHERITED = frozenset(
     b"""OLDPWD SHLVL _ GPG_TTY SSH_TTY SSH_CLIENT SSH_CONNECTION BASH_XTRACEFD NODE_CHANNEL_FD

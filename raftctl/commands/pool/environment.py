@@ -11,6 +11,7 @@ from fnmatch import fnmatchcase
 
 from raftctl.client.program.runtime_env import check_inherited
 from raftctl.errors import UsageError
+from raftd.base.capacity import THREAD_VARIABLES
 
 _WORKER_ALLOWLIST = re.compile(r"""(?x)
       PATH | HOME | USER | LOGNAME | SHELL | TMPDIR | XDG_\w+_HOME | LANG | LANGUAGE | LC_\w+ | TZ
@@ -33,7 +34,7 @@ def build_engine_env() -> dict[str, str]:
         r"(SQUEUE|SCANCEL)_.*",  # filters that would hide allocations
     ]
     if "RAFTD_TASK_ID" in os.environ:
-        excluded.append(r".*_THREADS")  # thread limits of the pool's own slot
+        excluded += [r".*_THREADS", *THREAD_VARIABLES]  # thread limits of the pool's own slot
     return {name: value for name, value in os.environ.items() if not re.fullmatch("|".join(excluded), name)}
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -65,8 +66,16 @@ def test_thread_variables_default_individually(variables: dict[str, str], implie
         result_limit_bytes=0,
     )
     env = Launch(request, cast("TaskContext", SimpleNamespace(input=None)), node_env={}, threads=2).env
-    names = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS", "NUMBA_NUM_THREADS", "POLARS_MAX_THREADS")
-    actual = {name.decode(): value.decode() for name, value in env.items() if name.endswith(b"_THREADS")}
+    names = (
+        "OMP_NUM_THREADS",
+        "VECLIB_MAXIMUM_THREADS",
+        "NUMBA_NUM_THREADS",
+        "POLARS_MAX_THREADS",
+        "OPENCV_FOR_THREADS_NUM",
+        "TF_NUM_INTRAOP_THREADS",
+        "LOKY_MAX_CPU_COUNT",
+    )
+    actual = {name.decode(): value.decode() for name, value in env.items() if re.search(b"THREADS|CPU", name)}
     assert actual == dict.fromkeys(names, "2") | variables | implied
 
 

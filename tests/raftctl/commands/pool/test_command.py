@@ -151,6 +151,8 @@ def test_submit_command_does_not_inherit_pool_variables(
     pool_variables = [
         "RAFTD_TASK_ID",
         "OMP_NUM_THREADS",
+        "OPENCV_FOR_THREADS_NUM",
+        "LOKY_MAX_CPU_COUNT",
         "CUDA_VISIBLE_DEVICES",
         "SLURM_MEM_PER_NODE",
         "SQUEUE_PARTITION",
