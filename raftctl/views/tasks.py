@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterable, Sequence
 from itertools import groupby
@@ -133,9 +134,19 @@ def format_outcome(task: Task) -> str:
     option = suggest_mem_flag([task])
     if option or task.reason_code == ReasonCode.OUT_OF_MEMORY_LIMIT:
         reason += f"; try: {prog()} retry {task.task_id}{option}"
-    elif task.reason_fields.get("status") == "127" and "stderr" in task.reason_fields:  # reported by a shell
-        reason += f"; if a command is missing, {COMMAND_NOT_FOUND_HINT}"
+    elif hint := _suggest_shell_fix(task):
+        reason += f"; {hint}"
     return f"{text}: {reason}" if reason else text
+
+
+def _suggest_shell_fix(task: Task) -> str:
+    """Return a hint for a shell's last message. The status is not enough: bash also exits with 127 for ``set -u``."""
+    stderr = task.reason_fields.get("stderr", "")
+    if unset := re.search(r": \$?(\w+): (?:unbound variable|parameter not set)$", stderr, re.ASCII):
+        return f"set ${unset[1]}, or write ${{{unset[1]}:-}} if it is optional"
+    if task.reason_fields.get("status") == "127" and re.search(r"not found|No such file", stderr):
+        return f"if a command is missing, {COMMAND_NOT_FOUND_HINT}"
+    return ""
 
 
 def format_run_time(attempt: Attempt, now: int) -> str:

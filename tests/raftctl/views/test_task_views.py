@@ -103,3 +103,22 @@ def test_leader_event_renders_as_one_line() -> None:
     event = m.Event(index=13, time_ms=NOW, type="leader", task=None, node="n2", message="term 5")
     line = status.render_event(event).plain
     assert line[TIME_WIDTH:] == "  n2     leader      term 5"
+
+
+@pytest.mark.parametrize(
+    ("code", "stderr", "hints"),
+    [
+        ("127", "/usr/bin/bash: line 1: OUT: unbound variable", ["${OUT:-}"]),
+        ("1", "job.sh: line 3: $1: unbound variable", ["${1:-}"]),
+        ("2", "sh: 1: OUT: parameter not set", ["${OUT:-}"]),
+        ("1", "zsh:1: OUT: parameter not set", ["${OUT:-}"]),
+        ("127", "bash: line 1: OUT: parameter null or not set", []),
+        ("127", "bash: line 1: bwa: command not found", ["install"]),
+        ("127", "sh: 1: bwa: not found", ["install"]),
+        ("127", "env: 'bwa': No such file or directory", ["install"]),
+    ],
+)
+def test_hint_matches_the_shell_error(code: str, stderr: str, hints: list[str]) -> None:
+    task = make_task(17, m.TaskState.FAILED, reason=stderr)
+    text = tasks.format_outcome(replace(task, reason_fields={"status": code, "stderr": stderr}))
+    assert [hint for hint in ("${OUT:-}", "${1:-}", "install") if hint in text] == hints
