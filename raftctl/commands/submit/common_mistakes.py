@@ -17,7 +17,7 @@ from raftctl.client.submission import Submission, get_array
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
 from raftd.base.capacity import GPU_ORDER, GPU_VARIABLES
-from raftd.spec.file_names import SHELLS
+from raftd.spec.file_names import SHELLS, STDIN
 
 _PLACEHOLDER_PROGRAMS = ("find", "fd", "xargs", "parallel")
 """Programs that expand ``{}`` themselves."""
@@ -105,6 +105,17 @@ def warn_interactive(options: GlobalOptions, argv: Sequence[str]) -> None:
     """Warn that an interactive program has no terminal, which makes it exit immediately."""
     if len(argv) == 1 and os.path.basename(argv[0]) in _INTERACTIVE_PROGRAMS:
         notify(options, f"note: {argv[0]} gets no input, because tasks have no terminal")
+
+
+def is_stdin_partly_read() -> bool:
+    """Return whether stdin is a file that another command has started to read. A pipe does not reveal that."""
+    return _is_file(sys.stdin) and os.lseek(sys.stdin.fileno(), 0, os.SEEK_CUR) > 0
+
+
+def warn_consumed_stdin(options: GlobalOptions, submission: Submission, subject: str) -> None:
+    """Warn that a task took input from stdin. Otherwise a ``while read`` loop would silently stop after one task."""
+    if submission.stdin or STDIN in submission.files:
+        notify(options, f"note: {subject} consumed all of standard input; if it needs none: </dev/null")
 
 
 def _is_file(stream: TextIO) -> bool:

@@ -19,7 +19,9 @@ from raftctl.cli.suggestions import suggest_run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Panel, Submission, get_array
 from raftctl.commands.submit.common_mistakes import (
+    is_stdin_partly_read,
     warn_conda_activate,
+    warn_consumed_stdin,
     warn_detached,
     warn_interactive,
     warn_literal_placeholder,
@@ -39,7 +41,7 @@ from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
-from raftd.spec.file_names import SHELL_VARIABLE, STDIN, from_utf8
+from raftd.spec.file_names import SHELL_VARIABLE, from_utf8
 from raftd.spec.placeholders import fill
 
 app = CommandGroup()
@@ -137,6 +139,7 @@ async def run(
     stdin_is_free = files.stdin is None and "-" not in files.value_files
     takes_stdin = stdin_is_free and not dry_run and not sys.stdin.isatty()
     stdin = "-" if takes_stdin else files.stdin
+    shares_stdin = takes_stdin and is_stdin_partly_read()
     files = replace(files, stdin=stdin, into=into, upload=not dry_run)
     submission = await _build_program_submission(options, client, fields, files, program, args or [])
     if (keep_order or tag) and (detach or get_array(submission) is None):
@@ -145,6 +148,8 @@ async def run(
             f"{'--tag' if tag else '--keep-order'} {problem}",
             f"{prog()} run -k --tag --array 1-5 echo {{}}",
         )
+    if shares_stdin and not detach:
+        warn_consumed_stdin(options, submission, "this command")
     downloader = None if detach else Downloader(options, client, into, submission)
     printer = ArrayPrinter(options, client, downloader, keep_order=keep_order, tag=tag)
     if dry_run:
@@ -163,9 +168,8 @@ async def _run(
     if printer.downloader is None:
         [ident] = await submit_detached(options, client, submission)
         warn_detached(options, submission, ident)
-        if takes_stdin and (submission.stdin or STDIN in submission.files):
-            # Without this warning, a `while read` loop would silently stop after its first task.
-            notify(options, f"note: {ident} consumed all of standard input; if it needs none: </dev/null")
+        if takes_stdin:
+            warn_consumed_stdin(options, submission, ident)
         if submission.outputs:
             notify(options, f"to download its files when it finishes: {prog()} result {ident} --into DIR")
     elif get_array(submission) is not None:
