@@ -16,7 +16,6 @@ from raftctl.base.hints import prog
 from raftctl.client.shell_variables import VariableScanner
 from raftd.errors import InvalidRequest
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.file_names import PRIVATE_CWD
 from raftd.spec.placeholders import MODIFIERS, placeholder_regex, placeholders
 
 _PREFIXED_SYNTAX = (
@@ -83,7 +82,7 @@ def validate_templates(
     *,
     env: Collection[str],
     inherit_env: Collection[str],
-    cwd: str,
+    is_local: bool = True,
 ) -> None:
     """Raise InvalidRequest for text that looks as if it varies between an array's tasks, but does not.
 
@@ -93,30 +92,31 @@ def validate_templates(
         names: the parameter names of the array.
         env: the names of the variables that the submission sets.
         inherit_env: see `Submission`.
-        cwd: see `Submission`.
+        is_local: whether tasks may inherit all of this process's variables, as on a local cluster.
     """
     _validate_braces((*args, *paths), names)
-    inherited = [name for pattern in inherit_env for name in fnmatch.filter(os.environ, pattern)]
-    scanner = VariableScanner(names, "" if cwd == PRIVATE_CWD else cwd)
+    explicit = {*env, *(name for pattern in inherit_env for name in fnmatch.filter(os.environ, pattern))}
+    scanner = VariableScanner(names, os.environ.keys() if is_local else frozenset())
     pattern = placeholder_regex(tuple(placeholders(names)))
-    for name, script in scanner.scan_command([pattern.sub("?", arg) for arg in args]):
-        if name not in env and name not in inherited:
-            raise _unset_variable_error(name, script, names)
+    for name, is_expanded in scanner.scan_command([pattern.sub("?", arg) for arg in args]):
+        if name not in explicit:
+            raise _variable_error(name, names, is_expanded=is_expanded)
     for path in paths:  # no shell expands these, so the environment does not help
-        for name, _ in scanner.scan_text(path):
-            raise _unset_variable_error(name, "", names)
+        for name in scanner.scan_text(path):
+            raise _variable_error(name, names, is_expanded=False)
 
 
-def _unset_variable_error(name: str, script: str, names: tuple[str, ...]) -> InvalidRequest:
-    if name in names:
-        hint = f"{{{name}}}, or start the shell code with `{name}={{{name}}};`"
-    elif name == "SLURM_ARRAY_TASK_ID":
-        hint = f"env {name}={{}} PROGRAM ..." if script else f"{{}} instead of ${name}"
+def _variable_error(name: str, names: tuple[str, ...], *, is_expanded: bool) -> InvalidRequest:
+    placeholder = f"{{{name if name in names else next(iter(names), '')}}}"
+    if not is_expanded:
+        problem, hint = "is not expanded here", f"a placeholder such as {placeholder}"
+    elif name in names:
+        problem, hint = "is not set", f"{placeholder}, or start the shell code with `{name}={placeholder};`"
     else:
-        hint = f"set {name} in the task's environment"
-    location = f" in {script}" if script else ""
+        problem = "is not set"
+        hint = f"a placeholder such as {placeholder}, ${{{name}:-DEFAULT}}, or set {name} in the task's environment"
     return InvalidRequest(
-        f"${name}{location} is not set, so it would be the same in all tasks",
+        f"${name} {problem}, so it would be the same in all tasks",
         f"{hint}; {_LITERAL_HINT}",
         parameter="literal_braces",
     )

@@ -18,12 +18,13 @@ _TOKEN = re.compile(r"""(?xs)
 _UNQUOTED_TOKEN = re.compile(r"""(?xs)
       ' (?P<literal> [^']* ) '
     | (?<![^\s;&|(]) \# [^\n]*
-    | <<-?[ ]* (?P<quote> ['"]?) (?P<end> \w+) (?P=quote) (?P<rest> [^\n]*) (?P<body> .*?) \n\t* (?P=end) (?![^\n])
+    | <<-?[ ]* (?P<quote> ['"\\]?) (?P<end> \w+) ['"]? (?P<rest> [^\n]*) (?P<body> .*?) \n\t* (?P=end) (?![^\n])
     """)
 """Matches syntax that double quotes disable: a single-quoted string, a comment or a here-document."""
 
 _EXPANSION = re.compile(r"\$(?:\{[#!]?(\w+)(?:\[([^]]*))?(:?[-+=])?|(\w+))")
-_OPERAND = re.compile(r"(\w+)(\s*:?=(?!=)|:[-+]|-(?=\w*\}))?")
+_OPERAND = re.compile(r"(?<![$#])\b(\w+)\b(?!\()(\s*=(?!=))?")
+_SUBSTITUTION = re.compile(r"\$\((?!\()(?:[^()]|\([^()]*\))*\)|`[^`]*`|\$\{[^{}]*\}")
 
 
 @dataclass
@@ -52,6 +53,8 @@ def parse_commands(code: str) -> list[list[Word]]:
             if token["end"]:
                 command += [_parse_here_document(token["body"], is_literal=bool(token["quote"])), Word()]
                 code, position = token["rest"] + code[position:], 0
+        elif is_quoted and text.startswith("(("):  # not arithmetic, but it may contain expansions
+            word.text, position = word.text + "(", token.start() + 1
         elif token.lastgroup:
             word.text += "?"
             for enclosing in (command, *(entry[1] for entry in stack)):
@@ -65,7 +68,7 @@ def parse_commands(code: str) -> list[list[Word]]:
             stack.append(("`" if text == "`" else ")", command, is_quoted))
             commands.append(command := [Word()])
             is_quoted = False
-        elif not is_quoted and (text in ";&|)\n" or (text.isspace() and word.text == "{")):
+        elif not is_quoted and (text in ";&|)\n" or (text.isspace() and word.text.endswith("{"))):
             commands.append(command := [Word()])
         elif not is_quoted and text in " \t<>":
             command.append(Word())
@@ -82,7 +85,7 @@ def _parse_here_document(body: str, *, is_literal: bool) -> Word:
 
 def _find_variables(token: re.Match[str]) -> list[tuple[str, str]]:
     """Return the variables in a token. They need no ``$`` in arithmetic and subscripts."""
-    if expansion := _EXPANSION.match(token[0]):
-        braced, subscript, operator, plain = expansion.groups("")
-        return [(braced or plain, operator), *_OPERAND.findall(subscript)]
-    return _OPERAND.findall(token["arithmetic"] or "")
+    expansions = _EXPANSION.findall(token[0]) if token.lastgroup else []
+    arithmetic = _SUBSTITUTION.sub("0", token["arithmetic"] or "")
+    operands = _OPERAND.findall(" ".join([arithmetic, *(subscript for _, subscript, _, _ in expansions)]))
+    return [*((braced or plain, operator) for braced, _, operator, plain in expansions), *operands]

@@ -1,34 +1,33 @@
-"""Finds variables that look as if they vary between a job array's tasks, but that nothing sets.
+"""Finds variables on a job array's command line that look as if they vary between its tasks, but that nothing sets.
 
-These are the array's parameters, as in ``mv {f} $f.new``, and Slurm's array variables. An assignment counts wherever it
-appears in the same shell, because functions, loops and traps run out of order.
+An assignment counts wherever it appears in the same shell, because functions, loops and traps run out of order.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import shutil
-import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from collections.abc import Set as AbstractSet
-from itertools import dropwhile, pairwise
+from itertools import dropwhile, pairwise, takewhile
 
 from raftctl.client.shell_syntax import ESCAPED_DOLLAR, Word, parse_commands
+from raftd.spec.arrays import SLURM_RANGE_VARIABLES, SLURM_TASK_ID
 from raftd.spec.file_names import SHELLS
 
-SLURM_PREFIX = "SLURM_ARRAY_"
+_SLURM_PREFIX = "SLURM_ARRAY_"
+_PREDEFINED = (SLURM_TASK_ID, *SLURM_RANGE_VARIABLES, "argv", "pipestatus", "status")  # the last are zsh's
 
-_MAX_SCRIPT_BYTES = 64 * 1024
-
-_KEYWORDS = ("!", "if", "then", "elif", "else", "while", "until", "do", "time")
+_KEYWORDS = ("!", "if", "then", "elif", "else", "while", "until", "do", "time", "command", "builtin")
 _DECLARATIONS = ("export", "local", "declare", "typeset", "readonly", "let", "eval")
 _READERS = ("read", "readarray", "mapfile", "getopts")
-_SOURCE = (".", "source")
-_WRAPPER = r"""(?x) env | exec | nice | nohup | time | timeout | stdbuf | taskset | srun | mpirun | mpiexec
-    | uv | poetry | pixi | conda | (micro)?mamba | apptainer | singularity"""
-_INTERPRETER = r"python[\d.]*|Rscript|perl|ruby|julia"
 _ASSIGNMENT = r"(\w+)(\[.*\])?\+?="
+
+_OPTIONAL = r"""(?x)
+      \b(\w+) (?: =\$\(\( | \+\+ | \s*[-+]= | ="\$\{?\1\}?\s ) | \+\+(\w+)   # n=$((n+1))  ((n++))  all="$all $x"
+    | \$\{(\w+):?\+ | (?:\[|\btest) [\s!]+ -[nzv] \s+ "?\$?\{?(\w+)          # ${x:+--flag $x}  [ -n "$x" ]
+    """
+"""Matches variables that may be unset: counters, accumulators and those that the code tests."""
 
 _FOREIGN_BINDING = r"""(?x)
       ((?<!-)\b|-v) NAME \s*                                                 # awk -v f=1 and Hydra's f=1,
@@ -38,91 +37,74 @@ _FOREIGN_BINDING = r"""(?x)
     | \+\+\$?NAME\b | \$NAME \s* (\|\||//)=                                  # awk and Perl
     | --(arg|argjson|slurpfile|rawfile) \s NAME\b                            # jq
     | \b (Rscript|R) \s (?s:.*) [\w)\]]\$NAME\b                              # a column in R
+    | \b g?sed \s (?s:.*) (?<![^\s,;{e]) \$\{?                               # the last line in sed: $d
+        (?= [acdilnpqrw](?![\w./]) | [sy]\W ) NAME\b
     """
 """Matches a command whose program has its own ``$NAME``."""
 
-_SLURM_LOOKUP = rf"""(?mx) ^[^#\n]*?
-    (?: environ | environ\.get | getenv | ENV ) [([{{] ["']? ({SLURM_PREFIX}\w+) ["']? [)\]}}]
-    (?! \s* (?: or\b | is\b | \|\| | // | [=:] ) )"""
-"""Matches a lookup in Python, R, Perl or Julia that is not followed by a default or a test."""
-
 
 class VariableScanner:
-    """Scans one command and the local scripts that it runs.
-
-    Scanning methods yield each unset variable's name and its script, which is empty for the command itself.
+    """Scans one command for unset parameters, Slurm array variables and lower-case variables.
 
     Args:
         parameters: the array's parameter names.
-        directory: the base for relative script paths.
+        inherited: the variables that tasks inherit. They cannot stand in for a parameter or a Slurm array variable.
     """
 
-    def __init__(self, parameters: Sequence[str], directory: str = "") -> None:
+    def __init__(self, parameters: Sequence[str], inherited: AbstractSet[str] = frozenset()) -> None:
         self._parameters = set(filter(str.isidentifier, parameters))
-        self._directory = directory
-        self._scanned: set[str] = set()
+        self._inherited = inherited
+        self._has_unknown_assignments = False
 
-    def scan_command(self, argv: Sequence[str]) -> Iterator[tuple[str, str]]:
-        """Scan a command that starts with an empty environment."""
-        return self._scan_argv(argv, set(), set(), "")
+    def scan_command(self, argv: Sequence[str]) -> list[tuple[str, bool]]:
+        """Return each unset variable's name, and whether a shell would expand it."""
+        found = list(self._scan_argv(argv, set(), set(), is_code=True))
+        return [item for item in found if self._is_per_task(item[0]) or not self._has_unknown_assignments]
 
-    def scan_text(self, text: str) -> Iterator[tuple[str, str]]:
-        """Scan a string that is not a command, such as a file name."""
-        return self._scan_code(f': "{text}"', set(), "")
+    def scan_text(self, text: str) -> list[str]:
+        """Return the parameters and Slurm array variables in a string that no shell expands, such as a file name."""
+        return [name for name, _ in self._scan_code(f': "{text}"', set(), is_code=False)]
+
+    def _is_per_task(self, name: str) -> bool:
+        return name in self._parameters or name.startswith(_SLURM_PREFIX)
 
     def _scan_argv(
-        self, argv: Sequence[str], assigned: AbstractSet[str], exported: AbstractSet[str], script: str
-    ) -> Iterator[tuple[str, str]]:
+        self, argv: Sequence[str], assigned: AbstractSet[str], exported: AbstractSet[str], *, is_code: bool
+    ) -> Iterator[tuple[str, bool]]:
         """Scan arguments that the calling shell, if any, has already expanded."""
         code_index = _find_shell_code(argv)
         exported = exported | {match[1] for arg in argv[:code_index] if (match := re.match(_ASSIGNMENT, arg))}
+        runs_arguments = _strip_prefixes(argv)[:1] in (["trap"], ["eval"])
         for index, arg in enumerate(argv):
             if index == code_index:
-                yield from self._scan_code(arg.replace(ESCAPED_DOLLAR, "$"), exported, script)
-                continue
-            yield from ((name, script) for name in _find_lookups(arg) if name not in exported)
-            if "$" in arg:  # either code, as for ssh, or a constant that was meant to be expanded
-                for name, source in self._scan_code(arg, assigned, script):
+                yield from self._scan_code(arg.replace(ESCAPED_DOLLAR, "$"), exported, is_code=is_code)
+            elif "$" in arg:  # either code, as for ssh, or a constant that was meant to be expanded
+                for name, is_expanded in self._scan_code(arg, assigned, is_code=is_code and runs_arguments):
                     if not re.search(_FOREIGN_BINDING.replace("NAME", name), " ".join(argv)):
-                        yield name, source
-        if code_index is None and (command := _strip_prefixes(argv)):
-            visible = exported | assigned if command[0] in _SOURCE else exported
-            # Searching PATH for every command in a script would be slow, and would mostly find system tools.
-            yield from self._scan_script(_find_script_candidates(command, search_path=not script), visible)
+                        yield name, is_expanded
 
-    def _scan_code(self, code: str, inherited: AbstractSet[str], script: str) -> Iterator[tuple[str, str]]:
+    def _scan_code(
+        self, code: str, inherited: AbstractSet[str], *, is_code: bool
+    ) -> Iterator[tuple[str, bool]]:
+        """Scan text in shell syntax. `is_code` is whether a shell is known to run it."""
         commands = parse_commands(code)
         argvs = [[word.text for word in command] for command in commands]
         assigned = inherited | {name for command in commands for name in _find_assignments(command)}
         exported = inherited | {name for argv in argvs for name in _find_exports(argv, assigned)}
+        harmless = {*_PREDEFINED, *_find_optional(code)}
         for command, argv in zip(commands, argvs, strict=True):
+            self._has_unknown_assignments |= is_code and _assigns_unknown_names(argv)
             for name, default in (variable for word in command for variable in word.variables):
-                # A script's own variables are unrelated to the parameter names.
-                is_parameter = name in self._parameters and not script
-                if name not in assigned and (is_parameter or (name.startswith(SLURM_PREFIX) and not default)):
-                    yield name, script
-            if argv[0] == "cd" and "?" not in argv[-1]:
-                self._directory = os.path.join(self._directory, os.path.expanduser(argv[-1]))
-            yield from self._scan_argv(argv, assigned, exported, script)
-
-    def _scan_script(
-        self, candidates: Iterable[tuple[str, str]], exported: AbstractSet[str]
-    ) -> Iterator[tuple[str, str]]:
-        """Scan the script that a command runs, if this machine has it."""
-        for script, interpreter in candidates:
-            path = os.path.normpath(os.path.join(self._directory, os.path.expanduser(script)))
-            code = "" if path in self._scanned else _read_script(path)
-            if not code:
-                continue
-            self._scanned.add(path)
-            shebang = re.match(r"#!.*", code)
-            programs = re.findall(r"\w+", interpreter or (shebang[0] if shebang else "sh"))
-            if set(programs).intersection(SHELLS):
-                yield from self._scan_code(code, exported, script)
-            else:
-                yield from ((name, script) for name in _find_lookups(code) if name not in exported)
-            if interpreter:  # the remaining arguments are the script's
-                return
+                if name in self._parameters or not is_code:
+                    is_mistake = self._is_per_task(name)
+                else:
+                    is_local = name[0].islower() and name not in self._inherited
+                    is_mistake = (
+                        (is_local or self._is_per_task(name)) and not default and name not in harmless
+                    )
+                if is_mistake and name not in assigned:
+                    yield name, is_code
+            yield from self._scan_argv(argv, assigned, exported, is_code=is_code)
 
 
 def _strip_prefixes(argv: Sequence[str]) -> list[str]:
@@ -149,18 +131,16 @@ def _find_assignments(command: Sequence[Word]) -> Iterator[str]:
     for word in command:
         yield from (name for name, operator in word.variables if operator.endswith("="))
         match = re.match(_ASSIGNMENT, word.text)
-        if match and program in ("", *_DECLARATIONS) and (match[1], "") not in word.variables:
+        # A number is the descriptor in `f=$(ls) 2>/dev/null`.
+        is_assignment = program in ("", *_DECLARATIONS) or program.isdecimal()
+        if match and is_assignment and (match[1], "") not in word.variables:
             yield match[1]
     if program in _READERS:
         yield from args
     elif program in ("for", "select"):
-        yield from args[:1]
+        yield from takewhile(lambda arg: arg != "in", args)
     elif program == "printf" and args[:1] == ["-v"]:
         yield from args[1:2]
-    elif program in ("[", "[[", "test") and {"-n", "-z", "-v"}.intersection(args):
-        # Code that tests for a Slurm variable has its own fallback.
-        tested = (*args, *(name for word in command for name, _ in word.variables))
-        yield from (name for name in tested if name.startswith(SLURM_PREFIX))
 
 
 def _find_exports(argv: Sequence[str], assigned: AbstractSet[str]) -> AbstractSet[str]:
@@ -173,37 +153,14 @@ def _find_exports(argv: Sequence[str], assigned: AbstractSet[str]) -> AbstractSe
     return set()
 
 
-def _find_lookups(code: str) -> list[str]:
-    """Return the Slurm array variables that non-shell code reads, but never sets or tests for."""
-    names = re.findall(_SLURM_LOOKUP, code) if SLURM_PREFIX in code else []
-    return [name for name in names if not re.search(rf"""{name}["'](,|\] *=| (not )?in |\):|\) is )""", code)]
+def _find_optional(code: str) -> list[str]:
+    """Return the names that need no assignment: those matching `_OPTIONAL`, and the keys of associative arrays."""
+    keys = re.findall(r"\[(\w+)\]", code) if re.search(r"(declare|typeset|local) -\w*A", code) else []
+    return [*map("".join, re.findall(_OPTIONAL, code)), *keys]
 
 
-def _find_script_candidates(argv: Sequence[str], *, search_path: bool) -> Iterator[tuple[str, str]]:
-    """Yield the paths that could be a command's script, each with its interpreter if the command names one."""
-    interpreter = ""
-    for index, arg in enumerate(argv):
-        name = "sh" if index == 0 and arg in _SOURCE else os.path.basename(arg)
-        if name in SHELLS or re.fullmatch(_INTERPRETER, name):
-            interpreter = name
-        elif interpreter:
-            yield arg, interpreter
-        elif index == 0 or re.fullmatch(_WRAPPER, os.path.basename(argv[0])):
-            if arg.endswith(".py"):  # `uv run` needs neither a slash nor a shebang
-                yield arg, "python"
-            if "/" in arg:
-                yield arg, ""
-            elif search_path and (path := shutil.which(arg)):
-                yield path, ""
-
-
-def _read_script(path: str) -> str:
-    """Return the start of a text file, or an empty string for anything else."""
-    try:
-        if not stat.S_ISREG(os.stat(path).st_mode):  # opening a named pipe would block
-            return ""
-        with open(path, encoding="latin-1") as file:
-            code = file.read(_MAX_SCRIPT_BYTES)
-    except (OSError, ValueError):  # not a path, or only the nodes can read it
-        return ""
-    return "" if "\0" in code else code
+def _assigns_unknown_names(argv: Sequence[str]) -> bool:
+    """Return whether a command can set any variable, like ``source FILE`` and ``export $(cat FILE)``."""
+    program, *args = _strip_prefixes(argv) or [""]
+    is_computed = program in _DECLARATIONS and any(arg.startswith("?") for arg in args)
+    return is_computed or program in (".", "source", "eval")

@@ -113,10 +113,11 @@ _ENCODING_ERRORS = (AttributeError, KeyError, TypeError, ValueError)
 _BLOB_ARGUMENT = r"blob:([0-9a-f]{64})"
 
 
-def encode_submission(submission: Submission) -> pb.Submission:
+def encode_submission(submission: Submission, *, is_local: bool = True) -> pb.Submission:
     """Validate and encode a submission, without its runtime environment (see `runtime_env`).
 
-    ``blob:DIGEST`` arguments are added to its files, so that the cluster retains those blobs.
+    ``blob:DIGEST`` arguments are added to its files, so that the cluster retains those blobs. For `is_local`, see
+    `validate_templates`.
 
     Raises:
         InvalidRequest: a field is invalid.
@@ -131,11 +132,11 @@ def encode_submission(submission: Submission) -> pb.Submission:
     for argument in submission.args:
         if argument.startswith("blob:") and (match := re.fullmatch(_BLOB_ARGUMENT, argument)):
             message.files[argument] = match[1]
-    validate_submission(submission)
+    validate_submission(submission, is_local=is_local)
     return message
 
 
-def validate_submission(submission: Submission) -> None:
+def validate_submission(submission: Submission, *, is_local: bool = True) -> None:
     """Raise InvalidRequest for a name or placeholder that the cluster would accept, but that is probably a mistake."""
     array, name = get_array(submission), submission.name
     if name:
@@ -149,7 +150,7 @@ def validate_submission(submission: Submission) -> None:
                 array.names,
                 env=submission.env,
                 inherit_env=submission.inherit_env,
-                cwd=submission.cwd,
+                is_local=is_local,
             )
             reject_placeholders("env", list(submission.env.values()), array.names)
             reject_placeholders("cwd", [submission.cwd], array.names)

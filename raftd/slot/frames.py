@@ -23,6 +23,7 @@ from raftd.base.reasons import Reason, ReasonCode
 from raftd.base.replacing import replacing
 from raftd.slot.stdio import ReservedFd
 from raftd.slot.syscalls import ProcessId
+from raftd.spec.arrays import SLURM_TASK_ID
 from raftd.spec.file_names import PROJECT, RELOADS_VARIABLE, RUNTIME_ENV_VARIABLE
 
 MAGIC = bytes.fromhex("f5a37c0e91d84b26")
@@ -109,6 +110,8 @@ class RunRequest(Frame, tag=1):
         env["RAFTD_FENCING_TOKEN"] = self.token
         if self.array_index is not None:
             env["RAFTD_ARRAY_INDEX"] = str(self.array_index)
+            if self.kind == "shell" and SLURM_TASK_ID not in self.env:  # keep a value set with --env
+                env[SLURM_TASK_ID] = str(self.array_index)
         if limits := [limit for limit in (self.memory_bytes, self.node_limit_bytes) if limit]:
             env["RAFTD_MEMORY_MIB"] = str(min(limits) >> 20)
         return env

@@ -9,6 +9,12 @@ from typing import Self
 from raftd.spec.encoding import Record
 from raftd.spec.file_names import to_utf8
 
+SLURM_TASK_ID = "SLURM_ARRAY_TASK_ID"
+"""Holds a program's array index, for scripts that were written for Slurm. The node sets it."""
+
+SLURM_RANGE_VARIABLES = ("SLURM_ARRAY_TASK_COUNT", "SLURM_ARRAY_TASK_MIN", "SLURM_ARRAY_TASK_MAX")
+"""Hold the array's size, and its lowest and highest index. The client sets them, because job records have no range."""
+
 
 class Parameter(Record):
     """A sweep parameter and its values.

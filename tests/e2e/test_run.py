@@ -37,6 +37,19 @@ STEPS = [
         """,
         " = 0\n",
     ),
+    # A program that takes the rest of a loop's input gets a note. One that takes a whole file, or nothing, does not.
+    (
+        r"""
+        printf 'a\nb\n' >list
+        while read f; do run echo $f; done <list 2>err
+        show "$(grep -c '</dev/null' err)"
+        while read f; do run --array 1 echo $f; done <list 2>err
+        show "$(grep -c '</dev/null' err)"
+        { run cat <list; { read f; read f; run echo $f; } <list; } 2>err
+        show "$(grep -c '</dev/null' err)"
+        """,
+        "a\n = 1\na\n = 1\na\nb\nb\n = 0\n",
+    ),
     # stdout, stderr and the exit status are forwarded separately.
     (
         """
@@ -76,6 +89,14 @@ STEPS = [
         show $?
         """,
         " = 0\n = 0\n",
+    ),
+    # Slurm's array variables describe the array, whatever the submitter has inherited.
+    (
+        """
+        echo 'echo $SLURM_ARRAY_TASK_ID $SLURM_ARRAY_TASK_COUNT $SLURM_ARRAY_TASK_MIN $SLURM_ARRAY_TASK_MAX' >job
+        SLURM_ARRAY_TASK_ID=9 SLURM_ARRAY_TASK_MAX=9 run -q -k --array 1-4:2 sh job
+        """,
+        "1 2 1 3\n3 2 1 3\n",
     ),
     # A detached run prints its task id. Its stdin reaches its output file and its log.
     (

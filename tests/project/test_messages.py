@@ -69,7 +69,7 @@ SHARED_CODE = (
 """Code whose errors reach both the CLI and the SDK."""
 
 PYTHON_ONLY = re.compile(
-    r"raftctl/client/(calls/|executor|models|pickling|process/|program/main_program|shell_variables)"
+    r"raftctl/client/(calls/|executor|models|pickling|process/|program/main_program)"
     r"|raftd/tasks/(builtin|main_program|memmaps|missing_files|package_versions|pickles)"
     r"|raftd/scheduler/planning/exclusions"
 )

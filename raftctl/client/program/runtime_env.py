@@ -27,10 +27,11 @@ from raftctl.client.process.identity import current_submitter_id
 from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup
 from raftctl.client.program.modules import MODULE_TRACKER
 from raftctl.client.program.process_limits import process_limits
-from raftctl.client.submission import Submission
+from raftctl.client.submission import Submission, get_array
 from raftd.base.digests import digest_of
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.arrays import SLURM_RANGE_VARIABLES, SLURM_TASK_ID
 from raftd.spec.file_names import (
     PRIVATE_CWD,
     PROJECT,
@@ -51,6 +52,12 @@ FORWARDED_VARIABLES = ("LANG", "LANGUAGE", "LC_*", "TZ", "*_NUM_THREADS", "PYTHO
 
 PROGRAM_KINDS = ("shell", "python")
 """The task kinds that inherit this process's working directory and environment."""
+
+_MISSING_TASK_ID = b"unavailable/upgrade-raftd"
+"""The value of `SLURM_TASK_ID` until the node replaces it, which a 1.0.0rc1 node does not.
+
+Without it, programs there would fall back to a default index. It is invalid as a number and, usually, in a file name.
+"""
 
 _CACHE_SIZE = 16  # distinct `_Options` whose packed environment a client caches
 
@@ -99,7 +106,7 @@ class _Options(Record):
         env: ``(name, value)`` pairs that override the inherited variables.
         send_modules: whether to send local modules to remote machines.
         forward_output: whether this program receives its calls' output and log records.
-        extra_env: the distinct `env` values of a batch whose tasks have different variables.
+        extra_env: the distinct `env` values of a batch that has job arrays, or tasks with different variables.
         setup: the executor's interpreter setup; None if the calls use the program's shared interpreters.
     """
 
@@ -158,6 +165,15 @@ def _extract_options(submission: Submission) -> _Options:
         )
     values = {name: _normalize(name, getattr(submission, name)) for name in ("cwd", "inherit_env", "env")}
     return _Options(kind, **values)
+
+
+def _array_variables(submission: Submission) -> _Variables:
+    """Return Slurm's variables for an array of programs, and none for other submissions."""
+    array = get_array(submission)
+    if array is None or submission.kind != "shell":
+        return ()
+    values = (b"%d" % value for value in (array.size, array.first_index, array.index_at(array.size - 1)))
+    return (SLURM_TASK_ID, _MISSING_TASK_ID), *zip(SLURM_RANGE_VARIABLES, values, strict=True)
 
 
 def _needs_runtime_env(submission: Submission) -> bool:
@@ -280,10 +296,12 @@ class RuntimeEnvPacker:
             except InvalidRequest as error:
                 errors[position] = error
             else:
-                groups.setdefault(replace(options, env=()), {})[position] = options.env
+                env = (*_array_variables(submission), *options.env)
+                groups.setdefault(replace(options, env=()), {})[position] = env
         for common, members in groups.items():
             indexes = {env: index for index, env in enumerate(dict.fromkeys(members.values()))}
-            if len(indexes) == 1:
+            # Array variables need `extra_env`. Names in `env` are part of the request digest, which must not change.
+            if len(indexes) == 1 and not any(get_array(submissions[position]) for position in members):
                 options = replace(common, env=next(iter(indexes)))
             else:
                 options = replace(common, extra_env=tuple(indexes))
@@ -299,7 +317,7 @@ class RuntimeEnvPacker:
                 if shell in USER_SHELLS and common.kind == "shell":
                     messages[position].shell = shell
                 if options.extra_env:
-                    messages[position].env.update({name: "" for name, _ in env})
+                    messages[position].env.update(dict.fromkeys(submissions[position].env, ""))
                     messages[position].env[RUNTIME_ENV_VARIABLE] += f":{indexes[env]}"
         return blobs, errors
 

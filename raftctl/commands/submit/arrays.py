@@ -53,14 +53,8 @@ def read_sweep(
         # The SDK sees neither the --stdin and --into paths, nor the columns that are not stored.
         reject_placeholders("stdin", [files.stdin or ""], tuple(values))
         if files.into or header:
-            validate_templates(
-                args,
-                paths,
-                (*header, *values),
-                env=submission.env,
-                inherit_env=submission.inherit_env,
-                cwd=submission.cwd,
-            )
+            names = (*header, *values)
+            validate_templates(args, paths, names, env=submission.env, inherit_env=submission.inherit_env)
     return ArrayRange.each(values, zipped=table) if values else None
 
 

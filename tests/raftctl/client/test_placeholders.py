@@ -97,7 +97,7 @@ git show HEAD@{1} stash@{0} @{u} @{-1} topic@{upstream} 'main@{2 days ago}' v1^{
 pdflatex '\def\rate{{lr}}\input{main.tex}' '\frac{a}{b}' '\documentclass[a4]{article}' '{\bf a}'
 grep -P 'ab{2}' '[0-9]{3}' '[a-z]{1}' '\d{1}' '^.{4}' '(ab){2}' 'a{1,3}' 'ab{2,}' 'x{,3}' 'CGA{10}' '\d{{n}}' '\p{Lu}'
 grep -c '{' {f}
-echo ${HOME} ${1} ${#} ${dept} ${1%.txt} ${x/a/b} ${a[@]} ${x:-${y}} ${x:-{f}}
+read dept a x y; echo ${HOME} ${1} ${#} ${dept} ${1%.txt} ${x/a/b} ${a[@]} ${x:-${y}} ${x:-{f}}
 sh -c 'f() { :; }; { echo a; echo b; } >{f}; a || { ./b && c; }; { /bin/true; }'
 echo {a,b} {1..3} {01..10..2} {a..e} {1..{n}} {/usr/bin,/bin} {f}{,.bak} *.{fq,fq.gz} R{1,2} {a,b{c,d}} {*.c,*.h}
 """.strip().splitlines()

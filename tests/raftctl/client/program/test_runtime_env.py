@@ -308,3 +308,37 @@ def test_explicit_cwd_follows_retargeted_symlink(
     link.unlink()
     link.symlink_to("v2")
     assert Path(spec.directory() or "").resolve().name == expected
+
+
+def test_arrays_of_programs_carry_their_index_range(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SLURM_ARRAY_TASK_COUNT", "99")
+    submissions = [
+        Submission("shell", ("true",), array="1-10:2,4", inherit_env=["SLURM_*"]),
+        Submission("shell", ("echo", "{a}{b}"), each={"a": [7, 8], "b": [1, 2, 3]}),
+        Submission("shell", ("true",), array="3,7", env={"SLURM_ARRAY_TASK_COUNT": "10"}),
+        Submission("noop", array="1-2", env={"A": "1"}),
+    ]
+    with Client(cluster.endpoints) as client:
+        replies = client.submit_many(submissions)
+
+    task_ids = [reply.task_ids[0] for reply in replies if isinstance(reply, Accepted)]
+    names = (b"SLURM_ARRAY_TASK_COUNT", b"SLURM_ARRAY_TASK_MIN", b"SLURM_ARRAY_TASK_MAX")
+    ranges = [[*map(cluster.runtime_env(task_id).env.get, names)] for task_id in task_ids]
+    assert ranges == [[b"6", b"1", b"9"], [b"6", b"0", b"5"], [b"10", b"3", b"7"], [None, None, None]]
+
+
+def test_array_variables_are_not_part_of_the_request_digest(cluster: ThreadedCluster) -> None:
+    """The digest covers variable names, so they would conflict with a request id that 1.0.0rc1 used."""
+    with Client(cluster.endpoints) as client:
+        client.submit(Submission("shell", ("true",), array="1-2", env={"A": "1"}))
+    assert dict(cluster.spec("t1").env).keys() == {"A", RUNTIME_ENV_VARIABLE}
+
+
+def test_array_task_id_is_invalid_unless_the_node_replaces_it(cluster: ThreadedCluster) -> None:
+    """A 1.0.0rc1 node does not, and a program there must not fall back to index 0."""
+    with Client(cluster.endpoints) as client:
+        client.submit(Submission("shell", ("true",), array="1-2"))
+    with pytest.raises(ValueError, match="invalid literal"):
+        int(cluster.runtime_env("t1").env.get(b"SLURM_ARRAY_TASK_ID", 0))
