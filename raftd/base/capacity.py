@@ -33,7 +33,7 @@ THREAD_VARIABLES = (
 
 OpenBLAS, MKL, BLIS, NumExpr and PyTorch fall back to ``OMP_NUM_THREADS``. Setting their own variables would override a
 user's value for it. LightGBM's scikit-learn estimators ask joblib, which reads ``LOKY_MAX_CPU_COUNT``.
-``TF_NUM_INTEROP_THREADS`` is omitted: with one thread, a ``tf.py_function`` that calls a ``tf.function`` deadlocks.
+TensorFlow's inter-op pool is not limited: with one thread, a Python op that calls a compiled function deadlocks.
 """
 
 DRIVER_TIMEOUT_S = 10.0
