@@ -1,12 +1,12 @@
-"""Bounded model checking: a breadth-first search over the states of a tiny cluster of real Raft cores.
+"""Bounded model checking: a breadth-first search over the states of three real Raft cores.
 
-A history is any sequence of campaigns, proposals, message deliveries, message losses and crashes. A node can also crash
-after receiving a message but before persisting anything. Messages arrive in any order. Terms, proposals, losses and
-crashes are bounded. There are no ticks and hence no heartbeats: they only retransmit lost messages, which affects
-liveness but not safety.
+A history is any sequence of campaigns, proposals, restarts and *exchanges*. An exchange merges a request and its reply
+into one step: the receiver handles the request, and the reply either arrives immediately or is lost. Replies are
+therefore never part of a state, and each link holds only the latest request from the sender's current role and term.
+That request can be delayed indefinitely, and is delivered again if its reply was lost. Only terms and proposals are
+bounded. States that differ only in node ids are merged (symmetry reduction).
 
-States that differ only in node ids (symmetry reduction) or in irrelevant values are merged. ``scripts/explore``
-searches all states within ``Bound``.
+docs/internals/raft.md#model-checking lists the complete searches and what this model omits.
 """
 
 from __future__ import annotations
@@ -14,63 +14,39 @@ from __future__ import annotations
 import argparse
 import pickle
 import time
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import permutations
-from typing import Any, NamedTuple
+from itertools import combinations, permutations
+from operator import itemgetter
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raftd.raft.messages import Message
+from raftd.raft.messages import AppendEntries, Message, RequestVote
 from raftd.raft.progress import Progress
 from raftd.raft.raw_node import RawNode
 from raftd.raft.types import Config, Configuration, HardState, NodeId, Role
 from tests.raftd.raft import invariants
 from tests.raftd.raft.memory_log import MemoryLog
+from tests.raftd.raft.quorums import is_quorum
+from tests.raftd.raft.safety import Violation
 
 NODES = (1, 2, 3)
 CONFIGURATION = Configuration(NODES)
 PERMUTATIONS = [dict(zip((0, *NODES), (0, *order), strict=True)) for order in permutations(NODES)]
 
 Log = tuple[tuple[int, bytes], ...]
+"""Each entry's term and data."""
 
 
 @dataclass(frozen=True)
 class Bound:
-    """Search limits. ``states`` caps the number of states visited."""
+    """The limits of a search. Each leader also appends a no-op, which does not count as a proposal."""
 
-    terms: int = 2
-    proposals: int = 2
-    losses: int = 1
-    crashes: int = 1
-    states: int = 3_000_000
-
-
-class Violation(AssertionError):
-    """A safety property from the Raft paper was violated."""
-
-
-class State(NamedTuple):
-    """A cluster state, with all leaders and commits so far. Nodes and messages are interned as integers."""
-
-    nodes: tuple[int, ...]
-    network: tuple[int, ...]
+    terms: int
     proposals: int
-    losses: int
-    crashes: int
-    leaders: tuple[tuple[int, NodeId], ...]
-    """(term, leader) pairs."""
-    committed: Log
-    """The longest prefix of the log that any node has known to be committed."""
-
-
-def _no_jitter(_bound: int) -> int:
-    return 0
-
-
-def _make_core(node: NodeId, hard_state: HardState, log: MemoryLog) -> RawNode:
-    config = Config(id=node, jitter=_no_jitter, pre_vote=False, check_quorum=False)
-    return RawNode(config, CONFIGURATION, hard_state, log)
+    pre_vote: bool
 
 
 class NodeState(NamedTuple):
@@ -84,7 +60,225 @@ class NodeState(NamedTuple):
     commit: int
     log: Log
     votes: tuple[tuple[NodeId, bool], ...]
-    progress: tuple[tuple[NodeId, Any], ...]
+    progress: tuple[tuple[NodeId, tuple[object, ...]], ...]
+    requests: tuple[tuple[NodeId, Message], ...]
+    """The latest unanswered request to each peer."""
+
+
+class State(NamedTuple):
+    """A cluster state, with all leaders and commits so far."""
+
+    nodes: tuple[int, ...]
+    """Interned ``NodeState`` values, in the order of ``NODES``."""
+    proposals: int
+    leaders: tuple[tuple[int, NodeId], ...]
+    """(term, leader) pairs."""
+    committed: Log
+    """The longest prefix of the log that any node has known to be committed."""
+
+
+@dataclass(frozen=True)
+class Campaign:
+    """The node's election timeout elapses."""
+
+
+@dataclass(frozen=True)
+class Restart:
+    """The node crashes and restarts."""
+
+
+@dataclass(frozen=True)
+class Propose:
+    """A client sends a command to the leader."""
+
+    data: bytes
+
+
+Event = Campaign | Restart | Propose | Message
+
+
+class Outcome(NamedTuple):
+    """The result of an event on one node: its new interned state, and its reply if the event was a request."""
+
+    node: int
+    reply: Message | None
+
+
+class Exploration:
+    """A search, with the states visited so far and their Raft cores."""
+
+    def __init__(self, bound: Bound) -> None:
+        self.bound = bound
+        self.visited: set[tuple[object, ...]] = set()
+        # Node states are interned as integers, which are cheaper to store and compare.
+        self._numbers: dict[NodeState, int] = {}
+        self._node_states: list[NodeState] = []
+        self._cores: dict[int, bytes] = {}
+        self._permuted: dict[int, tuple[int, ...]] = {}
+        self._outcomes: dict[tuple[int, Event], Outcome] = {}
+
+    def run(self) -> None:
+        """Check every state within `bound`. Raises Violation."""
+        cores = [self._make_core(node, HardState(), MemoryLog()) for node in NODES]
+        start = State(tuple(self._intern_core(raw, {}) for raw in cores), 0, (), ())
+        self.visited.add(self._canonical(start))
+        queue = deque([start])
+        while queue:
+            for successor in self._successors(queue.popleft()):
+                canonical = self._canonical(successor)
+                if canonical not in self.visited:
+                    self.visited.add(canonical)
+                    queue.append(self._check(successor))
+
+    # Events.
+
+    def _successors(self, state: State) -> Iterator[State]:
+        for number in state.nodes:
+            node = self._node_states[number]
+            yield self._after(state, node.id, Restart())[0]
+            if node.role is not Role.LEADER and node.term < self.bound.terms:
+                yield self._after(state, node.id, Campaign())[0]
+            if node.role is Role.LEADER and state.proposals < self.bound.proposals:
+                proposed, _ = self._after(state, node.id, Propose(b"%d" % state.proposals))
+                yield proposed._replace(proposals=state.proposals + 1)
+            for receiver, request in node.requests:
+                reply_lost, reply = self._after(state, receiver, request)
+                yield reply_lost
+                if reply is not None:
+                    yield self._after(reply_lost, node.id, reply)[0]
+
+    def _after(self, state: State, node: NodeId, event: Event) -> tuple[State, Message | None]:
+        """Return the state after an event on one node, and that node's reply."""
+        position = NODES.index(node)
+        key = (state.nodes[position], event)
+        outcome = self._outcomes.get(key)
+        if outcome is None:
+            outcome = self._outcomes[key] = self._run_event(*key)
+        nodes = (*state.nodes[:position], outcome.node, *state.nodes[position + 1 :])
+        return State(nodes, state.proposals, state.leaders, state.committed), outcome.reply
+
+    def _run_event(self, number: int, event: Event) -> Outcome:
+        before = self._node_states[number]
+        raw: RawNode = pickle.loads(self._cores[number])
+        requests = dict(before.requests)
+        match event:
+            case Campaign():
+                raw.campaign()
+            case Restart():
+                # Raft does not need to persist the commit index.
+                raw = self._make_core(before.id, HardState(before.term, before.vote, 0), _disk_of(raw))
+            case Propose():
+                raw.propose(event.data)
+            case AppendEntries() | RequestVote():
+                raw.step(event)
+            case _:
+                del requests[event.sender]
+                raw.step(event)
+        messages = _process_ready(raw)
+        if (raw.state.role, raw.state.term) != (before.role, before.term):
+            requests.clear()
+        reply = None
+        for message in messages:
+            if isinstance(message, AppendEntries | RequestVote):
+                requests[message.receiver] = message
+            else:
+                assert reply is None, f"{event} got two replies: {reply} and {message}"
+                reply = message
+        return Outcome(self._intern_core(raw, requests), reply)
+
+    def _make_core(self, node: NodeId, hard_state: HardState, log: MemoryLog) -> RawNode:
+        config = Config(
+            id=node,
+            jitter=_no_jitter,
+            pre_vote=self.bound.pre_vote,
+            check_quorum=False,
+            # One entry per append, so that an old entry can be replicated without the no-op (the paper, figure 8).
+            max_message_bytes=1,
+            # A link holds only one request.
+            max_inflight_messages=1,
+        )
+        return RawNode(config, CONFIGURATION, hard_state, log)
+
+    # State identity.
+
+    def _intern_core(self, raw: RawNode, requests: dict[NodeId, Message]) -> int:
+        invariants.check(raw)
+        number = self._intern(_capture_state(raw, requests))
+        if number not in self._cores:
+            self._cores[number] = pickle.dumps(raw)
+        return number
+
+    def _intern(self, node: NodeState) -> int:
+        number = self._numbers.setdefault(node, len(self._node_states))
+        if number == len(self._node_states):
+            self._node_states.append(node)
+        return number
+
+    def _permute(self, number: int) -> tuple[int, ...]:
+        """Apply each of the `PERMUTATIONS` to an interned node state, and return the interned results."""
+        if number not in self._permuted:
+            node = self._node_states[number]
+            self._permuted[number] = tuple(self._intern(_permute_ids(node, ids)) for ids in PERMUTATIONS)
+        return self._permuted[number]
+
+    def _canonical(self, state: State) -> tuple[object, ...]:
+        """Return a key that is invariant under permutations of the node ids."""
+        variants = zip(*map(self._permute, state.nodes), strict=True)
+        nodes, ids = min(zip(map(sorted, variants), PERMUTATIONS, strict=True), key=itemgetter(0))
+        leaders = tuple((term, ids[leader]) for term, leader in state.leaders)
+        return (*nodes, leaders, state.proposals, state.committed)
+
+    # Invariants.
+
+    def _check(self, state: State) -> State:
+        """Check the invariants and return the state with ``leaders`` and ``committed`` updated. Raises Violation."""
+        nodes = [self._node_states[number] for number in state.nodes]
+        leaders, committed = dict(state.leaders), state.committed
+        for node in nodes:
+            if node.role is Role.LEADER and leaders.setdefault(node.term, node.id) != node.id:
+                raise Violation("ElectionSafety", f"{leaders[node.term]} and {node.id} lead term {node.term}")
+            shorter, longer = sorted((node.log[: node.commit], committed), key=len)
+            if longer[: len(shorter)] != shorter:
+                raise Violation("StateMachineSafety", f"{shorter} and {longer} are both committed")
+            committed = longer
+        for node in nodes:
+            _check_completeness(node, nodes, committed)
+        for first, second in combinations(nodes, 2):
+            _check_log_matching(first.log, second.log)
+        return state._replace(leaders=tuple(sorted(leaders.items())), committed=committed)
+
+
+def _check_completeness(node: NodeState, nodes: list[NodeState], committed: Log) -> None:
+    """Check that a node has all committed entries if it leads, or if its log could win an election.
+
+    The second condition detects a premature commit one term before a leader would overwrite it.
+    """
+    if node.log[: len(committed)] == committed:
+        return
+    if node.role is Role.LEADER and node.term >= _last_term(committed):
+        raise Violation("LeaderCompleteness", f"{node} is missing some of {committed}")
+    voters = {voter.id for voter in nodes if _recency(voter.log) <= _recency(node.log)}
+    if is_quorum(CONFIGURATION, voters):
+        raise Violation("LeaderCompleteness", f"{node} could be elected without some of {committed}")
+
+
+def _last_term(log: Log) -> int:
+    return log[-1][0] if log else 0
+
+
+def _recency(log: Log) -> tuple[int, int]:
+    """Return the key by which voters compare logs (the paper, §5.4.1)."""
+    return _last_term(log), len(log)
+
+
+def _check_log_matching(first: Log, second: Log) -> None:
+    for length in range(1, min(len(first), len(second)) + 1):
+        if _last_term(first[:length]) == _last_term(second[:length]) and first[:length] != second[:length]:
+            raise Violation("LogMatching", f"{first} and {second} differ before a shared entry")
+
+
+def _no_jitter(_bound: int) -> int:
+    return 0
 
 
 def _capture_progress(progress: Progress) -> tuple[object, ...]:
@@ -100,7 +294,7 @@ def _capture_progress(progress: Progress) -> tuple[object, ...]:
     )
 
 
-def _capture_state(raw: RawNode) -> NodeState:
+def _capture_state(raw: RawNode, requests: dict[NodeId, Message]) -> NodeState:
     state = raw.state
     entries, _ = state.log.slice(1, state.log.last_index + 1, 10**9)
     progress = [(node, _capture_progress(row)) for node, row in state.tracker.progress.items()]
@@ -114,268 +308,54 @@ def _capture_state(raw: RawNode) -> NodeState:
         tuple((entry.term, entry.data) for entry in entries),
         tuple(sorted(state.tracker.votes.items())),
         tuple(sorted(progress)),
+        tuple(sorted(requests.items())),
     )
 
 
 def _permute_ids(node_state: NodeState, id_map: dict[NodeId, NodeId]) -> NodeState:
+    requests = {
+        id_map[receiver]: replace(request, sender=id_map[request.sender], receiver=id_map[receiver])
+        for receiver, request in node_state.requests
+    }
     return node_state._replace(
         id=id_map[node_state.id],
         vote=id_map[node_state.vote],
         leader=id_map[node_state.leader],
         votes=tuple(sorted((id_map[node], vote) for node, vote in node_state.votes)),
         progress=tuple(sorted((id_map[node], progress) for node, progress in node_state.progress)),
+        requests=tuple(sorted(requests.items())),
     )
 
 
-class Interner:
-    """Interns values as integers, which are cheaper to store and compare.
-
-    Values contain node ids, so permuting the ids yields a different value with its own integer.
-    """
-
-    def __init__(self, rename: Callable[[Any, dict[NodeId, NodeId]], Any]) -> None:
-        self._rename = rename
-        self._numbers: dict[Any, int] = {}
-        self._permutations: dict[int, tuple[int, ...]] = {}
-        self.values: list[Any] = []
-
-    def intern(self, value: Any) -> int:
-        """Return a value's integer, allocating the next one if the value is new."""
-        number = self._numbers.setdefault(value, len(self.values))
-        if number == len(self.values):
-            self.values.append(value)
-        return number
-
-    def permute(self, number: int) -> tuple[int, ...]:
-        """Apply each of the node id `PERMUTATIONS` to an interned value, and return the interned results."""
-        if number not in self._permutations:
-            value = self.values[number]
-            self._permutations[number] = tuple(
-                self.intern(self._rename(value, id_map)) for id_map in PERMUTATIONS
-            )
-        return self._permutations[number]
-
-
-Step = tuple[int, tuple[int, ...]]
-"""The result of an event on one node: its new state and the messages it sent, all interned."""
-
-
-class Exploration:
-    """A search, with the states visited so far and their Raft cores."""
-
-    def __init__(self, bound: Bound) -> None:
-        self.bound = bound
-        self._node_states = Interner(_permute_ids)
-        self._messages = Interner(
-            lambda message, id_map: replace(
-                message, sender=id_map[message.sender], receiver=id_map[message.receiver]
-            )
-        )
-        self._cores: dict[int, bytes] = {}
-        self._steps: dict[tuple[int, str, int], Step | None] = {}
-        self.visited: set[int] = set()
-        """Hashes of the visited states.
-
-        The probability of any collision among a million states is about one in thirty million.
-        """
-        self.transitions = 0
-        self.depth = 0
-        self.unexplored_count = 0
-        """The number of states left unexpanded when the state limit was reached."""
-
-    def run(self) -> None:
-        """Check every state within `bound`. Raises Violation."""
-        start = State(
-            nodes=tuple(self._intern_core(_make_core(node, HardState(), MemoryLog())) for node in NODES),
-            network=(),
-            proposals=0,
-            losses=0,
-            crashes=0,
-            leaders=(),
-            committed=(),
-        )
-        self.visited.add(self._canonical(start))
-        level = [start]
-        while level:
-            next_level: list[State] = []
-            for position, state in enumerate(level):
-                if len(self.visited) >= self.bound.states:
-                    self.unexplored_count = len(level) - position + len(next_level)
-                    return
-                next_level += self._new_successors(state)
-            level = next_level
-            if level:
-                self.depth += 1
-
-    def _new_successors(self, state: State) -> list[State]:
-        successors = []
-        for successor in self._successors(state):
-            self.transitions += 1
-            canonical = self._canonical(successor)
-            if canonical not in self.visited:
-                self.visited.add(canonical)
-                successors.append(self._check(successor))
-        return successors
-
-    def _canonical(self, state: State) -> int:
-        """Return a hash that is invariant under permutations of the node ids."""
-        nodes = [self._node_states.permute(number) for number in state.nodes]
-        network = [self._messages.permute(number) for number in state.network]
-        canonical = min(
-            (
-                tuple(sorted(variants[i] for variants in nodes)),
-                tuple(sorted(variants[i] for variants in network)),
-                tuple((term, id_map[leader]) for term, leader in state.leaders),
-                state.proposals,
-                state.losses,
-                state.crashes,
-                state.committed,
-            )
-            for i, id_map in enumerate(PERMUTATIONS)
-        )
-        return hash(canonical)
-
-    # Events.
-
-    def _successors(self, state: State) -> Iterator[State]:
-        bound = self.bound
-        for position, number in enumerate(state.nodes):
-            node_state: NodeState = self._node_states.values[number]
-            if node_state.role is not Role.LEADER and node_state.term < bound.terms:
-                yield from self._after_event(state, position, "campaign", 0)
-            if node_state.role is Role.LEADER and state.proposals < bound.proposals:
-                yield from self._after_event(
-                    state._replace(proposals=state.proposals + 1), position, "propose", state.proposals
-                )
-            if state.crashes < bound.crashes:
-                yield from self._after_event(state._replace(crashes=state.crashes + 1), position, "crash", 0)
-        for offset, message in enumerate(state.network):
-            if offset and state.network[offset - 1] == message:
-                continue  # a duplicate of the previous message
-            rest = state._replace(network=state.network[:offset] + state.network[offset + 1 :])
-            if state.losses < bound.losses:
-                yield rest._replace(losses=state.losses + 1)
-            position = NODES.index(self._messages.values[message].receiver)
-            yield from self._after_event(rest, position, "step", message)
-            if state.crashes < bound.crashes:
-                crashed = rest._replace(crashes=state.crashes + 1)
-                yield from self._after_event(crashed, position, "step and crash", message)
-
-    def _after_event(self, state: State, position: int, kind: str, argument: int) -> Iterator[State]:
-        before = state.nodes[position]
-        step = (before, kind, argument)
-        if step not in self._steps:
-            self._steps[step] = self._run_event(before, kind, argument)
-        outcome = self._steps[step]
-        if outcome is None:
-            return
-        after, outbox = outcome
-        nodes = (*state.nodes[:position], after, *state.nodes[position + 1 :])
-        yield state._replace(nodes=nodes, network=tuple(sorted((*state.network, *outbox))))
-
-    def _run_event(self, node: int, kind: str, argument: int) -> Step | None:
-        raw = self._core(node)
-        outbox: list[Message] = []
-        match kind:
-            case "campaign":
-                raw.campaign()
-            case "propose":
-                raw.propose(b"%d" % argument)
-            case "crash":
-                return self._intern_core(_restart(raw)), ()
-            case "step":
-                raw.step(self._messages.values[argument])
-            case "step and crash":
-                crashing_core = self._core(node)
-                crashing_core.step(self._messages.values[argument])
-                while crashing_core.has_ready():
-                    outbox += crashing_core.ready().messages
-                return self._intern_core(_restart(raw)), tuple(map(self._messages.intern, outbox))
-        _process_ready(raw, outbox)
-        return self._intern_core(raw), tuple(map(self._messages.intern, outbox))
-
-    def _core(self, number: int) -> RawNode:
-        raw: RawNode = pickle.loads(self._cores[number])
-        return raw
-
-    def _intern_core(self, raw: RawNode) -> int:
-        invariants.check(raw)
-        number = self._node_states.intern(_capture_state(raw))
-        self._cores.setdefault(number, pickle.dumps(raw))
-        return number
-
-    # Invariants.
-
-    def _check(self, state: State) -> State:
-        """Check the invariants and return the state with ``leaders`` and ``committed`` updated. Raises Violation."""
-        node_states: list[NodeState] = [self._node_states.values[number] for number in state.nodes]
-        leaders, committed = dict(state.leaders), state.committed
-        for node_state in node_states:
-            prefix = node_state.log[: node_state.commit]
-            longer, shorter = sorted((prefix, committed), key=len, reverse=True)
-            if longer[: len(shorter)] != shorter:
-                raise Violation(f"StateMachineSafety: {prefix} and {committed} are both committed")
-            committed = longer
-        for node_state in node_states:
-            if node_state.role is Role.LEADER:
-                if leaders.setdefault(node_state.term, node_state.id) != node_state.id:
-                    raise Violation(
-                        f"ElectionSafety: {leaders[node_state.term]} and {node_state.id} in {node_state.term}"
-                    )
-                earlier_commits = tuple(entry for entry in committed if entry[0] < node_state.term)
-                if node_state.log[: len(earlier_commits)] != earlier_commits:
-                    raise Violation(f"LeaderCompleteness: {node_state} is missing some of {earlier_commits}")
-        for first in node_states:
-            for other in node_states:
-                shared = min(len(first.log), len(other.log))
-                matching = [i for i in range(shared) if first.log[i][0] == other.log[i][0]]
-                if matching and first.log[: matching[-1] + 1] != other.log[: matching[-1] + 1]:
-                    raise Violation(f"LogMatching: {first.log} and {other.log}")
-        return state._replace(leaders=tuple(sorted(leaders.items())), committed=committed)
-
-
-def _process_ready(raw: RawNode, outbox: list[Message]) -> None:
-    """Persist and apply everything immediately, appending sent messages to ``outbox``."""
+def _disk_of(raw: RawNode) -> MemoryLog:
     reader = raw.state.log._reader
     assert isinstance(reader, MemoryLog)
+    return reader
+
+
+def _process_ready(raw: RawNode) -> list[Message]:
+    """Persist and apply everything immediately, and return the messages sent."""
+    messages: list[Message] = []
     while raw.has_ready():
         ready = raw.ready()
-        outbox += ready.messages
-        reader.write(ready.entries)
-        outbox += ready.messages_after_persist
+        _disk_of(raw).write(ready.entries)
+        messages += ready.messages + ready.messages_after_persist
         raw.persisted(ready.number)
         if ready.committed_entries:
             raw.applied(ready.committed_entries[-1].index)
-
-
-def _restart(raw: RawNode) -> RawNode:
-    """Restart a core from disk without its commit index, which Raft does not need to persist."""
-    reader = raw.state.log._reader
-    assert isinstance(reader, MemoryLog)
-    hard_state = HardState(raw.state.term, raw.state.vote, 0)
-    return _make_core(raw.state.id, hard_state, MemoryLog(reader.held))
+    return messages
 
 
 def main() -> None:
     """Explore, and print how many states were checked."""
-    parser = argparse.ArgumentParser(
-        description="Check every history of three Raft cores within these limits."
-    )
-    for name, value in vars(Bound()).items():
-        parser.add_argument(f"--{name}", type=int, default=value)
+    parser = argparse.ArgumentParser(description="Check every state of three Raft cores within these limits.")
+    parser.add_argument("--terms", type=int, default=2)
+    parser.add_argument("--proposals", type=int, default=0)
+    parser.add_argument("--pre-vote", action="store_true")
     exploration = Exploration(Bound(**vars(parser.parse_args())))
     started = time.monotonic()
     exploration.run()
-    elapsed_s = time.monotonic() - started
-    status = (
-        f"stopped at the limit with {exploration.unexplored_count} states unexplored"
-        if exploration.unexplored_count
-        else "complete"
-    )
-    print(
-        f"{exploration.bound}: {len(exploration.visited)} states, {exploration.transitions} transitions, "
-        f"depth {exploration.depth}, {status}; {elapsed_s:.0f} s"
-    )
+    print(f"{exploration.bound}: {len(exploration.visited)} states in {time.monotonic() - started:.0f} s")
 
 
 if __name__ == "__main__":

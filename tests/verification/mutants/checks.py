@@ -31,7 +31,7 @@ PYTEST_TIMEOUT_S = 1800
 MEMORY_BYTES = 4 << 30
 ALL_LEVELS = ("-m", "not check")
 MESSAGE_CHARS = 500
-BOUND = Bound(proposals=1, losses=0, crashes=0, states=60_000)
+BOUND = Bound(terms=3, proposals=0, pre_vote=False)
 PATCH_ERRORS = (NameError, ImportError, SyntaxError, AttributeError, TypeError)
 """Exceptions that indicate a faulty patch and do not count as a kill."""
 _FAULTY_PATCH = re.compile(
