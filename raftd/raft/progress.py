@@ -67,6 +67,10 @@ class Progress:
 
     Invariants: match_index < next_index. Within a term, match_index never decreases, except that it is reset to 0 if
     the follower loses entries.
+
+    Until the follower replies in this term, it is sent no entry or snapshot from an older term: probing starts at an
+    entry from this term, and a snapshot that replaces the probe covers that entry. Recovery from a torn write depends
+    on this (docs/internals/raft.md#torn-writes-and-the-term).
     """
 
     __slots__ = (

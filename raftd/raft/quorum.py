@@ -78,7 +78,10 @@ class Tracker:
         self.votes: dict[NodeId, bool] = {}
 
     def reset_progress(self, last_index: int) -> None:
-        """Reset all progress for a new leader, which probes each follower from the end of its own log."""
+        """Reset all progress for a new leader, which probes each follower from the end of its own log.
+
+        The first probe must start at the no-op and no earlier; see ``Progress``.
+        """
         self.progress = {node: self._new_progress(node, last_index) for node in self.configuration.members()}
 
     def reconfigure(self, configuration: Configuration, last_index: int, *, is_leader: bool) -> None:
@@ -90,6 +93,7 @@ class Tracker:
         self.progress = {}
         for node in configuration.members():
             # Probe a new member with the last entry. With nothing to send, replication would wait for a heartbeat.
+            # An earlier entry might be from an older term, which must not be sent yet; see ``Progress``.
             progress = self.progress[node] = previous.get(node) or self._new_progress(node, last_index - 1)
             progress.is_learner = not configuration.is_voter(node)
             # A new member has had no chance to reply, so treat it as active until the next quorum check.

@@ -75,7 +75,8 @@ class RaftState:
 
         # A torn write can leave entries from a new term next to the old hard state. The term must never be lower than
         # an entry's, so adopt the last entry's term. This node cannot have voted in it, because votes are only sent
-        # once the hard state is durable.
+        # once the hard state is durable. It is also the term of the leader that sent the entries, because a leader
+        # sends older ones only after a reply, which shows that its term is durable here (see ``Progress``).
         self.term = max(hard_state.term, self.log.last_term)
         self.vote: NodeId = hard_state.vote if self.term == hard_state.term else NO_NODE
         self.role = Role.FOLLOWER

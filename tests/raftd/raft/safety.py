@@ -336,10 +336,31 @@ class SafetyChecker:
                 self._check_acknowledgement(node, message)
             case AppendEntries() | InstallSnapshot() | TimeoutNow():
                 self._check_is_leader(node, term)
+                self._check_own_term_first(message)
             case _:
                 pass
         self._require_durable(self.disks[node.id].hard_state.term >= term, message)
         self._sent_terms[node.id] = max(self._sent_terms.get(node.id, 0), term)
+
+    def _check_own_term_first(self, message: AppendEntries | InstallSnapshot | TimeoutNow) -> None:
+        """Check that a follower is sent entries or snapshots from older terms only after it has replied in this one.
+
+        Recovery from a torn write depends on this (docs/internals/raft.md#torn-writes-and-the-term).
+        """
+        match message:
+            case AppendEntries(entries=[first, *_]):
+                oldest_term = first.term
+            case InstallSnapshot():
+                oldest_term = message.snapshot.term
+            case _:
+                return
+        if oldest_term < message.term and self._sent_terms.get(message.receiver, 0) < message.term:
+            self.fail(
+                "OwnTermFirst",
+                f"leader {message.sender} sent data from term {oldest_term} to node {message.receiver}, "
+                f"which has not replied in term {message.term}",
+                [message.sender, message.receiver],
+            )
 
     def _check_vote_request(self, node: Node, request: RequestVote) -> None:
         disk = self.disks[node.id]

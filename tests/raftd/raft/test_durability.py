@@ -313,6 +313,26 @@ def test_node_is_electable_after_torn_hard_state_write() -> None:
     assert peer.disk.hard_state.term == 6
 
 
+def test_log_is_not_rewritten_before_leader_term_is_durable() -> None:
+    """Had it been sent entry 2 of term 1, node 3 would restart in term 2 without its entry from that term."""
+    cluster = CoreCluster(
+        logs={1: make_log(1, 1), 2: make_log(1, 1), 3: make_log(1, 2)},
+        hard_states=dict.fromkeys((1, 2, 3), HardState(term=2)),
+        max_message_bytes=1,
+    )
+    follower = cluster[3]
+    follower.auto_persist = False
+    cluster.should_drop = lambda message: message.receiver == 3 and isinstance(message, RequestVote)
+    cluster.elect(1)
+    cluster.tick(3, only=[1])
+    assert (follower.term, follower.disk.hard_state.term) == (3, 2)
+
+    follower.disk.tear(follower.pending[0], follower.received)
+    cluster.crash(3)
+    cluster.restart(3)
+    assert (follower.term, follower.terms) == (2, [1, 2])
+
+
 def test_term_recovered_from_log_is_persisted_before_reply() -> None:
     peer = make_slow_peer(log=make_log(1, 5), hard_state=HardState(term=1, vote=1))
     # The candidate's log is older, so there is no vote to persist, only term 5.
