@@ -9,7 +9,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from random import Random
 
-from raftd.raft.messages import AppendEntries, Message
+from msgspec.structs import replace
+
+from raftd.raft.messages import AppendEntries, Message, RequestVote
 from raftd.raft.types import NodeId, ProposalDropped, Role
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.peer import Peer
@@ -27,9 +29,17 @@ FAULTS = (
     "stall",
     "campaign",
     "slow apply",
+    "new term",
 )
+TERM_EVENTS = (
+    "crash after learning a term and a commit together",
+    "term adopted from a pre-vote",
+    "torn write with a newer term",
+)
+"""Rare events that need a node whose durable term lags. The fault "new term" aims at them."""
 REPLAY_COUNT = 50
 NETWORK_LIMIT = 400
+FAILOVER_TICKS = 50
 HEAL_PROBABILITY = 0.25
 """The probability that the network heals after a fault.
 
@@ -100,7 +110,7 @@ class Soak:
         """Nodes whose disk is currently slow enough for elections to happen during a write."""
         self.replay_buffer: list[Message] = []
         self.request_count = 0
-        self.event_counts: Counter[str] = Counter()
+        self.event_counts: Counter[str] = Counter(dict.fromkeys(TERM_EVENTS, 0))
 
     def run(self, steps: int = 3000) -> None:
         """Run with faults, then without."""
@@ -164,11 +174,34 @@ class Soak:
 
     def _step_message(self, message: Message) -> None:
         peer = self.cluster[message.receiver]
-        if not self.cluster.is_unreachable(message):
-            peer.raw.step(message)
-            self.cluster.oracle.check_peer(peer)
-            if isinstance(message, AppendEntries) and not message.entries and not message.heartbeat:
-                self.event_counts["empty append"] += 1
+        if self.cluster.is_unreachable(message):
+            return
+        term, commit = peer.term, peer.commit
+        peer.raw.step(message)
+        self.cluster.oracle.check_peer(peer)
+        if isinstance(message, AppendEntries) and not message.entries and not message.heartbeat:
+            self.event_counts["empty append"] += 1
+        if isinstance(message, RequestVote) and message.pre_vote and peer.term > term:
+            self.event_counts["term adopted from a pre-vote"] += 1
+        if "new term" in self.faults and peer.term > peer.disk.hard_state.term:
+            learned_both = peer.term > term and peer.commit > commit
+            if self.rng.random() < (0.8 if learned_both else 0.2):
+                self.event_counts["crash after learning a term and a commit together"] += learned_both
+                self._crash_in_new_term(peer)
+
+    def _crash_in_new_term(self, peer: Peer) -> None:
+        """Let a node get as far as it can without its new term on disk, then crash and restart it."""
+        while peer.raw.has_ready():
+            peer.take_ready()
+        peer.apply(len(peer.unapplied))
+        if self.compacts and peer.can_snapshot():
+            peer.take_snapshot(keep=self.rng.randrange(8))
+        self._crash(peer)
+        self.cluster.restart(peer.id)
+        self.cluster.oracle.check_peer(peer)
+        # A pre-vote may now tell it a commit that it has lost, from a term that it has not reached.
+        if self.rng.random() < 0.5:
+            self.rng.choice(self._up()).raw.campaign()
 
     def _process_ready(self) -> None:
         for peer in self._up():
@@ -256,13 +289,18 @@ class Soak:
                 report = self.rng.choice((peer.raw.report_unreachable, peer.raw.report_exited))
                 report(self.rng.choice(sorted(self.cluster.peers)))
             case "stall" if peer is not None:
-                count = self.rng.randrange(5, 25)
-                for _ in range(count):
-                    peer.raw.tick()
+                self._stall(peer)
             case "campaign" if peer is not None:
                 peer.raw.campaign()
+            case "new term":
+                self._miss_election()
         if self.rng.random() < HEAL_PROBABILITY:
             self.cluster.heal()
+
+    def _stall(self, peer: Peer) -> None:
+        """Advance a node's clock while it handles no messages or writes."""
+        for _ in range(self.rng.randrange(5, 25)):
+            peer.raw.tick()
 
     def _toggle_slow_disk(self, node: NodeId) -> None:
         if node in self.slow:
@@ -282,6 +320,46 @@ class Soak:
                     peer.raw.propose_batch([b"lost"] * self.rng.randrange(1, 4))
                 peer.take_ready()
 
+    def _miss_election(self) -> None:
+        """Crash the leader with an uncommitted entry, and restart it once a successor has committed that entry.
+
+        Its campaign is then rejected by a message that tells it both the new term and the commit.
+        """
+        self.cluster.heal()
+        leader = self._await_idle_leader()
+        if leader is None:
+            return
+        with suppress(ProposalDropped):
+            leader.raw.propose(b"inherited")
+        leader.take_ready()
+        while leader.pending:
+            leader.persist()
+        self._crash(leader)
+        self._await_idle_leader()
+        network = self.cluster.network
+        network[:] = [message for message in network if message.receiver != leader.id]
+        self.cluster.restart(leader.id)
+        leader.raw.campaign()
+        for _ in range(4):
+            self._exchange_messages()
+
+    def _await_idle_leader(self) -> Peer | None:
+        """Run without requests or new faults until a leader has committed its whole log. Return None on timeout."""
+        for _ in range(FAILOVER_TICKS):
+            for node in self.cluster.leaders()[-1:]:
+                leader = self.cluster[node]
+                if leader.commit == leader.raw.state.log.last_index:
+                    return leader
+            self._tick()
+            self._exchange_messages()
+        return None
+
+    def _exchange_messages(self) -> None:
+        for _ in range(2):
+            self._process_ready()
+            self._persist()
+            self._deliver()
+
     def _crash_or_restart(self) -> None:
         down = self._down()
         if down and self.rng.random() < 0.6:
@@ -290,14 +368,23 @@ class Soak:
         up = self._up()
         victims = up if self.rng.random() < 0.1 else self.rng.sample(up, min(len(up), 1))
         for peer in victims:
-            # The disk may have written some of the queued data without reporting it.
-            written = self.rng.randrange(len(peer.pending) + 1)
-            for ready in list(peer.pending)[:written]:
-                peer.disk.write(ready, peer.received)
-            if written < len(peer.pending) and self.rng.random() < 0.5:
-                self.event_counts["torn write"] += bool(peer.pending[written].entries)
-                peer.disk.tear(peer.pending[written], peer.received)
-            peer.crash(keep_unsynced=self.rng.random() < 0.5)
+            self._crash(peer)
+
+    def _crash(self, peer: Peer) -> None:
+        """Crash a node whose disk may have written some of the queued data without reporting it."""
+        disk = peer.disk
+        written = self.rng.randrange(len(peer.pending) + 1) if self.rng.random() < 0.5 else 0
+        for ready in list(peer.pending)[:written]:
+            disk.write(ready, peer.received)
+        if written < len(peer.pending) and self.rng.random() < 0.5:
+            ready = peer.pending[written]
+            entries = ready.entries[: self.rng.randrange(len(ready.entries) + 1) or None]
+            disk.tear(replace(ready, entries=entries), peer.received)
+            self.event_counts["torn write"] += bool(entries)
+            self.event_counts["torn write with a newer term"] += (
+                disk.entries.term(disk.last_index) > disk.hard_state.term
+            )
+        peer.crash(keep_unsynced=self.rng.random() < 0.5)
 
     def _check_recovery(self) -> None:
         """Check RecoversInTime: there is a leader within ten election timeouts, and then all nodes agree."""

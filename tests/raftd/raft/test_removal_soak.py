@@ -3,18 +3,17 @@
 import pytest
 
 from tests.raftd.raft.removal_soak import run_removal_soak
-from tests.support import EFFORT
 
-RUNS = 50 * EFFORT
+RUNS = 50
 
 
 def test_removed_node_informs_peers_of_its_removal() -> None:
     """The removed node had a lower term, so the others ignored its rejections and kept requesting its vote.
 
-    Seed 775 reproduces this, but may stop doing so when the soak test or the core changes. ``test_change_commit``
+    Seed 744 reproduces this, but may stop doing so when the soak test or the core changes. ``test_change_commit``
     therefore covers the same case with fixed steps.
     """
-    assert run_removal_soak(seed=775)["change"]
+    assert run_removal_soak(seed=744)["change"]
 
 
 @pytest.mark.ci

@@ -226,9 +226,9 @@ MUTANTS = (
         "restart with a lower term than the log after a torn write",
         "the node's term is never lower than the term of its last entry",
         (Edit(STATE, "self.term = max(hard_state.term, self.log.last_term)", "self.term = hard_state.term"),),
-        # This needs a crash that persists a new entry but loses the new term, which a unit test provides. It is rare in
-        # the soak test, and impossible in the simulator, whose WAL writes both in one record.
-        checks=(TESTS,),
+        # This needs a crash that persists a new entry but loses the new term, which is impossible in the simulator:
+        # its WAL writes both in one record.
+        checks=(SOAK, TESTS),
         tests=(
             "tests/raftd/raft/test_durability.py",
             "tests/raftd/raft/test_disk_stalls.py",

@@ -18,8 +18,28 @@ MUTANTS = (
         "apply before the term is durable",
         "a snapshot never reaches the disk before the term in which its entries were committed",
         (Edit("raftd/raft/raw_node.py", "state.durability.term == state.term and ", ""),),
-        checks=(TESTS,),
+        checks=(SOAK, TESTS),
         tests=("tests/raftd/raft/test_durability.py",),
+    ),
+    Mutant(
+        "probe with an entry from before the no-op",
+        "a follower is sent entries from older terms only after it has replied in this term",
+        (
+            Edit(
+                QUORUM,
+                "self._new_progress(node, last_index) for",
+                "self._new_progress(node, max(0, last_index - 1)) for",
+            ),
+        ),
+        checks=DEFAULT_CHECKS,
+        tests=("tests/raftd/raft/test_durability.py",),
+    ),
+    Mutant(
+        "probe a new member from the start of the log",
+        "a follower is sent entries and snapshots from older terms only after it has replied in this term",
+        (Edit(QUORUM, "self._new_progress(node, last_index - 1)", "self._new_progress(node, 0)"),),
+        checks=(SOAK, SIMULATOR),
+        focus="changing members",
     ),
     Mutant(
         "acknowledge the last index of its own log",

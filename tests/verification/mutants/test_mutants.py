@@ -78,7 +78,12 @@ def test_every_mutant_has_runnable_check() -> None:
         # (AtMostOneRuns). Either invariant can break first.
         ("confirm reads without a quorum", SIMULATOR, ("LinearizableReads", "AtMostOneRuns")),
         ("count a learner towards the quorum", SOAK, "QuorumRequired"),
-        ("commit with half of the voters", EXPLORATION, "ElectionSafety"),
+        ("apply before the term is durable", SOAK, "CommitWithinTerm"),
+        ("probe with an entry from before the no-op", SOAK, "OwnTermFirst"),
+        ("probe a new member from the start of the log", SOAK, "OwnTermFirst"),
+        ("vote twice in a term", EXPLORATION, "ElectionSafety"),
+        ("lose the vote on restart", EXPLORATION, "ElectionSafety"),
+        ("commit entries of earlier terms by counting", EXPLORATION, "LeaderCompleteness"),
         ("vote without comparing the logs", EXPLORATION, "LeaderCompleteness"),
         ("do not record removed stores", TESTS, "tests/raftd/scheduler/rules/test_membership.py"),
     ],
