@@ -74,12 +74,13 @@ def test_loss_is_detected_after_random_history() -> None:
         rng = Random(seed)
         [leader] = cluster.leaders()
         victim = cluster[rng.choice(cluster[leader].configuration.members())]
-        entries = victim.disk.entries
-        if victim.id == leader or not entries.held:
-            continue  # the victim must be a follower with uncompacted entries to lose
+        disk = victim.disk
+        snapshot_index = 0 if disk.snapshot is None else disk.snapshot.index
+        if victim.id == leader or disk.last_index == snapshot_index:
+            continue  # the victim must be a follower with entries to lose that no snapshot covers
 
         victim.crash()
-        victim.disk.lose_from(rng.randint(entries.first_index, entries.last_index))
+        disk.lose_from(rng.randint(snapshot_index + 1, disk.last_index))
         cluster.restart(victim.id)
         cluster.tick(3)
         assert victim.raw.lost_entries is not None, f"seed {seed}: {cluster}"
