@@ -14,7 +14,6 @@ import msgspec
 
 from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT, check_format, release_name
-from raftd.codec.released_formats import check_compatible
 from raftd.errors import IncompatibleVersion
 from raftd.raft.membership import ChangeKind, ConfChange, MemberChange
 from raftd.scheduler.state.commands import (
@@ -24,6 +23,7 @@ from raftd.scheduler.state.commands import (
     RegisterNode,
 )
 from raftd.scheduler.state.members import Bootstrap
+from raftd.scheduler.state.released_formats import check_compatible
 from raftd.spec.encoding import Record, encode
 
 

@@ -24,6 +24,7 @@ class SparseRecord(Record, array_like=False, omit_defaults=True):
 
     These are encoded as maps that omit defaults, so never rename a field or change its default. msgspec detects
     defaults by identity: the encoding is canonical only if every default is None, False, empty or a small integer.
+    Use it only for 16 or more fields: growing past 15 would enlarge the map header of every existing record.
     """
 
 
@@ -42,5 +43,8 @@ def encode(value: object) -> bytes:
 
 
 def encoded_bytes(*values: object) -> int:
-    """Return the total encoded size of ``values``. All memory limits use this measure."""
+    """Return the total size of ``values`` as this version encodes them.
+
+    The state machine must use ``released_formats.canonical_bytes`` instead, which is the same in every version.
+    """
     return sum(map(len, map(_encoder.encode, values)))

@@ -1,6 +1,7 @@
 """Upgrades from the last release to this checkout, and rejection of the incompatible 0.5.0.
 
-The checkout poses as a later version with a newer format, so that every upgrade includes a format switch.
+The checkout poses as a later version with new fields, a new command and a gated rule
+(``tests.compatibility.next_version``), so that every upgrade includes a real format switch.
 Only ``scripts/nightly`` runs this file, because it takes minutes.
 
 A node runs the version of the `Installation` that last started it, so ``new.raftctl("node", "restart", "n1")`` upgrades
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -31,12 +33,10 @@ from pathlib import Path
 import pytest
 
 from raftd import __version__
-from raftd.base.formats import FORMAT
-from raftd.codec.released_formats import SCHEMA_DIR
 from raftd.errors import ExitCode
 from raftd.slot.syscalls import SLOT_MODULE, descendants, process_table, send_signal
+from tests.compatibility.next_version import DIGEST_PATTERN, NEXT_FORMAT, NEXT_VERSION, build_next_version
 from tests.e2e import upgrade_client
-from tests.raftd.codec.formats import describe
 from tests.support import ROOT
 from tests.support.old_versions import export_source, fingerprint_tree
 from tests.support.process_cluster import (
@@ -56,8 +56,6 @@ pytestmark = [
 RELEASED_VERSION = "1.0.0rc1"
 RELEASED_COMMIT = "73d5dbb741"
 RELEASED_FORMAT = 8
-NEXT_VERSION = "1.99.0"
-NEXT_FORMAT = FORMAT + 1
 LEGACY_VERSION = "0.5.0"
 LEGACY_COMMIT = "e7409643"
 PACKAGES = ("raftd", "raftctl")
@@ -125,11 +123,11 @@ class Installation:
         with self.python("-m", "raftctl", *arguments) as process:
             return finish(process, code)
 
-    def start_cluster(self, *options: str, members: int, workers: int = 1) -> None:
-        """Start the members and workers, with one slot each."""
+    def start_cluster(self, *options: str, members: int, workers: int = 1, settings: str = "") -> None:
+        """Start the members and workers, with one slot each and these lines in their configuration file."""
         config = self._home / "config.toml"
         # On a busy machine, low-priority slots would starve.
-        config.write_text(f"{STABLE_LEADER_CONFIG}slot_nice = 0\n")
+        config.write_text(f"{STABLE_LEADER_CONFIG}slot_nice = 0\n{settings}")
         self.raftctl(
             "cluster",
             "up",
@@ -163,19 +161,8 @@ def released_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def next_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of this checkout in which the current format has been released, and another one has been opened."""
-    source = tmp_path_factory.mktemp("next")
-    shutil.copy(ROOT / "pyproject.toml", source)
-    for name in PACKAGES:
-        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "raftd/__init__.py", "raftctl/__init__.py"):
-        replace_text(source / name, f'"{__version__}"', f'"{NEXT_VERSION}"')
-    replace_text(source / "raftd/base/formats.py", f"\nFORMAT = {FORMAT}", f"\nFORMAT = {NEXT_FORMAT}")
-
-    # Releasing a format records its schema.
-    schema_dir = source / SCHEMA_DIR.relative_to(ROOT)
-    (schema_dir / f"{FORMAT}.json").write_text(json.dumps(describe()))
-    return source
+    """A copy of this checkout in which the current format has been released, and the next one has changes."""
+    return build_next_version(tmp_path_factory.mktemp("next"))
 
 
 @pytest.fixture(scope="module")
@@ -185,15 +172,10 @@ def legacy_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return export_source(LEGACY_COMMIT, source, *PACKAGES, "pyproject.toml")
 
 
-def replace_text(path: Path, old: str, new: str) -> None:
-    text = path.read_text()
-    assert old in text, path
-    path.write_text(text.replace(old, new))
-
-
 @contextmanager
 def under_load(cluster: ProcessCluster, client: Installation) -> Iterator[None]:
     """Keep a client submitting and checking tasks during the block."""
+    (cluster.home / "stop").unlink(missing_ok=True)
     with client.python(client.client, "load") as process:
         wait_until((cluster.home / f"working-{process.pid}").exists, COMMAND_TIMEOUT_S, "the first results")
         yield
@@ -309,6 +291,68 @@ def test_rolling_upgrade(
     # A rollback is now rejected.
     old.raftctl("node", "restart", "n1", code=ExitCode.ERROR)
     assert f"has format {NEXT_FORMAT}" in capfd.readouterr().err
+
+
+def test_members_stay_identical_at_the_byte_limit(
+    make_cluster: ClusterFactory, tmp_path: Path, released_version: Path, next_version: Path
+) -> None:
+    """Every finished task evicts older ones, so a record whose size depends on the version or format would show."""
+    cluster = make_cluster(size=0)  # not started yet
+    old = Installation(cluster, tmp_path / "old", released_version)
+    new = Installation(cluster, tmp_path / "new", next_version)
+    settings = 'snapshot_entries = 50\nconsistency_check_interval = "1s"\n'
+    old.start_cluster(members=3, workers=0, settings=settings)
+    cluster.run("settings", "max_queue_memory_bytes=100000")
+
+    def overflow() -> None:
+        """Finish more tasks than fit, and check that all members retain the same ones."""
+        with under_load(cluster, old):
+            cluster.run("submit", "--wait", "noop", "--array=1-600")
+            cluster.run("run", "--array=1-30", "true")
+        retained = wait_until(lambda: agreed_task_ids(cluster), timeout_s=60, what="identical task tables")
+        assert "t1" not in retained
+
+    overflow()
+    new.raftctl("node", "restart", "n1")
+    for leader in ("n1", "n2"):
+        cluster.run("raft", "transfer-leader", leader)
+        overflow()
+
+    with under_load(cluster, old):
+        new.raftctl("node", "restart", "n2")
+        new.raftctl("node", "restart", "n3")
+        assert_versions(cluster, upgraded={"n1", "n2", "n3"})
+    wait_until(lambda: "format" in cluster.nodes()["n1"]["labels"], timeout_s=60, what="the new command")
+
+    # n2 recomputes its totals from a snapshot. Those of n1 have been running since before the switch.
+    switch_index = cluster.raft_status()["n2"]["commit_index"]
+    overflow()
+    wait_until(lambda: cluster.raft_status()["n2"]["snapshot_index"] > switch_index, 60, "a snapshot")
+    new.raftctl("node", "restart", "n2")
+    overflow()
+
+    last_index = cluster.raft_status()["n2"]["commit_index"]
+    digests = wait_until(lambda: digests_after(cluster, last_index), timeout_s=60, what="a consistency check")
+    assert len(set(digests)) == 1
+    cluster.run("status", "--check")
+
+
+def agreed_task_ids(cluster: ProcessCluster) -> frozenset[str]:
+    """Return the ids of the retained tasks if every member has the same in its own state, or else nothing."""
+    tables = {
+        frozenset(cluster.run("--address", node["address"], "task", "list", "--stale", "-q").stdout.split())
+        for node in cluster.nodes().values()
+    }
+    return tables.pop() if len(tables) == 1 else frozenset()
+
+
+def digests_after(cluster: ProcessCluster, index: int) -> list[str]:
+    """Return the members' state digests at some later index, or nothing if they have no such index in common yet."""
+    logs = [
+        dict(re.findall(DIGEST_PATTERN, cluster.run("node", "logs", name).stdout)) for name in cluster.nodes()
+    ]
+    common = [key for key in set(logs[0]).intersection(*logs) if int(key) > index]
+    return [log[common[0]] for log in logs] if common else []
 
 
 def test_install_over_busy_cluster(

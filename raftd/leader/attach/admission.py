@@ -29,6 +29,7 @@ from raftd.scheduler.rules.nodes import still_leaving_error
 from raftd.scheduler.state.attach import Hello
 from raftd.scheduler.state.commands import Command, DeleteNode, RegisterNode
 from raftd.scheduler.state.model import Health, Node, NodeRole
+from raftd.scheduler.state.released_formats import reset_newer_fields
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.validation.commands import validate_command
 from raftd.security.attempt_tokens import SECRET_BYTES
@@ -175,7 +176,7 @@ class AdmissionControl:
             invitation=session.invitation,
             expires_at_ms=session.expires_at_ms,
         )
-        commands: tuple[Command, ...] = (command,)
+        commands: tuple[Command, ...] = (reset_newer_fields(command, self._member.state.format),)
         previous = self._member.state.nodes.get(session.hello.name)
         if previous is not None and previous.store_id != session.hello.store_id and not command.temporary:
             # Take over a lost node's name. If that node has since returned, both commands are rejected.

@@ -17,6 +17,7 @@ from raftd.scheduler.rules.occupy_vacate import validate_outputs, validate_resul
 from raftd.scheduler.state.attach import AttachDown, AttachUp, AttemptFinished, Waiting
 from raftd.scheduler.state.commands import SetWaiting, Vacate
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.scheduler.state.released_formats import reset_newer_fields
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.encoding import encoded_bytes
@@ -61,7 +62,7 @@ class ResultRecorder:
         state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
         finished = [self.exclusions.observe(state, report, now_ms) for report in finished]
         finished = await self._store_results(finished)
-        vacates = [vacate_command(report) for report in finished]
+        vacates = reset_newer_fields(tuple(map(vacate_command, finished)), state.format)
         # Each batch fits in one log entry, and its acknowledgements fit in one message.
         for batch, size in split_batches(vacates, vacate_bytes):
             replies = await self._member.node.propose(

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from raftd.errors import InvalidRequest
 from raftd.scheduler.state.commands import RegisterNode, Submit, SubmitGraph
 from raftd.scheduler.state.model import TaskSpec
+from raftd.scheduler.state.released_formats import canonical_bytes
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import MAX_DURATION_MS, MAX_KIND_CHARS, MAX_LABELS, MAX_SLOTS
 from raftd.spec.resources import check_max_running, check_resources
 
@@ -53,7 +53,7 @@ def guard_spec(spec: TaskSpec) -> Rejection | None:
         return Rejection(
             "invalid_request", f"invalid slots {spec.slots}: expected 1 to {MAX_SLOTS}", parameter="slots"
         )
-    if encoded_bytes(spec.name, spec.owner, spec.require) > MAX_LISTED_BYTES:
+    if canonical_bytes(spec.name, spec.owner, spec.require) > MAX_LISTED_BYTES:
         return Rejection(
             "payload_too_large",
             f"task name, owner and required labels exceed {MAX_LISTED_BYTES} bytes in total",

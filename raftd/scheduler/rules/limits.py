@@ -8,11 +8,11 @@ from typing import TypeVar
 from raftd.scheduler.rules.blob_records import guard_ref
 from raftd.scheduler.rules.guards import guard_array
 from raftd.scheduler.state.model import TaskSpec
+from raftd.scheduler.state.released_formats import canonical_bytes
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.sizes import input_sizes, values_bytes
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.encoding import encoded_bytes
 from raftd.spec.file_names import MAP_INPUT
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.spec.placeholders import has_placeholder, placeholders
@@ -41,7 +41,7 @@ def validate_sizes(specs: Iterable[TaskSpec], settings: Settings) -> Rejection |
                 f"the payload has {len(spec.payload)} bytes (limit: {MAX_PAYLOAD_BYTES})",
                 "store large inputs as blobs and pass the reference",
             )
-        text_bytes = encoded_bytes(spec) - len(spec.payload)
+        text_bytes = canonical_bytes(spec) - len(spec.payload)
         if text_bytes > settings.max_args_bytes:
             return Rejection(
                 "payload_too_large",
@@ -149,7 +149,7 @@ def validate_queue(state: State, count: int) -> Rejection | None:
 def array_bytes(array: ArrayRange, spec: TaskSpec, settings: Settings) -> int:
     """Return a valid array's peak size in the state, excluding its shared spec."""
     count = min(array.size, settings.array_window)
-    size_bytes = values_bytes(array, count) + (encoded_bytes(array) if count < array.size else 0)
+    size_bytes = values_bytes(array, count) + (canonical_bytes(array) if count < array.size else 0)
     if any(has_placeholder(text, array) for text in spec.inputs):
         size_bytes += count * input_sizes((spec,))[0]  # per-task inputs require per-task specs
     return size_bytes

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph, Variant
 from raftd.scheduler.state.model import Dependency, RequestRecord, RetryResult, TaskSpec
+from raftd.scheduler.state.released_formats import canonical
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Accepted, Rejection
 from raftd.spec.arrays import ArrayRange
@@ -94,9 +95,7 @@ def retry_digest(task_id: int | None, job_id: int | None = None, memory_mib: int
 
 
 def _digest(*parts: object) -> bytes:
-    # A record's encoding starts with its field count, which grows across versions. Convert records to dicts, whose
-    # encoding depends only on the fields that are set.
-    plain = to_builtins(parts, builtin_types=(bytes,))
+    plain = to_builtins(canonical(parts), builtin_types=(bytes,))
     return hashlib.sha256(encode(plain)).digest()[:DIGEST_BYTES]
 
 

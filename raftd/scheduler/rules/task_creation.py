@@ -17,11 +17,11 @@ from raftd.base.reasons import Reason
 from raftd.scheduler.rules.cancellation import cancel_unmaterialized, finish_pending
 from raftd.scheduler.rules.dependencies import Resolution, update_template
 from raftd.scheduler.state.model import Dependency, Job, LargeArray, Schedule, Task, TaskSpec, TaskState
+from raftd.scheduler.state.released_formats import canonical_bytes
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import JobChange, TaskChange, TaskChanged
 from raftd.scheduler.state.sizes import values_bytes
 from raftd.spec.arrays import ArrayRange, Value
-from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import MAX_TIME_MS
 
 ArrayTask: TypeAlias = tuple[TaskSpec, int | None, tuple[Value, ...]]
@@ -131,7 +131,7 @@ def add_job(
         max_running=max_running,
         unmaterialized=0 if large_array is None else total - state.settings.array_window,
         owner=owner,
-        size_bytes=encoded_bytes(name, large_array),
+        size_bytes=canonical_bytes(name, large_array),
     )
     state.put_job(job)
     state.next_job_id += 1

@@ -1,7 +1,7 @@
 """Size accounting for unfinished tasks (``InputSizes``) and finished tasks (``FinishedSizes``).
 
-Both measure encoded size (``encoded_bytes``), so new fields are counted automatically. Totals depend only on the
-records, not on the order of updates: a node restored from a snapshot must reject and evict the same tasks as its peers.
+Both use ``canonical_bytes``, so new fields are counted automatically. Totals depend only on the records, not on the
+version or the order of updates: a node restored from a snapshot must reject and evict the same tasks as its peers.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import Literal
 from msgspec.structs import replace
 
 from raftd.scheduler.state.model import Task, TaskSpec
+from raftd.scheduler.state.released_formats import canonical_bytes
 from raftd.spec.arrays import ArrayRange, Value
-from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 
 _get_spec = attrgetter("spec")
@@ -65,7 +65,7 @@ class InputSizes:
     def count(self, task: Task, sign: Literal[1, -1]) -> None:
         """Add a new task's inputs, or subtract a finished task's."""
         if task.values:
-            self.memory_bytes += sign * encoded_bytes(task.values)
+            self.memory_bytes += sign * canonical_bytes(task.values)
         self._count_digests(task.spec, sign)
         if task.job_id is None or task.array_index is None or self._refs.count(task.job_id, task.spec, sign):
             self._count_specs((task.spec,), sign)
@@ -73,7 +73,7 @@ class InputSizes:
     def add_similar(self, tasks: Sequence[Task]) -> None:
         """Add inputs in bulk, for ``State.add_similar``."""
         first, specs = tasks[0], list(map(_get_spec, tasks))
-        self.memory_bytes += encoded_bytes(*[task.values for task in tasks if task.values])
+        self.memory_bytes += canonical_bytes(*[task.values for task in tasks if task.values])
         self._count_digests(first.spec, len(tasks))
         if first.job_id is not None and first.array_index is not None:
             specs = [spec for spec, n in Counter(specs).items() if self._refs.count(first.job_id, spec, n)]
@@ -94,7 +94,7 @@ class InputSizes:
 
 def input_sizes(specs: Sequence[TaskSpec]) -> tuple[int, int]:
     """Return the specs' size as (bytes in memory, bytes in blobs), assuming large payloads are offloaded."""
-    memory_bytes, blob_bytes = encoded_bytes(*specs), 0
+    memory_bytes, blob_bytes = canonical_bytes(*specs), 0
     for spec in specs:
         memory_bytes += _overhead_bytes(spec)
         if spec.payload_ref is not None:
@@ -111,7 +111,7 @@ def values_bytes(array: ArrayRange, count: int) -> int:
     for parameter in array.parameters:
         sizes = list(map(len, map(str.encode, parameter.values)))
         max_bytes = min(max(sizes) * count, sum(sizes) * array.size // len(sizes))
-        total_bytes += max_bytes + count * encoded_bytes(Value(parameter.name, ""))
+        total_bytes += max_bytes + count * canonical_bytes(Value(parameter.name, ""))
     return total_bytes
 
 
@@ -132,11 +132,11 @@ class FinishedSizes:
     def count(self, task: Task, sign: Literal[1, -1]) -> None:
         """Add or subtract a finished task."""
         if task.job_id is None or task.array_index is None:
-            size_bytes = encoded_bytes(task) + _overhead_bytes(task.spec)
+            size_bytes = canonical_bytes(task) + _overhead_bytes(task.spec)
         else:
-            size_bytes = encoded_bytes(_without_spec(task))
+            size_bytes = canonical_bytes(_without_spec(task))
             if self._refs.count(task.job_id, task.spec, sign):
-                size_bytes += encoded_bytes(task.spec) + _overhead_bytes(task.spec)
+                size_bytes += canonical_bytes(task.spec) + _overhead_bytes(task.spec)
         self.add(task.spec.owner, sign * size_bytes)
 
     def add(self, owner: str, size_bytes: int) -> None:
@@ -149,4 +149,4 @@ class FinishedSizes:
 def records_bytes(tasks: Sequence[Task]) -> int:
     """Return the total size of task records, counting equal specs once."""
     specs = set(map(_get_spec, tasks))
-    return encoded_bytes(*specs, *map(_without_spec, tasks)) + sum(map(_overhead_bytes, specs))
+    return canonical_bytes(*specs, *map(_without_spec, tasks)) + sum(map(_overhead_bytes, specs))

@@ -6,18 +6,21 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import pytest
-from msgspec import NODEFAULT, inspect
+from msgspec import NODEFAULT, Struct, inspect
+from msgspec.structs import fields
 
 from raftd.base import formats
-from raftd.codec import released_formats
+from raftd.base.formats import BASE_FORMAT
 from raftd.codec.snapshot import Slice
 from raftd.raft.types import Entry
+from raftd.scheduler.state import released_formats
 from raftd.scheduler.state.commands import Batch, MembershipChange
 from raftd.scheduler.state.members import Bootstrap
 from raftd.scheduler.state.model import RequestRecord, Task
+
+SCHEMA_DIR = Path(released_formats.__file__).with_name("formats")
 
 ROOTS = (Batch, Bootstrap, MembershipChange, Slice, Task, RequestRecord, Entry)
 """The root types of all stored records. Wire messages are defined in ``protos/``."""
@@ -38,15 +41,30 @@ def describe() -> dict[str, list[str]]:
             for field in info.fields:
                 # The header's defaults are the current format and version.
                 has_default = field.default is not NODEFAULT and info.cls.__name__ != "Header"
-                default = f" = {field.default!r}" if has_default else ""
+                default = f" = {describe_default(field.default)}" if has_default else ""
                 schema[info.cls.__name__].append(f"{field.name} {type_name(field.type)}{default}")
         stack += child_types(info)
     return dict(sorted(schema.items()))
 
 
+def describe_default(value: object) -> str:
+    """Return a default's ``repr``. A record omits newer fields that have their own defaults, so that it can grow."""
+    if not isinstance(value, Struct):
+        return repr(value)
+    name = type(value).__name__
+    base_file = SCHEMA_DIR / f"{BASE_FORMAT}.json"
+    base_names = [text.split()[0] for text in json.loads(base_file.read_bytes()).get(name, ())]
+    parts = [
+        f"{field.name}={describe_default(getattr(value, field.name))}"
+        for field in fields(value)
+        if field.name in base_names or getattr(value, field.name) != field.default
+    ]
+    return f"{name}({', '.join(parts)})"
+
+
 def schema_of(number: int) -> Mapping[str, Sequence[str]]:
     """Return a format's schema. The newest format has no file until it is released."""
-    return describe() if number == formats.FORMAT else released_formats.released_schema(number)
+    return describe() if number == formats.FORMAT else released_formats.OLDER_SCHEMAS[number]
 
 
 def child_types(info: inspect.Type) -> list[inspect.Type]:
@@ -79,13 +97,20 @@ def type_name(info: inspect.Type) -> str:
 
 
 @contextmanager
-def previous_format() -> Iterator[None]:
-    """Pretend that this version also reads format ``FORMAT - 1``, which lacks ``UseFormat`` and ``Cancel.by``."""
+def previous_format(*newer_fields: str) -> Iterator[None]:
+    """Pretend that this version also reads format ``FORMAT - 1``, which lacks ``UseFormat`` and ``Cancel.by``.
+
+    Args:
+        newer_fields: more fields that it lacks, as "Record.field". It also lacks all fields after them.
+    """
     records = describe()
-    del records["UseFormat"], records["Cancel"][-1]
-    with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
-        Path(directory, f"{formats.FORMAT - 1}.json").write_text(json.dumps(records), encoding="utf-8")
-        patch.setattr(released_formats, "SCHEMA_DIR", Path(directory))
+    del records["UseFormat"]
+    for path in ("Cancel.by", *newer_fields):
+        name, field = path.split(".")
+        position = [text.split()[0] for text in records[name]].index(field)
+        del records[name][position:]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(released_formats, "OLDER_SCHEMAS", {formats.FORMAT - 1: records})
         patch.setattr(formats, "BASE_FORMAT", formats.FORMAT - 1)
         _clear_caches()
         try:
@@ -96,8 +121,8 @@ def previous_format() -> Iterator[None]:
 
 def _clear_caches() -> None:
     for function in (
-        released_formats.released_schema,
         released_formats._released_names,
         released_formats._newer_fields,
+        released_formats._fields_with_newer_parts,
     ):
         function.cache_clear()

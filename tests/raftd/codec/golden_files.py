@@ -3,7 +3,13 @@
 import os
 from pathlib import Path
 
+from raftd import __version__
+
 GOLDEN = Path(__file__).parent / "golden"
+
+IS_RELEASE = "dev" not in __version__
+IS_FREEZING = IS_RELEASE and "UPDATE_GOLDEN" in os.environ
+"""Whether to record the newest format. A development version never does, because its format may still change."""
 
 
 def golden(name: str, data: bytes) -> bytes:
@@ -13,7 +19,7 @@ def golden(name: str, data: bytes) -> bytes:
     missing files.
     """
     file = GOLDEN / name
-    if "UPDATE_GOLDEN" in os.environ and not file.exists():
+    if IS_FREEZING and not file.exists():
         GOLDEN.mkdir(exist_ok=True)
         file.write_bytes(data)
     return file.read_bytes() if file.exists() else data

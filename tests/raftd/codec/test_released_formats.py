@@ -7,26 +7,32 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 from enum import IntEnum
 
 import pytest
 from hypothesis import given
+from msgspec.structs import replace
 
-from raftd import __version__
+from raftd.base.attempt_stats import AttemptStats
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.codec.entries import encode_batch
-from raftd.codec.released_formats import SCHEMA_DIR, newer_features
+from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state.commands import Batch, Cancel, Header, SetSettings, UseFormat
+from raftd.scheduler.state.commands import Batch, Cancel, Header, SetSettings, UseFormat, Vacate
+from raftd.scheduler.state.model import Attempt, AttemptOutcome, Condition, Dependency, TaskSpec
+from raftd.scheduler.state.released_formats import canonical_bytes, newer_features, reset_newer_fields
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
-from tests.raftd.codec.formats import describe, previous_format
+from raftd.spec.encoding import encoded_bytes
+from raftd.spec.records import Backoff, FencingToken
+from tests.raftd.codec.formats import SCHEMA_DIR, describe, previous_format
+from tests.raftd.codec.golden_files import IS_FREEZING, IS_RELEASE
 from tests.raftd.scheduler.histories import SMALL_LIMITS, HistoryGenerator, apply_entry, lengths, seeds
 from tests.raftd.scheduler.world import BOOTSTRAP
 
 OLD_FORMAT = FORMAT - 1
+TOKEN = FencingToken(1, 1)
 
 
 @previous_format()
@@ -44,7 +50,7 @@ def test_newer_features_detects_records_fields_and_enum_values() -> None:
 @previous_format()
 def test_newer_features_detects_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     # Pretend that this version has added the setting "later". No version has the setting "unknown".
-    monkeypatch.setattr("raftd.codec.released_formats._SETTING_NAMES", ("max_queue", "later"))
+    monkeypatch.setattr("raftd.scheduler.state.released_formats._SETTING_NAMES", ("max_queue", "later"))
     changes = SetSettings((("max_queue", 5), ("later", 1), ("unknown", 1)))
     assert list(newer_features(changes, OLD_FORMAT)) == ["the setting later"]
 
@@ -55,6 +61,33 @@ def test_newer_command_is_not_encoded_in_old_format() -> None:
     assert encode_batch(Batch(header, (Cancel(task_id=1),)))
     with pytest.raises(ValueError, match=f"UseFormat is newer than format {OLD_FORMAT}"):
         encode_batch(Batch(header, (Cancel(task_id=1), UseFormat(FORMAT))))
+
+
+@previous_format("AttemptStats.usage", "Attempt.started_at_ms")
+def test_newer_field_counts_towards_size_only_if_set() -> None:
+    attempt = Attempt(1, "n1", 0, 1, TOKEN, 5)
+    old_bytes = encoded_bytes((1, "n1", 0, 1, TOKEN, 5))
+    assert canonical_bytes(attempt) == old_bytes
+    assert canonical_bytes(replace(attempt, gpus=("x" * 100,))) > old_bytes + 100
+
+
+@previous_format("Backoff.max_ms")
+def test_newer_field_inside_sparse_record_counts_only_if_set() -> None:
+    spec = TaskSpec("noop", backoff=Backoff(first_ms=7))
+    assert canonical_bytes(spec) == encoded_bytes(replace(spec, backoff=(7,)))
+
+
+@previous_format("Dependency.job")
+def test_request_digest_distinguishes_newer_fields() -> None:
+    variants = (Dependency(1), Dependency(1, job=True), Dependency(1, condition=Condition.ANY))
+    assert len({request_digest(TaskSpec("noop"), after=[variant]) for variant in variants}) == len(variants)
+
+
+@previous_format("AttemptStats.stdout_bytes")
+def test_reset_keeps_released_fields_and_makes_a_report_encodable() -> None:
+    vacate = Vacate(1, 1, TOKEN, AttemptOutcome.FAILED, stats=AttemptStats(exit_status=3, stdout_bytes=9))
+    assert reset_newer_fields((vacate,), OLD_FORMAT) == (replace(vacate, stats=AttemptStats(exit_status=3)),)
+    assert reset_newer_fields((vacate,), FORMAT) == (vacate,)
 
 
 def restrict_to_format(batch: Batch, number: int) -> Batch:
@@ -138,13 +171,16 @@ def test_breaking_schema_changes_are_detected(change: dict[str, list[str]]) -> N
 @pytest.mark.parametrize("number", range(BASE_FORMAT, FORMAT + 1))
 def test_schema_is_compatible_with_released_formats(number: int) -> None:
     file = SCHEMA_DIR / f"{number}.json"
-    if "UPDATE_GOLDEN" in os.environ and not file.exists():
+    if IS_FREEZING and not file.exists():
         SCHEMA_DIR.mkdir(exist_ok=True)
         file.write_text(json.dumps(describe(), indent=1) + "\n", encoding="utf-8")
 
     # Only a development version may use a format whose schema is not recorded yet.
     if number == FORMAT and not file.exists():
-        assert "dev" in __version__, "before a release: UPDATE_GOLDEN=1 scripts/test tests/raftd/codec"
+        assert not IS_RELEASE, (
+            f"format {FORMAT} is under development, so set a version such as X.Y.0.dev0 (docs/internals/formats.md). "
+            "Only a release freezes it: see Releasing in docs/CONTRIBUTING.md"
+        )
         return
 
     released = json.loads(file.read_text(encoding="utf-8"))

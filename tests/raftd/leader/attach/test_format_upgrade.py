@@ -14,10 +14,13 @@ import pytest
 from msgspec.structs import replace
 
 from raftd import __version__
+from raftd.base.attempt_stats import AttemptStats
 from raftd.base.formats import FORMAT
 from raftd.errors import (
     VersionTooOld,
 )
+from raftd.scheduler.state.attach import AttachUp, AttemptFinished
+from raftd.scheduler.state.model import AttemptOutcome
 from tests.raftd.codec.formats import previous_format
 from tests.raftd.leader.attach.attaching import WAIT_S, attach_executor, start_tasks, try_hello
 from tests.raftd.node.cluster import MemberCluster
@@ -102,3 +105,36 @@ async def test_format_upgrade_waits_for_disconnected_worker() -> None:
         assert leader.sessions.newest_format() == FORMAT - 1
         for executor in (worker, member):
             await executor.detach()
+
+
+async def test_newer_fields_in_reports_are_reset_until_the_format_allows_them() -> None:
+    with previous_format("AttemptStats.stdout_bytes", "RegisterNode.machine_id"):
+        async with MemberCluster(1) as cluster:
+            leader = await cluster.leader()
+            leader.state.format = FORMAT - 1
+            # n1 never attaches, so the cluster keeps the old format.
+            worker = FakeExecutor("w1", store_id=101)
+            worker.hello = replace(worker.hello, role="worker", machine_id="m1")
+            worker.attach(leader)
+            await eventually(lambda: worker.renewals, WAIT_S, "a renewal")
+            [started] = await start_tasks(leader, worker)
+
+            stats = AttemptStats(exit_status=0, stdout_bytes=5, stderr_bytes=0)
+            report = AttemptFinished(
+                started.task_id,
+                started.attempt,
+                started.token,
+                AttemptOutcome.SUCCEEDED,
+                None,
+                None,
+                (),
+                1,
+                2,
+                stats=stats,
+            )
+            worker.send(AttachUp(finished=(report,)))
+            await eventually(lambda: worker.recorded, WAIT_S, "the acknowledgement")
+
+            assert leader.state.tasks[started.task_id].attempts[-1].stats == AttemptStats(exit_status=0)
+            assert leader.state.nodes["w1"].machine_id == ""
+            await worker.detach()

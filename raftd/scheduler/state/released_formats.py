@@ -1,0 +1,141 @@
+"""Schemas of released formats, and what keeps newer fields from affecting a mixed-version cluster.
+
+During a rolling upgrade, old nodes silently ignore unknown fields. New fields must therefore keep their defaults until
+every node is upgraded, and a default must not change a record's size or digest (docs/internals/formats.md).
+
+``formats/N.json`` lists the records and enums of format N with their fields and values. The format under development
+has no such file yet.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from enum import Enum
+from functools import cache
+from importlib.resources import files
+from typing import TypeVar, cast, get_args
+
+from msgspec import Struct
+from msgspec.structs import astuple, fields, replace
+
+from raftd.base.formats import BASE_FORMAT, FORMAT
+from raftd.scheduler.state.commands import SetSettings
+from raftd.spec.encoding import encoded_bytes
+from raftd.spec.settings import Settings
+
+T = TypeVar("T")
+
+_SETTING_NAMES = Settings.__struct_fields__
+
+OLDER_SCHEMAS: Mapping[int, Mapping[str, Sequence[str]]] = {
+    version: json.loads((files(__package__) / "formats" / f"{version}.json").read_bytes())
+    for version in range(BASE_FORMAT, FORMAT)
+}
+"""The records and enums of each readable format before ``FORMAT``, by name.
+
+Each field or value is described by a string that starts with its name and a space.
+"""
+
+
+def canonical_bytes(*values: object) -> int:
+    """Return the total size of ``values`` in their canonical form. All replicated byte limits use this measure."""
+    return encoded_bytes(*canonical(values))
+
+
+def canonical(values: tuple[object, ...]) -> tuple[object, ...]:
+    """Return ``values`` in a form that every version encodes identically, for sizes and digests. It cannot be decoded.
+
+    A record has the fields of the base format, followed by a (name, value) pair for each newer field that differs from
+    its default. This does not depend on the active format either, because sizes are added to running totals before a
+    format switch and subtracted after it.
+    """
+    return tuple(map(_to_canonical, values)) if OLDER_SCHEMAS else values
+
+
+def _to_canonical(value: object) -> object:
+    if isinstance(value, tuple):
+        return tuple(map(_to_canonical, value))
+    if not isinstance(value, Struct):
+        return value
+    cls = type(value)
+    nested = {name: _to_canonical(getattr(value, name)) for name in _fields_with_newer_parts(cls)}
+    record = replace(value, **nested) if nested else value
+    newer = _newer_fields(cls, min(OLDER_SCHEMAS))
+    if not newer or not cls.__struct_config__.array_like:  # a sparse record already omits its defaults
+        return record
+    changed = [(name, getattr(record, name)) for name, default in newer if getattr(value, name) != default]
+    return (*astuple(record)[: -len(newer)], *changed)
+
+
+def reset_newer_fields(value: T, version: int) -> T:
+    """Return ``value`` with the defaults of all fields that postdate format ``version``, at any depth.
+
+    The leader applies this to what nodes report, so that a node can report a new field whatever the active format.
+    """
+    if version == FORMAT:
+        return value
+    if isinstance(value, tuple):
+        return cast("T", tuple(reset_newer_fields(part, version) for part in value))
+    if not isinstance(value, Struct) or type(value).__name__ not in OLDER_SCHEMAS[version]:
+        return value
+    names = _released_names(type(value), version)
+    released = {name: reset_newer_fields(getattr(value, name), version) for name in names}
+    return cast("T", replace(value, **released, **dict(_newer_fields(type(value), version))))
+
+
+def check_compatible(commands: Sequence[object], version: int) -> None:
+    """Raise ``ValueError`` if a command uses a feature newer than format ``version``."""
+    if version < FORMAT and (feature := next(newer_features(commands, version), None)):
+        raise ValueError(
+            f"{feature} is newer than format {version}, which the cluster uses until all nodes have been upgraded"
+        )
+
+
+def newer_features(value: object, version: int) -> Iterator[str]:
+    """Yield the names of records, enum values and non-default fields in ``value`` that postdate format ``version``."""
+    if isinstance(value, tuple):
+        for part in value:
+            yield from newer_features(part, version)
+    elif isinstance(value, SetSettings):
+        names = _released_names(Settings, version)
+        yield from (
+            f"the setting {name}" for name, _ in value.changes if name in _SETTING_NAMES and name not in names
+        )
+    elif isinstance(value, Enum):
+        if value.name not in _released_names(type(value), version):
+            yield f"{type(value).__name__}.{value.name}"
+    elif isinstance(value, Struct):
+        cls = type(value)
+        if cls.__name__ not in OLDER_SCHEMAS[version]:
+            yield cls.__name__
+            return
+        for name in _released_names(cls, version):
+            yield from newer_features(getattr(value, name), version)
+        for name, default in _newer_fields(cls, version):
+            if getattr(value, name) != default:
+                yield f"{cls.__name__}.{name}"
+
+
+@cache
+def _released_names(cls: type, version: int) -> tuple[str, ...]:
+    return tuple(item.partition(" ")[0] for item in OLDER_SCHEMAS[version].get(cls.__name__, ()))
+
+
+@cache
+def _newer_fields(cls: type[Struct], version: int) -> tuple[tuple[str, object], ...]:
+    """Return the name and default of each field that postdates a format. These are the record's last fields."""
+    names = _released_names(cls, version)
+    return tuple((field.name, field.default) for field in fields(cls) if field.name not in names)
+
+
+@cache
+def _fields_with_newer_parts(cls: type[Struct]) -> tuple[str, ...]:
+    """Return the fields that can contain a record with newer fields. Skipping the others keeps sizes cheap."""
+    return tuple(field.name for field in fields(cls) if _has_newer_parts(field.type))
+
+
+def _has_newer_parts(annotation: object) -> bool:
+    if isinstance(annotation, type) and issubclass(annotation, Struct):
+        return bool(_newer_fields(annotation, min(OLDER_SCHEMAS)) or _fields_with_newer_parts(annotation))
+    return any(map(_has_newer_parts, get_args(annotation)))
