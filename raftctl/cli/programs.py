@@ -19,6 +19,7 @@ def is_assignment(arg: str) -> bool:
 
 def looks_unsplit(arg: str) -> bool:
     """Return whether `arg` contains whitespace but is not an existing path."""
+    # Lenient: only selects a hint.
     return any(map(str.isspace, arg)) and not os.path.exists(arg)
 
 
@@ -40,6 +41,7 @@ def guess_argv(argv: Sequence[str]) -> list[str]:
     For example, both ``train.py`` and the quoted ``'python train.py'`` become ``python train.py``.
     """
     program, *arguments = argv or [""]
+    # Lenient: only selects a hint.
     if any(map(str.isspace, program)) and not os.path.isfile(program):
         if _SHELL_SYNTAX.search(program):
             return [" ".join((program, *map(shlex.quote, arguments)))]  # `run` passes this to a shell
@@ -53,6 +55,7 @@ def guess_argv(argv: Sequence[str]) -> list[str]:
         return ["python", program, *arguments]
     if program and shutil.which(program):
         return list(argv)
+    # Lenient: only selects a hint.
     if os.path.isfile(program) and os.access(program, os.X_OK):
         return [f"./{program}", *arguments]
     if program.endswith(".sh"):
@@ -63,6 +66,7 @@ def guess_argv(argv: Sequence[str]) -> list[str]:
 def _has_bash_shebang(path: str) -> bool:
     """Return whether a script is readable and has a bash shebang."""
     with contextlib.suppress(OSError):
+        # Lenient: only selects a hint.
         if os.path.isfile(path):  # opening a named pipe would block
             with open(path, "rb") as script:
                 return re.match(rb"#!.*\bbash\b", script.readline(256)) is not None

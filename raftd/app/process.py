@@ -106,6 +106,7 @@ async def _serve_worker(base: NodeConfig, join_file: JoinFile) -> None:
     signals = _Signals()  # install the handlers before there is a directory to clean up
     name, shutdown_at_ms = base.name, worker_defaults.deadline_ms(base)
     until_ms = min(boottime_ms() + (base.idle_timeout or math.inf), shutdown_at_ms or math.inf)
+    # Awaited by ``_wait_or_cancel``.
     network = asyncio.ensure_future(wait_for_network(base, join_file, until_ms))
     if await _wait_or_cancel(network, signals.first):
         return
@@ -113,6 +114,7 @@ async def _serve_worker(base: NodeConfig, join_file: JoinFile) -> None:
         with worker_defaults.apply_defaults(
             replace(network.result(), name=name, shutdown_at_ms=shutdown_at_ms)
         ) as config:
+            # Awaited by ``_wait_or_cancel``.
             directory = asyncio.ensure_future(open_worker(config, join_file, until_ms))
             if await _wait_or_cancel(directory, signals.first):
                 return
@@ -239,12 +241,12 @@ async def _collect_cycles() -> None:
 
 async def _run_until_stopped(server: MemberServer | WorkerServer, signals: _Signals) -> None:
     await server.start()
-    finished = asyncio.ensure_future(server.finished())
+    finished = asyncio.ensure_future(server.finished())  # Awaited below.
     await asyncio.wait((signals.first, finished), return_when=asyncio.FIRST_COMPLETED)
     if signals.first.done():
         log.info("stopping")
         if not signals.quit.done():
-            grace = asyncio.ensure_future(server.executor.attach.stop_gracefully())
+            grace = asyncio.ensure_future(server.executor.attach.stop_gracefully())  # Awaited below.
             await asyncio.wait(
                 (grace, signals.second, signals.quit, finished), return_when=asyncio.FIRST_COMPLETED
             )

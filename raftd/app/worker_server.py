@@ -121,9 +121,9 @@ class WorkerServer:
         """
         futures = [self._failure]
         if self._config.idle_timeout:
-            futures.append(asyncio.ensure_future(self._wait_until_idle()))
+            futures.append(asyncio.ensure_future(self._wait_until_idle()))  # Awaited below.
         if self._config.shutdown_at_ms:
-            futures.append(asyncio.ensure_future(self._wait_for_deadline()))
+            futures.append(asyncio.ensure_future(self._wait_for_deadline()))  # Awaited below.
         try:
             done, _ = await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
             return (self._failure if self._failure.done() else done.pop()).result()

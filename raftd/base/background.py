@@ -35,6 +35,7 @@ class BackgroundTasks:
 
     def spawn(self, coroutine: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
         """Run a coroutine in the background."""
+        # Awaited in effect: its callback reports any exception.
         task = asyncio.create_task(coroutine, name=name)
         self._tasks[task] = None
         task.add_done_callback(self._on_done)

@@ -11,6 +11,7 @@ T = TypeVar("T")
 
 async def run_until(operation: Awaitable[T], interrupt: Awaitable[object]) -> T | None:
     """Return the operation's result, or None if ``interrupt`` finishes first. Whichever is pending is cancelled."""
+    # Awaited or cancelled below.
     task, interrupted = asyncio.ensure_future(operation), asyncio.ensure_future(interrupt)
     try:
         await asyncio.wait((task, interrupted), return_when=asyncio.FIRST_COMPLETED)

@@ -244,6 +244,7 @@ class SalvageFileSystem(RealFileSystem):
 
     def exists(self, path: str) -> bool:
         """Treat a file whose metadata is unreadable as missing."""
+        # Lenient: salvage reads whatever it can from a failing disk.
         return os.path.lexists(path)
 
     def read(self, path: str) -> bytes:

@@ -59,6 +59,7 @@ class MonitoredTask(Generic[T]):
         self.add_waiter()
         context = copy_context()
         context.run(_current.set, self._progress)
+        # Awaited by the owner, through ``task``.
         self.task = self._loop.create_task(coro, context=context)
 
     def add_waiter(self) -> None:

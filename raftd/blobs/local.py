@@ -189,6 +189,7 @@ class LocalBlobs:
 
     async def _begin(self, digest: str | None, size_bytes: int | None) -> Upload:
         """Start an upload in a thread, and abort it if the caller is cancelled in the meantime."""
+        # Awaited below.
         task = asyncio.ensure_future(asyncio.to_thread(self.disk.begin, digest=digest, size_bytes=size_bytes))
         try:
             return await asyncio.shield(task)

@@ -122,6 +122,7 @@ class _Check:
 
     async def wait(self, wait_s: float | None) -> DecommissionProgress:
         if self._task is None or self._task.done():  # a previous result may be stale
+            # Awaited below, by this request or the one that resumes the check.
             self._task = asyncio.create_task(self._run())
             # Retrieve the exception so that asyncio does not log it when there is no waiter.
             self._task.add_done_callback(lambda done: done.cancelled() or done.exception())

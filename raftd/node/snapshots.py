@@ -108,7 +108,7 @@ async def _run_shielded(to_thread: ThreadRunner, func: Callable[..., Any], *args
 
     Otherwise a file could be closed while the thread is still writing to it.
     """
-    future = asyncio.ensure_future(to_thread(func, *args, **kwargs))
+    future = asyncio.ensure_future(to_thread(func, *args, **kwargs))  # Awaited below.
     try:
         return await asyncio.shield(future)
     except asyncio.CancelledError:

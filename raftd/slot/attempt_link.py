@@ -94,6 +94,7 @@ class AttemptLink:
         if report.outcome == "failed":
             report.in_setup = self.in_setup
             is_disk_error = isinstance(error, OSError) and error.errno in _DISK_ERRNOS
+            # Lenient: an unreadable directory is a disk error too.
             report.disk_error |= is_disk_error or not os.path.isdir(self.run_dir)
         return report
 

@@ -91,6 +91,7 @@ class _ReaderThread:
             ident, self._ident = self._ident, 0
             THREAD_ID.pack_into(self._header, READER_OFFSET, 0)
             signal.pthread_kill(ident, REQUEST_SIGNAL)
+            # Lenient: /proc has no I/O errors.
             while os.path.exists(f"/proc/self/task/{self._native_id}"):
                 os.sched_yield()
             self._claimed.release()

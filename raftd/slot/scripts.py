@@ -32,6 +32,7 @@ def with_shell(argv: Sequence[str], shell: str, path: str) -> Sequence[str]:
     name = os.path.basename(shell)
     if name in USER_SHELLS and tuple(argv[-3:-1]) == ("sh", "-c"):
         for file in (_which(shell, "/", path), _which(name, "/", path)):
+            # Lenient: a shell's PATH search also skips what it cannot read.
             if os.path.isfile(file) and os.access(file, os.X_OK):
                 return (*argv[:-3], file, USER_SHELLS[name], *argv[-2:])
     return argv
@@ -45,6 +46,7 @@ def describe_exec_error(error: OSError, argv: Sequence[str], directory: str, pat
         path: the value of ``PATH``.
     """
     program = argv[0]
+    # Lenient: only explains a failure.
     if not os.path.isdir(directory):
         return f"directory {directory!r} no longer exists"
     if problem := diagnose_script(argv, directory, path):
@@ -54,6 +56,7 @@ def describe_exec_error(error: OSError, argv: Sequence[str], directory: str, pat
     message = f"program {program!r} not found on this node"
     if "/" in program:
         return message
+    # Lenient: only selects a hint.
     if os.path.isfile(os.path.join(directory, program)):
         hint = (
             diagnose_script([f"./{program}"], directory, path)
@@ -77,7 +80,9 @@ def diagnose_script(argv: Sequence[str], directory: str, path: str) -> str:
     via_shell = os.path.basename(argv[0]) in SHELLS and len(argv) > 1
     name = argv[1] if via_shell else argv[0]
     file = _which(name, directory, "" if via_shell else path)
+    # Lenient: only explains a failure.
     if not os.path.isfile(file):
+        # Lenient: as above.
         return f"{name!r} is a directory" if os.path.isdir(file) and not via_shell else ""
     try:
         with open(file, "rb") as stream:
@@ -97,6 +102,7 @@ def _which(name: str, directory: str, path: str) -> str:
     """Resolve a program name to its file, or return "" if there is none."""
     search_dirs = [""] if "/" in name else path.split(os.pathsep)
     files = (os.path.join(directory, entry, name) for entry in search_dirs)
+    # Lenient: a shell's PATH search also skips what it cannot read.
     return next((file for file in files if os.path.exists(file)), "")
 
 

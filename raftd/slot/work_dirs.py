@@ -40,9 +40,10 @@ def remove_tree(path: Path) -> None:
     import shutil  # lazy: slow to import, and rarely needed
 
     shutil.rmtree(path, ignore_errors=True)
+    # Lenient: this cleanup is best-effort.
     if path.is_symlink():
         path.unlink()
-    elif path.exists():
+    elif path.exists():  # Lenient: as above.
         _make_writable(str(path))
         for parent, names, _ in os.walk(path):
             for name in names:  # before os.walk descends into them

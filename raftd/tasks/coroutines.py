@@ -43,6 +43,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
     if _event_loop().is_closed():  # by an earlier call
         _event_loop.cache_clear()
     loop = _event_loop()
+    # Awaited below, by running the loop.
     task = loop.create_task(_cancel_on_stop(coroutine))
     try:
         return loop.run_until_complete(task)

@@ -232,6 +232,7 @@ def _file_id(path: Path) -> tuple[int, int]:
 
 def _ancestry(directory: Path) -> set[tuple[int, int]]:
     """Return the identities of a directory and of its accessible real parents."""
+    # Lenient: parent directories need not be accessible.
     return {_file_id(path) for path in (directory, *directory.resolve().parents) if os.path.exists(path)}
 
 

@@ -117,6 +117,7 @@ def enter(program: MainProgram, directory: Path | None) -> None:
     MAIN.__spec__ = ModuleSpec(program.module, None) if program.module else None
     if program.file:
         MAIN.__file__ = _find_copy(program.file, directory)
+        # Lenient: the submitter's script need not be accessible.
         if not program.module and not os.path.exists(MAIN.__file__):
             # This spec name keeps multiprocessing's "spawn" and "forkserver" from executing the missing script.
             MAIN.__spec__ = ModuleSpec("__main__", None)

@@ -43,6 +43,7 @@ _expected: dict[str, tuple[str, str]] = {}  # package -> (version, where it was 
 def imported() -> dict[str, tuple[str, str]]:
     """Return the (name, version) of each distribution that this program has imported, keyed by one of its modules."""
     loaded, ignored = set(sys.modules), _SDK_DEPENDENCIES.difference(_referenced_deps()).union(OF_PROJECT)
+    # Lenient: like Python's importer, ignore inaccessible directories.
     for directory in filter(os.path.isdir, map(_abspath, sys.path)):
         for package, modules in _packages_in(directory, os.stat(directory).st_mtime_ns):
             module = min(modules & loaded, default="")

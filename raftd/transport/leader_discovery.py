@@ -168,6 +168,7 @@ class LeaderDiscovery:
         self._mark_unconfirmed()
         self._wake.clear()
         was_confirmed = False
+        # Awaited below.
         reader = asyncio.create_task(self._read_reports(remote), name=f"ask {remote.name or remote.address}")
         reader.add_done_callback(lambda _: self._wake.set())
         loop = asyncio.get_running_loop()

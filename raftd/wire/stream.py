@@ -129,7 +129,7 @@ async def upload(
         with suppress(grpc.aio.InternalError):  # the RPC is already done; ``read`` raises its status
             await call.done_writing()
 
-    tasks = asyncio.create_task(read()), asyncio.create_task(write())
+    tasks = asyncio.create_task(read()), asyncio.create_task(write())  # Awaited below.
     try:
         await asyncio.gather(*tasks)
     except AioRpcError as status:

@@ -38,33 +38,35 @@ def test_scripts_are_plain_bash(script: Path) -> None:
     assert_none(lines_matching(re.compile(r"\t"), [script]), "tabs")
 
 
-def test_rule_checker_requires_justification_for_id_calls(tmp_path: Path) -> None:
-    """Object identity differs between replicas, so ``id`` needs a comment with the phrase "only saves time"."""
-
-    def is_accepted(source: str) -> bool:
-        (tmp_path / "rule.py").write_text(source)
-        check = [sys.executable, str(ROOT / "scripts" / "lib" / "check_rules.py"), str(tmp_path)]
-        return subprocess.run(check, capture_output=True, check=False).returncode == 0
-
-    assert not is_accepted("key = id(spec)\n")
-    assert not is_accepted("# A cache.\nkeys = map(id, specs)\n")
-    assert is_accepted("# This only saves time: equal specs give the same result.\nkey = id(spec), task.id\n")
-
-
 @pytest.mark.parametrize(
-    ("source", "is_accepted"),
+    ("rule", "source", "is_accepted"),
     [
-        ("(root / name).exists()", False),
-        ("file.is_dir(follow_symlinks=False)", False),
-        ("filter(Path.is_file, files)", False),
-        ("filter(os.path.isdir, names)", False),
-        ("from os.path import lexists", False),
-        ("exists(file) and fs.exists(file) and member.isdir()", True),
+        ("identity", "key = id(spec)", False),
+        ("identity", "# A cache.\nkeys = map(id, specs)", False),
+        (
+            "identity",
+            "# This only saves\n# time: equal specs give the same result.\nkey = id(spec), task.id",
+            True,
+        ),
+        ("files", "(root / name).exists()", False),
+        ("files", "file.is_dir(follow_symlinks=False)", False),
+        ("files", "filter(Path.is_file, files)", False),
+        ("files", "filter(os.path.isdir, names)", False),
+        ("files", "from os.path import lexists", False),
+        ("files", "exists(file) and fs.exists(file) and member.isdir()", True),
+        ("files", "# Lenient: only for a hint.\nhint = (\n    file.exists()\n)", True),
+        ("files", "# Lenient: only for a hint.\nif file.exists():\n    other.exists()", False),
+        ("tasks", "asyncio.create_task(run())", False),
+        ("tasks", "ensure_future(run())", False),
+        ("tasks", "group.create_task(run())", True),
+        ("tasks", "task = loop.create_task(run())  # Awaited below.", True),
     ],
 )
-def test_lenient_file_tests_are_banned(tmp_path: Path, source: str, is_accepted: bool) -> None:
-    """The standard library's file tests can mistake an I/O error for a missing file. ``raftd.base.paths`` does not."""
+def test_risky_constructs_need_a_justification(
+    tmp_path: Path, rule: str, source: str, is_accepted: bool
+) -> None:
     (tmp_path / "module.py").write_text(source)
-    check = [sys.executable, str(ROOT / "scripts/lib/check_file_tests.py"), str(tmp_path)]
-    result = subprocess.run(check, capture_output=True, check=False)
+    check = [sys.executable, str(ROOT / "scripts/lib/check_justified.py"), rule, str(tmp_path)]
+    result = subprocess.run(check, capture_output=True, text=True, check=False)
     assert (result.returncode == 0) == is_accepted
+    assert is_accepted or "module.py:" in result.stderr

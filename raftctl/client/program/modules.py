@@ -258,6 +258,7 @@ def _iter_importable(directory: str) -> Iterator[tuple[str, str]]:
     except OSError:  # a zip file or a missing directory
         return
     for entry in entries:
+        # Lenient: like Python's importer, ignore inaccessible directories.
         if os.path.isfile(os.path.join(entry.path, "__init__.py")):
             name = entry.name
         elif entry.name.endswith(_SUFFIXES):

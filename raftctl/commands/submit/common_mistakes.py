@@ -50,6 +50,7 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
     if is_script(kind, *args):
         raise UsageError("python tasks call functions, not scripts", suggest_run(options.argv))
     for arg in args:
+        # Lenient: the argument need not be a file.
         if "/fd/" in arg and (match := re.search(_FD_PATH_PATTERN, arg)) and os.path.exists(match[1]):
             raise UsageError(
                 f"a task cannot open {match[1]}, a process substitution in your shell",
@@ -61,6 +62,7 @@ def warn_batch_directives(options: GlobalOptions, submission: Submission) -> Non
     """Warn that other schedulers' directives in a script, such as ``#SBATCH``, have no effect."""
     operands = (arg for arg in submission.args if not arg.startswith("-"))
     script = next((arg for arg in operands if os.path.basename(arg) not in SHELLS), "")
+    # Lenient: only decides whether to print a note.
     if submission.kind != "shell" or not os.path.isfile(script):
         return
     with suppress(OSError), open(script, encoding="latin-1") as file:  # the node reports unreadable scripts

@@ -182,6 +182,7 @@ def _check_writable(option: str, directories: Iterable[str]) -> None:
 
 
 def _find_existing_ancestor(path: str) -> str:
+    # Lenient: only selects a directory for an early check.
     return path if os.path.lexists(path) else _find_existing_ancestor(os.path.dirname(path) or os.curdir)
 
 
@@ -275,6 +276,7 @@ def _check_program(options: GlobalOptions, args: Sequence[str], files: Collectio
         args = ["sh", *" ".join(args[2:]).split()]
     for position, arg in enumerate(args):
         name = os.path.normpath(arg)
+        # Lenient: the argument need not be a file.
         if os.path.isabs(name) or name.startswith("..") or not os.path.isfile(name):
             continue
         if name in files or any(

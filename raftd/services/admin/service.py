@@ -360,7 +360,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
 async def _with_heartbeats(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
     """Yield the chunks, inserting an empty one after every ``HEARTBEAT_S`` of inactivity."""
     while True:
-        pending = asyncio.ensure_future(anext(chunks, None))
+        pending = asyncio.ensure_future(anext(chunks, None))  # Awaited below.
         try:
             while not pending.done():
                 await asyncio.wait((pending,), timeout=HEARTBEAT_S)

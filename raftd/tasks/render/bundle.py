@@ -94,6 +94,7 @@ def unpack(archive: Path | BinaryIO, into: Path) -> Path:
             _check_entries(entries)
             budget = MAX_UNPACKED_BYTES
             for entry in entries:
+                # Lenient: an archive entry, not a file.
                 if not entry.is_dir():
                     budget -= _extract(bundle, entry, into, budget)
     except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError) as error:
@@ -119,6 +120,7 @@ def _check_entries(entries: list[zipfile.ZipInfo]) -> None:
         kind = stat.S_IFMT(entry.external_attr >> 16)
         if kind not in (0, stat.S_IFREG, stat.S_IFDIR):
             raise InvalidRequest(f"the scene bundle has a special file: {name!r}")
+        # Lenient: an archive entry, not a file.
         if not entry.is_dir() and path.suffix.casefold() not in DATA_SUFFIXES:
             raise InvalidRequest(
                 f"the scene bundle has a file that is not scene data: {name!r}", _one_of(DATA_SUFFIXES)

@@ -124,6 +124,7 @@ class LogsRead:
         async def next_response() -> pb.LogsResponse | None:
             return await anext(source, None)
 
+        # Awaited with the other sources.
         self._sources[asyncio.create_task(next_response())] = source
 
     async def _start(self) -> Responses:
