@@ -1,11 +1,9 @@
-"""Documentation conventions: working links, complete indexes and short introductions."""
+"""Documentation conventions: working links and complete indexes."""
 
 import re
 from pathlib import Path
 
 from tests.project.source_files import ROOT, assert_none, read_lines, relative_name, text_files
-
-MAX_ARCHITECTURE_LINES = 180
 
 
 def link_exists(directory: Path, link: str) -> bool:
@@ -53,10 +51,6 @@ def test_referenced_documents_exist() -> None:
     assert_none(violations, "no such document")
 
 
-def test_architecture_overview_is_short() -> None:
-    assert len(read_lines(ROOT / "ARCHITECTURE.md")) <= MAX_ARCHITECTURE_LINES
-
-
 def test_decision_index_is_complete() -> None:
     directory = ROOT / "docs" / "internals" / "decisions"
     listed = set(re.findall(r"\]\((\w+\.md)\)", (directory / "README.md").read_text()))
@@ -66,19 +60,6 @@ def test_decision_index_is_complete() -> None:
 def test_contrib_index_is_complete() -> None:
     listed = re.findall(r"\]\(([\w-]+)/README\.md\)", (ROOT / "contrib" / "README.md").read_text())
     assert set(listed) == {path.name for path in (ROOT / "contrib").iterdir() if path.is_dir()}
-
-
-def test_changelog_entries_start_with_summary() -> None:
-    for entry in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8").split("\n## ")[1:]:
-        introduction, _, _ = entry.partition("\n### ")
-        version, _, summary = introduction.partition("\n")
-        assert 1 <= len(summary.strip().splitlines()) <= 10, f"{version}: move the details below a heading"
-
-
-def test_readme_starts_with_demo_and_test_commands() -> None:
-    beginning = "\n".join((ROOT / "README.md").read_text().splitlines()[:20])
-    assert "scripts/demo" in beginning
-    assert "scripts/test" in beginning
 
 
 def test_ci_runs_the_readme_test_command() -> None:

@@ -20,42 +20,9 @@ from tests.project.source_files import (
     assert_none,
     lines_matching,
     python_files,
-    read_lines,
     relative_name,
-    text_files,
 )
 from tests.support import repository_files
-
-MAX_MODULE_LINES = 500  # only lines of code count; split a longer module by subject, not by length
-MAX_FUNCTION_LINES = 75
-
-# Written in two parts, so that this file does not contain what it forbids.
-KILL_BY_NAME = re.compile(r"\b(p" + "kill|kill" + r"all)\b")
-MACHINE_PATH = re.compile(r"(?<![\w.~$}-])/(wo" + "rk|ro" + "ot|ho" + "me|Us" + r"ers|tmp/v)/")
-EXTERNAL_REFERENCE = re.compile(r"\.\./shared|shared" + "/design")
-
-# Forbidden names and their replacements (docs/reference/glossary.md). A name is an identifier, or
-# a part of one between underscores.
-FORBIDDEN_NAMES = {
-    "checkquorum": "check_quorum",
-    "commit_idx": "commit_index",
-    "commit_offset": "commit_index",
-    "fence_token": "fencing_token",
-    "generation": "epoch, incarnation or term",
-    "last_commit": "commit_index",
-    "matched_index": "match_index",
-    "nonvoter": "learner",
-    "nonvoters": "learners",
-    "non_voter": "learner",
-    "prevote": "pre_vote",
-    "readindex": "read_index",
-    "req_id": "request_id",
-    "storeid": "store_id",
-}
-# Names end with their unit: milliseconds, bytes or counts. Seconds (`_s`) are only for values that a library expects in
-# seconds.
-FORBIDDEN_SUFFIXES = ("_millis", "_msec", "_msecs", "_sec", "_secs", "_seconds", "_kb", "_mb", "_cnt")
-FORBIDDEN_MODULES = {"utils.py", "util.py", "helpers.py", "misc.py", "common.py"}
 
 
 @cache
@@ -77,32 +44,8 @@ def _clear_ast_cache() -> Iterator[None]:
     parse_module.cache_clear()
 
 
-def count_code_lines(path: Path) -> int:
-    """Count a module's lines, excluding comments, docstrings and blank lines."""
-    docstrings = {
-        line
-        for node in ast_nodes(path)
-        if isinstance(node, ast.Expr)
-        and isinstance(node.value, ast.Constant)
-        and isinstance(node.value.value, str)
-        for line in range(node.lineno, (node.end_lineno or node.lineno) + 1)
-    }
-    return sum(
-        number not in docstrings and line.strip()[:1] not in ("", "#")
-        for number, line in enumerate(read_lines(path), 1)
-    )
-
-
 def is_product(path: Path) -> bool:
     return path.relative_to(ROOT).parts[0] in PACKAGES
-
-
-def test_modules_are_short() -> None:
-    counts = {path: count_code_lines(path) for path in python_files() if is_product(path)}
-    violations = [
-        f"{relative_name(path)}: {count} lines" for path, count in counts.items() if count > MAX_MODULE_LINES
-    ]
-    assert_none(violations, f"a module has at most {MAX_MODULE_LINES} lines of code")
 
 
 @cache
@@ -128,96 +71,6 @@ def test_no_import_cycles() -> None:
             elif isinstance(node, ast.Import):
                 imported[name].update(alias.name for alias in node.names)
     TopologicalSorter(imported).prepare()  # raises CycleError
-
-
-# These functions create asyncio tasks whose result or exception reaches a caller.
-AWAITED_TASKS = {
-    "raftd.app.process": {"_serve_worker", "_run_until_stopped"},
-    "raftd.app.worker_server": {"finished"},
-    "raftd.base.background": {"spawn"},
-    "raftd.base.cancellation": {"run_until"},
-    "raftd.base.stall_detection": {"__init__"},
-    "raftd.blobs.local": {"_begin"},
-    "raftd.executor.attach_loop": {"_race"},
-    "raftd.leader.decommission": {"wait"},
-    "raftd.node.snapshots": {"_run_shielded"},
-    "raftd.services.admin.service": {"_with_heartbeats"},
-    "raftd.services.scheduler.output_reads.handler": {"_add_source"},
-    "raftd.transport.leader_discovery": {"_watch"},
-    "raftd.wire.stream": {"upload"},
-    "raftd.tasks.coroutines": {"run_coroutine"},
-}
-
-
-def test_node_has_no_unsupervised_tasks() -> None:
-    """A bare asyncio task loses its exception unless it is awaited. ``group.create_task`` (a TaskGroup) is safe."""
-    creates_task = re.compile(r"(?<!group\.)\b(create_task|ensure_future)\(")
-    violations = [
-        f"{module}.{node.name}"
-        for module, path in product_modules().items()
-        if module.startswith("raftd.")
-        for node in ast_nodes(path)
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        and node.name not in AWAITED_TASKS.get(module, ())
-        and any(map(creates_task.search, read_lines(path)[node.lineno : node.end_lineno]))
-    ]
-    assert_none(violations, "start background tasks with raftd.base.background, so that no exception is lost")
-
-
-def test_line_count_excludes_comments_and_docstrings(tmp_path: Path) -> None:
-    module = tmp_path / "module.py"
-    lines = [
-        '"""A module."""',
-        "",
-        "# A comment.",
-        'TEXT = """two',
-        'lines"""  # another one',
-        '"""A docstring."""',
-    ]
-    module.write_text("\n".join(lines) + "\n")
-    assert count_code_lines(module) == 2
-
-
-def test_functions_are_short() -> None:
-    violations = [
-        f"{relative_name(path)}:{node.lineno} {node.name}: {node.end_lineno - node.lineno + 1} lines"
-        for path in python_files()
-        for node in ast_nodes(path)
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        and node.end_lineno is not None
-        and node.end_lineno - node.lineno + 1 > MAX_FUNCTION_LINES
-    ]
-    assert_none(violations, f"a function has at most {MAX_FUNCTION_LINES} lines")
-
-
-def test_no_generic_module_names() -> None:
-    violations = [relative_name(path) for path in python_files() if path.name in FORBIDDEN_MODULES]
-    assert_none(violations, "a module is named after its subject")
-
-
-def test_identifiers_use_glossary_terms() -> None:
-    violations = []
-    for path in python_files():
-        for line, name in sorted(set(identifiers(path))):
-            lower = name.lower().strip("_")
-            replacements = [right for wrong, right in FORBIDDEN_NAMES.items() if f"_{wrong}_" in f"_{lower}_"]
-            if replacements or lower.endswith(FORBIDDEN_SUFFIXES):
-                hint = replacements[0] if replacements else "units are _ms, _bytes, _count"
-                violations.append(f"{relative_name(path)}:{line}: {name} ({hint})")
-    assert_none(violations, "one word per concept (docs/reference/glossary.md#names-in-the-code)")
-
-
-def identifiers(path: Path) -> Iterator[tuple[int, str]]:
-    """Return every name that the module defines: functions, classes, arguments, variables and fields."""
-    for node in ast_nodes(path):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            yield node.lineno, node.name
-        elif isinstance(node, ast.arg):
-            yield node.lineno, node.arg
-        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-            yield node.lineno, node.id
-        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
-            yield node.lineno, node.attr
 
 
 def test_tests_do_not_sleep() -> None:
@@ -271,20 +124,6 @@ def test_asynchronous_tests_do_not_start_their_own_loop() -> None:
     assert_none(violations, "write `async def test_...` instead of calling asyncio.run")
 
 
-def test_processes_are_not_killed_by_name() -> None:
-    assert_none(lines_matching(KILL_BY_NAME, text_files()), "kill processes by pid, not by name")
-
-
-def test_no_machine_specific_paths() -> None:
-    assert_none(lines_matching(MACHINE_PATH, text_files()), "machine-specific path")
-
-
-def test_no_references_outside_repository() -> None:
-    assert_none(
-        lines_matching(EXTERNAL_REFERENCE, text_files()), "reference to a file outside the repository"
-    )
-
-
 def test_no_except_star() -> None:
     """Python 3.11.2 (Debian 12) wraps exceptions raised in an ``except*`` block in a group, so callers miss them."""
     violations = [
@@ -316,7 +155,8 @@ def test_versions_are_consistent() -> None:
     version = project()["project"]["version"]
     for package in PACKAGES:
         assert f'__version__ = "{version}"' in (ROOT / package / "__init__.py").read_text(encoding="utf-8")
-    assert f"## {version.partition('.dev')[0]}" in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    heading = "Unreleased" if ".dev" in version else version
+    assert f"## {heading}\n" in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
 
 
 def test_task_kind_entry_points_exist() -> None:

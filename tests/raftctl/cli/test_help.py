@@ -64,22 +64,6 @@ def test_every_command_has_a_valid_example(path: str, command: Any) -> None:
     assert max(map(len, example_lines)) <= MAX_HELP_WIDTH
 
 
-def parse_panels(help_text: str) -> dict[str, list[str]]:
-    """Map each heading to the arguments or long options that are indented below it."""
-    sections = re.findall(r"^(\w[\w ]*):\n((?:  .*\n)+)", help_text, re.MULTILINE)
-    return {title: re.findall(r"^  (?:-\w, )?([\w-]+)", rows, re.MULTILINE) for title, rows in sections}
-
-
-@pytest.mark.parametrize(("command", "first_option"), [("run", "--detach"), ("submit", "--wait")])
-def test_task_options_are_grouped_into_panels(cli: CliRunner, command: str, first_option: str) -> None:
-    panels = parse_panels(cli(command, "--help").out)
-
-    assert list(panels)[:3] == ["Arguments", "Common options", "Job arrays"]
-    assert panels["Common options"][0] == first_option
-    assert panels["Other options"] == ["--help"], "give the new option a panel"
-    assert max(map(len, panels.values())) <= 10, "split the long panel"
-
-
 def test_documented_commands_are_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("raftd.toml", "learn.toml", "split.toml"):

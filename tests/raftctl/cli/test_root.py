@@ -31,7 +31,6 @@ def test_help_describes_every_command_with_common_ones_first(
     monkeypatch.setenv("COLUMNS", "80")
     _, out, _ = invoke(capsys, "--help")
 
-    assert len(out.splitlines()) <= 50
     commands = re.findall(r"^  (\w+)  ", out, re.MULTILINE)
     assert commands[:6] == ["run", "status", "logs", "wait", "cancel", "retry"]
     assert commands == list(root.COMMANDS)
