@@ -76,7 +76,7 @@ from raftd.spec.resources import MAX_MEMORY_MIB, MIB, Resources
 # - An OOM kill lowers the machine's concurrency and costs only a backoff. If it cannot be lowered, the kill is a crash.
 # - If the lost node's host ran out of memory, the task is a suspect. After two such nodes it fails rather than take
 #   down a third, and runs again only after ``raftctl retry``.
-# - An attempt that never started, or that the node stopped on its own, is a *return*. It costs only a short backoff.
+# - An attempt that never started, or that the node stopped on its own, is a *requeue* and costs only a short backoff.
 # - A prefetched attempt that is retracted, or whose node is lost before its promotion, costs nothing.
 # - A stop request overrides the executor's report, unless it reports success. An attempt stopped by a drain
 #   costs nothing, and its task is requeued immediately.
