@@ -18,11 +18,12 @@ from raftd.base.capacity import gpu_variable, machine_id
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.filesystem import RealFileSystem
 from raftd.base.paths import exists
+from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import PackStore
 from raftd.errors import DiskFull, DuplicateStore, StaleStore, StorageError
-from raftd.executor.config import BlobStore, ExecutorConfig, LeaderWatcher
+from raftd.executor.config import ExecutorConfig, LeaderWatcher
 from raftd.executor.executor import SHUTDOWN_MARGIN_MS, Executor
 from raftd.executor.health import probe_directories
 from raftd.node.member_directory import MemberView
@@ -85,7 +86,7 @@ class NodeComponents:
         self.blobs = LocalBlobs(files, PackStore(RealFileSystem(), str(blobs / "packs")))
         self._blob_directories = (*files.directories, blobs / "packs")
 
-    def create_executor(self, role: str, leaders: LeaderWatcher, blobs: BlobStore) -> Executor:
+    def create_executor(self, role: str, leaders: LeaderWatcher, blobs: ClusterBlobs) -> Executor:
         """Create the executor, which runs attempts for the current leader."""
         config, local = self.config, self.local
         return Executor(
@@ -104,7 +105,8 @@ class NodeComponents:
             next_incarnation=self.next_incarnation,
             leaders=leaders,
             transport=GrpcAttachTransport(self.client),
-            blobs=blobs,
+            blob_source=blobs.fetcher,
+            blob_sink=blobs.writer,
             fatal=self.halt,
             check_storage=self._check_storage,
         )

@@ -12,7 +12,8 @@ from raftd.app.components import FatalHandler, NodeComponents
 from raftd.app.credentials import reload_join_file, renewal_loop
 from raftd.backup.create import BackupCreator
 from raftd.base.config import NodeConfig, parse_member
-from raftd.blobs.cluster import ClusterBlobs, ReplicaReport
+from raftd.blobs.cluster import ClusterBlobs
+from raftd.blobs.protocols import ReplicaReport
 from raftd.leader.blob_repair import BlobRepairer
 from raftd.leader.decommission import Decommissioner
 from raftd.leader.leadership import Leadership
@@ -132,7 +133,7 @@ class MemberServer:
             applier=applier,
             members=members,
             client=client,
-            blobs=ClusterBlobs(
+            blobs=ClusterBlobs.create(
                 common.local.name,
                 common.blobs,
                 peer_blobs,
@@ -166,7 +167,9 @@ class MemberServer:
             snapshots=SnapshotManager(
                 self._directory.snapshots, sender, member.applier, member.node.loop, config
             ),
-            backups=BackupCreator(lambda: member.state, refresh, member.blobs.open_group, config.single_host),
+            backups=BackupCreator(
+                lambda: member.state, refresh, member.blobs.fetcher.open_group, config.single_host
+            ),
             raft_events=self._raft_events,
             change_feed=ChangeFeed(),
             awaited=TaskNotifier(member.applier),

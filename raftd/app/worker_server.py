@@ -80,7 +80,7 @@ class WorkerServer:
         )
         peers = GrpcPeerBlobs(common.client, self.members.remote)
         catalog = RemoteDirectory(self.members, peers)
-        self.blobs = ClusterBlobs(common.local.name, common.blobs, peers, catalog, catalog.enter, None)
+        self.blobs = ClusterBlobs.create(common.local.name, common.blobs, peers, catalog, catalog.enter, None)
         self.executor = common.create_executor("worker", self.members, self.blobs)
         self.node = ServingNode(
             config=config,

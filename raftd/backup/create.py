@@ -36,7 +36,7 @@ STATE_PART_BYTES = 1024 * 1024
 
 
 OpenGroup: TypeAlias = Callable[[Sequence[BlobRecord]], Awaitable[Sequence[BlobReader]]]
-"""Opens the available blobs of a group (``raftd.blobs.cluster.ClusterBlobs.open_group``)."""
+"""Opens the available blobs of a group (``raftd.blobs.fetcher.BlobFetcher.open_group``)."""
 
 
 class BackupCreator:

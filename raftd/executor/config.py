@@ -91,8 +91,22 @@ Clock: TypeAlias = Callable[[], int]
 """The lease clock: milliseconds since boot, like ``syscalls.boottime_ms``."""
 
 
-class BlobStore(Protocol):
-    """Blob access for tasks and their large results. Implemented by ``raftd.blobs.cluster.ClusterBlobs``."""
+class BlobSource(Protocol):
+    """Provides the blobs that tasks read. Implemented by ``raftd.blobs.fetcher.BlobFetcher``."""
+
+    async def fetch(self, digest: str) -> Path:
+        """Return the local path of a blob, downloading it from a peer if necessary.
+
+        ``digest`` is the BLAKE3 hash as 64 lowercase hex digits.
+
+        Raises:
+            RaftdError: no replica is reachable.
+        """
+        ...
+
+
+class BlobSink(Protocol):
+    """Stores tasks' blobs and large results. Implemented by ``raftd.blobs.writer.BlobWriter``."""
 
     async def put(self, data: bytes, task_id: int) -> BlobRef:
         """Store a blob. Return once a majority of the voters have fsynced it and the log records the replicas.
@@ -107,16 +121,6 @@ class BlobStore(Protocol):
 
     def upload_progress(self, task_id: int) -> tuple[int, int]:
         """Return (bytes sent, total bytes) for a task's current uploads."""
-        ...
-
-    async def fetch(self, digest: str) -> Path:
-        """Return the local path of a blob, downloading it from a peer if necessary.
-
-        ``digest`` is the BLAKE3 hash as 64 lowercase hex digits.
-
-        Raises:
-            RaftdError: no replica is reachable.
-        """
         ...
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:

@@ -24,7 +24,7 @@ from raftd.base.background import BackgroundTasks
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.fd_limits import is_exhausted
 from raftd.errors import BlobUnreadable, DiskFull, RaftdError, StorageError, Unavailable
-from raftd.executor.config import BlobStore
+from raftd.executor.config import BlobSink, BlobSource
 from raftd.executor.slot_states import AttemptState
 from raftd.executor.stack_dumps import DumpFile
 from raftd.executor.supervisor_client import SlotPipes
@@ -328,8 +328,9 @@ class BlobTransfers:
         fetch_timeout_ms: how long to retry a fetch while no replica is reachable.
     """
 
-    def __init__(self, blobs: BlobStore, fetch_timeout_ms: int) -> None:
-        self._blobs = blobs
+    def __init__(self, source: BlobSource, sink: BlobSink, fetch_timeout_ms: int) -> None:
+        self._source = source
+        self._sink = sink
         self._fetch_timeout_s = fetch_timeout_ms / 1000
         self._tasks = BackgroundTasks()
         self._transfers: dict[asyncio.Task[None], SlotLink] = {}
@@ -356,7 +357,7 @@ class BlobTransfers:
     async def _put(self, data: bytes, attempt: AttemptState) -> BlobRef | str:
         try:
             return await _retry(
-                lambda: self._blobs.put(data, attempt.assignment.task_id),
+                lambda: self._sink.put(data, attempt.assignment.task_id),
                 f"storing a result of {len(data)} bytes",
             )
         except RaftdError as error:
@@ -410,12 +411,12 @@ class BlobTransfers:
 
     async def _fetch(self, digest: str) -> BlobResponse:
         path = await _retry(
-            lambda: self._blobs.fetch(digest), f"fetching blob {digest[:12]}", self._fetch_timeout_s
+            lambda: self._source.fetch(digest), f"fetching blob {digest[:12]}", self._fetch_timeout_s
         )
         return BlobResponse("", path=bytes(path.absolute()))
 
     async def _put_file(self, path: Path, task_id: int) -> BlobResponse:
-        ref = await _retry(lambda: self._blobs.put_file(path, task_id), f"storing blob {path}")
+        ref = await _retry(lambda: self._sink.put_file(path, task_id), f"storing blob {path}")
         return BlobResponse("", digest=ref.digest)
 
 

@@ -1,7 +1,7 @@
 """Blob repair: the leader finds under-replicated blobs and restores them to a majority of the voters.
 
 No data passes through the leader. Each chosen voter verifies its own replica or fetches one
-(``ClusterBlobs.pin_replicas``).
+(``ReplicaRepairer.pin_replicas``).
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class RepairPass:
 
     async def _request_pin(self, name: str, group: Sequence[BlobRecord]) -> None:
         try:
-            failures = await self._member.blobs.hold_on(name, group)
+            failures = await self._member.blobs.repairer.pin_replicas_on(name, group)
         except RaftdError as error:
             self.unreachable[name] = error.message
             return

@@ -218,7 +218,7 @@ class _Check:
             ]
             voters += [other for other in remaining_voters(member.state) if other != name]
             has_blobs = await anext(scan_blobs(member.state, self._is_affected), None) is not None
-            unreachable = await member.blobs.unreachable_members() if has_blobs or is_member else {}
+            unreachable = await member.blobs.repairer.unreachable_members() if has_blobs or is_member else {}
             target_count = 1 if name in unreachable else quorum_size(voters)
             repair = RepairPass(
                 member, [peer for peer in voters if peer not in unreachable], target_count, self._unverified

@@ -40,7 +40,7 @@ async def scan_blobs(state: State, matches: Callable[[BlobRecord], bool]) -> Asy
 
 
 class AppliedDirectory:
-    """A member's ``raftd.blobs.cluster.BlobDirectory``, backed by the applied state."""
+    """A member's ``raftd.blobs.protocols.BlobDirectory``, backed by the applied state."""
 
     def __init__(self, machine: StateMachine, members: MemberDirectory, node: RaftNode) -> None:
         self._machine = machine
@@ -102,7 +102,7 @@ class RemoteDirectory:
             return None
 
     async def enter(self, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
-        """See ``raftd.blobs.cluster.RecordLocations``."""
+        """See ``raftd.blobs.protocols.RecordLocations``."""
         self._next_voters = await self._try_voters(
             lambda name: self._client.record_locations(name, ref, locations, task_id, REQUEST_TIMEOUT_S)
         )

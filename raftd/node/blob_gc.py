@@ -5,7 +5,7 @@ node that is down catches up after it restarts.
 
 A new blob reaches disk before its locations are committed, and must not be collected in that window:
 
-- An attempt registers a blob in the log before storing it (``raftd.blobs.cluster``), so it can take arbitrarily long.
+- An attempt registers a blob in the log before storing it (``raftd.blobs.writer``), so it can take arbitrarily long.
 - Any other new replica is renewed until enough nodes have one (``raftd.blobs.quorum_write``), and the command is
   proposed immediately afterwards. Nodes therefore keep a replica for a grace period after each write or renewal. Since
   the command may still be uncommitted by then, they also wait for a write barrier before deleting.
@@ -187,7 +187,7 @@ class BlobGarbageCollector:
         async for missing in scan_blobs(self._member.state, is_missing):
             log.warning("refetching %d corrupt, unreadable or missing replicas", len(missing))
             for group in split_groups(missing):
-                await self._member.blobs.pin_replicas(group)
+                await self._member.blobs.repairer.pin_replicas(group)
 
     async def retry_unreadable(self) -> None:
         """Make this node's unreadable replicas count again if they have become readable. Raises like ``collect``."""
@@ -195,7 +195,7 @@ class BlobGarbageCollector:
         if any(name in replicas.unreadable for replicas in state.indexes.blobs_by_locations):
             async for records in scan_blobs(state, lambda record: name in record.unreadable):
                 for group in split_groups(records):
-                    await self._member.blobs.reinstate(group)
+                    await self._member.blobs.repairer.reinstate(group)
 
 
 class WorkerGarbageCollector:

@@ -19,8 +19,8 @@ from google.protobuf.message import Message
 
 from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES
 from raftd.base.stall_detection import with_keepalives
-from raftd.blobs.cluster import ReplicaReport
 from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Chunk, is_packable, is_small, split_groups
+from raftd.blobs.protocols import ReplicaReport
 from raftd.blobs.ref import UNREADABLE_HINT, check_blob_name, check_digest
 from raftd.codec.api import task_name
 from raftd.errors import (
@@ -112,7 +112,7 @@ class BlobsService(MemberService, BlobsServicer):
         blobs, requests = self._member.blobs, aiter(request_iterator)
         first = _require_header(await anext(requests, None))
         ref = BlobRef(first.header.digest, first.header.size_bytes)
-        locations = await blobs.replicate_existing(ref) if ref.digest and not first.data else ()
+        locations = await blobs.writer.replicate_existing(ref) if ref.digest and not first.data else ()
         if not locations:
             if not first.data:
                 await self._check_upload(ref)
@@ -120,7 +120,7 @@ class BlobsService(MemberService, BlobsServicer):
             blob = await blobs.local.receive(
                 _read_frames(first, requests), ref.digest or None, ref.size_bytes or None
             )
-            ref, locations = blob.ref, await blobs.replicate([blob])
+            ref, locations = blob.ref, await blobs.writer.replicate([blob])
         # Nodes keep an unrecorded blob only for a grace period (``raftd.node.blob_gc``), so do not wait for a leader
         # until the client's deadline.
         request = pb.RecordBlobRequest(blob=encode_ref(ref), locations=locations)
@@ -203,12 +203,12 @@ class BlobsService(MemberService, BlobsServicer):
             raise Rejected(f"cannot store blobs for t{request.task_id}: it is not running on this worker")
         for location in dict.fromkeys(request.locations):
             try:
-                await member.blobs.renew_on(location, [decode_ref(request.blob)])
+                await member.blobs.writer.renew_on(location, [decode_ref(request.blob)])
             except BlobNotFound:
                 raise Unavailable(f"{location} does not have blob {digest[:12]}") from None
 
     async def record_locations(self, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
-        """See ``raftd.blobs.cluster.RecordLocations``."""
+        """See ``raftd.blobs.protocols.RecordLocations``."""
         request = pb.RecordBlobRequest(blob=encode_ref(ref), locations=locations, task_id=task_id)
         await self._record(request, local_context())
 
@@ -251,7 +251,7 @@ class BlobsService(MemberService, BlobsServicer):
 
         self._download_count += 1
         try:
-            async with aclosing(await self._member.blobs.open(digest)) as frames:
+            async with aclosing(await self._member.blobs.fetcher.open(digest)) as frames:
                 size_bytes = frames.ref.size_bytes
                 while frame := await frames.read(frame_bytes()):
                     yield pb.GetBlobResponse(size_bytes=size_bytes, data=frame)
@@ -428,7 +428,7 @@ class BlobsService(MemberService, BlobsServicer):
         if record is None or name not in record.locations:
             raise BlobNotFound(f"{name} has no replica of blob {digest[:12]}")
         if not (was_intact := await blobs.local.is_intact(digest)):
-            if failures := await blobs.pin_replicas([record]):
+            if failures := await blobs.repairer.pin_replicas([record]):
                 if blobs.local.is_unreadable(digest):
                     raise BlobUnreadable(f"the replica on {name} is unreadable", hint=UNREADABLE_HINT)
                 raise BlobNotFound(f"the replica on {name} is corrupt, and {failures[digest]}")
@@ -447,7 +447,7 @@ class BlobsService(MemberService, BlobsServicer):
             BlobRecord(decode_ref(row.blob), tuple(row.locations), unreadable=tuple(row.unreadable))
             for row in request.blobs
         ):
-            failures |= await self._member.blobs.pin_replicas(group)
+            failures |= await self._member.blobs.repairer.pin_replicas(group)
         yield pb.PinReplicasResponse(failures=failures)
 
     @rpc_handler
@@ -472,7 +472,7 @@ class BlobsService(MemberService, BlobsServicer):
         return pb.SetUnreadableResponse()
 
     async def report_replicas(self, report: ReplicaReport) -> None:
-        """See ``raftd.blobs.cluster.ReportReplicas``."""
+        """See ``raftd.blobs.protocols.ReportReplicas``."""
         # Avoid ``on_leader``: during a ``PinReplicas``, it would forward the requester's principal instead of ours.
         if (leader := self._member.forwarder.leader()) is None:
             await self._execute(report, local_context())

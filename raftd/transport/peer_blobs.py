@@ -55,7 +55,7 @@ def decode_chunk(message: pb.Replicas) -> Chunk:
 
 
 class GrpcPeerBlobs:
-    """Implements ``raftd.blobs.cluster.PeerBlobs`` over gRPC.
+    """Implements ``raftd.blobs.protocols.PeerBlobs`` over gRPC.
 
     All methods raise ``PeerUnreachable`` if the peer is unreachable or disconnects, and propagate the peer's own
     errors.

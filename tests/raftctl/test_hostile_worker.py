@@ -147,7 +147,7 @@ class HostileWorker:
 
     def store(self, data: bytes, task_id: str) -> pb.BlobRef:
         """Store a blob as an honest worker does."""
-        ref = self.cluster.run(self.node.blobs.put(data, task_number(task_id)))
+        ref = self.cluster.run(self.node.blobs.writer.put(data, task_number(task_id)))
         return pb.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
 
     def assert_cluster_healthy(self) -> None:

@@ -326,7 +326,7 @@ class SessionManager:
         with suppress(TimeoutError):
             # A lease renewal may be queued behind this message.
             async with asyncio.timeout(PAYLOADS_TIMEOUT_S):
-                payloads = await self._member.blobs.read(digests)
+                payloads = await self._member.blobs.fetcher.read(digests)
 
         def inline(start: Assignment) -> Assignment:
             if start.payload_ref is None:

@@ -97,7 +97,7 @@ class ResultRecorder:
         if not results:
             return finished
         try:
-            refs, locations = await self._member.blobs.store(results.values())
+            refs, locations = await self._member.blobs.writer.store(results.values())
         except RaftdError as error:
             log.warning("failed to store %d results: %s", len(results), error.message)
             return [report for report in finished if report.token not in results]

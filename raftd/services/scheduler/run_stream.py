@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 
 from raftd.base.background import BackgroundTasks
 from raftd.base.reasons import PROCESS_CRASH_CODES, code_of
-from raftd.blobs.cluster import ClusterBlobs
+from raftd.blobs.fetcher import BlobFetcher
 from raftd.blobs.ref import PACKED_BLOB_BYTES
 from raftd.codec.api import encode_rejection, encode_task_crashed, encode_task_finished
 from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable
@@ -60,9 +60,9 @@ _TASK_FINISHED_BYTES = 100  # approximate size of a TaskFinished, excluding its 
 class RunStream:
     """Per-stream state: the tasks that the client is waiting for, and the unsent responses."""
 
-    def __init__(self, notifier: TaskNotifier, blobs: ClusterBlobs) -> None:
+    def __init__(self, notifier: TaskNotifier, fetcher: BlobFetcher) -> None:
         self._notifier = notifier
-        self._blobs = blobs
+        self._fetcher = fetcher
         self._in_flight = 0
         """Unacknowledged requests plus their submissions; see ``MAX_IN_FLIGHT``."""
         self._in_flight_bytes = 0
@@ -259,7 +259,7 @@ class RunStream:
         tasks = self._completed[:count]
         del self._completed[:count]
         # Inline blob results to save the client a round trip for each.
-        results = await self._blobs.read(digests) if digests else {}
+        results = await self._fetcher.read(digests) if digests else {}
         response = pb.RunResponse(
             replies=self._replies,
             finished=[encode_task_finished(ownership.redact(task), results) for task in tasks],
@@ -290,7 +290,7 @@ class RunHandler:
     async def serve(self, requests: AsyncIterator[pb.RunRequest], context: Context) -> None:
         """Serve one stream until the client closes it or it fails."""
         await context.send_initial_metadata(())
-        stream = RunStream(self._member.awaited, self._member.blobs)
+        stream = RunStream(self._member.awaited, self._member.blobs.fetcher)
         try:
             stream.spawn(stream.write(context))
             stream.spawn(self._read(stream, requests, caller_version(context)))

@@ -368,7 +368,7 @@ class SubmissionHandler(MemberService):
         if not payloads:
             return requests, 0
         try:
-            refs, locations = await self._member.blobs.store(payloads)
+            refs, locations = await self._member.blobs.writer.store(payloads)
         except DiskFull as error:
             raise QueueFull(f"cannot store the inputs: {error.message}", hint=error.hint) from None
         stored = dict(zip(payloads, refs, strict=True))

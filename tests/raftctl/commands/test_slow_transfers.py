@@ -66,7 +66,7 @@ def test_explain_shows_result_upload_progress(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent_and_total_bytes = (50, 200)
-    monkeypatch.setattr("raftd.blobs.cluster.ClusterBlobs.upload_progress", lambda *_: sent_and_total_bytes)
+    monkeypatch.setattr("raftd.blobs.writer.BlobWriter.upload_progress", lambda *_: sent_and_total_bytes)
     cluster.start_worker("w1")
     cluster.submit()
     cluster.start_task("t1", on="w1")

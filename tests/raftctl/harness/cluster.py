@@ -380,11 +380,11 @@ class ThreadedCluster:
 
     def blob_path(self, digest: str) -> Path:
         """Return the path of a local replica."""
-        return self.run(self._members()[0].member.blobs.fetch(digest))
+        return self.run(self._members()[0].member.blobs.fetcher.fetch(digest))
 
     def put_blob(self, data: bytes) -> str:
         """Store a blob, and return its digest."""
-        (ref,), locations = self.run(self._leader_node.member.blobs.store([data]))
+        (ref,), locations = self.run(self._leader_node.member.blobs.writer.store([data]))
         self.propose(commands.RecordBlob(ref, locations))
         return ref.digest
 
@@ -501,7 +501,7 @@ class ThreadedCluster:
             report.outcome = "failed"
             add_failure_result(report, blob or inline or b"", request, self.path)
         for name, data in files.items():
-            digest = self.run(node.blobs.put(data, request.task_id)).digest
+            digest = self.run(node.blobs.writer.put(data, request.task_id)).digest
             file_mode = 0o755 if data.startswith(b"#!") else 0o644
             report.output_files[name] = digest, len(data), file_mode, OUTPUT_MTIME_NS
         self.run(self._finish(node, request.task_id, report))

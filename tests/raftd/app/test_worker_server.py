@@ -258,18 +258,18 @@ async def test_worker_fetches_and_stores_blobs_on_members(tmp_path: Path) -> Non
             yield blobs_pb2.PutRequest(header=header, data=content)
 
         *_, put = [response async for response in BlobsStub(channel).Put(frames(), timeout=20)]
-        path = await worker.blobs.fetch(put.blob.digest)
+        path = await worker.blobs.fetcher.fetch(put.blob.digest)
         assert path.read_bytes() == content
 
         # The blobs that the task stores are cached on the worker, but only members hold replicas.
         output_file = tmp_path / "output"
         output_file.write_bytes(b"put by a task" * 100_000)
-        file_ref = await worker.blobs.put_file(output_file, task_id=task_id)
+        file_ref = await worker.blobs.writer.put_file(output_file, task_id=task_id)
         record = find_blob(server.member.state, file_ref.digest)
         assert record is not None
         assert record.locations == ("n1",)
 
-        result_ref = await worker.blobs.put(b"result" * 200_000, task_id=task_id)
+        result_ref = await worker.blobs.writer.put(b"result" * 200_000, task_id=task_id)
         record = find_blob(server.member.state, result_ref.digest)
         assert record is not None
         assert record.locations == ("n1",)

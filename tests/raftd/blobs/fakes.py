@@ -20,12 +20,15 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 from raftd.base.filesystem import RealFileSystem
-from raftd.blobs.cluster import ClusterBlobs, ReplicaReport
+from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
+from raftd.blobs.fetcher import BlobFetcher
 from raftd.blobs.local import Chunk, LocalBlobs
 from raftd.blobs.packs import PackStore
+from raftd.blobs.protocols import ReplicaReport
 from raftd.blobs.quorum_write import TransferTimeouts
 from raftd.blobs.ref import compute_ref
+from raftd.blobs.writer import BlobWriter
 from raftd.errors import PeerUnreachable, RaftdError
 from raftd.scheduler.reads import blob_replication
 from raftd.scheduler.state.commands import Command, RecordBlob
@@ -135,7 +138,7 @@ class FakeNetwork:
             **{"hedge_delay_s": 60, "stall_s": 60, "timeout_s": 60, "renew_interval_s": 60, **limits}
         )
         report = None if is_worker else directory.report
-        return ClusterBlobs(
+        return ClusterBlobs.create(
             name,
             self.nodes[name],
             FakePeers(self, directory),
@@ -182,7 +185,7 @@ class FakePeers:
 
     async def pin_replicas(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
         await self._reach(node)
-        return await self._network.blobs(node, self._directory).pin_replicas(group)
+        return await self._network.blobs(node, self._directory).repairer.pin_replicas(group)
 
     async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
         await self._reach(node)
@@ -283,7 +286,7 @@ class FakeMember:
         return cast("MemberContext", self)
 
 
-class FakeSmallBlobs(ClusterBlobs):
+class FakeSmallBlobs(BlobWriter, BlobFetcher):
     """An in-memory blob store shared by all nodes in a test."""
 
     def __init__(self) -> None:
@@ -302,3 +305,7 @@ class FakeSmallBlobs(ClusterBlobs):
 
     async def read(self, digests: Collection[str]) -> dict[str, bytes]:
         return {digest: self.blobs[digest] for digest in digests if digest in self.blobs}
+
+    def as_cluster_blobs(self) -> ClusterBlobs:
+        """Return a ``ClusterBlobs`` that has only a writer and a fetcher."""
+        return cast("ClusterBlobs", SimpleNamespace(writer=self, fetcher=self))

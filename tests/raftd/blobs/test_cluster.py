@@ -17,9 +17,9 @@ from pathlib import Path
 import pytest
 
 from raftd.base.filesystem import RealFile
-from raftd.blobs.cluster import MAX_CONCURRENT_BATCHES
 from raftd.blobs.local import GROUP_BYTES
 from raftd.blobs.ref import PACKED_BLOB_BYTES, SMALL_BLOB_BYTES, NotEnoughReplicas, compute_ref
+from raftd.blobs.writer import MAX_CONCURRENT_BATCHES
 from raftd.errors import DiskFull
 from raftd.scheduler.state.commands import SetDecommissioning
 from tests.raftd.blobs.fakes import FakeDirectory, FakeNetwork
@@ -50,7 +50,7 @@ class BlobCluster:
 
     async def store(self, *blobs: bytes, via: str = "n1") -> tuple[str, ...]:
         """Store blobs through one node, and record their locations, as the log does."""
-        refs, locations = await self.blobs[via].store(blobs)
+        refs, locations = await self.blobs[via].writer.store(blobs)
         assert refs == [compute_ref(blob) for blob in blobs]
         for ref in refs:
             self.directory.set_locations(ref, *locations)
@@ -70,13 +70,13 @@ async def test_blob_survives_loss_of_any_minority(tmp_path: Path, data: bytes) -
         assert set(locations) == cluster.network.locations(blob)
 
         cluster.network.partitioned = set(failed_nodes)
-        assert (await cluster.blobs["w1"].fetch(compute_ref(blob).digest)).read_bytes() == blob
+        assert (await cluster.blobs["w1"].fetcher.fetch(compute_ref(blob).digest)).read_bytes() == blob
 
 
 @all_sizes
 async def test_worker_copy_does_not_count_as_replica(tmp_path: Path, data: bytes) -> None:
     cluster = BlobCluster(tmp_path)
-    ref = await cluster.blobs["w1"].put(data, task_id=1)
+    ref = await cluster.blobs["w1"].writer.put(data, task_id=1)
     record = cluster.directory.record(ref.digest)
     assert record is not None
     assert len(record.locations) == MAJORITY
@@ -120,7 +120,7 @@ async def test_concurrent_small_blobs_share_rpc_and_fsync(tmp_path: Path, synced
     assert len(synced) == MAJORITY, "expected one fsync per replica"
     assert all(len(cluster.network.locations(blob)) == MAJORITY for blob in BLOBS)
 
-    contents = await cluster.blobs["w1"].read([compute_ref(blob).digest for blob in BLOBS])
+    contents = await cluster.blobs["w1"].fetcher.read([compute_ref(blob).digest for blob in BLOBS])
     assert sorted(contents.values()) == sorted(BLOBS)
     assert len(cluster.network.pulls) == 1
 
@@ -231,16 +231,16 @@ async def test_replicate_existing_verifies_and_repairs_replicas(tmp_path: Path, 
     """``replicate_existing`` returns the locations, or () if the client must upload the blob."""
     cluster = BlobCluster(tmp_path)
     ref = compute_ref(data)
-    assert await cluster.blobs["n1"].replicate_existing(ref) == ()
+    assert await cluster.blobs["n1"].writer.replicate_existing(ref) == ()
 
     locations = await cluster.store(data)
     cluster.network.corrupt(locations[0], data)
-    assert await cluster.blobs["n1"].replicate_existing(ref) == locations
+    assert await cluster.blobs["n1"].writer.replicate_existing(ref) == locations
     assert await cluster.network.nodes[locations[0]].is_intact(ref.digest)
 
     for name in locations:
         cluster.network.corrupt(name, data)
-    assert await cluster.blobs["n1"].replicate_existing(ref) == ()
+    assert await cluster.blobs["n1"].writer.replicate_existing(ref) == ()
 
 
 async def test_corrupt_file_does_not_count_as_replica(tmp_path: Path) -> None:
@@ -249,7 +249,7 @@ async def test_corrupt_file_does_not_count_as_replica(tmp_path: Path) -> None:
     blob = await blobs.local.ingest(bytes(PACKED_BLOB_BYTES + 1))
     (await blobs.local.path(blob.ref.digest)).write_bytes(b"rot")
     with pytest.raises(NotEnoughReplicas) as exc_info:
-        await blobs.replicate([blob])
+        await blobs.writer.replicate([blob])
     assert exc_info.value.locations == ()
 
 
@@ -261,10 +261,10 @@ async def test_read_fails_over_when_peer_sends_corrupt_data(tmp_path: Path) -> N
 
     for faulty_node in locations:
         cluster.network.corrupting = {faulty_node}
-        assert await cluster.blobs[reader].read([digest]) == {digest: b"data"}
+        assert await cluster.blobs[reader].fetcher.read([digest]) == {digest: b"data"}
 
     cluster.network.corrupting = set(locations)
-    assert await cluster.blobs[reader].read([digest]) == {}
+    assert await cluster.blobs[reader].fetcher.read([digest]) == {}
 
 
 async def test_small_blob_is_readable_from_unpacked_file(tmp_path: Path) -> None:
@@ -273,7 +273,7 @@ async def test_small_blob_is_readable_from_unpacked_file(tmp_path: Path) -> None
     ref = cluster.network.nodes["n2"].disk.put(b"old")
     cluster.directory.set_locations(ref, "n2")
     for reader in ("n1", "n2"):
-        assert await cluster.blobs[reader].read([ref.digest]) == {ref.digest: b"old"}
+        assert await cluster.blobs[reader].fetcher.read([ref.digest]) == {ref.digest: b"old"}
 
 
 async def test_medium_blobs_are_packed(tmp_path: Path, synced: list[RealFile]) -> None:
@@ -311,5 +311,5 @@ async def test_bulk_reads_skip_remote_medium_blobs(tmp_path: Path) -> None:
     data = bytes(PACKED_BLOB_BYTES)
     digest = compute_ref(data).digest
     await cluster.store(data)
-    assert await cluster.blobs["n1"].read([digest]) == {digest: data}
-    assert not await cluster.blobs["w1"].read([digest])
+    assert await cluster.blobs["n1"].fetcher.read([digest]) == {digest: data}
+    assert not await cluster.blobs["w1"].fetcher.read([digest])

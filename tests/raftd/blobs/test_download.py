@@ -39,8 +39,8 @@ async def store_on_peers(
 
 async def test_fetched_blob_is_cached(tmp_path: Path) -> None:
     network, _, blobs, ref = await store_on_peers(tmp_path)
-    assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
-    assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
+    assert (await blobs.fetcher.fetch(ref.digest)).read_bytes() == DATA
+    assert (await blobs.fetcher.fetch(ref.digest)).read_bytes() == DATA
     assert network.pulls == ["n2"]
     stat = network.nodes["n1"].stat(ref.digest)
     assert stat is not None
@@ -50,14 +50,14 @@ async def test_fetched_blob_is_cached(tmp_path: Path) -> None:
 async def test_live_nodes_are_tried_first(tmp_path: Path) -> None:
     network, directory, blobs, ref = await store_on_peers(tmp_path)
     directory.down = {"n2", "n3"}
-    await blobs.fetch(ref.digest)
+    await blobs.fetcher.fetch(ref.digest)
     assert network.pulls == ["n4"]
 
 
 async def test_concurrent_requests_share_one_transfer(tmp_path: Path) -> None:
     network, _, blobs, ref = await store_on_peers(tmp_path)
     network.pull_gate.clear()
-    tasks = [asyncio.create_task(blobs.fetch(ref.digest)) for _ in range(10)]
+    tasks = [asyncio.create_task(blobs.fetcher.fetch(ref.digest)) for _ in range(10)]
     await eventually(lambda: network.pulls, WAIT_S, "the pull")
 
     tasks[0].cancel()
@@ -71,7 +71,7 @@ async def test_concurrent_requests_share_one_transfer(tmp_path: Path) -> None:
 async def test_transfer_is_cancelled_with_last_request(tmp_path: Path) -> None:
     network, _, blobs, ref = await store_on_peers(tmp_path)
     network.pull_gate.clear()
-    task = asyncio.create_task(blobs.fetch(ref.digest))
+    task = asyncio.create_task(blobs.fetcher.fetch(ref.digest))
     await eventually(lambda: network.pulls, WAIT_S, "the pull")
 
     task.cancel()
@@ -81,7 +81,7 @@ async def test_transfer_is_cancelled_with_last_request(tmp_path: Path) -> None:
     await eventually(lambda: len(asyncio.all_tasks()) == 1, WAIT_S, "the pull to be cancelled")
 
     network.pull_gate.set()
-    assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
+    assert (await blobs.fetcher.fetch(ref.digest)).read_bytes() == DATA
     assert network.pulls == ["n2", "n2"]
 
 
@@ -92,14 +92,14 @@ async def test_fetch_fails_over_to_next_replica(tmp_path: Path) -> None:
     network.corrupting = {"n3"}
     (await network.nodes["n4"].path(ref.digest)).write_bytes(b"rot")
     with pytest.raises(PeerUnreachable) as exc_info:
-        await blobs.fetch(ref.digest)
+        await blobs.fetcher.fetch(ref.digest)
     assert all(name in exc_info.value.message for name in ("n2: ", "n3: ", "n4: "))
     blob_count, used_bytes = network.nodes["n1"].usage()
     assert blob_count == used_bytes == 0
 
     network.pulls.clear()
     network.corrupting = set()
-    assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
+    assert (await blobs.fetcher.fetch(ref.digest)).read_bytes() == DATA
     assert network.pulls == ["n2", "n3"]
 
 
@@ -107,7 +107,7 @@ async def test_fetch_fails_over_to_next_replica(tmp_path: Path) -> None:
 async def test_stalled_fetch_fails_over_to_next_replica(tmp_path: Path) -> None:
     network, _, blobs, ref = await store_on_peers(tmp_path, stall_s=0.5)
     network.frozen = {"n2"}
-    assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
+    assert (await blobs.fetcher.fetch(ref.digest)).read_bytes() == DATA
     assert network.pulls == ["n2", "n3"]
 
 
@@ -115,12 +115,12 @@ async def test_full_local_disk_does_not_trigger_failover(tmp_path: Path) -> None
     network, _, blobs, ref = await store_on_peers(tmp_path)
     network.full = {"n1"}
     with pytest.raises(DiskFull) as exc_info:
-        await blobs.fetch(ref.digest)
+        await blobs.fetcher.fetch(ref.digest)
     assert exc_info.value.retryable, "another node may have room, so the client must retry there"
     assert network.pulls == ["n2"]
 
     network.full = set()
-    assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
+    assert (await blobs.fetcher.fetch(ref.digest)).read_bytes() == DATA
 
 
 @pytest.mark.parametrize(
@@ -129,27 +129,27 @@ async def test_full_local_disk_does_not_trigger_failover(tmp_path: Path) -> None
 async def test_stale_record_is_refreshed_from_leader(tmp_path: Path, stale_record: BlobRecord | None) -> None:
     _, directory, blobs, ref = await store_on_peers(tmp_path)
     directory.stale_records[ref.digest] = stale_record
-    assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
+    assert (await blobs.fetcher.fetch(ref.digest)).read_bytes() == DATA
 
 
 async def test_blob_without_replicas_is_not_found(tmp_path: Path) -> None:
     _, directory, blobs, _ = await store_on_peers(tmp_path)
     with pytest.raises(BlobNotFound, match=r"blob .* not found"):
-        await blobs.fetch(compute_ref(b"never").digest)
+        await blobs.fetcher.fetch(compute_ref(b"never").digest)
 
     directory.set_locations(compute_ref(b"lost"), "n1")
     with pytest.raises(BlobNotFound, match="no other node"):
-        await blobs.fetch(compute_ref(b"lost").digest)
+        await blobs.fetcher.fetch(compute_ref(b"lost").digest)
 
     directory.set_locations(compute_ref(b"gone"), "n2")
     with pytest.raises(BlobNotFound, match="n2: no replica"):
-        await blobs.fetch(compute_ref(b"gone").digest)
+        await blobs.fetcher.fetch(compute_ref(b"gone").digest)
 
 
 async def test_fetch_rejects_invalid_digest(tmp_path: Path) -> None:
     _, _, blobs, _ = await store_on_peers(tmp_path)
     with pytest.raises(BadDigest):
-        await blobs.fetch("../etc/passwd")
+        await blobs.fetcher.fetch("../etc/passwd")
 
 
 async def test_corrupt_local_replica_is_repaired_from_peer(tmp_path: Path) -> None:
@@ -159,12 +159,12 @@ async def test_corrupt_local_replica_is_repaired_from_peer(tmp_path: Path) -> No
     path = await network.nodes["n1"].path(ref.digest)
     path.write_bytes(DATA[:-1] + b"!")
 
-    async with aclosing(await blobs.open(ref.digest)) as frames:
+    async with aclosing(await blobs.fetcher.open(ref.digest)) as frames:
         assert b"".join([frame async for frame in frames]) == DATA
     stat = network.nodes["n1"].stat(ref.digest)
     assert stat is not None
     assert stat.pinned, "the directory lists this node as a location"
 
     path.write_bytes(b"rot")
-    assert (await blobs.fetch(ref.digest)).read_bytes() == DATA
+    assert (await blobs.fetcher.fetch(ref.digest)).read_bytes() == DATA
     assert network.pulls == ["n3", "n3"]

@@ -98,12 +98,12 @@ async def test_blob_is_not_lost_while_all_replicas_are_unreadable(
     assert blob_health(cluster.directory.world.state, now_ms=0).unreadable_count == 1
     for name in NAMES:
         with pytest.raises(BlobUnreadable):
-            await cluster.member(name).blobs.fetch(cluster.digest)
+            await cluster.member(name).blobs.fetcher.fetch(cluster.digest)
 
     cluster.network.unreadable.clear()
     await cluster.scrub_and_collect()
     assert cluster.record.replicas.readable == ("n2", "n3")
-    assert (await cluster.member("n1").blobs.fetch(cluster.digest)).read_bytes() == data
+    assert (await cluster.member("n1").blobs.fetcher.fetch(cluster.digest)).read_bytes() == data
 
 
 @all_sizes
@@ -142,7 +142,7 @@ async def test_blob_is_lost_if_last_unreadable_replica_is_corrupt(tmp_path: Path
     await cluster.scrub_and_collect()
     assert blob_health(cluster.directory.world.state, now_ms=0).lost_count == 1
     with pytest.raises(BlobNotFound):
-        await cluster.member("n1").blobs.fetch(cluster.digest)
+        await cluster.member("n1").blobs.fetcher.fetch(cluster.digest)
 
 
 @all_sizes
@@ -157,7 +157,7 @@ async def test_fetch_is_retryable_if_only_the_local_disk_fails(
     await cluster.store("n2", "n3")
     cluster.network.unreadable = {reader}
     with pytest.raises(BlobUnreadable):
-        await cluster.member(reader).blobs.fetch(cluster.digest)
+        await cluster.member(reader).blobs.fetcher.fetch(cluster.digest)
 
 
 @all_sizes
@@ -195,12 +195,12 @@ async def test_next_read_retries_unreadable_replica(tmp_path: Path, data: bytes,
 
     cluster.network.unreadable = {"n3"}
     with pytest.raises(BlobUnreadable):
-        await blobs.fetch(cluster.digest)
+        await blobs.fetcher.fetch(cluster.digest)
     with pytest.raises(BlobNotFound):  # the replica no longer counts toward a write quorum
-        await blobs.renew_on("n3", [compute_ref(data)])
+        await blobs.writer.renew_on("n3", [compute_ref(data)])
 
     cluster.network.unreadable.clear()
-    assert (await blobs.fetch(cluster.digest)).read_bytes() == data
+    assert (await blobs.fetcher.fetch(cluster.digest)).read_bytes() == data
 
 
 @all_sizes

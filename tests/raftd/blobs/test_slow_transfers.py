@@ -63,17 +63,17 @@ def simulated(test: Callable[[SlowCluster], Coroutine[None, None, None]]) -> Cal
 
 @simulated
 async def test_slow_upload_reports_progress_and_is_not_hedged(cluster: SlowCluster) -> None:
-    upload = asyncio.create_task(cluster.blobs["w1"].put(DATA, TASK_ID))
+    upload = asyncio.create_task(cluster.blobs["w1"].writer.put(DATA, TASK_ID))
     await sleep(HALF_TRANSFER_S + FRAME_S / 2)  # between two frames
-    assert cluster.blobs["w1"].upload_progress(TASK_ID) == (len(DATA) // 2, len(DATA))
+    assert cluster.blobs["w1"].writer.upload_progress(TASK_ID) == (len(DATA) // 2, len(DATA))
     assert await upload == REF
     assert len(cluster.network.pushes) == 2
-    assert cluster.blobs["w1"].upload_progress(TASK_ID) == (0, 0)
+    assert cluster.blobs["w1"].writer.upload_progress(TASK_ID) == (0, 0)
 
 
 @simulated
 async def test_stalled_transfer_is_hedged_once(cluster: SlowCluster) -> None:
-    upload = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
+    upload = asyncio.create_task(cluster.blobs["w1"].writer.store([DATA]))
     await sleep(HALF_TRANSFER_S)
     stalled = cluster.network.pushes[0]
     cluster.network.before_chunk = lambda name: sleep(FOREVER_S if name == stalled else FRAME_S)
@@ -84,7 +84,7 @@ async def test_stalled_transfer_is_hedged_once(cluster: SlowCluster) -> None:
 
 @simulated
 async def test_hedge_is_cancelled_when_stalled_transfer_resumes(cluster: SlowCluster) -> None:
-    upload = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
+    upload = asyncio.create_task(cluster.blobs["w1"].writer.store([DATA]))
     await sleep(HALF_TRANSFER_S / 2)
     first = cluster.network.pushes[0]
     chunk_counts = Counter[str]()
@@ -114,7 +114,7 @@ async def test_replicas_are_not_collected_while_transfer_is_in_flight(cluster: S
             )
         )
 
-    _, locations = await cluster.blobs["w1"].store([DATA])
+    _, locations = await cluster.blobs["w1"].writer.store([DATA])
     assert locations == ("n1", "n2")
     assert cluster.network.locations(DATA) == {"w1", "n1", "n2"}
 
@@ -128,7 +128,7 @@ async def test_replica_that_cannot_be_renewed_does_not_count(cluster: SlowCluste
     """While it waits for n2, the uploader must keep renewing n1's finished replica, or n1 may collect it."""
     cluster.network.partitioned = {"n3"}
     cluster.slow = {"n2"}
-    upload = asyncio.create_task(cluster.blobs["w1"].store([DATA]))
+    upload = asyncio.create_task(cluster.blobs["w1"].writer.store([DATA]))
     await sleep(HALF_TRANSFER_S)
     cluster.network.partitioned.add("n1")
     with pytest.raises(NotEnoughReplicas) as exc_info:
@@ -140,11 +140,11 @@ async def test_replica_that_cannot_be_renewed_does_not_count(cluster: SlowCluste
 async def test_pinning_times_out_only_when_stalled(cluster: SlowCluster) -> None:
     await store_replica(cluster.network.nodes["n2"], DATA)
     cluster.directory.set_locations(REF, "n2")
-    download = asyncio.create_task(cluster.blobs["n1"].fetch(REF.digest))
+    download = asyncio.create_task(cluster.blobs["n1"].fetcher.fetch(REF.digest))
     await sleep(10)
 
-    # `hold_on` pins the blob on n1 and returns the failures. It joins the slow download instead of starting another.
-    assert await cluster.blobs["n1"].hold_on("n1", [BlobRecord(REF, ("n2",))]) == {}
+    # Pinning the blob on n1 reports no failures. It joins the slow download instead of starting another.
+    assert await cluster.blobs["n1"].repairer.pin_replicas_on("n1", [BlobRecord(REF, ("n2",))]) == {}
     assert (await download).read_bytes() == DATA
     assert cluster.network.pulls == ["n2"]
     assert cluster.network.locations(DATA) == {"n1", "n2"}
@@ -152,7 +152,7 @@ async def test_pinning_times_out_only_when_stalled(cluster: SlowCluster) -> None
     # n3 hangs without closing its connection.
     cluster.network.frozen = {"n3"}
     with pytest.raises(PeerUnreachable):
-        await cluster.blobs["n1"].hold_on("n3", [BlobRecord(REF, ("n2",))])
+        await cluster.blobs["n1"].repairer.pin_replicas_on("n3", [BlobRecord(REF, ("n2",))])
 
 
 @simulated

@@ -361,7 +361,8 @@ class ExecutorHarness(AbstractAsyncContextManager["ExecutorHarness"]):
             next_incarnation=self.incarnations.next,
             leaders=self.leaders,
             transport=self.network,
-            blobs=self.store,
+            blob_source=self.store,
+            blob_sink=self.store,
             fatal=self.fatal.append,
         )
 

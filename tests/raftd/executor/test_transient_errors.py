@@ -59,7 +59,8 @@ def test_cleanup_survives_a_broken_directory(tmp_path: Path) -> None:
     store.directory.touch()
     output.end()
     assert store.get(output.key) is None
-    BlobTransfers(FakeStore(tmp_path), fetch_timeout_ms=0).remove_file(bytes(store.directory / "result"))
+    blobs = FakeStore(tmp_path)
+    BlobTransfers(blobs, blobs, fetch_timeout_ms=0).remove_file(bytes(store.directory / "result"))
 
 
 async def test_task_that_reads_its_own_output_pipe_succeeds(

@@ -156,7 +156,7 @@ async def test_check_continues_in_background_and_covers_new_blobs(tmp_path: Path
     await eventually(lambda: cluster.network.pulls, WAIT_S, "replication to start")
 
     await cluster.put(data + b"late", "n2", "n3")
-    _, locations = await cluster.network.blobs("n3", cluster.directory).store([data + b"new"])
+    _, locations = await cluster.network.blobs("n3", cluster.directory).writer.store([data + b"new"])
     # New blobs reach a majority of both the current and the next voters.
     assert len({"n1", "n2", "n3"} & set(locations)) >= 2
     assert len({"n1", "n2", "n4"} & set(locations)) >= 2

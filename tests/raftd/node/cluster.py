@@ -272,7 +272,7 @@ class Member:
             applier=self.applier,
             members=ServerDirectory(network, self.machine, self.store_id),
             client=DirectClient(network, self.store_id),
-            blobs=network.small_blobs,
+            blobs=network.small_blobs.as_cluster_blobs(),
             clock=self.clock,
             cluster_clock=self.cluster_clock,
         )

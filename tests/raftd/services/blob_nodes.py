@@ -48,7 +48,7 @@ NAMES = ("n1", "n2", "n3")
 
 @dataclass
 class FakeLog:
-    """A fake ``raftd.blobs.cluster.BlobDirectory``.
+    """A fake ``raftd.blobs.protocols.BlobDirectory``.
 
     Attributes:
         committed: the latest committed version.
@@ -142,7 +142,7 @@ def make_blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) ->
         )
         member = SimpleNamespace(local=local, node=log, state=State(), forwarder=forwarder)
         service = BlobsService(cast("ServingMember", member))
-        member.blobs = ClusterBlobs(
+        member.blobs = ClusterBlobs.create(
             local.name,
             open_local_blobs(store),
             peers,

@@ -45,7 +45,7 @@ async def test_push_and_pull_do_not_record_locations(tmp_path: Path, group: list
 
         # n3 pulls the blobs from n2.
         records = [BlobRecord(ref, ("n2",)) for ref in refs]
-        streams = await n3.cluster.open_group(records)
+        streams = await n3.cluster.fetcher.open_group(records)
         for frames, data in zip(streams, group, strict=True):
             assert b"".join([frame async for frame in frames]) == data
 
@@ -131,7 +131,7 @@ async def test_unreachable_peer_fails_push_and_is_skipped_by_store(tmp_path: Pat
         await n2.host.server.stop(grace_s=0)
         with pytest.raises(errors.PeerUnreachable, match="n2"):
             await n1.push("n2", DIGEST)
-        _, locations = await n1.cluster.store([DATA])
+        _, locations = await n1.cluster.writer.store([DATA])
         assert locations == ("n1", "n3")
         assert n3.files() == [f"pinned/{DIGEST}"]
 
@@ -169,7 +169,7 @@ async def test_transfers_free_buffers_without_cyclic_gc(
         gc.disable()
         request.addfinalizer(gc.enable)
         before = live_buffers()
-        await nodes[0].cluster.put(data, task_id=1)
+        await nodes[0].cluster.writer.put(data, task_id=1)
         for node in nodes:  # one of them must fetch it first
             assert await get(node, digest_of(data)) == (len(data), data)
         await eventually(lambda: live_buffers() <= before, 10, "all frames and small blobs to be freed")

@@ -68,7 +68,7 @@ async def test_task_file_is_replicated_and_recorded(tmp_path: Path, node_index: 
     file = tmp_path / "output"
     file.write_bytes(data)
     async with blob_cluster(tmp_path) as nodes:
-        ref = await nodes[node_index].cluster.put_file(file, task_id=1)
+        ref = await nodes[node_index].cluster.writer.put_file(file, task_id=1)
         assert ref.digest == digest_of(data)
         assert ref.size_bytes == len(data)
         locations = nodes[0].log.committed[ref.digest].locations
@@ -77,7 +77,7 @@ async def test_task_file_is_replicated_and_recorded(tmp_path: Path, node_index: 
             assert (node.blobs.stat(ref.digest) is not None) == (node.host.local.name in locations)
 
         # Repeating the request changes nothing.
-        assert await nodes[node_index].cluster.put_file(file, task_id=1) == ref
+        assert await nodes[node_index].cluster.writer.put_file(file, task_id=1) == ref
 
 
 @pytest.mark.parametrize("node_index", [0, 1], ids=["leader", "follower"])
@@ -85,7 +85,7 @@ async def test_leader_change_during_put_is_retryable(tmp_path: Path, node_index:
     async with blob_cluster(tmp_path) as nodes:
         nodes[0].log.error = errors.OutcomeUnknown("the leadership was lost")
         with pytest.raises(errors.RaftdError) as exc_info:
-            await nodes[node_index].cluster.put(DATA, task_id=1)
+            await nodes[node_index].cluster.writer.put(DATA, task_id=1)
         assert exc_info.value.retryable
 
 
@@ -93,9 +93,9 @@ async def test_put_file_requires_regular_file(tmp_path: Path) -> None:
     async with blob_cluster(tmp_path) as (n1, *_):
         for path in (tmp_path, Path("/dev/zero")):
             with pytest.raises(OSError, match="not a regular file"):
-                await n1.cluster.put_file(path, task_id=1)
+                await n1.cluster.writer.put_file(path, task_id=1)
         with pytest.raises(FileNotFoundError):
-            await n1.cluster.put_file(tmp_path / "nothing", task_id=1)
+            await n1.cluster.writer.put_file(tmp_path / "nothing", task_id=1)
 
 
 async def test_any_node_serves_blob(tmp_path: Path) -> None:

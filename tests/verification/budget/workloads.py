@@ -154,7 +154,7 @@ class Workloads:
         run = self._loop.run_until_complete
         run(blobs.fetch(self._client.blobs.put(b"i" * size_bytes).digest))
         input_bytes = sum(sizes)
-        result = run(self._servers[1].member.blobs.put(b"r" * size_bytes, 1))
+        result = run(self._servers[1].member.blobs.writer.put(b"r" * size_bytes, 1))
         self._client.blobs.get(BlobRef(result.digest, size_bytes))
         return {"input": input_bytes / size_bytes, "result": (sum(sizes) - input_bytes) / size_bytes}
 

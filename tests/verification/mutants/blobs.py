@@ -5,16 +5,17 @@ from __future__ import annotations
 from tests.verification.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
 BLOB_GC = "raftd/node/blob_gc.py"
-CLUSTER = "raftd/blobs/cluster.py"
 DECOMMISSION = "raftd/leader/decommission.py"
 QUORUM_WRITE = "raftd/blobs/quorum_write.py"
+REPAIRER = "raftd/blobs/repairer.py"
+WRITER = "raftd/blobs/writer.py"
 DEFAULT_CHECKS = (SIMULATOR, TESTS)
 
 MUTANTS = (
     Mutant(
         "delete an attempt's blobs if their locations are recorded late",
         "an attempt's blobs are retained until it finishes",
-        (Edit(CLUSTER, "await self._record_locations(blob.ref, (), task_id)", "pass"),),
+        (Edit(WRITER, "await self._record_locations(blob.ref, (), task_id)", "pass"),),
         checks=DEFAULT_CHECKS,
         tests=("tests/verification/sim/test_late_reports.py",),
         focus="late reports",
@@ -82,14 +83,20 @@ MUTANTS = (
     Mutant(
         "keep the location of a lost replica",
         "a blob without replicas is reported as lost",
-        (Edit(CLUSTER, "await self._report(DropReplicas(self._node, tuple(lost)))", "pass"),),
+        (Edit(REPAIRER, "await self._report(DropReplicas(self._node, tuple(lost)))", "pass"),),
         checks=(TESTS,),
         tests=("tests/raftd/node/test_blob_gc.py",),
     ),
     Mutant(
         "treat an unreadable replica as lost",
         "a read error never removes a blob location",
-        (Edit(CLUSTER, "if not self._has_replica(record):", "if not self.local.stat(record.ref.digest):"),),
+        (
+            Edit(
+                REPAIRER,
+                "if not self._fetcher.has_replica(record):",
+                "if not self._local.stat(record.ref.digest):",
+            ),
+        ),
         checks=DEFAULT_CHECKS,
         tests=("tests/raftd/blobs/test_read_errors.py",),
         focus="lost replicas",

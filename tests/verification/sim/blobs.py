@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from raftd.base.digests import digest_of
-from raftd.blobs.cluster import ClusterBlobs, ReplicaReport
+from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
 from raftd.blobs.local import Chunk, LocalBlobs
 from raftd.blobs.packs import PackEntry, PackStore
+from raftd.blobs.protocols import ReplicaReport
 from raftd.blobs.quorum_write import TransferTimeouts
 from raftd.blobs.ref import PACKED_BLOB_BYTES, SMALL_BLOB_BYTES
 from raftd.errors import NoLeader, Unavailable
@@ -116,14 +117,14 @@ def _pack_path(entry: PackEntry) -> str:
 class NodeBlobs:
     """One process's blob components, wired as in ``raftd.app``.
 
-    Simulates the blob RPCs (``PeerBlobs``) and implements ``BlobStore`` for the slots.
+    Simulates the blob RPCs (``PeerBlobs``) and implements ``BlobSink`` and ``BlobSource`` for the slots.
     """
 
     def __init__(self, host: SimulatedNode) -> None:
         self._host = host
         self.local = host.machine.blob_disk.open()
         directory = AppliedDirectory(host.state_machine, host.members, host.node)
-        self.cluster = ClusterBlobs(
+        self.cluster = ClusterBlobs.create(
             host.name, self.local, self, directory, self._record_blob, self._report_replicas, TIMEOUTS
         )
 
@@ -144,19 +145,19 @@ class NodeBlobs:
             ),
         )
 
-    # Methods of ``BlobStore``.
+    # Methods of ``BlobSink`` and ``BlobSource``.
 
     async def put(self, data: bytes, task_id: int) -> BlobRef:
-        return await self.cluster.put(data, task_id)
+        return await self.cluster.writer.put(data, task_id)
 
     def upload_progress(self, task_id: int) -> tuple[int, int]:
-        return self.cluster.upload_progress(task_id)
+        return self.cluster.writer.upload_progress(task_id)
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
         return await self.put(file_content(bytes(path)), task_id)
 
     async def fetch(self, digest: str) -> Path:
-        return await self.cluster.fetch(digest)
+        return await self.cluster.fetcher.fetch(digest)
 
     # Stand-ins for ``raftd.services.blobs.BlobsService``.
 
@@ -181,7 +182,7 @@ class NodeBlobs:
             raise NoLeader("no leader is known")
         return await self._call(leader, propose)
 
-    # Methods of ``raftd.blobs.cluster.PeerBlobs``. All chunks are sent in one message.
+    # Methods of ``raftd.blobs.protocols.PeerBlobs``. All chunks are sent in one message.
 
     async def push(self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk]) -> None:
         batch = [chunk async for chunk in chunks]
@@ -203,7 +204,7 @@ class NodeBlobs:
             return [chunk async for chunk in chunks]
 
     async def pin_replicas(self, node: str, group: Sequence[BlobRecord]) -> dict[str, str]:
-        return await self._call(node, lambda peer: peer.blobs.cluster.pin_replicas(group))
+        return await self._call(node, lambda peer: peer.blobs.cluster.repairer.pin_replicas(group))
 
     async def renew(self, node: str, refs: Sequence[BlobRef], timeout_s: float) -> None:
         try:

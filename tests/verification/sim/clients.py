@@ -405,7 +405,9 @@ class Client:
         """
         if not host.node.is_leader or request.digest[0] >= 256 * self._world.plan.blobs:
             return request
-        (ref,), locations = await host.blobs.cluster.store([request.spec.payload + request.digest[1:2]])
+        (ref,), locations = await host.blobs.cluster.writer.store(
+            [request.spec.payload + request.digest[1:2]]
+        )
         return replace(
             request, spec=replace(request.spec, payload=b"", payload_ref=ref), payload_locations=locations
         )

@@ -121,7 +121,7 @@ class SimulatedResults(BlobTransfers):
     """Stores results after a random delay, with occasional read errors."""
 
     def __init__(self, blobs: NodeBlobs, rng: Random) -> None:
-        super().__init__(blobs, 0)
+        super().__init__(blobs, blobs, 0)
         self._rng = rng
 
     async def store(self, path: bytes, attempt: AttemptState) -> BlobRef | str:

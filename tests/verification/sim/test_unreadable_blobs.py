@@ -20,7 +20,7 @@ class ReadOutage(Scenario):
     """Queues tasks whose payload is a blob, and makes all of its replicas unreadable."""
 
     async def play(self) -> None:
-        [ref], locations = await self.hosts[0].blobs.cluster.store([bytes(6_000)])
+        [ref], locations = await self.hosts[0].blobs.cluster.writer.store([bytes(6_000)])
         spec = TaskSpec("sleep", ("500",), payload_ref=ref)
         array = ArrayRange(1, COUNT)
         self._set_unreadable(True)

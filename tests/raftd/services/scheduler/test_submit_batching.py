@@ -247,14 +247,14 @@ async def test_payload_of_an_invalid_submission_is_not_stored(
 ) -> None:
     async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
-        store = leader.serving.blobs.store
+        store = leader.serving.blobs.writer.store
         stored: list[bytes] = []
 
         async def record(payloads: list[bytes]) -> Any:
             stored.extend(payloads)
             return await store(payloads)
 
-        monkeypatch.setattr(leader.serving.blobs, "store", record)
+        monkeypatch.setattr(leader.serving.blobs.writer, "store", record)
         valid = make_delayed_task("a", payload=bytes(INLINE_PAYLOAD_BYTES + 1))
         invalid = make_delayed_task(OVERLONG_ID, payload=bytes(INLINE_PAYLOAD_BYTES + 2))
         assert outcomes(await submit(leader, invalid, valid)) == ["invalid_request", "t1"]

@@ -1,0 +1,30 @@
+"""This node's view of which peers are likely to respond to a blob transfer."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from raftd.blobs.protocols import BlobDirectory
+
+STALL_COOLDOWN_S = 10.0
+"""How long a node is deprioritized after a transfer to it stalls."""
+
+
+class PeerHealth:
+    """Combines the directory's view of each node with the stalls that this node has observed."""
+
+    def __init__(self, node: str, directory: BlobDirectory) -> None:
+        self._node = node
+        self._directory = directory
+        self._cooldown_until_s: dict[str, float] = {}
+
+    def record_stalls(self, nodes: Iterable[str]) -> None:
+        """Treat these nodes as unhealthy for ``STALL_COOLDOWN_S``."""
+        until_s = asyncio.get_running_loop().time() + STALL_COOLDOWN_S
+        self._cooldown_until_s.update(dict.fromkeys(nodes, until_s))
+
+    def is_healthy(self, node: str) -> bool:
+        """Return whether a node is likely to respond."""
+        in_cooldown = self._cooldown_until_s.get(node, 0.0) > asyncio.get_running_loop().time()
+        return node == self._node or (self._directory.is_up(node) and not in_cooldown)
