@@ -116,9 +116,6 @@ class Launcher:
         if overrides.slow:
             async with AsyncClient(self.directory.endpoints(record), timeout=self.timeout_s) as client:
                 await client.admin.set_settings({"lease_ms": slow_elections.LEASE_MS})
-                if len(record.members) > 1:  # the longer lease takes effect under the next leader
-                    await client.admin.transfer_leadership()
-            result.leader = (await self._start(record, record.names, stage)).leader
         self.directory.write(replace(record, complete=True))
         result.created = True
         return result

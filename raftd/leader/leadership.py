@@ -212,8 +212,9 @@ class Leadership:
 
     def renew_client(self, client: str) -> int:
         """Renew a client's lease, and return its duration in milliseconds."""
-        self._clients.renew(client, self._member.clock.monotonic_ms())
-        return self._member.state.settings.client_timeout_ms
+        timeout_ms = self._member.state.settings.client_timeout_ms
+        self._clients.renew(client, self._member.clock.monotonic_ms(), timeout_ms)
+        return timeout_ms
 
     @contextmanager
     def pause_placement(self) -> Iterator[None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 
 from raftd.node.member_context import MemberContext
@@ -25,19 +26,32 @@ class ClientLeases:
 
     def __init__(self) -> None:
         self._renewed_ms: dict[str, int] = {}
+        self._granted_until_ms: OrderedDict[str, int] = OrderedDict()
+        """In renewal order. Clients pace their keepalives by these leases, which a lower timeout must not shorten."""
 
-    def renew(self, client: str, now_ms: int) -> None:
-        """Record a keepalive."""
+    def renew(self, client: str, now_ms: int, timeout_ms: int) -> None:
+        """Record a keepalive, whose response tells the client ``timeout_ms``."""
         self._renewed_ms[client] = now_ms
+        granted = self._granted_until_ms
+        granted[client] = now_ms + timeout_ms
+        granted.move_to_end(client)
+        while next(iter(granted.values())) < now_ms:
+            granted.popitem(last=False)
 
     def stalled(self, stall_ms: int) -> None:
         """Extend all leases by an event loop stall, during which keepalives may have gone unread."""
         self._renewed_ms = {client: at_ms + stall_ms for client, at_ms in self._renewed_ms.items()}
+        for client in self._granted_until_ms:
+            self._granted_until_ms[client] += stall_ms
 
     def expired(self, clients: Iterable[str], now_ms: int, timeout_ms: int) -> tuple[str, ...]:
         """Return the clients that have timed out, and stop tracking those not in ``clients``."""
         self._renewed_ms = {client: self._renewed_ms.get(client, now_ms) for client in clients}
-        return tuple(client for client, at_ms in self._renewed_ms.items() if now_ms - at_ms > timeout_ms)
+        return tuple(
+            client
+            for client, at_ms in self._renewed_ms.items()
+            if now_ms - at_ms > timeout_ms and now_ms > self._granted_until_ms.get(client, at_ms)
+        )
 
 
 class NodeLeases:
@@ -80,6 +94,15 @@ class NodeLeases:
             if node.health is Health.UNREACHABLE:
                 table.mark_unreachable(key)
         return table
+
+    def lengthen(self, lease_ms: int) -> None:
+        """Grant longer leases from now on.
+
+        This is safe while executors still use the old duration, because they then give up before the leader does.
+        """
+        self._policy = LeasePolicy(lease_ms=lease_ms)
+        if self._table is not None:
+            self._table.set_policy(self._policy)
 
     def end(self) -> None:
         """Drop all leases after losing leadership."""

@@ -32,6 +32,7 @@ from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import Health, Node, Task
 from raftd.scheduler.state.replies import (
     Assigned,
+    ClusterChanged,
     Effect,
     MembersChanged,
     NodeChange,
@@ -185,11 +186,20 @@ class SessionManager:
                     self._on_node(effect)
                 case MembersChanged():
                     self._on_removed({member.store_id for member in effect.removed})
+                case ClusterChanged():
+                    self._apply_lease_setting()
         for session, batch in starts.items():
             session.push_starts(batch)
         # Stops follow starts, because one entry may both place and cancel a task.
         for session, stop in stops:
             session.push(AttachDown(stop=(stop,)))
+
+    def _apply_lease_setting(self) -> None:
+        """Adopt a raised ``lease_ms``. Executors learn it only from a Welcome, so make them reconnect."""
+        if (lease_ms := self._member.state.settings.lease_ms) > self._leases.lease_ms:
+            self._leases.lengthen(lease_ms)
+            for session in self._sessions.values():
+                session.close(Unavailable(f"the lease was raised to {lease_ms} ms; attach again"))
 
     def _on_removed(self, stores: set[int]) -> None:
         for session in self._sessions.values():

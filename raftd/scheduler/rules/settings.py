@@ -45,7 +45,6 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
         "max_finished_tasks": SettingRange(0, 10_000_000),
         "task_retention_ms": SettingRange(1_000, 10 * 365 * _DAY_MS),
         "crash_limit": SettingRange(1, 1_000),
-        # A new value takes effect under the next leader, as executors attach to it.
         "lease_ms": SettingRange(
             300, 600_000, up_only="nodes still hold leases of this length, so their tasks could run twice"
         ),

@@ -15,8 +15,8 @@ import pytest
 from raftd.blobs.ref import NotEnoughReplicas, compute_ref
 from raftd.errors import IncarnationLost, NoLeader, StaleStore, Unavailable, WrongIdentity
 from raftd.leader import leadership
-from raftd.scheduler.state.attach import AttemptLease
-from raftd.scheduler.state.commands import Cancel
+from raftd.scheduler.state.attach import AttachDown, AttemptLease
+from raftd.scheduler.state.commands import Cancel, SetSettings
 from raftd.scheduler.state.model import AttemptOutcome, Health, TaskSpec, TaskState
 from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
 from tests.raftd.leader.submissions import submit_task
@@ -275,4 +275,30 @@ async def test_planner_cools_down_after_fruitless_probes(
         # A runnable task is still assigned.
         await submit_task(leader, "a")
         await eventually(lambda: executor.started, WAIT_S, "assignment")
+        await executor.detach()
+
+
+async def test_raised_lease_applies_without_a_new_leader() -> None:
+    async with MemberCluster(1) as cluster:
+        leader = await cluster.leader()
+        leader.set_lease(60_000)
+        executor = FakeExecutor("w1", store_id=101).attach(leader)
+        await eventually(lambda: executor.renewals, WAIT_S, "a renewal")
+        task_id = await submit_task(leader, "a")
+        await eventually(lambda: executor.started, WAIT_S, "assignment")
+
+        # Only a Welcome tells an executor its lease, so it has to reconnect.
+        await leader.node.propose([SetSettings((("lease_ms", 600_000),))], timeout=WAIT_S)
+        await eventually(lambda: executor.error, WAIT_S, "the stream to close")
+        assert isinstance(executor.error, Unavailable)
+        messages: list[AttachDown] = []
+        executor.on_message = messages.append
+        executor.attach(leader)
+        await eventually(lambda: len(executor.renewals) == 2, WAIT_S, "another renewal")
+
+        welcome = messages[0].welcome
+        assert welcome is not None
+        assert welcome.lease_ms == 600_000
+        assert [assignment.task_id for assignment in welcome.desired] == [task_id]
+        assert (leader.leadership.leases.ttl_ms("w1", 1) or 0) > 500_000
         await executor.detach()

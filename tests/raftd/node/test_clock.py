@@ -54,6 +54,22 @@ async def test_no_timestamp_entries_without_waiting_tasks() -> None:
         assert leader.applier.last_applied == applied
 
 
+def test_lower_client_timeout_does_not_shorten_granted_leases() -> None:
+    """A client paces its keepalives by the timeout that it was last told, even while it has no tasks."""
+    leases = ClientLeases()
+    for client in ("busy", "idle"):
+        leases.renew(client, now_ms=0, timeout_ms=60_000)
+    expired = partial(leases.expired, timeout_ms=2_000)
+
+    assert expired(["busy"], now_ms=1_000) == ()
+    assert expired(["busy", "idle"], now_ms=5_000) == ()
+    assert expired(["busy", "idle"], now_ms=15_000) == ()
+
+    leases.renew("busy", now_ms=15_000, timeout_ms=2_000)
+    assert expired(["busy", "idle"], now_ms=17_001) == ("busy",)
+    assert expired(["idle"], now_ms=60_001) == ("idle",)
+
+
 def test_client_lease_expires_after_timeout() -> None:
     leases = ClientLeases()
     expired = partial(leases.expired, timeout_ms=500)
@@ -61,7 +77,7 @@ def test_client_lease_expires_after_timeout() -> None:
     # A new leader gives each client the full timeout.
     # The list names the clients that have tasks.
     assert expired(["a", "b"], now_ms=1_000) == ()
-    leases.renew("b", now_ms=1_400)
+    leases.renew("b", now_ms=1_400, timeout_ms=500)
     assert expired(["a", "b"], now_ms=1_500) == ()
 
     # A stall extends the leases, because the leader may not have read the renewals yet.

@@ -166,6 +166,14 @@ MUTANTS = (
         focus="isolated leaders",
     ),
     Mutant(
+        "raise the lease only on the executors",
+        "the leader waits out the longest lease that it has announced",
+        (Edit("raftd/leader/leases.py", "self._table.set_policy(self._policy)", "pass"),),
+        checks=DEFAULT_CHECKS,
+        tests=("tests/raftd/leader/test_leadership.py",),
+        focus="isolated leaders",
+    ),
+    Mutant(
         "count leader stalls against node leases",
         "heartbeats may have been waiting while the leader's event loop was blocked",
         (Edit(LEASES, "        self._stalls_ms += max(0, stall_ms)\n", ""),),

@@ -54,6 +54,7 @@ class FaultInjector:
             "no space for blobs": self._fill_blob_disk,
             "pause": self._pause,
             "power": lambda: self._kill(power=True),
+            "raise lease": lambda: self._spawn(world.settings_operator.raise_lease),
             "replay": lambda: world.network.replay(self._rng.choice((1, 10, 30))),
             "short terms": self._stop_current_leader,
             "slot": self._crash_slots,

@@ -170,6 +170,8 @@ def generate_plan(seed: int, focus: str | None = None) -> Plan:
     plan = _apply_focus(_generate_base_plan(seed), default_focus if focus is None else focus)
     if seed % 16 == 12:
         plan = replace(plan, faults=tuple(sorted({"install", *plan.faults})))
+    if seed % 8 == 6:
+        plan = replace(plan, faults=tuple(sorted({"raise lease", *plan.faults})))
     return _with_long_retries(plan) if plan.job_control and seed % 3 == 2 else plan
 
 

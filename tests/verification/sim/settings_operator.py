@@ -27,6 +27,7 @@ LABELS = ("disk", "zone")
 CAPACITY_LABELS = {"gpus": "0,1", "mem": "8G"}
 """Every node's capacity. The operator lowers it temporarily."""
 TIMEOUT_S = 2.0
+MAX_LEASE_MS = 12_000
 
 
 def initial_labels(seed: int, store_id: int) -> dict[str, str]:
@@ -51,6 +52,12 @@ class SettingsOperator:
             state = self._latest_state()
             if state is not None and state.nodes:
                 await self._propose((self._random_command(state),))
+
+    async def raise_lease(self) -> None:
+        """Double the lease, up to ``MAX_LEASE_MS``."""
+        state = self._latest_state()
+        if state is not None and 2 * state.settings.lease_ms <= MAX_LEASE_MS:
+            await self._propose((SetSettings((("lease_ms", 2 * state.settings.lease_ms),)),))
 
     async def unblock(self) -> None:
         """Keep making all nodes eligible, resuming paused tasks and cancelling schedules until the run finishes."""

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import pytest
 
 from raftd.scheduler.rules.request_ids import request_digest
-from raftd.scheduler.state.commands import Submit
+from raftd.scheduler.state.commands import SetSettings, Submit
 from raftd.scheduler.state.model import Health, TaskSpec, TaskState
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
@@ -119,3 +119,24 @@ class ElectionsWhileNodeIsDead(ThreeTaskWorld):
 def test_elections_do_not_reset_unreachable_node_timeout() -> None:
     plan = Plan(seed=1, faults=(), fault_s=0, settings=Settings(lease_ms=1_500))
     ElectionsWhileNodeIsDead(plan).run().check()
+
+
+class PartitionedAfterLeaseIsRaised(ThreeTaskWorld):
+    """Both the leader and a partitioned node use the new lease, and the change itself restarts nothing."""
+
+    async def _run_phases(self) -> None:
+        leader, follower, _ = await self.start_tasks(task_ms=40_000)
+        await sleep(1)
+        await leader.process.spawn(leader.node.propose([SetSettings((("lease_ms", 45_000),))], timeout=10))
+        await sleep(1)
+
+        self.network.partition(follower.store_id, leader.store_id)
+        self.network.partition(leader.store_id, follower.store_id)
+        await sleep(25)
+        self.network.heal()
+        await self._wait_until_drained()
+        assert [len(task.attempts) for task in leader.state.tasks.values()] == [1, 1, 1]
+
+
+def test_raised_lease_outlasts_a_partition() -> None:
+    PartitionedAfterLeaseIsRaised(Plan(seed=1, faults=(), fault_s=0)).run().check()
