@@ -18,11 +18,13 @@ from raftctl.client.pickling import dump_call
 from raftd.errors import StorageError
 from raftd.executor.health import MAX_FREE_ATTEMPTS
 from raftd.executor.slot_core import KILL_TIMEOUT_MS
+from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.chunks import run_chunk
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.executor.slot_world import GRACE_MS, SlotWorld
+from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.waiting import eventually
 
 
@@ -141,3 +143,32 @@ async def test_node_is_unhealthy_while_slot_cannot_start(
         )
         report = await harness.run(make_assignment(3, "shell", "true"))
         assert report.outcome is AttemptOutcome.SUCCEEDED
+
+
+@pytest.mark.parametrize(
+    ("history", "is_retried", "outcome"),
+    [
+        (AttemptOutcome.NOT_STARTED, False, AttemptOutcome.CRASHED),
+        (AttemptOutcome.NOT_STARTED, True, AttemptOutcome.NOT_STARTED),
+        (AttemptOutcome.FAILED, False, AttemptOutcome.NOT_STARTED),
+    ],
+)
+async def test_only_returned_attempts_since_the_last_retry_use_up_free_attempts(
+    tmp_path: Path, history: AttemptOutcome, is_retried: bool, outcome: AttemptOutcome
+) -> None:
+    world = SchedulerWorld(["n1"])
+    task_id = world.submit(retries=100)
+    for _ in range(MAX_FREE_ATTEMPTS):
+        world.occupy(task_id)
+        world.vacate(task_id, history)
+        world.advance(3_600_000)
+    if is_retried:
+        world.cancel(task_id)
+        world.retry(task_id)
+    world.occupy(task_id)
+    assigned = build_assignment(world.task(task_id))
+
+    async with ExecutorHarness(tmp_path) as harness:
+        harness.store.pending_errors = [StorageError("no space")]
+        task = replace(assigned, kind="shell", args=("true",), files={"in": "0" * 64})
+        assert (await harness.run(task)).outcome is outcome
