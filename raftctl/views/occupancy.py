@@ -1,7 +1,7 @@
 """Classifies nodes as executing, free or unavailable."""
 
 from raftctl.base.record import Record
-from raftctl.client.models import ExecutingRow, FreeNodeRow, NodeRow
+from raftctl.client.models import ExecutingRow, FreeNodeRow, NodeRow, Status
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import Code, diagnose
 
@@ -28,6 +28,14 @@ class Occupancy(Record):
     executing: tuple[ExecutingRow, ...]
     free: tuple[FreeNodeRow, ...]
     unavailable: tuple[UnavailableNode, ...]
+
+
+def find_busy_nodes(status: Status) -> set[str]:
+    """Return the nodes that have tasks; all others are idle.
+
+    Free slots prove nothing, because a task that waits for other tasks releases its slot.
+    """
+    return {row.node for row in status.executing} | {node.name for node in status.nodes if node.prefetched}
 
 
 def classify_nodes(view: ClusterView) -> Occupancy:

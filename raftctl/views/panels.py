@@ -21,7 +21,7 @@ from raftctl.views.failure_groups import shorten_reason
 from raftctl.views.failures import truncate_title
 from raftctl.views.headline import STALE_NOTICE, build_headline
 from raftctl.views.history import History, LogLine
-from raftctl.views.occupancy import classify_nodes, find_unhealthy, list_node_codes
+from raftctl.views.occupancy import classify_nodes, find_busy_nodes, find_unhealthy, list_node_codes
 from raftctl.views.status import Details, Section
 from raftctl.views.tasks import format_next_run
 from raftd.errors import Unavailable
@@ -121,10 +121,11 @@ class Frame:
     def summarize_nodes(self, count: int) -> tuple[list[NodeRow], Text]:
         """Return the `count` most important nodes, and a line that counts the others by state."""
         unhealthy, codes = find_unhealthy(self._node_view), list_node_codes(self._node_view)
+        busy = find_busy_nodes(self._node_view.status)
         fits_members = sum(node.is_member for node in self.nodes) <= count
 
         def get_state(node: NodeRow) -> str:
-            activity = "busy" if node.slots_free < node.slots else "idle"
+            activity = "busy" if node.name in busy else "idle"
             return unhealthy.get(node.name) or next((code.label for code in codes[node.name]), activity)
 
         def rank(node: NodeRow) -> tuple[bool, ...]:

@@ -57,17 +57,18 @@ class Pool:
         self._last_poll_s = 0.0
         self._unproven: dict[str, UnprovenAllocation] = {}
         self._task_ids: AbstractSet[str] = frozenset()
+        self._busy: AbstractSet[str] = frozenset()
         self.workers: list[NodeRow] = []
         self.kinds: tuple[str, ...] = ()
         self.labels: dict[str, str] = {}  # relevant labels that the workers set themselves
         self.failed: dict[str, UnprovenAllocation] = {}
 
-    def observe_nodes(self, nodes: Iterable[NodeRow], now_s: float) -> None:
-        """Update the pool from the cluster's current nodes. `now_s` is monotonic time."""
+    def observe_nodes(self, nodes: Iterable[NodeRow], busy: AbstractSet[str], now_s: float) -> None:
+        """Update the pool from the cluster's current nodes. `busy` names those with tasks; `now_s` is monotonic."""
         if now_s - self._last_poll_s > self._poll_interval_s + _POLL_SLACK_S:
             # This process was suspended or the cluster was down, so workers may have come and gone unobserved.
             self._unproven.clear()
-        self._last_poll_s = now_s
+        self._last_poll_s, self._busy = now_s, busy
         pool_nodes = [node for node in nodes if node.labels.get(POOL_LABEL) == self._name]
         self.workers = [node for node in pool_nodes if node.health == "up"]
         if self.workers:
@@ -78,7 +79,7 @@ class Pool:
         for allocation, entry in tuple(self._unproven.items()):
             if (node := by_ticket.get(entry.ticket)) is not None:
                 entry.has_joined = True
-                if _is_busy(node):
+                if node.name in busy:
                     self._record_success(allocation)
                 elif node.restart_required:
                     del self._unproven[allocation]  # it will exit when idle, which is no failure
@@ -126,12 +127,5 @@ class Pool:
         # An incomplete listing, for example from a faulty --list, must not raise the size limit.
         count = max(len(allocations), len(self.workers))
         # Idle workers count as spare capacity, like starting ones: a new worker would not take the tasks either.
-        spare = count - sum(_is_busy(node) or node.restart_required for node in self.workers)
+        spare = count - sum(node.name in self._busy or node.restart_required for node in self.workers)
         return Plan(max(0, min(demand - spare, self._max_size - count, MAX_PENDING - len(pending))))
-
-
-def _is_busy(node: NodeRow) -> bool:
-    """Return whether any resources are in use. A task that is blocked on others holds only its memory and GPUs."""
-    return (
-        node.slots_free < node.slots or node.memory_free_mib < node.memory_mib or node.gpus_free < node.gpus
-    )

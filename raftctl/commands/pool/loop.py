@@ -21,6 +21,7 @@ from raftctl.client.models import TICKET_LABEL
 from raftctl.commands.pool.core import Plan, Pool
 from raftctl.commands.pool.engines import CommandFailed, EngineClient, WorkerSpec
 from raftctl.errors import CliError, UsageError
+from raftctl.views.occupancy import find_busy_nodes
 from raftd.errors import RaftdError, Unavailable
 from raftd.spec.resources import GPUS_LABEL
 
@@ -137,7 +138,8 @@ class PoolLoop:
         return self._pool.plan(allocations, demand.workers, runnable)
 
     async def _poll_nodes(self) -> None:
-        self._pool.observe_nodes((await self._client.status(recent_count=0)).nodes, time.monotonic())
+        status = await self._client.status(recent_count=0)
+        self._pool.observe_nodes(status.nodes, find_busy_nodes(status), time.monotonic())
 
     async def _watch_nodes(self) -> None:
         """Poll for workers that join and exit between reconciliations, since the cluster keeps no record of them."""

@@ -108,6 +108,17 @@ def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
         assert any("n5" in line and "lost" in line for line in lines[1:])
 
 
+def test_node_whose_task_waits_for_others_is_not_idle() -> None:
+    """Such a task has released its slot."""
+    status = make_view().status
+    workers = [make_node_row(f"a{number}", role="worker") for number in range(60)]
+    assert workers[-1].slots_free == workers[-1].slots
+    waiting = replace(status.executing[0], node=workers[-1].name)
+    cluster = view_with(nodes=(*workers, *status.nodes), executing=(waiting,))
+    infos = {**cluster.infos, **{worker.name: make_node_info(worker.name) for worker in workers}}
+    assert any("1 busy, 57 idle" in line for line in render_lines(replace(cluster, infos=infos)))
+
+
 @pytest.mark.parametrize(
     ("lost_count", "summary"), [(1, "and 58 more: 58 idle"), (9, "and 58 more: 7 lost, 51 idle")]
 )

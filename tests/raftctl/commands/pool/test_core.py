@@ -9,6 +9,8 @@ idle workers that the pending tasks would fill.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import pytest
 from msgspec.structs import replace
 
@@ -45,9 +47,14 @@ def make_worker(ticket: str = "", *, free: int = 0, pool: str = "cpu") -> NodeRo
     )
 
 
+def observe(pool: Pool, nodes: Sequence[NodeRow], now_s: float) -> None:
+    """Show the pool nodes on which no task waits for others."""
+    pool.observe_nodes(nodes, {node.name for node in nodes if node.slots_free < node.slots}, now_s)
+
+
 def make_pool(*nodes: NodeRow) -> Pool:
     pool = Pool("cpu", MAX_WORKERS, poll_interval_s=10)
-    pool.observe_nodes(nodes, now_s=0)
+    observe(pool, nodes, now_s=0)
     return pool
 
 
@@ -91,17 +98,6 @@ def make_pool(*nodes: NodeRow) -> Pool:
         ),
         # The worker must belong to the "pending" allocation, so cancelling that would kill its tasks.
         pytest.param({"1": PENDING}, [make_worker()], 0, Plan(), id="stale listing"),
-        # A task blocked on a child has released its slot, but still holds the GPU or the memory.
-        pytest.param(
-            {"1": RUNNING}, [replace(make_worker(free=SLOTS), gpus=1)], 1, Plan(submit=1), id="GPU in use"
-        ),
-        pytest.param(
-            {"1": RUNNING},
-            [replace(make_worker(free=SLOTS), memory_mib=9, memory_free_mib=1)],
-            1,
-            Plan(submit=1),
-            id="memory in use",
-        ),
     ],
 )
 def test_plan_requests_only_missing_capacity(
@@ -110,10 +106,21 @@ def test_plan_requests_only_missing_capacity(
     assert make_pool(*nodes).plan(allocations, demand) == plan
 
 
+def test_worker_whose_tasks_wait_for_others_is_neither_spare_nor_failed() -> None:
+    """Its slots are free, but it never exits. If it cannot run their children, only a new worker can."""
+    pool = make_pool()
+    pool.record_submitted("1", ticket="ticket")
+    worker = make_worker("ticket", free=SLOTS)
+    pool.observe_nodes([worker], busy={worker.name}, now_s=10)
+    assert pool.plan(allocations={"1": RUNNING}, demand=1) == Plan(submit=1)
+    pool.plan(allocations={}, demand=1)
+    assert not pool.failed
+
+
 def test_worker_needing_restart_is_not_a_failed_allocation() -> None:
     pool = make_pool()
     pool.record_submitted("1", ticket="ticket")
-    pool.observe_nodes([replace(make_worker("ticket", free=SLOTS), restart_required=True)], now_s=10)
+    observe(pool, [replace(make_worker("ticket", free=SLOTS), restart_required=True)], now_s=10)
     pool.plan(allocations={}, demand=1)
     assert not pool.failed
 
@@ -123,7 +130,7 @@ def test_pool_aborts_after_three_consecutive_failed_allocations() -> None:
     for allocation in ("1", "2", "3", "4", "5"):
         pool.record_submitted(allocation, f"ticket-{allocation}")
         if allocation == "3":  # its worker ran tasks before it exited, which resets the failure count
-            pool.observe_nodes([replace(make_worker("ticket-3"), health="lost")], now_s=10)
+            observe(pool, [replace(make_worker("ticket-3"), health="lost")], now_s=10)
         assert pool.plan(allocations={}, demand=1) == Plan(submit=1)
 
     # After the third failure in a row, the pool cancels what is pending despite the demand.
@@ -151,9 +158,9 @@ def test_pool_aborts_if_workers_idle_while_task_is_pending(
         pool.record_submitted(allocation, ticket=allocation)
 
         # It joins, and later exits.
-        pool.observe_nodes([make_worker(ticket=allocation, free=free)], now_s=0)
+        observe(pool, [make_worker(ticket=allocation, free=free)], now_s=0)
         pool.plan(allocations={allocation: RUNNING}, demand=1, task_ids=waiting_later)
-        pool.observe_nodes([], now_s=0)
+        observe(pool, [], now_s=0)
 
     pool.plan(allocations={}, demand=1, task_ids={"t1"})
     assert pool.should_abort == should_abort
@@ -171,7 +178,7 @@ def test_unobserved_allocation_is_not_a_failure() -> None:
     """During a long gap between polls, a worker may have come and gone."""
     pool = make_pool()
     pool.record_submitted("1", ticket="a")
-    pool.observe_nodes([], now_s=3600)
+    observe(pool, [], now_s=3600)
     pool.plan(allocations={}, demand=0)
     assert not pool.failed
 
