@@ -12,6 +12,7 @@ from raftd.app.components import FatalHandler, NodeComponents
 from raftd.app.credentials import reload_join_file, renewal_loop
 from raftd.backup.create import BackupCreator
 from raftd.base.config import NodeConfig, parse_member
+from raftd.base.expendable import skip_on_error
 from raftd.blobs.cluster import ClusterBlobs, ReplicaReport
 from raftd.leader.blob_repair import BlobRepairer
 from raftd.leader.decommission import Decommissioner
@@ -228,7 +229,8 @@ class MemberServer:
                 renewal_loop(member.local.tls, member.signing_keys.renew_identity),
                 self._confirm_removal(),
             )
-            member.output_replicas.load()
+            with skip_on_error(member.output_replicas.directory):
+                member.output_replicas.load()
             await common.serve(self._rpc, member.executor, member.members.all)
             # Stop the executor before transferring leadership, so that it can still report to this node.
             stack.push_async_callback(self._step_down)

@@ -300,17 +300,22 @@ class _BackgroundHandler(logging.handlers.QueueHandler):
 
 def _configure_logging(config: NodeConfig) -> None:
     handler: logging.Handler = logging.StreamHandler()
+    file_error = None
     if config.log_file is not None:
         try:
             handler = logging.handlers.RotatingFileHandler(
                 config.log_file, maxBytes=config.log_file_bytes, backupCount=1, encoding="utf-8"
             )
             handler = _BackgroundHandler(handler)
+        except FileNotFoundError:
+            raise ConfigError(f"the directory of the log file {config.log_file} does not exist") from None
         except OSError as error:
-            raise ConfigError(f"cannot write the log file {config.log_file}: {error.strerror}") from None
+            file_error = error.strerror
     formatter = logging.Formatter("%(asctime)s %(levelname)-7s %(name)s: %(message)s")
     if config.log_format == "json":
         formatter = JsonFormatter(config.name)
     handler.setFormatter(formatter)
     logging.basicConfig(level=config.log_level.upper(), handlers=[handler])
     logging.captureWarnings(True)
+    if file_error:
+        log.error("cannot write the log file %s: %s; logging to stderr", config.log_file, file_error)

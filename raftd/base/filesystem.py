@@ -146,15 +146,20 @@ class RealFile:
 class RealReadableFile:
     """A ``ReadableFile`` backed by a close-on-exec descriptor."""
 
-    def __init__(self, fd: int) -> None:
+    def __init__(self, fd: int, path: str) -> None:
         self._fd = fd
+        self._path = path
 
     def pread(self, length: int, offset: int) -> bytes:
         parts: list[bytes] = []
-        while length and (part := os.pread(self._fd, length, offset)):
-            parts.append(part)
-            length -= len(part)
-            offset += len(part)
+        try:
+            while length and (part := os.pread(self._fd, length, offset)):
+                parts.append(part)
+                length -= len(part)
+                offset += len(part)
+        except OSError as error:
+            error.filename = self._path
+            raise
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def close(self) -> None:
@@ -185,11 +190,15 @@ class RealFileSystem:
         return RealFile(_open(path, os.O_RDWR))
 
     def open_read(self, path: str) -> RealReadableFile:
-        return RealReadableFile(_open(path, os.O_RDONLY | os.O_NONBLOCK))  # a FIFO would block
+        return RealReadableFile(_open(path, os.O_RDONLY | os.O_NONBLOCK), path)  # a FIFO would block
 
     def read(self, path: str) -> bytes:
-        with os.fdopen(_open(path, os.O_RDONLY), "rb") as file:
-            return file.read()
+        try:
+            with open(path, "rb", opener=_open) as file:
+                return file.read()
+        except OSError as error:
+            error.filename = path  # a failed read does not name its file
+            raise
 
     def exists(self, path: str) -> bool:
         return lexists(path)

@@ -36,6 +36,7 @@ from typing import BinaryIO
 
 from raftd.base.digests import Hash
 from raftd.base.durability import sync_directory, sync_fd
+from raftd.base.expendable import remove_or_warn, skip_on_error
 from raftd.base.fd_limits import is_exhausted
 from raftd.base.paths import exists, is_dir
 from raftd.base.stall_detection import record_progress
@@ -49,7 +50,7 @@ from raftd.blobs.ref import (
     check_size,
     split_frames,
 )
-from raftd.errors import BlobNotFound, DiskFull, RaftdError, StorageError, Unavailable
+from raftd.errors import CHECK_DISK, BlobNotFound, DiskFull, RaftdError, StorageError, Unavailable
 from raftd.spec.records import BlobRef
 
 log = logging.getLogger(__name__)
@@ -100,6 +101,11 @@ def storage_error(action: str, error: OSError) -> StorageError | Unavailable:
     return StorageError(
         f"{action} failed: {error.strerror or error}", hint=DISK_FULL_HINT if _is_disk_full(error) else ""
     )
+
+
+def open_error(directory: str, error: OSError) -> StorageError:
+    """Convert an I/O error that prevents a blob directory from being loaded."""
+    return StorageError(f"opening {error.filename or directory} failed: {error.strerror}", hint=CHECK_DISK)
 
 
 def write_error(action: str, error: OSError) -> StorageError | Unavailable:
@@ -256,7 +262,7 @@ class DiskBlobs:
         try:
             self._load(path)
         except OSError as error:
-            raise storage_error(f"opening the blob store in {path}", error) from error
+            raise open_error(str(path), error) from error
 
     # Storing blobs.
 
@@ -308,7 +314,7 @@ class DiskBlobs:
             return True
         with self._lock:
             for file in self._quarantine_dir.iterdir():
-                file.unlink()
+                remove_or_warn(file)
             self._evict(self.cached_bytes - missing_bytes)
         return needed_bytes <= self._free_bytes(self._temp_dir)
 
@@ -363,19 +369,20 @@ class DiskBlobs:
             except OSError as error:
                 if is_exhausted(error):
                     raise storage_error(f"reading blob {digest[:12]}", error) from error
-                self._record_read(digest, error)
+                self._mark_unreadable(digest, error)
                 raise ReplicaUnreadable(digest) from error
-        download = Download(file, digest, self._quarantine_replica, self._record_read)
-        self._record_read(digest, None)
+        download = Download(file, digest, self._quarantine_replica, self._mark_unreadable)
+        with self._lock:
+            if (info := self._files.get(digest)) is not None and info.is_unreadable:
+                # The size is unknown if the file was already unreadable at startup.
+                self._update_index(digest, replace(info, size_bytes=download.size_bytes, is_unreadable=False))
         return download, path
 
-    def _record_read(self, digest: str, error: OSError | None) -> None:
-        """Mark a file as unreadable after an error, or as readable after it was verified."""
+    def _mark_unreadable(self, digest: str, error: OSError) -> None:
+        """Mark a file as unreadable until it is verified again."""
         with self._lock:
-            if (info := self._files.get(digest)) is None:
-                return
-            self._files[digest] = replace(info, is_unreadable=error is not None)
-            if error is not None and not info.is_unreadable:
+            if (info := self._files.get(digest)) is not None and not info.is_unreadable:
+                self._files[digest] = replace(info, is_unreadable=True)
                 log.warning("cannot read blob %s; keeping it to retry later: %s", digest[:12], error)
                 self.bad_replica_count += 1
 
@@ -486,35 +493,49 @@ class DiskBlobs:
 
     def _load(self, path: Path) -> None:
         path.mkdir(parents=True, exist_ok=True, mode=0o700)
-        for directory in (self._pinned_dir, self._cache_dir, self._temp_dir, self._quarantine_dir):
-            directory.mkdir(exist_ok=True, mode=0o700)
-        for leftover in (*self._temp_dir.iterdir(), *self._quarantine_dir.iterdir()):
-            leftover.unlink()
+        self._pinned_dir.mkdir(exist_ok=True, mode=0o700)
+        files = list(self._scan(self._pinned_dir))
+        with skip_on_error(self._cache_dir):
+            self._cache_dir.mkdir(exist_ok=True, mode=0o700)
+            files += self._scan(self._cache_dir)
+        for directory in (self._temp_dir, self._quarantine_dir):
+            with skip_on_error(directory):
+                directory.mkdir(exist_ok=True, mode=0o700)
+                for leftover in directory.iterdir():
+                    remove_or_warn(leftover)
+                    if directory == self._temp_dir and leftover.name.isdecimal():  # it may still exist
+                        self._upload_count = max(self._upload_count, int(leftover.name))
         sync_directory(path.parent)
         sync_directory(path)
         # An earlier process may have crashed before syncing this directory, in which case a power failure could still
         # lose files that we report as durable.
         sync_directory(self._pinned_dir)
-        now_ms = self._clock_ms()
-        files: list[tuple[int, str, _FileInfo]] = []
-        for directory, pinned in ((self._cache_dir, False), (self._pinned_dir, True)):
-            for file in directory.iterdir():
-                try:
-                    digest = check_digest(file.name)
-                except RaftdError:
-                    continue
-                status = file.stat()
-                # Restore the age from the mtime, or a worker that restarts often would never see an idle file. Only
-                # cached files track their last use in the mtime.
-                age_ms = 0 if pinned else (time.time_ns() - status.st_mtime_ns) // 1_000_000
-                used_ms = now_ms - max(age_ms, EVICTION_GRACE_MS)
-                files.append((status.st_mtime_ns, digest, _FileInfo(status.st_size, pinned, used_ms)))
         self._max_mtime_ns = max((row[0] for row in files), default=0)
         for _, digest, info in sorted(files, key=lambda row: (row[2].pinned, row[0], row[1])):
             if info.pinned and digest in self._files:
-                (self._cache_dir / digest).unlink()
+                remove_or_warn(self._cache_dir / digest)
             self._update_index(digest, info)
         self._evict(self._cache_limit_bytes)
+
+    def _scan(self, directory: Path) -> Iterator[tuple[int, str, _FileInfo]]:
+        """Yield the mtime, digest and index entry of each blob file in a directory."""
+        now_ms, pinned = self._clock_ms(), directory == self._pinned_dir
+        for file in directory.iterdir():
+            try:
+                digest = check_digest(file.name)
+                status = file.stat()
+            except RaftdError:
+                continue
+            except OSError as error:
+                log.warning("cannot read %s; keeping it to retry later: %s", file, error.strerror)
+                self.bad_replica_count += 1
+                yield 0, file.name, _FileInfo(0, pinned, now_ms - EVICTION_GRACE_MS, is_unreadable=True)
+                continue
+            # Restore the age from the mtime, or a worker that restarts often would never see an idle file. Only cached
+            # files track their last use in the mtime.
+            age_ms = 0 if pinned else (time.time_ns() - status.st_mtime_ns) // 1_000_000
+            used_ms = now_ms - max(age_ms, EVICTION_GRACE_MS)
+            yield status.st_mtime_ns, digest, _FileInfo(status.st_size, pinned, used_ms)
 
     def _touch(self, digest: str, path: Path) -> None:
         with self._lock:
@@ -571,7 +592,7 @@ class DiskBlobs:
             return
         for digest in list(self._lru):
             if self._files[digest].used_ms <= cutoff_ms:
-                self._path_for(digest, pinned=False).unlink(missing_ok=True)
+                remove_or_warn(self._path_for(digest, pinned=False))
                 self._update_index(digest, None)
                 if self.cached_bytes <= limit_bytes:
                     return

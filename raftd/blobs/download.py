@@ -49,6 +49,7 @@ class Download:
         except BaseException:
             self._file.close()
             raise
+        self.size_bytes = self._remaining_bytes
 
     def __del__(self) -> None:
         # Downloads are opened in a thread. If the awaiting caller is cancelled, nobody else can close the file.

@@ -33,8 +33,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftd.base.digests import digest_of
+from raftd.base.expendable import skip_on_error
 from raftd.base.filesystem import File, FileSystem
-from raftd.blobs.disk import DISK_FULL_HINT, HEADROOM_BYTES, storage_error, write_error
+from raftd.blobs.disk import DISK_FULL_HINT, HEADROOM_BYTES, open_error, write_error
 from raftd.blobs.ref import PACKED_BLOB_BYTES
 from raftd.errors import DiskFull, StorageError
 
@@ -123,7 +124,7 @@ class PackStore:
         try:
             self._load()
         except OSError as error:
-            raise storage_error(f"opening the blob packs in {directory}", error) from error
+            raise open_error(directory, error) from error
 
     def entry(self, digest: str) -> PackEntry | None:
         """Return a blob's location, or None if it is missing. Does not block."""
@@ -373,7 +374,8 @@ class PackStore:
             # The listing is sorted, so this ends up as the highest id on disk. New packs get higher ids.
             self._active_id = int(match[1])
             if self._active_id not in packs and not self._read_only:
-                self._fs.unlink(self._index_path(self._active_id))
+                with skip_on_error(orphan := self._index_path(self._active_id)):
+                    self._fs.unlink(orphan)
         self._unreadable_packs = sorted(packs)
         self._load_packs()
 

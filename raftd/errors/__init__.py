@@ -78,6 +78,9 @@ from collections.abc import Iterator
 from enum import IntEnum, StrEnum
 from typing import ClassVar
 
+CHECK_DISK = (
+    "check the disk and the permissions, and restart the node. If the data is lost: raftctl node replace NODE"
+)
 REPLACE_STORE = (
     "do not reuse this directory: its state may be wrong or a vote may be missing. Keep a copy, and replace "
     "the node with an empty data directory: raftctl node replace NODE"

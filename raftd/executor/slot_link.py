@@ -22,13 +22,13 @@ from msgspec import DecodeError
 
 from raftd.base.background import BackgroundTasks
 from raftd.base.backoff import ExponentialBackoff
+from raftd.base.expendable import remove_or_warn
 from raftd.base.fd_limits import is_exhausted
 from raftd.errors import BlobUnreadable, DiskFull, RaftdError, StorageError, Unavailable
 from raftd.executor.config import BlobStore
 from raftd.executor.slot_states import AttemptState
 from raftd.executor.stack_dumps import DumpFile
 from raftd.executor.supervisor_client import SlotPipes
-from raftd.output.segments import remove_or_warn
 from raftd.output.store import STDERR, STDOUT, AttemptOutput
 from raftd.slot import syscalls
 from raftd.slot.frames import BlobResponse, Decoder, Frame, OutputPipes, QueueWriter, encode

@@ -23,6 +23,7 @@ import raftd
 from raftd.base import installation
 from raftd.base.background import BackgroundTasks
 from raftd.base.backoff import ExponentialBackoff
+from raftd.base.expendable import skip_on_error
 from raftd.base.fd_limits import INHERITED_LIMIT
 from raftd.errors import Unavailable
 from raftd.executor.config import ExecutorConfig
@@ -36,6 +37,7 @@ from raftd.executor.supervisor import (
     decode,
 )
 from raftd.slot import syscalls
+from raftd.storage.errors import storage_errors
 
 log = logging.getLogger(__name__)
 
@@ -121,8 +123,12 @@ class SupervisorClient:
         """Start the supervisor and wait until it is ready and all leftover processes are gone.
 
         Raises:
+            StorageFailed: its lock file cannot be opened.
             Unavailable: it was not ready within ``timeout_s``.
         """
+        lock_path = self._config.node.data_dir / LOCK_FILE
+        with storage_errors(f"opening {lock_path}"):  # the supervisor could only crash until the timeout
+            os.close(os.open(lock_path, os.O_RDWR | os.O_CREAT, 0o600))
         self._restart_task = BackgroundTasks().spawn(self._restart_loop(), "supervisor")
         try:
             async with asyncio.timeout(timeout_s):
@@ -221,7 +227,8 @@ class SupervisorClient:
 
     def _launch(self, loop: asyncio.AbstractEventLoop) -> subprocess.Popen[bytes]:
         config = self._config
-        (config.node.data_dir / "work").mkdir(0o700, parents=True, exist_ok=True)
+        with skip_on_error(work_dir := config.node.data_dir / "work"):
+            work_dir.mkdir(0o700, parents=True, exist_ok=True)
         parent_sock, child_sock = socket.socketpair()
         with child_sock, ExitStack() as on_error:
             on_error.callback(parent_sock.close)

@@ -23,9 +23,10 @@ import msgspec
 
 from raftd.base.config import OUTPUT_RETENTION_ATTEMPTS, OUTPUT_RETENTION_BYTES
 from raftd.base.durability import make_directories
+from raftd.base.expendable import remove_or_warn, skip_on_error
 from raftd.base.replacing import remove_abandoned, replacing
 from raftd.errors import InvalidRequest
-from raftd.output.segments import AttemptKey, Segment, StoredOutput, read_range, remove_or_warn
+from raftd.output.segments import AttemptKey, Segment, StoredOutput, read_range
 
 log = logging.getLogger(__name__)
 
@@ -186,7 +187,7 @@ class BatchStore:
         max_attempts: int = OUTPUT_RETENTION_ATTEMPTS,
         max_bytes: int = OUTPUT_RETENTION_BYTES,
     ) -> None:
-        self._directory = directory
+        self.directory = directory
         self._max_attempts = max_attempts
         self._max_bytes = max_bytes
         self._index: OrderedDict[AttemptKey, _IndexEntry] = OrderedDict()  # in eviction order
@@ -196,18 +197,16 @@ class BatchStore:
 
     def load(self) -> None:
         """Rebuild the index from disk, deleting unfinished and corrupt files, and skipping unreadable ones."""
-        make_directories(self._directory, 0o700)
-        remove_abandoned(self._directory)
-        names = os.listdir(self._directory)
+        make_directories(self.directory, 0o700)
+        remove_abandoned(self.directory)
+        names = os.listdir(self.directory)
         for batch_id in sorted((int(name) for name in names if name.removeprefix("-").isdecimal()), key=abs):
             path = self._path(batch_id)
             try:
-                with path.open("rb") as file:
+                with skip_on_error(path), path.open("rb") as file:
                     header = file.readline()
                     size_bytes = os.fstat(file.fileno()).st_size
-                self._index_file(batch_id, _parse_header(header, size_bytes), len(header), size_bytes)
-            except OSError as error:  # keep the file: it may be readable after the next restart
-                log.warning("skipping the task output in %s: %s", path, error.strerror)
+                    self._index_file(batch_id, _parse_header(header, size_bytes), len(header), size_bytes)
             except InvalidRequest as error:
                 log.warning("deleting %s: %s", path, error.message)
                 remove_or_warn(path)
@@ -267,7 +266,7 @@ class BatchStore:
         return batch
 
     def _path(self, batch_id: int) -> Path:
-        return self._directory / str(batch_id)
+        return self.directory / str(batch_id)
 
     def _locate(self, entry: _IndexEntry, stream: str, start: int) -> tuple[Path, int]:
         batch_id, offset = entry.locations[stream, start]

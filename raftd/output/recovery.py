@@ -12,7 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftd.base.durability import make_directories, sync_directory, sync_file
-from raftd.output.segments import parse_segment_name, remove_or_warn
+from raftd.base.expendable import remove_or_warn, skip_on_error
+from raftd.base.paths import exists
+from raftd.output.segments import parse_segment_name
 
 log = logging.getLogger(__name__)
 
@@ -32,8 +34,8 @@ def trim_after_reboot(directory: Path, boot_id: str) -> None:
     """Truncate each unsynced segment at its first NUL byte, unless the last call had the same ``boot_id``."""
     make_directories(directory, 0o700)
     marker = directory / "boot_id"
-    with suppress(OSError):  # without a marker, assume a reboot
-        if boot_id and marker.read_bytes() == boot_id.encode():
+    with skip_on_error(marker):  # without a marker, assume a reboot
+        if boot_id and exists(marker) and marker.read_bytes() == boot_id.encode():
             return
     for path in directory.iterdir():
         try:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 import os
+import time
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
+from raftd.base.expendable import skip_on_error
 from raftd.errors import OutputLost
 from raftd.output.batches import BatchStore, filter_batch, parse_batch
 from raftd.output.reader import OutputReader
 from raftd.output.segments import AttemptKey, read_range
+
+log = logging.getLogger(__name__)
 
 _WATERMARK_BYTES = 8
 
@@ -29,11 +34,14 @@ class Watermarks:
     def get(self, store_id: int) -> int:
         """Return a peer's watermark; 0 if it is unknown."""
         if store_id not in self._batch_ids:
-            try:
-                data = read_range(self._path(store_id), 0, _WATERMARK_BYTES)
-            except OSError:
-                data = b""
-            self._batch_ids[store_id] = int.from_bytes(data)
+            data = b""
+            with skip_on_error(path := self._path(store_id)):
+                data = read_range(path, 0, _WATERMARK_BYTES)
+            batch_id = int.from_bytes(data)
+            if batch_id > time.time_ns():  # batch ids are timestamps, so this would hide all later batches
+                log.warning("ignoring %s, which is corrupt or from the future", path)
+                batch_id = 0
+            self._batch_ids[store_id] = batch_id
         return self._batch_ids[store_id]
 
     def advance(self, store_id: int, batch_id: int) -> None:

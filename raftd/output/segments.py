@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from raftd.base.expendable import remove_or_warn
+
 log = logging.getLogger(__name__)
 
 TAIL_SEGMENTS = 2
@@ -195,11 +197,3 @@ def read_range(path: Path, offset: int, size: int) -> bytes:
             raise
         log.warning("cannot read %s: %s", path, error.strerror)
         return b""
-
-
-def remove_or_warn(path: Path) -> None:
-    """Delete an attempt's unneeded file. A failure only wastes space, and the health probe reports a broken disk."""
-    try:
-        path.unlink(missing_ok=True)
-    except OSError as error:
-        log.warning("cannot delete %s: %s", path, error.strerror)

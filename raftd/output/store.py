@@ -24,6 +24,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 from raftd.base.config import OUTPUT_RETENTION_ATTEMPTS, OUTPUT_RETENTION_BYTES
+from raftd.base.expendable import remove_or_warn, skip_on_error
 from raftd.errors import OutputLost
 from raftd.output.batches import BatchStore, make_batches
 from raftd.output.reader import OutputReader
@@ -36,7 +37,6 @@ from raftd.output.segments import (
     SegmentWriter,
     StoredOutput,
     parse_segment_name,
-    remove_or_warn,
 )
 from raftd.spec.file_names import STDOUT_RESULT_BYTES
 
@@ -454,15 +454,17 @@ class OutputStore:
         """Rebuild the index from disk. Attempts that were running when the node stopped count as finished."""
         self.batches.load()
         recovered: dict[AttemptKey, dict[str, list[Segment]]] = {}
-        for entry in os.scandir(self.directory):
-            parsed = parse_segment_name(entry.name)
+        for path in self.directory.iterdir():
+            parsed = parse_segment_name(path.name)
             if parsed is None:
                 continue
             key, stream, start = parsed
-            if size := entry.stat(follow_symlinks=False).st_size:
-                recovered.setdefault(key, {}).setdefault(stream, []).append(Segment(start, size))
-            else:  # emptied by a power failure
-                remove_or_warn(Path(entry.path))
+            # Open the segment, because one that cannot be opened would fail every sync.
+            with skip_on_error(path), path.open("rb") as file:
+                if size := os.fstat(file.fileno()).st_size:
+                    recovered.setdefault(key, {}).setdefault(stream, []).append(Segment(start, size))
+                else:  # emptied by a power failure
+                    remove_or_warn(path)
         for key, streams in sorted(recovered.items()):
             for segments in streams.values():
                 segments.sort(key=lambda segment: segment.start)

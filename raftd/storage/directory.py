@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import errno
 import json
+import logging
 import os
 import secrets
 import sys
@@ -36,7 +37,6 @@ from typing import Any
 from raftd.base.bounded_read import decode
 from raftd.base.filesystem import FileSystem, Lock, LockHeld, LocksUnsupported, RealFileSystem
 from raftd.base.paths import LOST_AND_FOUND
-from raftd.errors import StorageError
 from raftd.raft.types import Entry, HardState, Snapshot
 from raftd.scheduler.state.members import Member
 from raftd.storage.errors import (
@@ -45,7 +45,6 @@ from raftd.storage.errors import (
     DataDirectoryLocked,
     NoFileLocks,
     NotInitialised,
-    StorageFailed,
     StorageFull,
     StoreTombstoned,
     storage_errors,
@@ -490,7 +489,7 @@ class WorkerDirectory(OpenDirectory):
         return directory
 
     def nodes(self) -> tuple[Member, ...]:
-        """Return the saved member list, which is empty until a leader is first found. Raises ``StorageError``."""
+        """Return the saved member list. It is empty until a leader is first found, or if it cannot be read."""
         path = f"{self.path}/{NODES_FILE}"
         try:
             document = decode(read_file(self._fs, path), dict[str, Any])
@@ -502,12 +501,11 @@ class WorkerDirectory(OpenDirectory):
             )
         except FileNotFoundError:
             return ()
-        except OSError as error:
-            raise StorageFailed(f"reading {path}", error) from error
-        except (ValueError, KeyError, TypeError) as error:
-            raise StorageError(
-                f"cannot read {path}: {error}", hint="delete that file; the join file also lists the members"
-            ) from error
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            logging.getLogger(__name__).warning(
+                "cannot read %s; using the members in the join file: %s", path, error
+            )
+            return ()
 
     def save_nodes(self, nodes: Sequence[Member]) -> None:
         """Save the member list. Blocks on disk I/O. Raises ``StorageFailed``."""

@@ -28,7 +28,7 @@ import errno
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from raftd.errors import REPLACE_STORE, Remedy, StorageError
+from raftd.errors import CHECK_DISK, REPLACE_STORE, Remedy, StorageError
 
 
 class NotInitialised(StorageError):
@@ -218,8 +218,9 @@ class StorageFailed(StorageError):
 
     def __init__(self, action: str, cause: OSError) -> None:
         self.full = is_disk_full(cause)
-        hint = "free disk space and restart the node" if self.full else "check the disk and restart the node"
-        super().__init__(f"{action} failed: {cause.strerror or cause}", hint=hint)
+        hint = "free disk space and restart the node" if self.full else CHECK_DISK
+        file = f"{cause.filename}: " if cause.filename and str(cause.filename) not in action else ""
+        super().__init__(f"{action} failed: {file}{cause.strerror or cause}", hint=hint)
         self.errno = cause.errno or 0
 
 

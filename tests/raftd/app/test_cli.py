@@ -198,6 +198,16 @@ def test_invalid_members_exit_2_and_create_nothing(
     assert not (tmp_path / "data").exists()
 
 
+def test_node_starts_despite_unwritable_log_file(
+    raftd: Raftd, tmp_path: Path, opened_directories: list[DataDirectory], caplog: pytest.LogCaptureFixture
+) -> None:
+    (log_file := tmp_path / "raftd.log").mkdir()
+    argv = node_args(tmp_path, members=(f"n1=1@127.0.0.1:{free_port()}",))
+    assert raftd(*argv, "--log-file", str(log_file)).exit_code == 0
+    assert opened_directories
+    assert str(log_file) in caplog.text
+
+
 def test_name_must_match_join_file(raftd: Raftd, tmp_path: Path) -> None:
     result = raftd(*node_args(tmp_path, members=(MEMBER, "n2=2@127.0.0.1:2")), "--name", "n2")
     assert result.exit_code == 2

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.disk import DiskBlobs
+from raftd.blobs.disk import BlobStat, DiskBlobs
 from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
 from raftd.errors import BlobNotFound, BlobUnreadable, DiskFull, InvalidChange, StorageError
 from raftd.leader.blob_repair import RepairPass
@@ -293,3 +293,17 @@ async def test_scrubbing_large_blobs_respects_the_byte_rate(
         await local.scrub_next()
         detected.append(local.bad_replica_count)
     assert detected == [1, 1, 1, 2, 2, 2, 3]
+
+
+@pytest.mark.parametrize("pinned", [True, False])
+def test_file_that_was_unreadable_at_startup_is_kept_and_recovers(tmp_path: Path, pinned: bool) -> None:
+    ref = DiskBlobs(tmp_path).put(b"content", pinned=pinned)
+    with pytest.MonkeyPatch.context() as patch:
+        fail_stat(patch, ref.digest)
+        disk = DiskBlobs(tmp_path)
+    assert disk.is_unreadable(ref.digest)
+    assert disk.stat(ref.digest) is None
+
+    disk.verify(ref.digest)
+    assert disk.stat(ref.digest) == BlobStat(ref, pinned)
+    assert disk.cached_bytes == (0 if pinned else ref.size_bytes)

@@ -98,6 +98,18 @@ async def test_output_is_replicated_once_in_large_batches(tmp_path: Path) -> Non
     assert Watermarks(outputs.directory).get(PEER_ID + 1) == 0, "a new peer must receive everything"
 
 
+async def test_corrupt_watermark_does_not_stop_replication(tmp_path: Path) -> None:
+    outputs, replicas = open_outputs(tmp_path), open_replicas(tmp_path)
+    write(outputs, task_id=1, text=b"first\n")
+    await replicate(outputs, replicas)
+    [watermark] = outputs.directory.glob("watermark-*")
+    watermark.write_bytes(b"\xfe" * 8)
+
+    write(outputs, task_id=2, text=b"second\n")
+    await replicate(outputs, replicas)
+    assert replicas.get((2, 1)) is not None
+
+
 async def test_interrupted_output_is_replicated_after_restart(tmp_path: Path) -> None:
     outputs = open_outputs(tmp_path)
     replicas = open_replicas(tmp_path)

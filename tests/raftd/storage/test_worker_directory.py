@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.errors import StorageError, WrongIdentity
+from raftd.errors import WrongIdentity
 from raftd.raft.types import HardState
 from raftd.scheduler.state.members import Member
 from raftd.storage.directory import (
@@ -134,13 +134,14 @@ def test_wrong_name_or_cluster_is_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{}", '{"format": 2, "nodes": []}', '{"format": 1, "nodes": [{}]}'])
-def test_malformed_members_file_error_has_hint(tmp_path: Path, text: str) -> None:
+def test_malformed_members_file_is_ignored(
+    tmp_path: Path, text: str, caplog: pytest.LogCaptureFixture
+) -> None:
     init_worker(str(tmp_path / "w1"), IDENTITY, b"key")
     (tmp_path / "w1" / NODES_FILE).write_text(text)
     directory = WorkerDirectory.open(str(tmp_path / "w1"))
-    with pytest.raises(StorageError, match="cannot read") as exc_info:
-        directory.nodes()
-    assert "join file" in exc_info.value.hint
+    assert directory.nodes() == ()
+    assert NODES_FILE in caplog.text
     directory.close()
 
 
