@@ -430,7 +430,10 @@ def _read_file(file: Path) -> dict[str, Any]:
     try:
         return decode(read_small(file), dict[str, Any], toml=True)
     except OSError as error:
-        raise ConfigError(f"cannot read the settings file {file}: {error.strerror}") from None
+        raise ConfigError(
+            f"cannot read the settings file {file}: {error.strerror}",
+            hint="check its path and permissions, or restore it",
+        ) from None
     except ValueError as error:
         raise ConfigError(f"{file} is not valid TOML: {error}") from None
 

@@ -301,7 +301,10 @@ def read(path: Path, *, verify: bool = False) -> JoinFile:
     try:
         mode, data = path.stat().st_mode, read_small(path)
     except OSError as error:
-        raise ConfigError(f"cannot read the join file {path}: {error.strerror}") from None
+        raise ConfigError(
+            f"cannot read the join file {path}: {error.strerror}",
+            hint="check its path and permissions, or restore it",
+        ) from None
     if mode & 0o077:
         raise ConfigError(f"other users can read {path}, which contains secrets", hint=f"chmod 600 {path}")
     try:
