@@ -5,7 +5,6 @@ The paths come from real directories, so new kinds of files are tested too. They
 
 from __future__ import annotations
 
-import asyncio
 import builtins
 import io
 import os
@@ -123,26 +122,21 @@ def copy_while_busy(server: MemberServer | WorkerServer, config: NodeConfig) -> 
     upload.abort()
 
 
-@pytest.fixture(scope="module")
-def configs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, NodeConfig]:
-    """The configs of a stopped member and worker. Their used directories have the suffix ``.used``."""
-    path = tmp_path_factory.mktemp("used")
+async def use_nodes(path: Path) -> dict[str, NodeConfig]:
+    """Use a member and a worker, and return their configs. The saved directories have the suffix ``.used``."""
     member_config = bootstrap_config(path, size=1, slots=0, **EAGER_COMPACTION)
     config = replace(worker_config(path, member_config.listen, allow=("shell",)), name="w1")
 
-    async def use() -> None:
-        async with running_member(member_config) as (member, stub), running_worker(config) as worker:
-            await fill_log_until_compacted(member, stub)
-            replicas = member.member.output_replicas
-            await run_task(stub, "shell", "echo", "first batch")
-            await eventually(lambda: replicas.ids_after(0), 30, "the first replica")
-            await run_task(stub, "shell", "echo", "second batch")
-            await eventually(lambda: replicas.ids_after(0)[1:], 30, "the second replica")
-            await eventually(lambda: any(config.data_dir.glob("attempts/watermark-*")), 30, "the watermark")
-            copy_while_busy(worker, config)
-            copy_while_busy(member, member_config)
-
-    asyncio.run(use())
+    async with running_member(member_config) as (member, stub), running_worker(config) as worker:
+        await fill_log_until_compacted(member, stub)
+        replicas = member.member.output_replicas
+        await run_task(stub, "shell", "echo", "first batch")
+        await eventually(lambda: replicas.ids_after(0), 30, "the first replica")
+        await run_task(stub, "shell", "echo", "second batch")
+        await eventually(lambda: replicas.ids_after(0)[1:], 30, "the second replica")
+        await eventually(lambda: any(config.data_dir.glob("attempts/watermark-*")), 30, "the watermark")
+        copy_while_busy(worker, config)
+        copy_while_busy(member, member_config)
     return {"member": member_config, "worker": config}
 
 
@@ -184,9 +178,9 @@ async def restart(config: NodeConfig, role: str) -> set[object]:
 @pytest.mark.parametrize("fault", [fail_access, swap_type, write_garbage])
 @pytest.mark.parametrize("role", ["member", "worker"])
 async def test_broken_file_costs_only_itself_or_is_named_in_the_error(
-    configs: dict[str, NodeConfig], role: str, fault: Fault, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, role: str, fault: Fault, caplog: pytest.LogCaptureFixture
 ) -> None:
-    config = configs[role]
+    config = (await use_nodes(tmp_path))[role]
     restore_used_directory(config)
     paths = sorted(config.data_dir.rglob("*"))
     essential = {path for pattern in ESSENTIAL for path in config.data_dir.glob(pattern)}

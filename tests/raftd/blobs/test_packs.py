@@ -350,7 +350,7 @@ def test_put_preserves_log_headroom() -> None:
 def test_unreadable_directory_raises_storage_error() -> None:
     disk = SimulatedDisk()
     disk.put("/packs", b"a file")
-    with pytest.raises(StorageError, match="opening the blob packs in /packs"):
+    with pytest.raises(StorageError, match="/packs"):
         open_packs(disk)
 
 

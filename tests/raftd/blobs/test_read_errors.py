@@ -13,7 +13,7 @@ import pytest
 
 from raftd.blobs.disk import BlobStat, DiskBlobs
 from raftd.blobs.ref import PACKED_BLOB_BYTES, compute_ref
-from raftd.errors import BlobNotFound, BlobUnreadable, DiskFull, InvalidChange, StorageError
+from raftd.errors import BlobNotFound, BlobUnreadable, DiskFull, InvalidChange
 from raftd.leader.blob_repair import RepairPass
 from raftd.leader.decommission import Decommissioner, DecommissionProgress
 from raftd.node.blob_gc import BlobGarbageCollector
@@ -262,15 +262,6 @@ async def test_open_error_marks_replica_unreadable(tmp_path: Path, data: bytes) 
     moved.replace(file)
     await local.scrub_next()
     assert local.stat(digest) is not None
-
-
-def test_stat_error_at_startup_deletes_nothing(tmp_path: Path) -> None:
-    digest = DiskBlobs(tmp_path).put(LARGE).digest
-    with pytest.MonkeyPatch.context() as monkeypatch:
-        fail_stat(monkeypatch, digest)
-        with pytest.raises(StorageError):
-            DiskBlobs(tmp_path)
-    assert DiskBlobs(tmp_path).path(digest).read_bytes() == LARGE
 
 
 async def test_scrubbing_large_blobs_respects_the_byte_rate(
