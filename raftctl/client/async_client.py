@@ -337,7 +337,9 @@ class AsyncClient(Caller, FileTransfers):
 
         async def send(batch: Sequence[str]) -> Iterable[m.Affected]:
             self._connection.maps.record_cancel(frozenset(batch))
-            response = await self._sender.call(lambda s: s.scheduler.Cancel, pb.CancelRequest(ids=batch))
+            # A resent request would not count the tasks that the first one has cancelled.
+            request, is_slow = pb.CancelRequest(ids=batch), any(map(is_job, batch))
+            response = await self._sender.call(lambda s: s.scheduler.Cancel, request, is_slow=is_slow)
             return map(wire.decode_affected, response.replies)
 
         unsent = {

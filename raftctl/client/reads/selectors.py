@@ -36,12 +36,15 @@ from raftd.errors import (
     AmbiguousName,
     InvalidRequest,
     NotFound,
+    OutcomeUnknown,
     TaskNotFound,
+    Unavailable,
     UnknownName,
 )
 from raftd.pb import scheduler_pb2 as pb
 
-BATCH_SIZE = 10_000
+BATCH_SIZE = 2_000
+"""Ids per request. The leader decodes a request and encodes its response without yielding."""
 
 AGE_WARNING_MS = 3_600_000
 """Warn if a name resolves to work that finished longer ago than this: a newer record may have been purged."""
@@ -338,7 +341,7 @@ async def cancel(
     resolutions = [item for group in groups for item in group]
     # The leader can start tasks between batches. Cancel newer work first, because it may depend on older work, and
     # running work last, because that frees slots.
-    ids = [ident for item in resolutions for ident in reversed(item.targets)]
+    ids = [ident for item in reversed(resolutions) for ident in reversed(item.targets)]
     running = {ident for item in resolutions for ident in item.running}
     replies = await _send_all(sorted(ids, key=lambda ident: ident in running), send)
     return [[replies[ident] for item in group for ident in item.targets] for group in groups]
@@ -346,8 +349,15 @@ async def cancel(
 
 async def _send_all(ids: Iterable[str], send: BatchOperation) -> dict[str, Affected]:
     unique_ids = list(dict.fromkeys(ids))
-    starts = range(0, len(unique_ids), BATCH_SIZE)
-    replies = [reply for start in starts for reply in await send(unique_ids[start : start + BATCH_SIZE])]
+    replies: list[Affected] = []
+    for start in range(0, len(unique_ids), BATCH_SIZE):
+        try:
+            replies += await send(unique_ids[start : start + BATCH_SIZE])
+        except Unavailable as error:
+            if not start:
+                raise
+            message = f"only {start} of {len(unique_ids)} tasks and jobs are known to have changed: {error.message}"
+            raise OutcomeUnknown(message, "repeat the request when the cluster is available") from error
     return dict(zip(unique_ids, replies, strict=True))
 
 

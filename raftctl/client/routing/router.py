@@ -39,12 +39,15 @@ class Router(ChannelPool):
         request: Req,
         timeout_s: float,
         before_send: Callable[[Req], None] = lambda _: None,
+        *,
+        is_slow: bool = False,
     ) -> Res:
         """Send an idempotent request, retrying across nodes.
 
         Args:
             timeout_s: the total timeout, including retries.
             before_send: a hook that updates the request before each transmission.
+            is_slow: the request may take many seconds. Probe the node first, and then give it all the remaining time.
 
         Raises:
             RaftdError: a non-retryable rejection or, on timeout, the most informative of the nodes' errors.
@@ -53,8 +56,11 @@ class Router(ChannelPool):
         while True:
             try:
                 address = await failover.next()
+                if is_slow:
+                    await self.ensure_up(address, min(failover.remaining_s, failover.probe_s), 0)
                 before_send(request)
-                call = self.call_node(address, rpc, request, min(failover.remaining_s, failover.rpc_s))
+                rpc_s = failover.remaining_s if is_slow else min(failover.remaining_s, failover.rpc_s)
+                call = self.call_node(address, rpc, request, rpc_s)
                 response = await abort_on_new_leader(self, address, call)
                 if time.monotonic() - self.nodes.members_read_at_s >= timeouts.REFRESH_INTERVAL_S:
                     await self.refresh_members(address, failover.remaining_s)

@@ -37,10 +37,12 @@ class Sender:
         request: Req,
         timeout: Duration | None = None,
         before_send: Callable[[Req], None] = lambda _: None,
+        *,
+        is_slow: bool = False,
     ) -> Res:
         """Send an idempotent request. See `Router.call`."""
         try:
-            return await self.router.call(rpc, request, self.resolve_timeout(timeout), before_send)
+            return await self.router.call(rpc, request, self.resolve_timeout(timeout), before_send, is_slow=is_slow)
         except errors.Unavailable as failure:
             raise await self.explain(failure) from failure
 
