@@ -41,7 +41,7 @@ from raftctl.client.reads.snapshots import read_job, read_task
 from raftctl.client.reads.task_output import AttemptReader, read_stdout, release_output
 from raftctl.client.reads.watch import WatchFilter, wait_timeout
 from raftctl.client.reasons import failure_error
-from raftctl.client.requeue import requeue
+from raftctl.client.requeue import requeue, requeued_ids
 from raftctl.client.routing.channels import UnaryRpc
 from raftctl.client.submission import Graph, Submission
 from raftctl.discovery import last
@@ -56,6 +56,7 @@ T = TypeVar("T")
 UpdateRequest = TypeVar("UpdateRequest", bound=pb.SetPriorityRequest | pb.SetPausedRequest)
 
 PURGE_BATCH_SIZE = 2_000  # the most records that one request deletes
+MAX_STRANDED = 100
 
 
 @validate_methods(exclude="submit")  # the hot path, which validates its own arguments
@@ -269,11 +270,11 @@ class AsyncClient(Caller, FileTransfers):
     async def _retry(self, request_ids: Mapping[str, str], mem: str) -> list[m.Requeued]:
         """Retry the tasks and jobs that are the keys of `request_ids`, and point ``last`` at the requeued work."""
         replies = await requeue(self._sender, request_ids, mem)
-        if ids := dict.fromkeys(ident for reply in replies for ident in reply.ids):
-            first, *others = ids
+        ids, is_exact = requeued_ids(replies)
+        if ids:
             find = partial(self.tasks, newest_first=True, limit=1, missing_ok=True)
-            async for task in find(job=first) if is_job(first) else find(ids=first):
-                self._connection.record_retry(task, others)
+            async for task in find(job=ids[0]) if is_job(ids[0]) else find(ids=ids[0]):
+                self._connection.record_retry(task, ids, is_exact=is_exact)
         return replies
 
     async def purge(
@@ -302,21 +303,32 @@ class AsyncClient(Caller, FileTransfers):
         ]
         rejections = tuple(error for batch in results for error in batch.errors)
         selectors.raise_if_missing((error for _, error in rejections), missing_ok)
-        return m.Purged(sum(batch.count for batch in results), rejections)
+        stranded = await self._find_retained([ident for batch in results for ident in batch.stranded_ids])
+        return m.Purged(sum(batch.count for batch in results), rejections, stranded)
+
+    async def _find_retained(self, task_ids: Sequence[str]) -> tuple[str, ...]:
+        """Return up to `MAX_STRANDED` of these tasks, omitting those that a later purge request has deleted."""
+        retained: dict[str, None] = {}
+        for start in range(0, len(task_ids), PURGE_BATCH_SIZE):
+            async for task in self.tasks(ids=task_ids[start : start + PURGE_BATCH_SIZE], limit=MAX_STRANDED):
+                retained[task.task_id] = None
+        return tuple(retained)[:MAX_STRANDED]
 
     async def _purge(self, request: pb.PurgeRequest) -> m.Purged:
         """Repeat a purge request until no matching records remain."""
         count, age_ms, started_s = 0, request.older_than_ms, time.monotonic()
+        stranded: tuple[str, ...] = ()
         while True:
             response = await self._sender.call_once(
                 lambda s: s.scheduler.Purge, request, hint=f"{prog()} task list"
             )
             purged = wire.decode_purged(response)
             if count and any(isinstance(error, errors.JobNotFound) for _, error in purged.errors):
-                return m.Purged(count, ())  # the job was deleted with its last task
+                return m.Purged(count, (), stranded)  # the job was deleted with its last task
             count += purged.count
+            stranded += purged.stranded_ids
             if purged.count < PURGE_BATCH_SIZE or not all(map(is_job, request.ids)):
-                return m.Purged(count, purged.errors)
+                return m.Purged(count, purged.errors, stranded)
             if not request.ids:  # keep the cutoff fixed, or the loop might never terminate
                 request.older_than_ms = age_ms + round((time.monotonic() - started_s) * 1000)
 
@@ -731,7 +743,7 @@ class AsyncClient(Caller, FileTransfers):
 
         Args:
             task: the task, as a `Selector`.
-            attempt: the attempt number, or 0 for the latest.
+            attempt: the attempt number, or 0 for the latest, which may precede a `retry`. See `LogChunk.attempt`.
             follow: keep streaming until the attempt finishes.
             consume: read the full output of a task submitted with `complete_output`. There can be only one consumer.
                 The node deletes consumed output, so process each chunk before requesting the next. To stop early, close

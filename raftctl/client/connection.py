@@ -32,7 +32,7 @@ import sys
 import threading
 import warnings
 import weakref
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
@@ -54,6 +54,7 @@ from raftctl.client.process.loop_thread import LoopThread
 from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.reads.follower_reads import FollowerReads
+from raftctl.client.reads.selectors import PARTLY_RETRIED, WITHOUT_JOB
 from raftctl.client.reads.watch import Watcher
 from raftctl.client.routing.channels import attempt_token, in_function_task
 from raftctl.client.routing.router import Router
@@ -146,9 +147,12 @@ class Connection:
         self._set_last(accepted.task_id or accepted.task_ids[0], accepted.request_id)
         return accepted
 
-    def record_retry(self, task: Task, other_ids: list[str]) -> None:
-        """Point ``last`` at a retry's requeued work: `task` or its job, and the other jobs and tasks."""
-        self._set_last(",".join([task.task_id, *other_ids]), task.request_id)
+    def record_retry(self, task: Task, ids: Sequence[str], *, is_exact: bool) -> None:
+        """Point ``last`` at a retry's requeued work (`requeued_ids`). `task` is the first id, or one of its tasks."""
+        mark = "" if is_exact else PARTLY_RETRIED
+        if task.job_id and ids[0] == task.task_id:
+            mark = WITHOUT_JOB
+        self._set_last(",".join([task.task_id + mark, *ids[1:]]), task.request_id)
 
     def _set_last(self, ids: str, request_id: str) -> None:
         """Update ``last``. Only the first update is saved immediately."""

@@ -1,14 +1,15 @@
 """The ``Retry`` RPC, which requeues failed and cancelled tasks."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
+from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.client import models as m
 from raftctl.client.calls.requests import MAX_BATCH_SIZE, set_request_age
 from raftctl.client.routing.sender import Sender
 from raftctl.client.wire import decode_error
-from raftd.errors import EVICTED, Rejected
+from raftd.errors import EVICTED, OutcomeUnknown, Rejected, Unavailable
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.resources import new_resources
 from raftd.wire.proto_mapper import ProtoMapper
@@ -22,18 +23,59 @@ async def requeue(sender: Sender, request_ids: Mapping[str, str], mem: str) -> l
     Args:
         request_ids: the idempotency key for each task or job id.
         mem: the new memory request; empty to keep it.
+
+    Raises:
+        OutcomeUnknown: a request was sent, but no response arrived.
     """
     items = [_encode_item(ident, request_id, mem) for ident, request_id in request_ids.items()]
     replies: list[pb.RetryReply] = []
+    sent_count = 0
+
+    def before_send(request: pb.RetryRequest) -> None:
+        nonlocal sent_count
+        sent_count = len(replies) + len(request.items)
+        for item in request.items:
+            set_request_age(item)
+
     for start in range(0, len(items), MAX_BATCH_SIZE):
         request = pb.RetryRequest(items=items[start : start + MAX_BATCH_SIZE])
-        replies += (await sender.call(lambda s: s.scheduler.Retry, request, before_send=_set_ages)).replies
+        try:
+            response = await sender.call(lambda s: s.scheduler.Retry, request, before_send=before_send)
+        except Unavailable as error:
+            if not sent_count:
+                raise
+            raise _interrupted_retry_error(error, list(request_ids), sent_count) from error
+        replies += response.replies
     return [_decode_reply(ident, reply) for ident, reply in zip(request_ids, replies, strict=True)]
 
 
-def _set_ages(request: pb.RetryRequest) -> None:
-    for item in request.items:
-        set_request_age(item)
+def requeued_ids(replies: Sequence[m.Requeued]) -> tuple[list[str], bool]:
+    """Return the jobs and tasks that cover the requeued work, and whether they are known to cover nothing else.
+
+    A reply names a requeued task's job, not the task. The task is known only if the retry requeued no other in a job.
+    """
+    exact_ids: dict[str, None] = {}
+    task_ids: set[str] = set()
+    task_count = 0
+    for reply in replies:
+        if is_job(reply.id):
+            exact_ids |= dict.fromkeys(reply.ids)
+            continue
+        ids = (reply.id, *reply.task_ids) if reply.job_ids else reply.ids
+        exact_ids |= dict.fromkeys(ids)
+        task_ids.update(ids)
+        task_count += reply.requeued_count
+    if task_count <= len(task_ids):
+        return list(exact_ids), True
+    return list(dict.fromkeys(ident for reply in replies for ident in reply.ids)), False
+
+
+def _interrupted_retry_error(cause: Unavailable, ids: Sequence[str], sent_count: int) -> OutcomeUnknown:
+    message = f"{cause.message}; if the cluster has accepted the retry, it continues without this client"
+    if unsent := ids[sent_count:]:
+        message += f", except for {pluralize(len(unsent), 'id')} from {unsent[0]} on"
+    hint = f"to see what is left: {prog()} task list {ids[0] if len(ids) == 1 else 'ID'} --state failed,cancelled"
+    return OutcomeUnknown(message, f"{cause.hint}; {hint}" if cause.hint else hint)
 
 
 def _encode_item(ident: str, request_id: str, mem: str) -> pb.RetryItem:

@@ -319,7 +319,7 @@ def decode_affected(reply: pb.Affected) -> m.Affected:
 def decode_purged(message: pb.PurgeResponse) -> m.Purged:
     """Decode the number of purged records, and the errors for those that were not purged."""
     errors = tuple((item.id, decode_error(item.error)) for item in message.errors)
-    return m.Purged(message.purged_count, errors)
+    return m.Purged(message.purged_count, errors, tuple(message.stranded_ids))
 
 
 def decode_task(message: pb.Task, read: m.ReadInfo | None = None) -> m.Task:

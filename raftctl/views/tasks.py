@@ -158,7 +158,9 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
         wide: add the request id, fencing tokens and a function's Python version.
     """
     # The attempts table truncates reasons. Show the last in full: it may list killed processes, even on success.
-    note = task.attempts[-1].reason if task.attempts and task.state.terminal else ""
+    attempt = task.last_attempt
+    note = attempt.reason if attempt and task.state.terminal else ""
+    usage = next((item.usage for item in reversed(task.attempts_since_retry) if item.usage), None)
     is_paused = task.paused and not task.state.terminal
     outputs = [f"{name}  {format_size(ref.size_bytes)}" for name, ref in sorted(task.output_files.items())]
     origin = f"{task.schedule_id} for {format_iso(task.scheduled_at_ms)}" if task.schedule_id else None
@@ -185,7 +187,7 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
         ("requires", " ".join(f"{key}={value}" for key, value in sorted(task.require.items())) or None),
         ("slots", str(task.slots) if task.slots > 1 else None),
         ("resources", None if task.resources is None else resources.format_requests(task.resources)),
-        ("gpus", ",".join(task.attempts[-1].gpus) or None if task.attempts else None),
+        ("gpus", ",".join(attempt.gpus) or None if attempt else None),
         ("grace", format_duration(task.grace_ms) if task.grace_ms else None),
         ("job", _format_job(task)),
         ("request id", task.request_id if wide and task.request_id else None),
@@ -195,7 +197,7 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
         ("not before", _format_time(task.not_before_ms, now) if task.not_before_ms else None),
         ("finished", _format_time(task.finished_at_ms, now) if task.finished_at_ms else None),
         ("using", resources.format_current_usage(row)),
-        *_format_usage(next((item.usage for item in reversed(task.attempts) if item.usage), None)),
+        *_format_usage(usage),
         ("stdout", task.stdout or None),
         ("stderr", task.stderr or None),
         ("result", _format_result(task)),

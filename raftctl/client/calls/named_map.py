@@ -396,8 +396,8 @@ class NamedMap:
             reason_code=task.reason_code or "",
             reason_fields=task.reason_fields,
         )
-        if task.attempts:
-            end.node = task.attempts[-1].node
+        if task.last_attempt is not None:
+            end.node = task.last_attempt.node
             end.may_have_output = any(attempt.may_have_output for attempt in task.attempts)
         if task.result is not None and task.result.blob is not None:
             self._fetching.add(future)

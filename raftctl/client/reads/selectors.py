@@ -46,6 +46,12 @@ from raftd.pb import scheduler_pb2 as pb
 BATCH_SIZE = 2_000
 """Ids per request. The leader decodes a request and encodes its response without yielding."""
 
+WITHOUT_JOB = "="
+"""Follows the first id of the saved ``last`` if it stands for that task only, rather than for its job."""
+
+PARTLY_RETRIED = "~"
+"""Follows it if the jobs in ``last`` may include tasks that the retry did not requeue."""
+
 AGE_WARNING_MS = 3_600_000
 """Warn if a name resolves to work that finished longer ago than this: a newer record may have been purged."""
 
@@ -121,7 +127,8 @@ async def resolve(
     """Resolve selectors. Explicit ids are not checked for existence.
 
     Args:
-        own: match only the user's own names, instead of falling back to those of other owners.
+        own: match only the user's own names, instead of falling back to those of other owners. For commands
+            that change work, so ``last`` must not select more than was retried either.
         runs: resolve a schedule's name to its runs only.
         newest_only: do not list a name's unfinished submissions.
         will_wait: reject a name that selects the calling task, which would deadlock.
@@ -129,7 +136,7 @@ async def resolve(
         stale: allow stale reads from any node.
 
     Raises:
-        InvalidRequest: a selector is empty, a range is invalid, or a task would wait for itself.
+        InvalidRequest: a selector is empty, a range is invalid, a task would wait for itself, or ``last`` is too wide.
         UnknownName: a name matches nothing.
         NotFound: there is no submission for ``last``, or `runs` is set and a schedule has not run yet.
     """
@@ -142,7 +149,7 @@ async def resolve(
         if selector == LAST:
             client._save_last()  # noqa: SLF001  # in the protocol above, but not in the public API
             resolve_last = _resolve_last_job if prefer_jobs else _resolve_last
-            resolutions += map(Resolution, await resolve_last(client, stale=stale))
+            resolutions += map(Resolution, await resolve_last(client, own=own, stale=stale))
         elif match := re.fullmatch(ID_RANGE, selector):
             resolutions += map(Resolution, _expand_range(match, "j" if prefer_jobs else "t"))
         elif found := await _find_name(client, selector, with_unfinished=not newest_only, stale=stale):
@@ -356,7 +363,9 @@ async def _send_all(ids: Iterable[str], send: BatchOperation) -> dict[str, Affec
         except Unavailable as error:
             if not start:
                 raise
-            message = f"only {start} of {len(unique_ids)} tasks and jobs are known to have changed: {error.message}"
+            message = (
+                f"only {start} of {len(unique_ids)} tasks and jobs are known to have changed: {error.message}"
+            )
             raise OutcomeUnknown(message, "repeat the request when the cluster is available") from error
     return dict(zip(unique_ids, replies, strict=True))
 
@@ -376,37 +385,47 @@ def _expand_range(match: re.Match[str], default_prefix: str) -> list[str]:
     return [f"{prefix}{number}" for number in range(first, stop + 1)]
 
 
-async def _resolve_last(client: TaskReader, *, stale: bool) -> list[str]:
+async def _resolve_last(client: TaskReader, *, own: bool, stale: bool) -> list[str]:
     """Resolve ``last`` to the latest submission from this terminal, or else by this user."""
-    last_task, other_ids = await _load_last_task(client, stale=stale)
+    last_task, ids = await _load_last_task(client, own=own, stale=stale)
     if last_task is not None:
-        return [last_task.job_id or last_task.task_id, *other_ids]
+        return ids
     owner = (await client.whoami()).owner
     async for task in client.tasks(owner=owner, without_runs=True, newest_first=True, limit=1, stale=stale):
         return [task.job_id or task.task_id]
     raise NotFound("you have no tasks in this cluster", f"{prog()} task list")
 
 
-async def _resolve_last_job(client: TaskReader, *, stale: bool) -> list[str]:
+async def _resolve_last_job(client: TaskReader, *, own: bool, stale: bool) -> list[str]:
     """Resolve ``last`` to the latest job from this terminal, or else by this user."""
-    last_task, other_ids = await _load_last_task(client, stale=stale)
+    last_task, ids = await _load_last_task(client, own=own, stale=stale)
     if last_task is not None and last_task.job_id is not None:
-        return [last_task.job_id, *filter(is_job, other_ids)]
+        return list(dict.fromkeys([last_task.job_id, *filter(is_job, ids)]))
     owner = (await client.whoami()).owner
     async for job in client.jobs(owner=owner, newest_first=True, limit=1, stale=stale):
         return [job.job_id]
     raise NotFound("you have no jobs in this cluster", f"{prog()} job list")
 
 
-async def _load_last_task(client: TaskReader, *, stale: bool) -> tuple[Task | None, list[str]]:
-    """Return the latest task submitted from this terminal, or None, and the ids requeued with it."""
-    ids, request_id = client._load_last()  # noqa: SLF001  # in the protocol above, but not in the public API
-    if not ids:
+async def _load_last_task(client: TaskReader, *, own: bool, stale: bool) -> tuple[Task | None, list[str]]:
+    """Return the latest task submitted or retried from this terminal, or None, and the ids that ``last`` selects."""
+    saved, request_id = client._load_last()  # noqa: SLF001  # in the protocol above, but not in the public API
+    if not saved:
         return None, []
-    task_id, *other_ids = ids.split(",")
+    first, *other_ids = saved.split(",")
+    task_id = first.rstrip(WITHOUT_JOB + PARTLY_RETRIED)
     try:
         task = await client.task(task_id, stale=stale)
     except TaskNotFound:
         return None, []
     # Another cluster with this name or address could have the same task id, but not the same request id.
-    return (task, other_ids) if task.request_id == request_id else (None, [])
+    if task.request_id != request_id:
+        return None, []
+    ids = [task_id if first.endswith(WITHOUT_JOB) else task.job_id or task_id, *other_ids]
+    if own and first.endswith(PARTLY_RETRIED):
+        job_ids = [ident for ident in ids if is_job(ident)]
+        raise InvalidRequest(
+            f"{LAST} is ambiguous: the retry may have requeued only part of {' '.join(job_ids[:5])}",
+            f"the id that you retried, or {job_ids[0]} for that whole job",
+        )
+    return task, ids

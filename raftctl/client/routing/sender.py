@@ -42,7 +42,9 @@ class Sender:
     ) -> Res:
         """Send an idempotent request. See `Router.call`."""
         try:
-            return await self.router.call(rpc, request, self.resolve_timeout(timeout), before_send, is_slow=is_slow)
+            return await self.router.call(
+                rpc, request, self.resolve_timeout(timeout), before_send, is_slow=is_slow
+            )
         except errors.Unavailable as failure:
             raise await self.explain(failure) from failure
 

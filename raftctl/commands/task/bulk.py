@@ -54,7 +54,9 @@ def show_paused(options: GlobalOptions, replies: Sequence[Affected], action: str
 
     def format_line(reply: Affected) -> str:
         if not reply.count:
-            return f"{reply.id} has already finished"
+            can_retry = action == "resumed" and reply.state in (TaskState.FAILED, TaskState.CANCELLED)
+            hint = f" ({reply.state}); to run it: {prog()} retry {reply.id}" if can_retry else ""
+            return f"{reply.id} has already finished{hint}"
         subject = f"{reply.id}: {pluralize(reply.count, 'task')}" if is_job(reply.id) else reply.id
         may_run = action == "paused" and (is_job(reply.id) or reply.state is TaskState.RUNNING)
         return f"{subject} {action}" + ("; running tasks continue" if may_run else "")

@@ -147,6 +147,8 @@ async def purge(
 ) -> None:
     """Delete the records of finished tasks and jobs.
 
+    Dependents that a deleted task had cancelled can no longer be retried.
+
     Examples:
       raftctl task purge --older-than 1h --state succeeded
     """
@@ -162,6 +164,11 @@ async def purge(
     rejections = [{"id": ident, "error": str(error)} for ident, error in purged.errors]
     document = {"purged": purged.count, "errors": rejections}
     output.emit(options, document, [], lambda: f"deleted {pluralize(purged.count, 'record')}")
+    if stranded := purged.stranded_ids:
+        listing = " ".join(stranded[:5]) + (" and more" if len(stranded) > 5 else "")
+        output.print_error(
+            f"warning: no retry can requeue {listing} now, because a dependency was deleted; resubmit instead"
+        )
     for _, error in purged.errors:
         raise error
 

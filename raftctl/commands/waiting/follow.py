@@ -22,7 +22,13 @@ from raftctl.client.reads.task_output import LogCursor, describe_unknown_length,
 from raftctl.client.reads.watch import WatchFilter
 from raftctl.client.wire import reject_redacted
 from raftctl.commands.waiting.messages import report_pending
-from raftctl.commands.waiting.task_output import OUTPUT_THREAD, LogWriter, last_lines, open_reader
+from raftctl.commands.waiting.task_output import (
+    OUTPUT_THREAD,
+    LogWriter,
+    last_lines,
+    note_earlier_output,
+    open_reader,
+)
 from raftctl.commands.waiting.transcript import Transcript, redirected_streams
 from raftd import errors
 from raftd.base.backoff import ExponentialBackoff
@@ -173,6 +179,7 @@ async def follow_logs(
         if attempt:
             await _follow_attempt(options, client, watch, attempt, tail, None)
         else:
+            note_earlier_output(options, watch.task)
             await follow_task(options, client, watch, tail=tail)
 
 
@@ -184,7 +191,7 @@ async def follow_task(
     tail: int | None = None,
     transcript: Transcript | None = None,
 ) -> Task:
-    """Stream the output of every attempt, and return the finished task.
+    """Stream the output of every attempt since the latest retry, and return the finished task.
 
     Args:
         tail: limit existing output to this many lines of the latest attempt; None for everything.
@@ -207,7 +214,7 @@ async def follow_task(
         attempt = next_attempt(task, last_printed)
         if attempt is None:
             return task
-        previous = watch.attempt(last_printed)
+        previous = next((item for item in task.attempts_since_retry if item.number == last_printed), None)
         input_unreadable = previous is not None and previous.reason_code == ReasonCode.INPUT_UNREADABLE
         if input_unreadable and not reported_unreadable:
             notify(options, f"{task.task_id} is waiting for an unreadable input; try: {prog()} doctor")
@@ -232,7 +239,7 @@ async def follow_task(
 
 
 def next_attempt(task: Task, last_printed: int) -> Attempt | None:
-    started = (attempt for attempt in task.attempts if not attempt.prefetched)
+    started = (attempt for attempt in task.attempts_since_retry if not attempt.prefetched)
     return next((attempt for attempt in started if attempt.number > last_printed), None)
 
 

@@ -30,6 +30,7 @@ from raftctl.commands.waiting.task_output import (
     describe_incomplete,
     is_repeated,
     last_lines,
+    note_old_attempt,
     print_task,
 )
 from raftd.spec.file_names import MAX_LOG_CURSORS
@@ -72,6 +73,8 @@ async def print_outputs(
     async for task, snapshot in _read_snapshots(client, distinct, attempt):
         chunks = last_lines(list(decode_chunks(task.kind, snapshot.chunks)), tail)
         await print_task(options, task, chunks, snapshot.error)
+        if chunks and not attempt:
+            note_old_attempt(options, task, snapshot.cursor.attempt)
     if omitted := len(tasks) - len(distinct):
         text = f"{pluralize(omitted, 'more task')} finished the same way without running"
         output.notify(options, f"{text}; to see all: {prog()} task list {' '.join(filter(is_job, ids))}")
@@ -224,7 +227,7 @@ class LiveLogs:
 
     async def _print_tails(self, ids: Sequence[str], tail: int) -> None:
         """Print the last lines of each started task, and follow it from there."""
-        tasks = [task for task in await _list_tasks(self._client, ids) if _find_attempt(task, self._attempt)]
+        tasks = [task for task in await _list_tasks(self._client, ids) if self._find_followed(task)]
         async for task, snapshot in _read_snapshots(self._client, tasks, self._attempt):
             self._lines[task.task_id] = lines = TaggedLines(task)
             chunks = [decoded for chunk in snapshot.chunks for decoded in lines.decoder.feed(chunk)]
@@ -234,14 +237,19 @@ class LiveLogs:
             cursor = snapshot.cursor
             self._follower.follow(task.task_id, cursor.attempt, (cursor.stdout_offset, cursor.stderr_offset))
 
+    def _find_followed(self, task: Task) -> Attempt | None:
+        """Return the last attempt to follow so far. Those before a retry are followed only if selected by number."""
+        attempt = _find_attempt(task, self._attempt)
+        return attempt if self._attempt or attempt in task.attempts_since_retry else None
+
     def _on_update(self, task: Task) -> None:
         reject_redacted(task)
-        attempt = _find_attempt(task, self._attempt)
+        attempt = self._find_followed(task)
         if attempt is None or task.task_id in self._finished_ids:
             return
         if task.task_id not in self._lines:
             self._lines[task.task_id] = TaggedLines(task)
-            self._follower.follow(task.task_id, self._attempt or task.attempts[0].number)
+            self._follower.follow(task.task_id, self._attempt or task.attempts_since_retry[0].number)
         if task.state.terminal:
             self._finished_ids.add(task.task_id)
             self._follower.finish(task.task_id, attempt.number)

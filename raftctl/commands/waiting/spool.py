@@ -106,7 +106,7 @@ class Spool:
         if task.task_id not in self._drains:
             self._drains[task.task_id] = _Drain(task, SpooledOutput(self._file, LogCursor(task.task_id)))
             offsets = (_PAST_THE_END if task.stdout else 0, _PAST_THE_END if task.stderr else 0)
-            self._follower.follow(task.task_id, task.attempts[0].number, offsets)
+            self._follower.follow(task.task_id, task.attempts_since_retry[0].number, offsets)
         self._drains[task.task_id].task = task
         if task.state.terminal:
             self._follower.finish(task.task_id, task.attempts[-1].number)
@@ -165,5 +165,5 @@ class Spool:
 def _has_output_to_drain(task: Task) -> bool:
     return any(
         (not task.stdout and attempt.stdout_bytes != 0) or (not task.stderr and attempt.stderr_bytes != 0)
-        for attempt in task.attempts
+        for attempt in task.attempts_since_retry
     )

@@ -120,10 +120,30 @@ async def print_output(
         output.notify(options, f"note: {describe_unknown_length(reader.status.cursor.attempt)}")
     if failure is not None:
         raise failure
+    if not attempt:
+        # A stale read, so that output stays available without a leader.
+        async for task in client.tasks(ids=task_id, stale=True):
+            note_old_attempt(options, task, reader.status.cursor.attempt)
     if chunks and not any(chunk.data for chunk in chunks):
         raise OutputLost(
             f"no node has the output of {task_id}: it has expired or was lost",
             f"{prog()} task info {task_id}",
+        )
+
+
+def note_old_attempt(options: GlobalOptions, task: Task, number: int) -> None:
+    """Note if the attempt whose output was printed precedes the task's latest retry."""
+    if any(item.number == number and item not in task.attempts_since_retry for item in task.attempts):
+        text = f"this is attempt {number}, from before {task.task_id} was retried; it is now {task.state}"
+        output.notify(options, f"note: {text}")
+
+
+def note_earlier_output(options: GlobalOptions, task: Task) -> None:
+    """Note how to see a task's output if it has not run since its retry, so that there is nothing to follow yet."""
+    if task.attempts and task.last_attempt is None:
+        command = f"{prog()} logs {task.task_id} --attempt {task.attempts[-1].number}"
+        output.notify(
+            options, f"note: {task.task_id} has not run since its retry; for earlier output: {command}"
         )
 
 

@@ -12,6 +12,8 @@ only on the state and the entry.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import partial
 from heapq import heapify, heapreplace
 from itertools import islice, takewhile
 
@@ -186,24 +188,52 @@ def _purge_by_id(state: State, command: Purge) -> Purged:
 
 
 def _purge_job(state: State, job_id: int, limit: int) -> int:
-    ids = state.jobs[job_id].task_ids
-    job_tasks = takewhile(lambda task: task.id < ids.stop, state.tasks.values_from(ids.start))
-    tasks = list(islice(job_tasks, limit))
+    tasks = _first_tasks(state, state.jobs[job_id], limit)
     for task in tasks:
         evict_task(state, task)
     return len(tasks)
 
 
+def _first_tasks(state: State, job: Job, limit: int) -> list[Task]:
+    ids = job.task_ids
+    return list(islice(takewhile(lambda task: task.id < ids.stop, state.tasks.values_from(ids.start)), limit))
+
+
 def _purge_by_age(state: State, finished_before_ms: int, states: tuple[TaskState, ...]) -> int:
+    task_ids = _oldest_ids(state, finished_before_ms, states)
+    for task_id in task_ids:
+        evict_task(state, state.tasks[task_id])
+    return len(task_ids)
+
+
+def _oldest_ids(state: State, finished_before_ms: int, states: tuple[TaskState, ...]) -> list[int]:
     keys: list[int] = []
     for task_state, finished in state.indexes.finished.items():
         if not states or task_state in states:
             keys += islice(finished, MAX_PURGED)
     keys.sort()
-    keys = [key for key in keys[:MAX_PURGED] if key_order(key) < finished_before_ms]
-    for key in keys:
-        evict_task(state, state.tasks[key_task_id(key)])
-    return len(keys)
+    return [key_task_id(key) for key in keys[:MAX_PURGED] if key_order(key) < finished_before_ms]
+
+
+def purge_candidates(state: State, command: Purge) -> list[Task]:
+    """Return the tasks that a purge would consider now."""
+    task_ids = list(command.task_ids[:MAX_PURGED])
+    if not command.task_ids and not command.job_ids:
+        task_ids = _oldest_ids(state, command.finished_before_ms, command.states)
+    tasks = list(filter(None, map(state.tasks.get, task_ids)))
+    for job in filter(None, map(state.jobs.get, command.job_ids)):
+        tasks += _first_tasks(state, job, MAX_PURGED - len(tasks))
+    return tasks
+
+
+def find_stranded(state: State, candidates: Iterable[Task]) -> list[int]:
+    """Return the tasks that no retry can requeue now that some of their dependencies, the candidates, are deleted."""
+    deleted = [task for task in candidates if task.id not in state.tasks]
+    # A job can never succeed once an unsuccessful task is missing.
+    job_ids = {task.job_id for task in deleted if task.state.unsuccessful or task.job_id not in state.jobs}
+    targets = [(task.id, False) for task in deleted] + [(job_id, True) for job_id in job_ids if job_id]
+    find = partial(state.indexes.find_dependents, upstream_failed=True)
+    return sorted({task_id for target in targets for task_id in find(*target)})
 
 
 def _unfinished_error(message: str) -> Rejection:

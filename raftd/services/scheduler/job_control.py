@@ -80,7 +80,9 @@ def _task_commands(state: State, command: ControlCommand, limit: int) -> Iterato
         return
     task_ids = state.tasks.unfinished(job.task_ids)
     if isinstance(command, Cancel):
-        if job.unmaterialized_pending:  # within the window, each cancelled record would be replaced by a new one
+        if (
+            job.unmaterialized_pending
+        ):  # within the window, each cancelled record would be replaced by a new one
             limit = state.settings.array_window
         if state.indexes.upstream_failed:
             task_ids += state.tasks.unsuccessful(job.task_ids)
@@ -124,7 +126,9 @@ def check_paused(state: State, command: ControlCommand, reply: Reply) -> Reply:
     if isinstance(target, Rejection):
         return reply
     job = target if isinstance(target, Job) else state.jobs.get(target.job_id or 0)
-    if (job is not None and job.paused) or all(task.spec.paused for task in upstream_failed_tasks(state, target)):
+    if (job is not None and job.paused) or all(
+        task.spec.paused for task in upstream_failed_tasks(state, target)
+    ):
         return reply
     label = f"j{target.id}" if isinstance(target, Job) else f"t{target.id}"
     return Rejection(
