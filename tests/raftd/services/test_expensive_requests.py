@@ -18,7 +18,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc import authorization
 from raftd.scheduler.state import commands
 from raftd.security.tls import store_name
-from raftd.services.scheduler import submissions
+from raftd.services.scheduler import job_control, submissions
 from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftd.services.scheduler.pending import KEEP_PENDING_MS
@@ -176,3 +176,77 @@ def test_commands_on_large_retried_array_span_several_entries() -> None:
 
         tasks = call_rpc(cluster, "ListTasks", pb.ListTasksRequest()).tasks
         assert {(task.priority, task.state) for task in tasks} == {(3, pb.TASK_STATE_CANCELLED)}
+
+
+BATCH_TASKS = 4
+TASK_COUNT = 6 * BATCH_TASKS
+
+
+@pytest.fixture
+def empty_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[ThreadedCluster]:
+    """Yield a cluster whose batches are full at ``BATCH_TASKS`` tasks."""
+    monkeypatch.setattr(job_control, "BATCH_TASKS", BATCH_TASKS)
+    with ThreadedCluster(size=1) as cluster:
+        yield cluster
+
+
+def max_tasks_per_entry(cluster: ThreadedCluster) -> int:
+    return max(Counter(task.changed_index for task in cluster.tasks.values()).values())
+
+
+def submit_shape(cluster: ThreadedCluster, shape: str) -> list[str]:
+    """Submit ``TASK_COUNT`` tasks, and return the ids that select them all."""
+    if shape == "graph":
+        # A chain in which every task depends on the next, so that id order is the wrong one.
+        tasks = [pb.GraphTask(key=f"k{n}", submission=make_noop()) for n in range(TASK_COUNT)]
+        for position, task in enumerate(tasks[:-1]):
+            task.after.add(position=position + 1)
+        call_rpc(cluster, "SubmitGraph", pb.SubmitGraphRequest(graph=pb.Graph(tasks=tasks)))
+        return ["j1"]
+    if shape == "array":
+        cluster.submit(array=ArrayRange(1, TASK_COUNT))
+        return ["j1"]
+    if shape == "small arrays":
+        cluster.submit(TASK_COUNT // 2, array=ArrayRange(1, 2))
+        return [f"j{n + 1}" for n in range(TASK_COUNT // 2)]
+    for previous in range(TASK_COUNT):
+        after = [pb.Dependency(id=f"t{previous}")] if previous and shape == "chain" else []
+        call_rpc(cluster, "Submit", pb.SubmitRequest(submissions=[make_noop(after=after)]))
+    return list(cluster.tasks)
+
+
+@pytest.mark.parametrize("shape", ["standalone", "chain", "array", "small arrays", "graph"])
+def test_bulk_changes_touch_few_tasks_per_entry(empty_cluster: ThreadedCluster, shape: str) -> None:
+    ids = submit_shape(empty_cluster, shape)
+    for method, request in (
+        ("SetPaused", pb.SetPausedRequest(ids=ids, paused=True)),
+        ("SetPriority", pb.SetPriorityRequest(ids=ids, priority=3)),
+        ("SetPaused", pb.SetPausedRequest(ids=ids, paused=False)),
+        ("Cancel", pb.CancelRequest(ids=ids)),
+    ):
+        replies = call_rpc(empty_cluster, method, request).replies
+        assert sum(reply.count for reply in replies) == TASK_COUNT
+        assert max_tasks_per_entry(empty_cluster) == BATCH_TASKS
+
+    outcomes = {(task.priority, task.paused, task.reason_code) for task in empty_cluster.tasks.values()}
+    assert outcomes == {(3, False, "cancelled")}
+
+
+def test_dependents_count_towards_a_cancellation_batch(empty_cluster: ThreadedCluster) -> None:
+    empty_cluster.submit(BATCH_TASKS)
+    root_ids = list(empty_cluster.tasks)
+    for root_id in root_ids:
+        array = make_noop(after=[pb.Dependency(id=root_id)], array=pb.Array(last_index=BATCH_TASKS - 2))
+        call_rpc(empty_cluster, "Submit", pb.SubmitRequest(submissions=[array]))
+
+    call_rpc(empty_cluster, "Cancel", pb.CancelRequest(ids=root_ids))
+    assert {task.state for task in empty_cluster.tasks.values()} == {pb.TASK_STATE_CANCELLED}
+    assert max_tasks_per_entry(empty_cluster) == BATCH_TASKS
+
+
+def test_cancelling_a_large_array_creates_no_more_records(empty_cluster: ThreadedCluster) -> None:
+    empty_cluster.propose(commands.SetSettings((("array_window", 2 * BATCH_TASKS),)))
+    empty_cluster.submit(array=ArrayRange(1, TASK_COUNT))
+    [reply] = call_rpc(empty_cluster, "Cancel", pb.CancelRequest(ids=["j1"])).replies
+    assert reply.count == TASK_COUNT
+    assert len(empty_cluster.tasks) == 2 * BATCH_TASKS

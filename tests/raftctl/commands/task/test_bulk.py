@@ -15,6 +15,8 @@ import pytest
 
 from raftctl.client import async_client
 from raftctl.client.async_client import PURGE_BATCH_SIZE
+from raftctl.client.reads import selectors
+from raftctl.client.routing import timeouts
 from raftctl.commands.waiting import bulk_read
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
@@ -23,6 +25,7 @@ from raftd.scheduler.rules.retention import MAX_PURGED
 from raftd.services.scheduler import service
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.faults import Failure
 
 TASK_IDS = [f"t{number}" for number in range(1, 7)]
 
@@ -222,3 +225,26 @@ def test_info_prints_shell_quoted_command(cli: CliRunner, monkeypatch: pytest.Mo
     # Pasting the line into a shell reproduces the arguments.
     stdout = subprocess.check_output(["bash", "-c", line.removeprefix("command")]).decode()
     assert stdout == "|".join(argv) + "|"
+
+
+def test_interrupted_bulk_change_reports_its_progress(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(selectors, "BATCH_SIZE", 2)
+    cluster.submit(count=3)
+    faults = cluster.nodes["n1"].faults
+    faults.response_hooks["SetPaused"] = lambda _: faults.failures["SetPaused"].append(Failure(""))
+
+    result = cli("pause", "t1-t3")
+    assert result.code == ExitCode.UNAVAILABLE
+    assert "2 of 3" in result.err
+
+
+def test_slow_job_cancellation_is_not_resent(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A resent request would find the tasks already cancelled, and report none."""
+    cli("submit", "noop", "--array", "1-3")
+    monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 1e-9)
+    monkeypatch.setattr(timeouts, "MAX_RPC_S", 1e-9)
+    assert cli("cancel", "j1", "-o", "json").json()["cancelled_count"] == 3

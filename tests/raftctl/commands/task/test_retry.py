@@ -15,7 +15,7 @@ import pytest
 
 from raftctl.client.connection import get_connection
 from raftctl.client.models import TaskState
-from raftd.errors import ExitCode, Rejected
+from raftd.errors import ExitCode, OutcomeUnknown, Rejected
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel, Retry
 from raftd.spec.arrays import ArrayRange
@@ -241,3 +241,134 @@ async def test_wait_does_not_omit_a_task_whose_failure_it_missed(cluster: Thread
         await finished.wait()  # t2 is reported; the wait must continue for the requeued t1
         cluster.finish_task("t1")
         assert [task.task_id for task in await waiter] == ["t1", "t2"]
+
+
+def unfinished_ids(cluster: ThreadedCluster) -> list[str]:
+    return [ident for ident, task in cluster.tasks.items() if task.state == pb.TASK_STATE_PENDING]
+
+
+@pytest.mark.parametrize("targets", ["t1", "t1 t2", "t2 t4"])
+def test_cancel_last_spares_the_rest_of_a_retried_tasks_job(
+    cli: CliRunner, cluster: ThreadedCluster, targets: str
+) -> None:
+    cli("submit", "noop", "--array", "1-3")
+    cli("submit", "noop")
+    cli("cancel", *targets.split())
+    others = unfinished_ids(cluster)
+
+    cli("retry", *targets.split())
+    assert cli("cancel", "last").code == 0
+    assert unfinished_ids(cluster) == others
+
+
+def test_last_is_ambiguous_if_dependents_in_a_job_were_requeued(
+    cli: CliRunner, cluster: ThreadedCluster
+) -> None:
+    cli("submit", "noop", "--array", "1-2")
+    cli("submit", "noop", "--array", "1-2", "--after", "j1:each")
+    cli("cancel", "t1")
+    cli("retry", "t1")
+
+    for command in (["cancel", "last"], ["pause", "last"], ["task", "priority", "last", "1"]):
+        assert cli(*command).code == ExitCode.USAGE
+    assert unfinished_ids(cluster) == ["t1", "t2", "t3", "t4"]
+
+
+@pytest.mark.parametrize("array", [(), ("--array", "1-2")])
+def test_pause_fails_for_work_that_a_retry_would_run(
+    cli: CliRunner, cluster: ThreadedCluster, array: tuple[str, ...]
+) -> None:
+    cli("submit", "noop")
+    cli("submit", "noop", "--after", "t1", "--name", "deploy", *array)
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+
+    result = cli("pause", "deploy")
+    assert result.code == ExitCode.REJECTED
+    [target] = re.findall(r"raftctl cancel (\w+)", result.err)
+
+    assert cli("cancel", target).code == 0
+    assert cli("pause", "deploy").code == 0
+    cli("retry", "t1")
+    assert unfinished_ids(cluster) == ["t1"]
+
+
+@pytest.mark.parametrize(
+    ("args", "stranded"),
+    [
+        ("t2", ["t3"]),
+        ("j1", ["t3"]),
+        ("t3", ["t4"]),
+        ("--older-than 0s --state failed", ["t2"]),
+        ("t4", []),
+        ("j1 t3 t4", []),
+        ("t1 j1", ["t3"]),  # t2 is stranded by the first request, and deleted by the second
+    ],
+)
+def test_purge_warns_about_dependents_that_no_retry_can_reach(
+    cli: CliRunner, cluster: ThreadedCluster, args: str, stranded: list[str]
+) -> None:
+    cli("submit", "noop")
+    cli("submit", "noop", "--after", "t1", "--array", "1-1")
+    cli("submit", "noop", "--after", "j1")
+    cli("submit", "noop", "--after", "t3")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+
+    result = cli("task", "purge", *args.split())
+    assert result.code == 0
+    assert re.findall(r"\bt\d+", result.err) == stranded
+
+
+def fail_and_retry(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cluster.write_output("t1", b"old\n")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED, exit_status=3)
+    cli("retry", "t1")
+
+
+@pytest.mark.parametrize("target", ["t1", "j1"])
+def test_logs_name_an_attempt_from_before_the_retry(
+    cli: CliRunner, cluster: ThreadedCluster, target: str
+) -> None:
+    cli("run", "-d", "--array", "1-1", "true")
+    fail_and_retry(cli, cluster)
+    result = cli("logs", target)
+    assert result.out == "old\n"
+    assert "attempt 1" in result.err
+
+    cluster.write_output("t1", b"new\n")
+    cluster.finish_task("t1", inline=b"new\n", exit_status=0)
+    for flags in ([], ["-f"]):
+        result = cli("logs", target, *flags)
+        assert result.out.removeprefix("t1\t") == "new\n"
+        assert "attempt" not in result.err
+
+
+def test_task_cancelled_after_a_retry_shows_no_old_attempt(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("run", "-d", "true")
+    fail_and_retry(cli, cluster)
+    cli("cancel", "t1")
+
+    for command in (["wait", "t1"], ["task", "list"], ["task", "list", "-o", "csv"]):
+        result = cli(*command)
+        assert "cancelled" in result.out + result.err
+        assert "n1" not in result.out + result.err
+    assert len(cli("task", "info", "t1", "-o", "json").json()["attempts"]) == 1
+
+
+def test_repeated_run_follows_the_attempt_after_a_retry(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    command = ("run", "--request-id", "once", "true")
+    cli("run", "-d", *command[1:])
+    fail_and_retry(cli, cluster)
+    cluster.write_output("t1", b"new\n")
+    cluster.finish_task("t1", inline=b"new\n", exit_status=0)
+
+    result = cli(*command)
+    assert (result.code, result.out) == (0, "new\n")
+
+
+async def test_retry_without_a_response_has_an_unknown_outcome(cluster: ThreadedCluster) -> None:
+    cluster.submit()
+    cluster.propose(Cancel(1))
+    cluster.fail_rpcs("Retry", Failure("", after_applying=True))
+    async with make_client(cluster, timeout_s=2) as client:
+        with pytest.raises(OutcomeUnknown, match="continues"):
+            await client.retry("t1")

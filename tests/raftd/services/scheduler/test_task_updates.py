@@ -20,7 +20,7 @@ from raftd.errors import NotLeader
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Command, SetSettings
 from raftd.scheduler.state.replies import Reply
-from raftd.services.scheduler import service
+from raftd.services.scheduler import job_control, service
 from tests.raftd.services.members import grpc_cluster
 from tests.raftd.services.scheduler.pending import KEEP_PENDING_MS, leader_without_executor
 from tests.raftd.services.scheduler.requests import attach_executor, make_array, make_task, submit
@@ -57,7 +57,7 @@ async def test_invalid_ids_cancel_nothing(tmp_path: Path, ids: list[str]) -> Non
         await executor.detach()
 
 
-async def test_each_job_is_cancelled_in_its_own_entry(tmp_path: Path) -> None:
+async def test_small_jobs_and_tasks_are_cancelled_in_one_entry(tmp_path: Path) -> None:
     """A node does nothing else while it applies an entry, and a job can have thousands of tasks."""
     async with grpc_cluster(tmp_path, size=1) as cluster:
         leader = await leader_without_executor(cluster)
@@ -74,15 +74,14 @@ async def test_each_job_is_cancelled_in_its_own_entry(tmp_path: Path) -> None:
             ("t2", 1),
         ]
 
-        # The single tasks share one entry, followed by j1 (t3, t4) and j2 (t5, t6).
-        t1, t2, t3, t4, t5, t6 = (task.changed_index for task in leader.member.state.tasks.values())
-        assert t1 == t2 < t3 == t4 < t5 == t6
+        assert len({task.changed_index for task in leader.member.state.tasks.values()}) == 1
 
 
 async def test_no_task_starts_during_multi_entry_cancel(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """t2, the only task of j1, becomes ready when one entry cancels t1. It must not start before j1 is cancelled."""
+    monkeypatch.setattr(job_control, "BATCH_TASKS", 1)
     async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         dependent = make_task(
@@ -136,6 +135,7 @@ async def test_partially_applied_request_is_not_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The task and the job need one log entry each. The leader loses its leadership after the first."""
+    monkeypatch.setattr(job_control, "BATCH_TASKS", 1)
     async with grpc_cluster(tmp_path, size=1) as cluster:
         leader, executor = await attach_executor(cluster)
         await submit(leader, make_task(delay_ms=KEEP_PENDING_MS), make_array(request_id="", count=2))
