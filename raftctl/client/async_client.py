@@ -42,6 +42,7 @@ from raftctl.client.reads.task_output import AttemptReader, read_stdout, release
 from raftctl.client.reads.watch import WatchFilter, wait_timeout
 from raftctl.client.reasons import failure_error
 from raftctl.client.requeue import requeue, requeued_ids
+from raftctl.client.routing import timeouts
 from raftctl.client.routing.channels import UnaryRpc
 from raftctl.client.submission import Graph, Submission
 from raftctl.discovery import last
@@ -57,6 +58,10 @@ UpdateRequest = TypeVar("UpdateRequest", bound=pb.SetPriorityRequest | pb.SetPau
 
 PURGE_BATCH_SIZE = 2_000  # the most records that one request deletes
 MAX_STRANDED = 100
+
+
+def _estimate_work_s(ids: Iterable[str]) -> float:
+    return min(timeouts.JOB_CHANGE_S * sum(map(is_job, ids)), timeouts.MAX_RPC_S)
 
 
 @validate_methods(exclude="submit")  # the hot path, which validates its own arguments
@@ -349,9 +354,9 @@ class AsyncClient(Caller, FileTransfers):
 
         async def send(batch: Sequence[str]) -> Iterable[m.Affected]:
             self._connection.maps.record_cancel(frozenset(batch))
-            # A resent request would not count the tasks that the first one has cancelled.
-            request, is_slow = pb.CancelRequest(ids=batch), any(map(is_job, batch))
-            response = await self._sender.call(lambda s: s.scheduler.Cancel, request, is_slow=is_slow)
+            # Do not resend it early: that would not count the tasks that the first request has cancelled.
+            request, work_s = pb.CancelRequest(ids=batch), _estimate_work_s(batch)
+            response = await self._sender.call(lambda s: s.scheduler.Cancel, request, work_s=work_s)
             return map(wire.decode_affected, response.replies)
 
         unsent = {
@@ -407,7 +412,9 @@ class AsyncClient(Caller, FileTransfers):
     ) -> list[m.Affected]:
         async def send(batch: Sequence[str]) -> Iterable[m.Affected]:
             request.ids[:] = batch
-            response = await self._sender.call_once(rpc, request, hint=f"{prog()} task list")
+            response = await self._sender.call_once(
+                rpc, request, hint=f"{prog()} task list", work_s=_estimate_work_s(batch)
+            )
             return map(wire.decode_affected, response.replies)
 
         affected = await selectors.apply_to(self, ids, send)

@@ -18,7 +18,7 @@ from typing import Protocol
 
 from raftctl.base.durations import format_age
 from raftctl.base.hints import prog
-from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_job
+from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_job, parse_id
 from raftctl.base.record import Record
 from raftctl.client import wire
 from raftctl.client.models import (
@@ -348,7 +348,8 @@ async def cancel(
     resolutions = [item for group in groups for item in group]
     # The leader can start tasks between batches. Cancel newer work first, because it may depend on older work, and
     # running work last, because that frees slots.
-    ids = [ident for item in reversed(resolutions) for ident in reversed(item.targets)]
+    newest_first = sorted(resolutions, key=lambda item: parse_id(item.newest), reverse=True)
+    ids = [ident for item in newest_first for ident in reversed(item.targets)]
     running = {ident for item in resolutions for ident in item.running}
     replies = await _send_all(sorted(ids, key=lambda ident: ident in running), send)
     return [[replies[ident] for item in group for ident in item.targets] for group in groups]

@@ -40,14 +40,14 @@ class Router(ChannelPool):
         timeout_s: float,
         before_send: Callable[[Req], None] = lambda _: None,
         *,
-        is_slow: bool = False,
+        work_s: float = 0.0,
     ) -> Res:
         """Send an idempotent request, retrying across nodes.
 
         Args:
             timeout_s: the total timeout, including retries.
             before_send: a hook that updates the request before each transmission.
-            is_slow: the request may take many seconds. Probe the node first, and then give it all the remaining time.
+            work_s: extra time for a long request. If set, a node that passes a probe gets this and all remaining time.
 
         Raises:
             RaftdError: a non-retryable rejection or, on timeout, the most informative of the nodes' errors.
@@ -56,10 +56,10 @@ class Router(ChannelPool):
         while True:
             try:
                 address = await failover.next()
-                if is_slow:
+                if work_s:
                     await self.ensure_up(address, min(failover.remaining_s, failover.probe_s), 0)
                 before_send(request)
-                rpc_s = failover.remaining_s if is_slow else min(failover.remaining_s, failover.rpc_s)
+                rpc_s = failover.remaining_s + work_s if work_s else min(failover.remaining_s, failover.rpc_s)
                 call = self.call_node(address, rpc, request, rpc_s)
                 response = await abort_on_new_leader(self, address, call)
                 if time.monotonic() - self.nodes.members_read_at_s >= timeouts.REFRESH_INTERVAL_S:
@@ -68,13 +68,16 @@ class Router(ChannelPool):
             except errors.Unavailable as error:
                 await failover.on_failure(error)
 
-    async def call_once(self, rpc: UnaryRpc[Req, Res], request: Req, timeout_s: float, hint: str) -> Res:
+    async def call_once(
+        self, rpc: UnaryRpc[Req, Res], request: Req, timeout_s: float, hint: str, *, work_s: float = 0.0
+    ) -> Res:
         """Send a non-idempotent request with at-most-once semantics.
 
         It is retried only if it certainly had no effect, because a duplicate could undo someone else's later change.
 
         Args:
             hint: a command that shows whether the request took effect, for `OutcomeUnknown`.
+            work_s: extra time for a long request, once a node has it.
 
         Raises:
             OutcomeUnknown: the node was lost after the request was sent, or itself reported an unknown outcome.
@@ -94,7 +97,7 @@ class Router(ChannelPool):
             # A retry just before the deadline needs time to complete, or its outcome would be unknown.
             min_s = 0.0 if failover.error is None else timeouts.MIN_RETRY_S
             try:
-                return await self.call_node(address, rpc, request, max(failover.remaining_s, min_s))
+                return await self.call_node(address, rpc, request, max(failover.remaining_s, min_s) + work_s)
             except (errors.NodeUnreachable, errors.OutcomeUnknown) as error:
                 is_lost = isinstance(error, errors.NodeUnreachable)
                 if is_lost and was_never_sent(error):  # for example, the node restarted with a new key

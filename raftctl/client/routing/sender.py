@@ -38,12 +38,12 @@ class Sender:
         timeout: Duration | None = None,
         before_send: Callable[[Req], None] = lambda _: None,
         *,
-        is_slow: bool = False,
+        work_s: float = 0.0,
     ) -> Res:
         """Send an idempotent request. See `Router.call`."""
         try:
             return await self.router.call(
-                rpc, request, self.resolve_timeout(timeout), before_send, is_slow=is_slow
+                rpc, request, self.resolve_timeout(timeout), before_send, work_s=work_s
             )
         except errors.Unavailable as failure:
             raise await self.explain(failure) from failure
@@ -54,11 +54,15 @@ class Sender:
         request: Req,
         timeout: Duration | None = None,
         hint: str = "",
+        *,
+        work_s: float = 0.0,
     ) -> Res:
         """Send a non-idempotent request. See `Router.call_once`."""
         hint = hint or f"{prog()} raft status"
         try:
-            return await self.router.call_once(rpc, request, self.resolve_timeout(timeout), hint)
+            return await self.router.call_once(
+                rpc, request, self.resolve_timeout(timeout), hint, work_s=work_s
+            )
         except (errors.OutcomeUnknown, errors.TransferFailed):
             raise  # already specific enough
         except errors.Unavailable as failure:

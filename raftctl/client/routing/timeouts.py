@@ -11,6 +11,9 @@ INITIAL_RPC_S = 2.0
 
 MAX_RPC_S = 30.0
 
+JOB_CHANGE_S = 2.0
+"""The extra time to cancel, pause or reprioritize each job of a request, up to `MAX_RPC_S`. It may have many tasks."""
+
 INITIAL_BACKOFF_S = 0.05
 """The delay after all nodes have failed. `Failover` doubles it up to `MAX_BACKOFF_S`."""
 

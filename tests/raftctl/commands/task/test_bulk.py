@@ -232,7 +232,7 @@ def test_interrupted_bulk_change_reports_its_progress(
 ) -> None:
     monkeypatch.setattr(selectors, "BATCH_SIZE", 2)
     cluster.submit(count=3)
-    faults = cluster.nodes["n1"].faults
+    faults = cluster.nodes["n1"]
     faults.response_hooks["SetPaused"] = lambda _: faults.failures["SetPaused"].append(Failure(""))
 
     result = cli("pause", "t1-t3")
@@ -245,6 +245,5 @@ def test_slow_job_cancellation_is_not_resent(
 ) -> None:
     """A resent request would find the tasks already cancelled, and report none."""
     cli("submit", "noop", "--array", "1-3")
-    monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 1e-9)
-    monkeypatch.setattr(timeouts, "MAX_RPC_S", 1e-9)
+    monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 0)  # doubling does not help
     assert cli("cancel", "j1", "-o", "json").json()["cancelled_count"] == 3
