@@ -229,9 +229,11 @@ def purge_candidates(state: State, command: Purge) -> list[Task]:
 def find_stranded(state: State, candidates: Iterable[Task]) -> list[int]:
     """Return the tasks that no retry can requeue now that some of their dependencies, the candidates, are deleted."""
     deleted = [task for task in candidates if task.id not in state.tasks]
-    # A job can never succeed once an unsuccessful task is missing.
-    job_ids = {task.job_id for task in deleted if task.state.unsuccessful or task.job_id not in state.jobs}
-    targets = [(task.id, False) for task in deleted] + [(job_id, True) for job_id in job_ids if job_id]
+    targets = {(task.id, False) for task in deleted}
+    for task in deleted:
+        # A job can never succeed once an unsuccessful task is missing.
+        if task.job_id is not None and (task.state.unsuccessful or task.job_id not in state.jobs):
+            targets.add((task.job_id, True))
     find = partial(state.indexes.find_dependents, upstream_failed=True)
     return sorted({task_id for target in targets for task_id in find(*target)})
 

@@ -356,17 +356,17 @@ def test_task_cancelled_after_a_retry_shows_no_old_attempt(cli: CliRunner, clust
 
 def test_repeated_run_follows_the_attempt_after_a_retry(cli: CliRunner, cluster: ThreadedCluster) -> None:
     command = ("run", "--request-id", "once", "true")
-    first_run = BackgroundCommand(cli, *command)
-    wait_until(cluster.watch_stream_count, DEADLINE_S, "the watch")
-    cluster.write_output("t1", b"old\n")
-    cluster.finish_task("t1", pb.TASK_STATE_FAILED, exit_status=3)
-    assert first_run.result().code == 3
+    with spawn_command(cluster, *command) as first_run:
+        cluster.write_output("t1", b"old\n")
+        cluster.finish_task("t1", pb.TASK_STATE_FAILED, exit_status=3)
+        assert first_run.wait() == 3
     cli("retry", "t1")
     cluster.write_output("t1", b"new\n")
     cluster.finish_task("t1", inline=b"new\n", exit_status=0)
 
-    result = cli(*command)
-    assert (result.code, result.out) == (0, "new\n")
+    with spawn_command(cluster, *command) as second_run:
+        assert second_run.wait() == 0
+    assert "".join(second_run.out) == "new\n"
 
 
 async def test_retry_without_a_response_has_an_unknown_outcome(cluster: ThreadedCluster) -> None:
