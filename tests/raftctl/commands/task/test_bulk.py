@@ -245,5 +245,6 @@ def test_slow_job_cancellation_is_not_resent(
 ) -> None:
     """A resent request would find the tasks already cancelled, and report none."""
     cli("submit", "noop", "--array", "1-3")
-    monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 1e-12)
+    monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 0.1)
+    cluster.nodes["n1"].delays_s["Cancel"] = 0.3
     assert cli("cancel", "j1", "-o", "json").json()["cancelled_count"] == 3
