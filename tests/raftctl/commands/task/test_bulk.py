@@ -248,3 +248,4 @@ def test_slow_job_cancellation_is_not_resent(
     monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 0.1)
     cluster.nodes["n1"].delays_s["Cancel"] = 0.3
     assert cli("cancel", "j1", "-o", "json").json()["cancelled_count"] == 3
+    assert cluster.rpc_count("Cancel") == 1
