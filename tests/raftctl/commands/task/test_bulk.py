@@ -10,6 +10,7 @@ A task's output and result are its own id.
 
 import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -23,7 +24,9 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.rules import retention
 from raftd.scheduler.rules.retention import MAX_PURGED
 from raftd.services.scheduler import service
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cli_runner import CliRunner
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 
@@ -240,12 +243,21 @@ def test_interrupted_bulk_change_reports_its_progress(
     assert "2 of 3" in result.err
 
 
-def test_slow_job_cancellation_is_not_resent(
-    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+async def test_job_cancellation_gets_more_than_the_client_timeout(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A resent request would find the tasks already cancelled, and report none."""
-    cli("submit", "noop", "--array", "1-3")
-    monkeypatch.setattr(timeouts, "INITIAL_RPC_S", 0.1)
-    cluster.nodes["n1"].delays_s["Cancel"] = 0.3
-    assert cli("cancel", "j1", "-o", "json").json()["cancelled_count"] == 3
-    assert cluster.rpc_count("Cancel") == 1
+    """It may take many entries, and a resent request would not count the tasks that are already cancelled."""
+    cluster.submit(array=ArrayRange(1, 3))
+    timeouts_s = []
+    async with make_client(cluster, timeout_s=10) as client:
+        call_node = client._router.call_node
+
+        async def record_timeout(address: str, rpc: Any, request: Any, timeout_s: float) -> Any:
+            if isinstance(request, pb.CancelRequest):
+                timeouts_s.append(timeout_s)
+            return await call_node(address, rpc, request, timeout_s)
+
+        monkeypatch.setattr(timeouts, "JOB_CHANGE_S", 20.0)
+        monkeypatch.setattr(client._router, "call_node", record_timeout)
+        await client.cancel("j1")
+    assert timeouts_s[0] > 10
