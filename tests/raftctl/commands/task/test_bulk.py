@@ -10,19 +10,25 @@ A task's output and result are its own id.
 
 import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from raftctl.client import async_client
 from raftctl.client.async_client import PURGE_BATCH_SIZE
+from raftctl.client.reads import selectors
+from raftctl.client.routing import timeouts
 from raftctl.commands.waiting import bulk_read
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.rules import retention
 from raftd.scheduler.rules.retention import MAX_PURGED
 from raftd.services.scheduler import service
+from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cli_runner import CliRunner
+from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.faults import Failure
 
 TASK_IDS = [f"t{number}" for number in range(1, 7)]
 
@@ -222,3 +228,36 @@ def test_info_prints_shell_quoted_command(cli: CliRunner, monkeypatch: pytest.Mo
     # Pasting the line into a shell reproduces the arguments.
     stdout = subprocess.check_output(["bash", "-c", line.removeprefix("command")]).decode()
     assert stdout == "|".join(argv) + "|"
+
+
+def test_interrupted_bulk_change_reports_its_progress(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(selectors, "BATCH_SIZE", 2)
+    cluster.submit(count=3)
+    faults = cluster.nodes["n1"]
+    faults.response_hooks["SetPaused"] = lambda _: faults.failures["SetPaused"].append(Failure(""))
+
+    result = cli("pause", "t1-t3")
+    assert result.code == ExitCode.UNAVAILABLE
+    assert "2 of 3" in result.err
+
+
+async def test_job_cancellation_gets_more_than_the_client_timeout(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may take many entries, and a resent request would not count the tasks that are already cancelled."""
+    cluster.submit(array=ArrayRange(1, 3))
+    timeouts_s = []
+    async with make_client(cluster, timeout_s=10) as client:
+        call_node = client._router.call_node
+
+        async def record_timeout(address: str, rpc: Any, request: Any, timeout_s: float) -> Any:
+            if isinstance(request, pb.CancelRequest):
+                timeouts_s.append(timeout_s)
+            return await call_node(address, rpc, request, timeout_s)
+
+        monkeypatch.setattr(timeouts, "JOB_CHANGE_S", 20.0)
+        monkeypatch.setattr(client._router, "call_node", record_timeout)
+        await client.cancel("j1")
+    assert timeouts_s[0] > 10
