@@ -18,7 +18,7 @@ from typing import Protocol
 
 from raftctl.base.durations import format_age
 from raftctl.base.hints import prog
-from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_job
+from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_job, parse_id
 from raftctl.base.record import Record
 from raftctl.client import wire
 from raftctl.client.models import (
@@ -36,12 +36,21 @@ from raftd.errors import (
     AmbiguousName,
     InvalidRequest,
     NotFound,
+    OutcomeUnknown,
     TaskNotFound,
+    Unavailable,
     UnknownName,
 )
 from raftd.pb import scheduler_pb2 as pb
 
-BATCH_SIZE = 10_000
+BATCH_SIZE = 2_000
+"""Ids per request. The leader decodes a request and encodes its response without yielding."""
+
+WITHOUT_JOB = "="
+"""Follows the first id of the saved ``last`` if it stands for that task only, rather than for its job."""
+
+PARTLY_RETRIED = "~"
+"""Follows it if the jobs in ``last`` may include tasks that the retry did not requeue."""
 
 AGE_WARNING_MS = 3_600_000
 """Warn if a name resolves to work that finished longer ago than this: a newer record may have been purged."""
@@ -118,7 +127,8 @@ async def resolve(
     """Resolve selectors. Explicit ids are not checked for existence.
 
     Args:
-        own: match only the user's own names, instead of falling back to those of other owners.
+        own: match only the user's own names, instead of falling back to those of other owners. For commands
+            that change work, so ``last`` must not select more than was retried either.
         runs: resolve a schedule's name to its runs only.
         newest_only: do not list a name's unfinished submissions.
         will_wait: reject a name that selects the calling task, which would deadlock.
@@ -126,7 +136,7 @@ async def resolve(
         stale: allow stale reads from any node.
 
     Raises:
-        InvalidRequest: a selector is empty, a range is invalid, or a task would wait for itself.
+        InvalidRequest: a selector is empty, a range is invalid, a task would wait for itself, or ``last`` is too wide.
         UnknownName: a name matches nothing.
         NotFound: there is no submission for ``last``, or `runs` is set and a schedule has not run yet.
     """
@@ -139,7 +149,7 @@ async def resolve(
         if selector == LAST:
             client._save_last()  # noqa: SLF001  # in the protocol above, but not in the public API
             resolve_last = _resolve_last_job if prefer_jobs else _resolve_last
-            resolutions += map(Resolution, await resolve_last(client, stale=stale))
+            resolutions += map(Resolution, await resolve_last(client, own=own, stale=stale))
         elif match := re.fullmatch(ID_RANGE, selector):
             resolutions += map(Resolution, _expand_range(match, "j" if prefer_jobs else "t"))
         elif found := await _find_name(client, selector, with_unfinished=not newest_only, stale=stale):
@@ -338,7 +348,8 @@ async def cancel(
     resolutions = [item for group in groups for item in group]
     # The leader can start tasks between batches. Cancel newer work first, because it may depend on older work, and
     # running work last, because that frees slots.
-    ids = [ident for item in resolutions for ident in reversed(item.targets)]
+    newest_first = sorted(resolutions, key=lambda item: parse_id(item.newest), reverse=True)
+    ids = [ident for item in newest_first for ident in reversed(item.targets)]
     running = {ident for item in resolutions for ident in item.running}
     replies = await _send_all(sorted(ids, key=lambda ident: ident in running), send)
     return [[replies[ident] for item in group for ident in item.targets] for group in groups]
@@ -346,8 +357,17 @@ async def cancel(
 
 async def _send_all(ids: Iterable[str], send: BatchOperation) -> dict[str, Affected]:
     unique_ids = list(dict.fromkeys(ids))
-    starts = range(0, len(unique_ids), BATCH_SIZE)
-    replies = [reply for start in starts for reply in await send(unique_ids[start : start + BATCH_SIZE])]
+    replies: list[Affected] = []
+    for start in range(0, len(unique_ids), BATCH_SIZE):
+        try:
+            replies += await send(unique_ids[start : start + BATCH_SIZE])
+        except Unavailable as error:
+            if not start:
+                raise
+            message = (
+                f"only {start} of {len(unique_ids)} tasks and jobs are known to have changed: {error.message}"
+            )
+            raise OutcomeUnknown(message, "repeat the request when the cluster is available") from error
     return dict(zip(unique_ids, replies, strict=True))
 
 
@@ -366,37 +386,47 @@ def _expand_range(match: re.Match[str], default_prefix: str) -> list[str]:
     return [f"{prefix}{number}" for number in range(first, stop + 1)]
 
 
-async def _resolve_last(client: TaskReader, *, stale: bool) -> list[str]:
+async def _resolve_last(client: TaskReader, *, own: bool, stale: bool) -> list[str]:
     """Resolve ``last`` to the latest submission from this terminal, or else by this user."""
-    last_task, other_ids = await _load_last_task(client, stale=stale)
+    last_task, ids = await _load_last_task(client, own=own, stale=stale)
     if last_task is not None:
-        return [last_task.job_id or last_task.task_id, *other_ids]
+        return ids
     owner = (await client.whoami()).owner
     async for task in client.tasks(owner=owner, without_runs=True, newest_first=True, limit=1, stale=stale):
         return [task.job_id or task.task_id]
     raise NotFound("you have no tasks in this cluster", f"{prog()} task list")
 
 
-async def _resolve_last_job(client: TaskReader, *, stale: bool) -> list[str]:
+async def _resolve_last_job(client: TaskReader, *, own: bool, stale: bool) -> list[str]:
     """Resolve ``last`` to the latest job from this terminal, or else by this user."""
-    last_task, other_ids = await _load_last_task(client, stale=stale)
+    last_task, ids = await _load_last_task(client, own=own, stale=stale)
     if last_task is not None and last_task.job_id is not None:
-        return [last_task.job_id, *filter(is_job, other_ids)]
+        return list(dict.fromkeys([last_task.job_id, *filter(is_job, ids)]))
     owner = (await client.whoami()).owner
     async for job in client.jobs(owner=owner, newest_first=True, limit=1, stale=stale):
         return [job.job_id]
     raise NotFound("you have no jobs in this cluster", f"{prog()} job list")
 
 
-async def _load_last_task(client: TaskReader, *, stale: bool) -> tuple[Task | None, list[str]]:
-    """Return the latest task submitted from this terminal, or None, and the ids requeued with it."""
-    ids, request_id = client._load_last()  # noqa: SLF001  # in the protocol above, but not in the public API
-    if not ids:
+async def _load_last_task(client: TaskReader, *, own: bool, stale: bool) -> tuple[Task | None, list[str]]:
+    """Return the latest task submitted or retried from this terminal, or None, and the ids that ``last`` selects."""
+    saved, request_id = client._load_last()  # noqa: SLF001  # in the protocol above, but not in the public API
+    if not saved:
         return None, []
-    task_id, *other_ids = ids.split(",")
+    first, *other_ids = saved.split(",")
+    task_id = first.rstrip(WITHOUT_JOB + PARTLY_RETRIED)
     try:
         task = await client.task(task_id, stale=stale)
     except TaskNotFound:
         return None, []
     # Another cluster with this name or address could have the same task id, but not the same request id.
-    return (task, other_ids) if task.request_id == request_id else (None, [])
+    if task.request_id != request_id:
+        return None, []
+    ids = [task_id if first.endswith(WITHOUT_JOB) else task.job_id or task_id, *other_ids]
+    if own and first.endswith(PARTLY_RETRIED):
+        job_ids = [ident for ident in ids if is_job(ident)]
+        raise InvalidRequest(
+            f"{LAST} is ambiguous: the retry may have requeued only part of {' '.join(job_ids[:5])}",
+            f"the id that you retried, or {job_ids[0]} for that whole job",
+        )
+    return task, ids
