@@ -7,8 +7,9 @@ rules of ``raftd.spec.encoding``, and lives here because slots need it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import StrEnum, auto
+from typing import Literal, TypedDict, Unpack
 
 from msgspec import Struct
 
@@ -17,9 +18,6 @@ MAX_REASON_CHARS = 1_000
 _MAX_FIELDS = 12
 _MAX_NAME_CHARS = 32
 _MAX_VALUE_CHARS = 300
-
-LOCATION_FIELDS = ("item", "line")
-"""Where a call was interrupted: its ``map`` item and its source line. Any reason may have these fields."""
 
 
 class ReasonCode(StrEnum):
@@ -98,6 +96,48 @@ PROCESS_CRASH_CODES = (ReasonCode.PROCESS_DIED, ReasonCode.OUT_OF_MEMORY)
 """An attempt's process died on a healthy node. Clients warn of these before the task reruns."""
 
 
+class Location(TypedDict, total=False):
+    """Where a call was interrupted: its ``map`` item and its source line. Any reason may have these fields."""
+
+    item: int | str
+    line: str
+
+
+class ReasonFields(Location, total=False):
+    """The fields that this version produces (docs/reference/reasons.md). All are stored as strings."""
+
+    attempts: int
+    by: str
+    cancelled: int
+    cause: str
+    count: int
+    dependency: str
+    failed: int
+    file: str
+    health_error: str
+    job: str
+    limit: int
+    limit_bytes: int
+    module: str
+    more: int | str
+    name: str
+    names: str
+    node: str
+    nodes: str
+    oom_killer: str
+    other_nodes: str
+    pattern: str
+    schedule: str
+    signal: int
+    size_bytes: int
+    source: str
+    status: int
+    stderr: str
+    timeout_ms: int
+    total: int
+    used_mib: int
+
+
 class Reason(Struct, frozen=True, gc=False, array_like=True):
     """Why a task or an attempt failed or was stopped. Create it with ``Reason.of``.
 
@@ -112,11 +152,19 @@ class Reason(Struct, frozen=True, gc=False, array_like=True):
     text: str = ""
 
     @staticmethod
-    def of(code: ReasonCode, text: str = "", /, **fields: str | int) -> Reason:
+    def of(code: ReasonCode, text: str = "", /, **fields: Unpack[ReasonFields]) -> Reason:
         """Return a reason within the size limits."""
         return Reason(code.value, text=text).with_fields(**fields)
 
-    def with_fields(self, /, **fields: str | int) -> Reason:
+    def get(self, name: Literal["item", "line", "module", "signal", "status"]) -> str:
+        """Return a field that the scheduler reads, or "". It may be any string, because nodes choose it."""
+        return dict(self.fields).get(name, "")
+
+    def has_signal(self, numbers: Iterable[int]) -> bool:
+        """Return whether one of these signals killed the process."""
+        return self.get("signal") in map(str, numbers)
+
+    def with_fields(self, /, **fields: Unpack[ReasonFields]) -> Reason:
         """Return a copy with additional fields, within the size limits. Empty fields are omitted."""
         merged = dict(self.fields) | {name: str(value) for name, value in fields.items() if value != ""}
         return Reason(self.code, tuple(sorted(merged.items())), self.text).truncated()
@@ -125,7 +173,7 @@ class Reason(Struct, frozen=True, gc=False, array_like=True):
         """Return a copy with a note appended to the text."""
         return Reason(self.code, self.fields, f"{self.text}{separator}{note}" if self.text else note)
 
-    def wrapped(self, code: ReasonCode, /, **fields: str | int) -> Reason:
+    def wrapped(self, code: ReasonCode, /, **fields: Unpack[ReasonFields]) -> Reason:
         """Return a reason with another code that keeps the fields and text. The old code becomes its ``cause``."""
         return Reason(code.value, self.fields, self.text).with_fields(cause=self.code, **fields)
 
@@ -144,8 +192,8 @@ def code_of(reason: Reason | None) -> str:
     return "" if reason is None else reason.code
 
 
-def format_location(fields: Mapping[str, str]) -> str:
-    """Format ``LOCATION_FIELDS`` as a suffix such as `` [item 7 at job.py:12 in work]``, or "" if there are none."""
+def format_location(fields: Mapping[str, object]) -> str:
+    """Format a ``Location`` as a suffix such as `` [item 7 at job.py:12 in work]``, or "" if there are none."""
     parts = []
     if item := fields.get("item"):
         parts.append(f"item {item}")

@@ -260,7 +260,7 @@ def _avoid(
 
 def _missing_module(reason: Reason | None) -> str:
     """Return the uninstalled module that kept an attempt's calls from starting, or ""."""
-    return "" if reason is None else dict(reason.truncated().fields).get("module", "")
+    return "" if reason is None else reason.truncated().get("module")
 
 
 def _unexpired(expiry_ms: dict[str, int], now_ms: int) -> set[str]:

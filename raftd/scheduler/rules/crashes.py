@@ -16,16 +16,15 @@ from raftd.spec.resources import MIB
 MAX_OOM_MACHINES = 2
 """A task throttles at most this many machines, and then reruns only on those."""
 
-_EXTERNAL_SIGNALS = ("9", "15")  # SIGKILL and SIGTERM come from an operator or a shutdown
+_EXTERNAL_SIGNALS = (9, 15)  # SIGKILL and SIGTERM come from an operator or a shutdown
 
 
 def crash_signature(reason: Reason | None) -> tuple[str, str] | None:
     """Return the signal and exit status of a crash that the task itself caused, or None for any other reason."""
     if reason is None or reason.code != ReasonCode.PROCESS_DIED:
         return None
-    fields = dict(reason.fields)
-    signal, status = fields.get("signal", ""), fields.get("status", "")
-    return (signal, status) if (signal or status) and signal not in _EXTERNAL_SIGNALS else None
+    signal, status = reason.get("signal"), reason.get("status")
+    return (signal, status) if (signal or status) and not reason.has_signal(_EXTERNAL_SIGNALS) else None
 
 
 def repeated_crash_nodes(state: State, task: Task, reason: Reason) -> list[str]:

@@ -20,7 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftd.base.attempt_stats import NO_STATS, AttemptStats, Usage
-from raftd.base.reasons import LOCATION_FIELDS, Reason, ReasonCode, code_of
+from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.scheduler.rules.blob_records import is_valid_ref, record_locations
 from raftd.scheduler.rules.crashes import count_running, is_oom_victim, lower_oom_limit, repeated_crash_nodes
 from raftd.scheduler.state.capacity import free_capacity
@@ -258,7 +258,7 @@ def _cancel_reason(attempt: Attempt, reported: Reason | None, stats: AttemptStat
     if attempt.reason is None or reported is None:
         return attempt.reason or reported
     reason = attempt.reason.with_note(reported.text) if stats.killed_after_grace else attempt.reason
-    return reason.with_fields(**{name: value for name, value in reported.fields if name in LOCATION_FIELDS})
+    return reason.with_fields(item=reported.get("item"), line=reported.get("line"))
 
 
 def _oom_failure_reason(task: Task) -> Reason | None:

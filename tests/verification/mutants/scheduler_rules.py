@@ -554,7 +554,7 @@ CRASHES = (
     Mutant(
         "treat SIGKILL as a deterministic crash",
         "external signals keep the crash limit",
-        (Edit(CRASH_RULES, " and signal not in _EXTERNAL_SIGNALS", ""),),
+        (Edit(CRASH_RULES, " and not reason.has_signal(_EXTERNAL_SIGNALS)", ""),),
         checks=(TESTS,),
         tests=CRASH_TESTS,
     ),
