@@ -13,7 +13,7 @@ from itertools import dropwhile, pairwise, takewhile
 
 from raftctl.client.shell_syntax import ESCAPED_DOLLAR, Word, parse_commands
 from raftd.spec.arrays import SLURM_RANGE_VARIABLES, SLURM_TASK_ID
-from raftd.spec.file_names import SHELLS
+from raftd.spec.shells import SHELLS
 
 _SLURM_PREFIX = "SLURM_ARRAY_"
 _PREDEFINED = (SLURM_TASK_ID, *SLURM_RANGE_VARIABLES, "argv", "pipestatus", "status")  # the last are zsh's

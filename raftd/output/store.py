@@ -38,7 +38,7 @@ from raftd.output.segments import (
     StoredOutput,
     parse_segment_name,
 )
-from raftd.spec.file_names import STDOUT_RESULT_BYTES
+from raftd.spec.limits import STDOUT_RESULT_BYTES
 
 log = logging.getLogger(__name__)
 

@@ -5,14 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
-
-STDOUT_RESULT_BYTES = MAX_INLINE_RESULT_BYTES
-"""A program's result is the tail of its stdout, up to this size."""
-
-MAX_LOG_CURSORS = 1_000
-"""Maximum number of attempts whose output one ``Logs`` request reads."""
-
 STDIN = "-"
 """The input file that holds a task's stdin when it is too large to inline."""
 
@@ -30,15 +22,6 @@ RUNTIME_ENV_VARIABLE = "RAFTD_RUNTIME_ENV"
 
 PRIVATE_CWD = "private"
 """The ``cwd`` value that runs a task in a private temporary directory."""
-
-SHELLS = ("sh", "bash", "dash", "ksh", "zsh")
-"""A script passed to one of these needs no shebang or execute permission, but still needs Unix line endings."""
-
-USER_SHELLS = {"bash": "--norc", "zsh": "--no-rcs"}
-"""Shells that can stand in for sh, with the option that skips their rc files, which could change ``PATH``."""
-
-NOUNSET_PREFIX = "set -u; "
-"""Precedes a job array's quoted command line, so that an unset variable fails the task. Titles omit it."""
 
 SHELL_VARIABLE = "RAFTD_SHELL"
 """Holds the user's shell, for tasks whose arguments end with ``sh -c LINE``.

@@ -1,4 +1,4 @@
-"""Hard limits on replicated values. ``settings`` holds the configurable ones."""
+"""Hard limits on replicated values and requests. ``settings`` holds the configurable ones."""
 
 MAX_TIME_MS = 1 << 60
 """Maximum timestamp in the state. Leaves ample headroom for adding durations within 64 bits."""
@@ -16,6 +16,12 @@ MAX_PAYLOAD_BYTES = 256 * 1024
 
 MAX_INLINE_RESULT_BYTES = 4_096
 """Maximum size of a result in the task record. Larger results are blobs."""
+
+STDOUT_RESULT_BYTES = MAX_INLINE_RESULT_BYTES
+"""A program's result is the tail of its stdout, up to this size."""
+
+MAX_LOG_CURSORS = 1_000
+"""Maximum number of attempts whose output one ``Logs`` request reads."""
 
 MAX_ATTEMPT_HISTORY = 20
 """Attempts retained per task."""

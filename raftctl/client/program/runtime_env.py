@@ -39,8 +39,8 @@ from raftd.spec.file_names import (
     RUNTIME_ENV,
     RUNTIME_ENV_VARIABLE,
     SHELL_VARIABLE,
-    USER_SHELLS,
 )
+from raftd.spec.shells import USER_SHELLS
 from raftd.tasks.files import PINNED_PREFIX, input_files
 from raftd.tasks.runtime_env import SETUP, RuntimeEnv, encrypt
 

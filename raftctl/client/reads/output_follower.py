@@ -23,7 +23,7 @@ from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
 from raftd import errors
 from raftd.base.cancellation import cancel_and_wait
-from raftd.spec.file_names import MAX_LOG_CURSORS
+from raftd.spec.limits import MAX_LOG_CURSORS
 
 POLL_INTERVAL_S = 1.0
 

@@ -17,7 +17,8 @@ from raftctl.client.submission import Submission, get_array
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
 from raftd.base.capacity import GPU_ORDER, GPU_VARIABLES
-from raftd.spec.file_names import SHELLS, STDIN
+from raftd.spec.file_names import STDIN
+from raftd.spec.shells import SHELLS
 
 _PLACEHOLDER_PROGRAMS = ("find", "fd", "xargs", "parallel")
 """Programs that expand ``{}`` themselves."""

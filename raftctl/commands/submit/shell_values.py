@@ -12,8 +12,8 @@ from raftctl.client.models import Value
 from raftctl.client.placeholders import find_placeholders
 from raftctl.errors import UsageError
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.file_names import NOUNSET_PREFIX
 from raftd.spec.placeholders import MODIFIERS, fill, placeholder_regex
+from raftd.spec.shells import NOUNSET_PREFIX
 
 _REFERENCE_FORMATS = {"": '"${%s}"', '"': "${%s}", "'": "'\"${%s}\"'"}
 """Variable reference syntax, keyed by the quote that is open at the placeholder."""

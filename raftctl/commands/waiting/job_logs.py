@@ -33,7 +33,7 @@ from raftctl.commands.waiting.task_output import (
     note_old_attempt,
     print_task,
 )
-from raftd.spec.file_names import MAX_LOG_CURSORS
+from raftd.spec.limits import MAX_LOG_CURSORS
 
 UNAVAILABLE_TIMEOUT_S = 3.0
 """How long to retry output whose node is unreachable."""

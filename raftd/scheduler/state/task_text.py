@@ -1,8 +1,9 @@
 """A task's arguments, file names and display title, with placeholders expanded."""
 
 from raftd.scheduler.state.model import Task, TaskSpec
-from raftd.spec.file_names import NOUNSET_PREFIX, from_utf8
+from raftd.spec.file_names import from_utf8
 from raftd.spec.placeholders import fill, format_values
+from raftd.spec.shells import NOUNSET_PREFIX
 
 MAX_TITLE_CHARS = 256
 

@@ -10,7 +10,7 @@ from raftd.errors import InvalidRequest, OutputLost, StorageError
 from raftd.output.reader import OutputReader
 from raftd.output.store import STDERR, STDOUT
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.file_names import MAX_LOG_CURSORS
+from raftd.spec.limits import MAX_LOG_CURSORS
 from raftd.wire.proto_mapper import parse_id
 
 CHUNK_BYTES = 256 * 1024

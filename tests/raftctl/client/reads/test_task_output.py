@@ -12,7 +12,7 @@ from raftctl.client.reads.task_output import LogCursor, LogUpdate, read_updates
 from raftctl.client.routing import timeouts
 from raftd import errors
 from raftd.services.scheduler.output_reads import handler
-from raftd.spec.file_names import MAX_LOG_CURSORS
+from raftd.spec.limits import MAX_LOG_CURSORS
 from raftd.tasks import call_output
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster

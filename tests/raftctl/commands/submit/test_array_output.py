@@ -23,7 +23,7 @@ from raftctl.commands.waiting import follow, spool
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
-from raftd.spec.file_names import STDOUT_RESULT_BYTES
+from raftd.spec.limits import STDOUT_RESULT_BYTES
 from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner, CommandResult
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure

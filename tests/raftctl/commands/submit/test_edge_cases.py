@@ -11,7 +11,7 @@ from raftctl.client.models import Backoff
 from raftctl.client.option_parsers import parse_backoff
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
-from raftd.spec.file_names import STDOUT_RESULT_BYTES
+from raftd.spec.limits import STDOUT_RESULT_BYTES
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 
