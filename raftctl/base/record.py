@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import make_dataclass
+import dataclasses
 from functools import cache
 from typing import Any, dataclass_transform
 
@@ -12,7 +12,7 @@ from msgspec import Struct, field
 @cache
 def _mirror_dataclass(record: type[Struct]) -> Any:
     """Build a dataclass with the same fields as `record`."""
-    return make_dataclass(record.__name__, record.__struct_fields__)
+    return dataclasses.make_dataclass(record.__name__, record.__struct_fields__)
 
 
 class _DataclassAttribute:
@@ -25,7 +25,7 @@ class _DataclassAttribute:
         return getattr(_mirror_dataclass(record), self._name)
 
 
-@dataclass_transform(frozen_default=True, field_specifiers=(field,))
+@dataclass_transform(frozen_default=True, field_specifiers=(field, dataclasses.field))
 class Record(Struct, frozen=True):
     """An immutable value. Use ``dataclasses.replace`` to make a modified copy.
 

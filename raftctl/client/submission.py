@@ -4,9 +4,9 @@
 keys of ``submit --file``, the keywords of ``with_options`` and the reference documentation are derived.
 """
 
+import dataclasses
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import KW_ONLY
 from enum import StrEnum
 from functools import partial
 from inspect import cleandoc
@@ -99,7 +99,19 @@ _Backoff: TypeAlias = Backoff | str | Sequence[_Duration] | None
 _Dependencies: TypeAlias = Dependency | Selector | Iterable[Dependency | Selector]
 
 
-class Submission(Record):
+class _PositionalFields(Record):
+    """The fields of `Submission` that are not keyword-only. msgspec decides that per class."""
+
+    kind: Annotated[
+        str, Option(parsers.parse_text, "The task kind, such as shell or sleep.", for_calls=False)
+    ]
+    args: Annotated[
+        Coerced[tuple[str, ...], Iterable[_Path | float]],
+        Option(parsers.parse_args, "A list of arguments, with placeholders in a job array.", for_calls=False),
+    ] = _NO_ITEMS
+
+
+class Submission(_PositionalFields, kw_only=True):
     """The specification of a task or, with `array` or `each`, a job array.
 
     Example::
@@ -115,16 +127,10 @@ class Submission(Record):
         InvalidRequest: a value is invalid, or options conflict.
     """
 
-    kind: Annotated[
-        str, Option(parsers.parse_text, "The task kind, such as shell or sleep.", for_calls=False)
-    ]
-    args: Annotated[
-        Coerced[tuple[str, ...], Iterable[_Path | float]],
-        Option(parsers.parse_args, "A list of arguments, with placeholders in a job array.", for_calls=False),
-    ] = _NO_ITEMS
-
-    if TYPE_CHECKING:  # msgspec has no such marker
-        _: KW_ONLY
+    if TYPE_CHECKING:  # mypy gives an inherited `Coerced` attribute the type of its argument
+        args: Coerced[tuple[str, ...], Iterable[_Path | float]] = dataclasses.field(
+            default=_NO_ITEMS, kw_only=False
+        )
 
     name: Annotated[
         str, Option(parsers.parse_text, "A name to use in place of the id.", Panel.COMMON, "NAME")
@@ -318,7 +324,7 @@ class Submission(Record):
             Panel.ENVIRONMENT,
             "K=V",
             repeatable=True,
-            details="Values may be secrets: they never appear in the Raft log or in responses.",
+            details="Values may be secrets: they never appear in the Raft log, in responses or in ``repr``.",
         ),
     ] = _NO_PAIRS
     inherit_env: Annotated[
@@ -441,8 +447,15 @@ class Submission(Record):
             _validate_array_options(self)
 
     def __repr__(self) -> str:
-        keywords = ", ".join(f"{name}={value!r}" for name, value in self._keywords().items())
+        keywords = ", ".join(f"{name}={value!r}" for name, value in self.__rich_repr__())
         return f"{type(self).__name__}({keywords})"
+
+    def __rich_repr__(self) -> list[tuple[str, Any]]:
+        # rich prefers this method to `__repr__`, and the inherited one would reveal the variables' values.
+        keywords = self._keywords()
+        if self.env:
+            keywords["env"] = dict.fromkeys(self.env, "***")
+        return list(keywords.items())
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The reader may be another version, with fewer options or other private types.
@@ -458,7 +471,8 @@ class Submission(Record):
 
 
 OPTIONS: Mapping[str, Option] = {
-    name: hint.__metadata__[0] for name, hint in Submission.__annotations__.items()
+    name: hint.__metadata__[0]
+    for name, hint in (_PositionalFields.__annotations__ | Submission.__annotations__).items()
 }
 """All task options, in field order."""
 

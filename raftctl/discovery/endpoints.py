@@ -114,3 +114,7 @@ class Endpoints(Record):
     def __repr__(self) -> str:
         token = "***" if self.token else ""
         return f"Endpoints(cluster={self.cluster!r}, addresses={self.addresses!r}, token={token!r})"
+
+    def __rich_repr__(self) -> list[tuple[str, object]]:
+        # The inherited method would make rich print the token.
+        return [("cluster", self.cluster), ("addresses", self.addresses)]

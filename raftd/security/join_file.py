@@ -100,6 +100,10 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def __repr__(self) -> str:
         return f"JoinFile({self.role} {self.name} of {self.cluster})"  # omit the secrets
 
+    def __rich_repr__(self) -> list[tuple[str, object]]:
+        # The inherited method would make rich print the secrets.
+        return [("role", self.role), ("name", self.name), ("cluster", self.cluster)]
+
     @property
     def signer(self) -> Signer:
         """The signing key; members only."""

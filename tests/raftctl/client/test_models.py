@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 from pprint import pformat
 
+import pytest
+
 from raftctl.client.models import Job, ReadInfo
 from raftctl.client.submission import Graph, Submission
 
@@ -42,3 +44,8 @@ def test_models_support_dataclass_functions() -> None:
     assert replace(submission, retries=3) == Submission("shell", ("true",), retries=3)
     assert asdict(Graph({"a": submission}))["tasks"]["a"]["args"] == ("true",)
     assert "retries=1" in pformat(submission)
+
+
+def test_submission_options_are_keyword_only() -> None:
+    with pytest.raises(TypeError):
+        Submission("noop", (), "name")  # type: ignore[call-arg]  # wrong on purpose
