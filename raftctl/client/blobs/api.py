@@ -64,11 +64,11 @@ class Blobs:
         ref = blob if isinstance(blob, BlobRef) else (await self._store.stat(blob)).blob
         return await self._store.read(ref.digest, ref.size_bytes, to_s(timeout))
 
-    async def download(self, blob: str, path: str | Path) -> BlobRef:
+    async def download(self, blob: str | BlobRef, path: str | Path) -> BlobRef:
         """Download a blob to a file, which appears atomically once verified. Return the blob's digest and size.
 
         Args:
-            blob: a digest or name.
+            blob: a digest, name or reference.
             path: the target file, overwritten if it exists. It is synced to disk before this method returns.
 
         Raises:
@@ -76,7 +76,7 @@ class Blobs:
             Unavailable: no replica became readable in time.
             OSError: the file cannot be written.
         """
-        ref = (await self._store.stat(blob)).blob
+        ref = (await self._store.stat(_digest_or_name(blob))).blob
         path = Path(path)
         self._store.clean_directory(path.parent)
         # Sync on a thread instead: with a large file, `replacing` would block the event loop.
@@ -88,12 +88,16 @@ class Blobs:
         return ref
 
     async def list(
-        self, *blobs: str, unused: bool = False, name_prefix: str = "", under_replicated: bool = False
+        self,
+        *blobs: str | BlobRef,
+        unused: bool = False,
+        name_prefix: str = "",
+        under_replicated: bool = False,
     ) -> builtins.list[BlobStat]:
         """Return the size, names and replica locations of the given blobs, or of all that match the filters.
 
         Args:
-            *blobs: digests or names. They cannot be combined with filters.
+            *blobs: digests, names or references. They cannot be combined with filters.
             unused: only blobs that no task or name references.
             name_prefix: only blobs with a name that starts with this prefix.
             under_replicated: only lost or under-replicated blobs.
@@ -106,7 +110,7 @@ class Blobs:
                 raise errors.InvalidRequest(
                     "cannot filter an explicit list of blobs", "omit the blobs or the filters"
                 )
-            return [await self._store.stat(blob) for blob in blobs]
+            return [await self._store.stat(_digest_or_name(blob)) for blob in blobs]
         stats: builtins.list[BlobStat] = []
         request = pb.ListBlobsRequest(
             unused=unused,
@@ -121,33 +125,39 @@ class Blobs:
                 return stats
             request.page_token = page.next_page_token
 
-    async def name(self, digest: str, name: str) -> BlobRef:
+    async def name(self, digest: str | BlobRef, name: str) -> BlobRef:
         """Name a blob and return its digest and size. The cluster retains the blob until the name is removed.
 
         Raises:
             Rejected: the name refers to different contents. Names cannot be reassigned, even after removal.
             DataLost: the blob does not exist.
         """
-        request = pb.NameBlobRequest(name=name, digest=digest)
+        request = pb.NameBlobRequest(name=name, digest=_digest_or_name(digest))
         response = await self._router.call_once(
             lambda s: s.blobs.Name, request, self._timeout_s, f"{prog()} blob list"
         )
         return BlobRef(response.blob.digest, response.blob.size_bytes)
 
-    async def remove(self, *blobs: str) -> int:
+    async def remove(self, *blobs: str | BlobRef) -> int:
         """Remove blobs from the cluster and return the number removed.
 
         Args:
-            blobs: names or digests. Removing a name also deletes its blob, unless something else references it.
+            blobs: names, digests or references. Removing a name also deletes its blob, unless something else
+                references it.
 
         Raises:
             Rejected: a blob given by digest still has a name or is referenced by a task.
             DataLost: a name does not exist.
         """
-        digests = [blob for blob in blobs if DIGEST.fullmatch(blob)]
-        names = [blob for blob in blobs if blob not in digests]
+        keys = [_digest_or_name(blob) for blob in blobs]
+        digests = [key for key in keys if DIGEST.fullmatch(key)]
+        names = [key for key in keys if key not in digests]
         request = pb.RemoveBlobsRequest(digests=digests, names=names)
         response = await self._router.call_once(
             lambda s: s.blobs.Remove, request, self._timeout_s, f"{prog()} blob list"
         )
         return response.removed_count
+
+
+def _digest_or_name(blob: str | BlobRef) -> str:
+    return blob.digest if isinstance(blob, BlobRef) else blob
