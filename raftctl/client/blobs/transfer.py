@@ -140,7 +140,7 @@ class Transfers:
     async def _put_to(
         self, address: str, header: pb.PutHeader, file: BinaryIO, failover: Failover, timeout_s: float
     ) -> None:
-        call = self._router.stubs(address).blobs.Put(metadata=self._router.metadata)
+        put = self._router.stubs(address).blobs.Put
         frame_size, now_s, ack_counter = self._frame_sizes[address], asyncio.get_running_loop().time, count()
 
         async def frames() -> AsyncIterator[pb.PutRequest]:
@@ -159,7 +159,9 @@ class Transfers:
         request = pb.PutRequest(header=header, data=file.read(header.size_bytes) if is_inline else b"")
         with self._router.map_errors(address):
             async with asyncio.timeout(failover.remaining_s) as timeout:
-                await upload(call, request, None if is_inline else frames(), on_ack)
+                await upload(
+                    put(metadata=self._router.metadata), request, None if is_inline else frames(), on_ack
+                )
 
     async def _next_member(self, failover: Failover) -> str:
         """Return the next node's address after probing it, because a frozen node would consume the whole timeout.

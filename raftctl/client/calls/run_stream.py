@@ -136,16 +136,13 @@ class RunStream:
         ]
         try:
             with self._router.map_errors(address):
-                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-                for task in done:
-                    task.result()
+                await _wait_for_first(tasks)
         finally:
             stream.call.cancel()
-            for task in tasks:
-                task.cancel()
             self._outbox = None
             self._observer.on_disconnected()
             await asyncio.gather(*tasks, return_exceptions=True)
+            del stream, tasks  # see `map_errors`
 
     def _on_probe(self, error: errors.Unavailable | None) -> None:
         if error is None:
@@ -179,3 +176,14 @@ class RunStream:
             self._received_at_s = time.monotonic()
             if self._observer.on_response(response):
                 failover.restart()
+
+
+async def _wait_for_first(tasks: list[asyncio.Task[None]]) -> None:
+    """Wait until a task finishes, raise its error if any, and cancel the others."""
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in done:
+            task.result()
+    finally:
+        for task in tasks:
+            task.cancel()

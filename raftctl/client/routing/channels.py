@@ -109,6 +109,22 @@ def in_function_task() -> bool:
     return True
 
 
+def _drop_inner_frames(error: BaseException) -> None:
+    """Cut a traceback after the frames of `map_errors` and its caller. ``contextlib`` would restore a replaced one."""
+    if error.__traceback__ is not None and (caller := error.__traceback__.tb_next) is not None:
+        caller.tb_next = None
+
+
+async def _read(call: aio.UnaryStreamCall[Req, Res]) -> Any:
+    """Return a stream's next response. See `ChannelPool.map_errors` for why a cancellation must not refer to `call`."""
+    try:
+        return await call.read()
+    except asyncio.CancelledError as error:
+        error.__traceback__ = None
+        del call
+        raise
+
+
 class ChannelPool:
     """A client's channels to the nodes. Create, use and close the pool on the same event loop.
 
@@ -172,6 +188,9 @@ class ChannelPool:
     def map_errors(self, address: str, token: str = "") -> Iterator[None]:
         """Map RPC errors within the block to SDK errors, and record them in the address book.
 
+        A gRPC call object keeps its connection open, even after its channel is closed, so an error must not refer to
+        one. This drops the frames that the block called, and the caller must delete its own references.
+
         Args:
             token: ``endpoints.token`` at the start of the RPC, for a stream that was opened earlier.
 
@@ -184,6 +203,7 @@ class ChannelPool:
         try:
             yield
         except aio.AioRpcError as error:
+            _drop_inner_frames(error)
             failure = self._record_failure(address, error)
             if isinstance(failure, errors.NodeUnreachable | errors.Unauthenticated):
                 self._reload_credentials()
@@ -191,10 +211,13 @@ class ChannelPool:
                 # Every caller retries after this error.
                 failure = errors.PeerUnreachable("the cluster token was rotated")
             raise failure from error
-        except TimeoutError:
+        except TimeoutError as error:
+            _drop_inner_frames(error)
+            error.__cause__ = error.__context__ = None  # the cancellation
             self.nodes.record_unreachable(address)
             raise errors.NodeUnreachable(f"{self.nodes.name_of(address)} is not responding") from None
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as error:
+            _drop_inner_frames(error)
             # gRPC also raises this when its channel closes, which must not look like a cancellation of the caller.
             task = asyncio.current_task()
             if self._closed and task is not None and not task.cancelling():
@@ -251,9 +274,12 @@ class ChannelPool:
         """
         metadata = (*self.metadata, ("raftd-node", worker)) if worker else self.metadata
         call = rpc(self.stubs(address))(request, timeout=timeout_s, metadata=metadata)
-        with self.map_errors(address):
-            response = await call
-            self._record_leader(await call.trailing_metadata())
+        try:
+            with self.map_errors(address):
+                response = await call
+                self._record_leader(await call.trailing_metadata())
+        finally:
+            del call
         self.nodes.record_success(address)
         return response
 
@@ -282,6 +308,7 @@ class ChannelPool:
                 timeout_s = idle_s
         finally:
             call.cancel()
+            del call
 
     async def stream(
         self,
@@ -304,7 +331,7 @@ class ChannelPool:
         stop = set() if until is None else {until}
         try:
             while not (until is not None and until.done()):
-                read_task = read_task or asyncio.ensure_future(call.read())
+                read_task = read_task or asyncio.ensure_future(_read(call))
                 await asyncio.wait({read_task, *stop}, timeout=idle_s, return_when=asyncio.FIRST_COMPLETED)
                 if not read_task.done():
                     yield None
@@ -317,9 +344,11 @@ class ChannelPool:
                 yield response
         finally:
             call.cancel()
+            del call
             if read_task is not None:
                 # Discard the read's outcome. `suppress` would also swallow a cancellation of the caller.
                 await asyncio.gather(read_task, return_exceptions=True)
+                del read_task
 
     async def ensure_up(self, address: str, timeout_s: float, ttl_s: float) -> None:
         """Probe a node, unless it responded to its last request within the past `ttl_s` seconds."""
