@@ -23,7 +23,7 @@ from raftd.base.reasons import Reason, ReasonCode
 from raftd.base.replacing import replacing
 from raftd.slot.stdio import ReservedFd
 from raftd.slot.syscalls import ProcessId
-from raftd.spec.file_names import PROJECT, RELOADS_VARIABLE, RUNTIME_ENV_VARIABLE
+from raftd.spec.file_names import PROJECT, RELOADS_VARIABLE, RUNTIME_ENV_VARIABLE, input_files
 
 MAGIC = bytes.fromhex("f5a37c0e91d84b26")
 _SIZE = struct.Struct("!I")
@@ -144,12 +144,13 @@ def interpreter_owner(request: RunRequest) -> InterpreterOwner:
 
     Calls in a Python project normally share an interpreter and a copy of the project, unless:
 
+    - The task has input files, since they are copied into the project when its interpreter starts.
     - The task has output files, since it could return files written by an earlier task.
     - The node sets a memory limit, since usage is measured per process.
     """
     project = request.files.get(PROJECT, "")
     is_dedicated = not request.submitter_id or (
-        project and (len(request.files) > 1 or request.outputs or request.node_limit_bytes)
+        project and (len(input_files(request.files)) > 1 or request.outputs or request.node_limit_bytes)
     )
     token = request.token if is_dedicated else ""
     reloads = request.env.get(RELOADS_VARIABLE, "")

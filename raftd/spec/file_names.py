@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
 
@@ -18,6 +18,9 @@ STDIN = "-"
 
 PROJECT = "project:/"
 """The input file that holds an archived Python project. The task runs with the packages in its lock file."""
+
+PINNED_PREFIX = "blob:"
+"""The prefix of blobs that a task keeps alive, but that are not staged as input files."""
 
 MAP_INPUT = "blob:map-"
 """Input file prefix for the tasks of a named SDK ``map``."""
@@ -77,6 +80,13 @@ def without_index(name: str) -> str:
     """Strip the prefix added by ``name_for_index``, if any: ``3//in.csv`` becomes ``in.csv``."""
     index, separator, suffix = name.partition(_INDEX_SEPARATOR)
     return suffix if separator and index.isdecimal() else name
+
+
+def input_files(files: Mapping[str, str]) -> dict[str, str]:
+    """Filter ``TaskSpec.files`` down to input files and directories, dropping stdin and pinned blobs."""
+    return {
+        name: digest for name, digest in files.items() if name != STDIN and not name.startswith(PINNED_PREFIX)
+    }
 
 
 def files_for(files: Iterable[tuple[str, str]], array_index: int | None) -> dict[str, str]:

@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, BinaryIO, TypeAlias
 from raftd.base.paths import exists, is_dir, is_file, is_symlink, lexists, list_names
 from raftd.base.replacing import replacing
 from raftd.errors import InvalidArguments
-from raftd.spec.file_names import PROJECT, STDIN, without_index
+from raftd.spec.file_names import PINNED_PREFIX, PROJECT, STDIN, input_files, without_index
 from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_FILES
 from raftd.tasks.failure import AttemptFailed, reading_input
 
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     import tarfile
 
 TASK_DIR = "./"
-PINNED_PREFIX = "blob:"
 
 FileState: TypeAlias = tuple[int, int, int, int]
 """(inode, size, mtime, ctime), used to detect whether a task has modified a file."""
@@ -108,13 +107,6 @@ def _matches_prefix(parts: Sequence[str], pattern: Sequence[str]) -> bool:
         is_skipped = len(pattern) > 1 and _matches_prefix(parts, pattern[1:])
         return is_skipped or (is_match and (len(pattern) == 1 or _matches_prefix(parts[1:], pattern)))
     return is_match and _matches_prefix(parts[1:], pattern[1:])
-
-
-def input_files(files: Mapping[str, str]) -> dict[str, str]:
-    """Filter ``TaskSpec.files`` down to input files and directories, dropping stdin and pinned blobs."""
-    return {
-        name: digest for name, digest in files.items() if name != STDIN and not name.startswith(PINNED_PREFIX)
-    }
 
 
 def check_files(files: Mapping[str, str], outputs: Sequence[str]) -> None:

@@ -324,7 +324,7 @@ def test_project_can_pin_old_cloudpickle(
 
     # The node inherits this PATH, and builds the project's environment with the fake uv.
     monkeypatch.setenv("PATH", f"{uv.parent}:{os.environ['PATH']}")
-    cluster = make_cluster(size=1)
+    cluster = make_cluster(1, "--slots", "1")
     monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
 
     def version() -> Any:
@@ -334,3 +334,6 @@ def test_project_can_pin_old_cloudpickle(
 
     with RaftExecutor(cluster=cluster.name, project=project) as executor:
         assert executor.submit(version).result(timeout=60) == "2.2.1"
+
+        # The runtime environment is an input blob too, but it must not cost each call a new interpreter.
+        assert len({executor.submit(os.getpid).result(timeout=60) for _ in range(3)}) == 1

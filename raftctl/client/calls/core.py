@@ -34,7 +34,7 @@ from raftctl.client.parts import NO_CALL, PickledCall
 from raftd import errors
 from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.files import PINNED_PREFIX
+from raftd.spec.file_names import PINNED_PREFIX
 
 INITIAL_BACKOFF_S = 0.02
 MAX_BACKOFF_S = 2.0

@@ -32,6 +32,7 @@ from raftd.base.digests import digest_of
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import (
+    PINNED_PREFIX,
     PRIVATE_CWD,
     PROJECT,
     RELOADS_VARIABLE,
@@ -39,8 +40,8 @@ from raftd.spec.file_names import (
     RUNTIME_ENV_VARIABLE,
     SHELL_VARIABLE,
     USER_SHELLS,
+    input_files,
 )
-from raftd.tasks.files import PINNED_PREFIX, input_files
 from raftd.tasks.runtime_env import SETUP, RuntimeEnv, encrypt
 
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
