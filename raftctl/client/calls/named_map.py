@@ -12,7 +12,7 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
 from functools import partial
 from typing import Any
 
@@ -29,7 +29,7 @@ from raftctl.client.map_input import MapInput
 from raftctl.client.models import Accepted, BlobRef, Task, TaskState
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.program.runtime_env import PackedEnv
-from raftctl.client.reads.pagination import list_tasks
+from raftctl.client.reads.pagination import list_tasks, paginate
 from raftctl.client.reads.watch import Watcher, WatchFilter
 from raftctl.client.routing.retry import retry
 from raftctl.client.routing.sender import Sender
@@ -37,8 +37,7 @@ from raftctl.client.submission import Submission
 from raftd import errors
 from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.file_names import MAP_INPUT
-from raftd.tasks.files import PINNED_PREFIX
+from raftd.spec.file_names import MAP_INPUT, PINNED_PREFIX
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
@@ -67,6 +66,10 @@ class MapLayout(Record):
         """Return each task's item indexes."""
         items = range(self.item_count)
         return [items[start : start + self.chunksize] for start in items[:: self.chunksize]]
+
+
+def _find_marker(task: Task) -> str:
+    return next((file for file in task.files if file.startswith(MAP_INPUT)), "")
 
 
 class MapRegistry:
@@ -118,22 +121,43 @@ class MapRegistry:
 
     async def find(self, name: str, owner: str) -> list[Future[Any]]:
         """See `AsyncClient.futures`."""
-        tasks: list[Task] = []
-        newest_job = newest_marker = ""
-        async for task in list_tasks(self.sender, pb.ListTasksRequest(name=name, owner=owner)):
-            marker = next((file for file in task.files if file.startswith(MAP_INPUT)), "")
-            if (
-                marker and task.job_id and (task.name, task.owner) == (name, owner)
-            ):  # an empty filter selects all tasks
-                if task.job_id != newest_job:
-                    tasks, newest_job, newest_marker = [], task.job_id, marker
+        async with contextlib.aclosing(self._iter_jobs(name, owner)) as job_ids:
+            async for job_id in job_ids:
+                if tasks := await self._list_map_tasks(job_id):
+                    layout = MapLayout.from_marker(_find_marker(tasks[0]))
+                    return await NamedMap(self, name, layout).resume(job_id, tasks)
+        raise errors.JobNotFound(
+            f"you have no map named {name!r}; only Client.map creates named maps, not RaftExecutor.map",
+            "raftctl job list",
+        )
+
+    async def _iter_jobs(self, name: str, owner: str) -> AsyncGenerator[str, None]:
+        """Yield the ids of the owner's jobs with this name, newest first. Only the first is in the name index."""
+        if not name:
+            return
+        found = await self.sender.call(lambda s: s.scheduler.ResolveName, pb.ResolveNameRequest(name=name))
+        if not found.owned_by_caller:
+            return
+        if found.newest_id.startswith("j"):
+            yield found.newest_id
+        request = pb.ListJobsRequest(owner=owner, newest_first=True)
+        async with contextlib.aclosing(
+            paginate(self.sender, lambda s: s.scheduler.ListJobs, request)
+        ) as pages:
+            async for page in pages:
+                for job in page.jobs:
+                    if job.name == name and job.job_id != found.newest_id:
+                        yield job.job_id
+
+    async def _list_map_tasks(self, job_id: str) -> list[Task]:
+        """Return a job's retained tasks, or an empty list if it is not a map."""
+        tasks = []
+        async with contextlib.aclosing(list_tasks(self.sender, pb.ListTasksRequest(job_id=job_id))) as listed:
+            async for task in listed:
+                if not _find_marker(task):
+                    break
                 tasks.append(task)
-        if not tasks:
-            raise errors.JobNotFound(
-                f"you have no map named {name!r}; only Client.map creates named maps, not RaftExecutor.map",
-                "raftctl job list",
-            )
-        return await NamedMap(self, name, MapLayout.from_marker(newest_marker)).resume(newest_job, tasks)
+        return tasks
 
     async def close(self) -> None:
         """Fail all pending futures. Their tasks continue."""
@@ -304,6 +328,8 @@ class NamedMap:
 
     async def _submit(self) -> None:
         accepted = await retry(self._send, self._should_resend)
+        if accepted.note:
+            log.warning("map %s: %s", self._name, accepted.note)
         self._maps.on_accepted(accepted, self._message)
         self._driver.wait_monitor.start()
         self.job_id, self._blobs = accepted.job_id, {}

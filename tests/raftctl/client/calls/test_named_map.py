@@ -17,7 +17,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from raftctl import Client, RaftExecutor
+from raftctl import Client, RaftExecutor, Submission
 from raftctl.client import map_input
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
@@ -78,6 +78,51 @@ def test_maps_of_other_users_are_not_found(cluster: ThreadedCluster, client: Cli
     for name in ("vec", ""):
         with pytest.raises(errors.JobNotFound):
             client.futures(name)
+
+
+def test_lookup_reads_only_the_maps_tasks(cluster: ThreadedCluster, client: Client) -> None:
+    client.with_options(name="vec").map(abs, [1, 2])
+    assert len(client.futures("vec")) == 2
+    with pytest.raises(errors.JobNotFound):
+        client.futures("unknown")
+    assert {request.job_id for request in cluster.requests("ListTasks")} == {"j1"}
+    assert not cluster.rpc_count("ListJobs")
+
+
+def test_newer_work_with_the_same_name_does_not_hide_a_map(client: Client) -> None:
+    client.with_options(name="vec").map(abs, [1])
+    client.with_options(name="vec").map(abs, [1, 2])
+    client.with_options(name="other").map(abs, [1, 2, 3])
+    for array in None, "0-4":
+        client.submit(Submission("noop", name="vec", array=array))
+        assert [future.task_id for future in client.futures("vec")] == ["t2", "t3"]
+
+
+def test_map_warns_if_its_results_can_exceed_the_size_limit(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    client.admin.set_settings({"max_queue_memory_bytes": 1 << 20})
+    client.with_options(name="chunked").map(bytes, [4_000] * 300, chunksize=10)
+    client.submit(Submission("noop", array="1-300"))
+    assert not caplog.messages
+
+    client.with_options(name="vec").map(bytes, [4_000] * 300)
+    [message] = caplog.messages
+    assert "max_queue_memory_bytes" in message
+
+
+def test_map_warns_if_the_owners_maps_together_exceed_the_count_limit(
+    cluster: ThreadedCluster, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    client.admin.set_settings({"max_finished_tasks": 10, "array_window": 2})
+    with Client(cluster.invite("anna", "submitter")) as anna:
+        anna.with_options(name="first").map(abs, range(6))
+    client.with_options(name="first").map(abs, range(6))
+    assert not caplog.messages
+
+    client.with_options(name="second").map(abs, range(6))
+    [message] = caplog.messages
+    assert "max_finished_tasks" in message
 
 
 @pytest.mark.ci
