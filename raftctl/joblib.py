@@ -93,7 +93,7 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
 
     def compute_batch_size(self) -> int:
         """Batch short calls like joblib's default backend, unless retries, timeouts or resources apply per call."""
-        if self._pool.submitter.allows_chunking and self.parallel.timeout is None:
+        if self._pool.allows_chunking and self.parallel.timeout is None:
             return int(super().compute_batch_size())
         return 1
 

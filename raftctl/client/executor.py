@@ -110,7 +110,8 @@ class RaftExecutor(concurrent.futures.Executor):
             cluster: see `Client`.
             address: see `Client`.
             token: see `Client`.
-            max_tasks_per_child: not supported.
+            max_tasks_per_child: replace each interpreter after this many calls, or chunks with ``chunksize``. As in
+                ``ProcessPoolExecutor``, this implies "spawn". The nodes must be newer than 1.0.0rc1.
             unreachable_timeout: seconds without a response from any node after which the executor breaks.
             cancel_on_disconnect: cancel all calls, including named ones, on Ctrl-C or if this process dies. The
                 cluster detects a dead client after ``client_timeout_ms``, one minute by default.
@@ -119,21 +120,23 @@ class RaftExecutor(concurrent.futures.Executor):
                 `Client.upload_files`). ``forward_output=False`` leaves the calls' output only in ``raftctl logs``.
 
         Raises:
-            ValueError: `max_workers` is not positive, or `max_tasks_per_child` is set.
+            ValueError: `max_workers` or `max_tasks_per_child` is not positive, or the latter is combined with "fork".
             TypeError: an option is unknown, or `initializer` is not callable.
             NotFound: the cluster does not exist.
         """
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
-        if max_tasks_per_child is not None:
-            raise ValueError("max_tasks_per_child is not supported; try: omit it")
+        if max_tasks_per_child is not None and max_tasks_per_child <= 0:
+            raise ValueError("max_tasks_per_child must be greater than 0")
         if mp_context is not None and not hasattr(mp_context, "get_start_method"):
             raise TypeError("mp_context must be a context; try: multiprocessing.get_context('spawn')")
+        if max_tasks_per_child and mp_context is not None and mp_context.get_start_method() == "fork":
+            raise ValueError("max_tasks_per_child is incompatible with 'fork'; try: omit mp_context")
         endpoints = find_endpoints(cluster, address, token)
         setup = None
-        imports_main = _imports_main(mp_context)
+        imports_main = bool(max_tasks_per_child) or _imports_main(mp_context)
         if imports_main or initializer is not None:
-            setup = ExecutorSetup(imports_main, initializer, initargs)
+            setup = ExecutorSetup(imports_main, initializer, initargs, max_tasks_per_child)
         client_id = os.urandom(8).hex() if cancel_on_disconnect else ""
         self._pool = _Pool(
             endpoints,
@@ -281,7 +284,7 @@ class RaftExecutor(concurrent.futures.Executor):
         from raftctl.client.calls import dask_scheduler  # lazy: most programs do not need it
 
         pool = self._pool
-        may_batch = pool.submitter.allows_chunking and type(self).submit is RaftExecutor.submit
+        may_batch = pool.allows_chunking and type(self).submit is RaftExecutor.submit
         if may_batch and not dask_scheduler.has_chunksize(options):
             return dask_scheduler.compute_in_batches(pool, lambda: self._max_workers, graph, keys, options)
         return dask_scheduler.compute_with_submit(pool, self.submit, self._max_workers, graph, keys, options)
@@ -441,9 +444,14 @@ class _Pool:
         nodes = () if self._is_shut_down else self._client.status().nodes
         return sum(node.slots for node in nodes if node.health == "up")
 
+    @property
+    def allows_chunking(self) -> bool:
+        """Whether calls may share a task, which ``max_tasks_per_child`` would count as one."""
+        return self.submitter.allows_chunking and not (self._setup and self._setup.max_tasks)
+
     def create_chunker(self, fn: Callable[..., Any]) -> ChunkDriver | None:
         """Return a chunk driver for one ``map``, or None if its calls cannot be chunked."""
-        if not self.submitter.allows_chunking:
+        if not self.allows_chunking:
             return None
         function = self.submitter.prepare(fn, (), {})
         if function.future.done():  # pickling failed; let each call report the error

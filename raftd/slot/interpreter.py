@@ -136,6 +136,8 @@ class Interpreter:
         self._undeclared_files: UndeclaredFiles | None = None
         self._kind: TaskKind | None = None
         self.must_exit = False
+        self._task_count = 0
+        self._has_leftovers = False  # whether a failure left work that the exit must not wait for
         self._has_program = False  # whether the program's modules are importable
         self._applied_rlimits: object = None  # the submitter rlimits that were last applied
 
@@ -177,7 +179,8 @@ class Interpreter:
             report.sigterm = sigterm.RecordingHandler.was_received
             can_continue = can_continue and not owner.token
             if report.wants_exit:
-                interpreter_shutdown.abandon_leftovers()
+                if self._has_leftovers:
+                    interpreter_shutdown.abandon_leftovers()
                 self._slot.send(report)
                 self._receive_from_slot()  # until the slot requests the exit, and starts the grace period
                 return
@@ -320,12 +323,22 @@ class Interpreter:
         # disk error, the node may have been repaired by the next attempt.
         is_intact = report.outcome in ("succeeded", "failed") and not (missing_module or report.disk_error)
         can_continue = is_clean and is_intact and not (kind.isolated or _must_recycle(request))
-        # A retry must run a failed initializer again.
-        report.wants_exit = can_continue and (leftovers.were_found or runtime_env.SETUP.error is not None)
-        if report.wants_exit and (threads := leftovers.list_earlier_threads()):
-            interpreter_shutdown.join_threads(threads, request.exit_grace_ms / 1000)
+        report.wants_exit = can_continue and self._prepare_replacement(request, leftovers)
         report.finished_at_ms = syscalls.boottime_ms()
         return report, can_continue and not report.wants_exit
+
+    def _prepare_replacement(self, request: RunRequest, leftovers: LeftoverTracker) -> bool:
+        """Return whether this process must exit after the attempt. If so, first join its threads, except leftovers."""
+        self._task_count += 1
+        # A retry must run a failed initializer again.
+        self._has_leftovers = leftovers.were_found or runtime_env.SETUP.error is not None
+        if not self._has_leftovers:
+            if self._task_count != runtime_env.SETUP.max_tasks:
+                return False
+            leftovers.reset()  # this call's threads may finish too
+        if threads := leftovers.list_earlier_threads():
+            interpreter_shutdown.join_threads(threads, request.exit_grace_ms / 1000)
+        return True
 
     def _isolate(self, request: RunRequest, context: TaskContext) -> None:
         """Set up an isolated kind: notify the slot, and connect the payload to stdin."""

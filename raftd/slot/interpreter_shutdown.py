@@ -35,7 +35,7 @@ def join_threads(threads: list[threading.Thread], timeout_s: float) -> None:
     for thread in (*threads, *hooks):
         thread.join(max(deadline_s - time.monotonic(), 0))
     if names := ", ".join(sorted(thread.name for thread in threads if thread.is_alive())):
-        text = f"raftd: killing threads of earlier calls, because a failed call left work running: {names}\n"
+        text = f"raftd: replacing the interpreter, which kills these threads of finished calls: {names}\n"
         os.write(2, text.encode(errors="replace"))  # the call may have replaced `sys.stderr`
 
 

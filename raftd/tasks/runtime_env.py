@@ -337,6 +337,7 @@ class _SetupProgress(Struct):
         env: the variables set by the main script and initializer; None until both have succeeded.
         unset: the variables that they removed.
         cwd: the new working directory, if they changed it.
+        max_tasks: how many tasks this process may run, or 0 for no limit.
     """
 
     is_running: bool = False
@@ -344,6 +345,7 @@ class _SetupProgress(Struct):
     env: dict[str, str] | None = None
     unset: tuple[str, ...] = ()
     cwd: str = ""
+    max_tasks: int = 0
 
 
 SETUP = _SetupProgress()

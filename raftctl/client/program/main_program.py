@@ -140,19 +140,30 @@ class ExecutorSetup:
         imports_main: whether to import the main file, like the "spawn" start method.
         initializer: an optional function to call afterwards.
         initargs: the initializer's arguments.
+        max_tasks: how many tasks an interpreter runs before it is replaced; None for no limit.
 
     Attributes:
         submitter_id: the submitter id for the executor's tasks.
     """
 
     def __init__(
-        self, imports_main: bool, initializer: Callable[..., object] | None, initargs: Iterable[Any]
+        self,
+        imports_main: bool,
+        initializer: Callable[..., object] | None,
+        initargs: Iterable[Any],
+        max_tasks: int | None = None,
     ) -> None:
         self.submitter_id = new_submitter_id()
         # A task that was sent the main file has no pickled definitions, so its nested calls need the file too.
         inherited = (entered()[1] or MainProgram()).setup.source
         self._source = inherited or (_read_main_source() if imports_main else b"")
         self._initializer, self._initargs = initializer, tuple(initargs)
+        self.max_tasks = max_tasks
+        if max_tasks:
+            from raftd.tasks.main_program import set_max_tasks_per_child  # lazy: it imports cloudpickle
+
+            self._initializer = set_max_tasks_per_child
+            self._initargs = max_tasks, initializer, self._initargs
 
     @cached_property
     def payload(self) -> tuple[Setup, dict[str, bytes]]:

@@ -31,6 +31,44 @@ WRITE_PARTS = """
 """
 
 MATCHING_CASES = {
+    "max_tasks_per_child": """
+        import multiprocessing
+
+        seen = []
+
+        def work(item):
+            seen.append(item)
+            return len(seen) // item
+
+        def main():
+            with Executor(1, max_tasks_per_child=1) as pool:
+                print(list(pool.map(work, [1] * 6)), list(pool.map(work, [1] * 4, chunksize=2)))
+                print([try_call(pool.submit(work, item).result) for item in (0, 0, 1)])  # failures count
+
+            # The initializer adds an item, but does not count as a task.
+            with Executor(1, initializer=work, initargs=(1,), max_tasks_per_child=2) as pool:
+                print(sorted(set(pool.map(work, [1] * 6))))
+
+            print([try_call(Executor, max_tasks_per_child=count) for count in (0, 1.5)])
+            print(try_call(Executor, 1, multiprocessing.get_context("fork"), max_tasks_per_child=1))
+    """,
+    "max_tasks_per_child lets a process exit normally": """
+        import atexit, multiprocessing
+
+        def touch_later(name):
+            threading.Event().wait(0.2)  # long enough to outlive the call
+            Path(name).touch()
+
+        def work(name):
+            atexit.register(Path(f"{name}-handler").touch)
+            threading.Thread(target=touch_later, args=(f"{name}-thread",)).start()
+            multiprocessing.get_context("fork").Process(target=touch_later, args=(f"{name}-child",)).start()
+
+        def main():
+            with Executor(1, max_tasks_per_child=1) as pool:
+                list(pool.map(work, "ab"))
+            print(sorted(map(str, Path().glob("[ab]-*"))))
+    """,
     "call raises an interrupt's exception type": """
         import asyncio
 
@@ -359,11 +397,6 @@ MATCHING_CASES = {
 
 # Each has a row in docs/reference/differences.md. Values: program, pool output, cluster output.
 KNOWN_DIFFERENCES = {
-    "max_tasks_per_child is rejected": (
-        "def main(): print(try_call(lambda: Executor(1, max_tasks_per_child=1).shutdown()))",
-        "None",
-        "ValueError",
-    ),
     "multiprocessing lock is rejected": (
         """
         def main():
@@ -451,7 +484,8 @@ CI_CASES = (
     "caller's exit handlers see all results",
     "exception in the middle of map",
     "order and failures of callbacks",
-    "max_tasks_per_child is rejected",
+    "max_tasks_per_child",
+    "max_tasks_per_child lets a process exit normally",
     "chdir in an earlier call",
 )
 """Each program costs about a second of CPU time, so the rest run nightly."""

@@ -86,7 +86,7 @@ def test_invalid_arguments_are_rejected(cluster: ThreadedCluster) -> None:
     with pytest.raises(TypeError, match="colour"):
         RaftExecutor(cluster=cluster.endpoints, colour=None)  # type: ignore[call-arg]  # wrong on purpose
     with pytest.raises(ValueError, match="max_tasks_per_child"):
-        RaftExecutor(cluster=cluster.endpoints, max_tasks_per_child=1)
+        RaftExecutor(cluster=cluster.endpoints, max_tasks_per_child=0)
     with RaftExecutor(cluster=cluster.endpoints) as executor, pytest.raises(ValueError, match="chunksize"):
         executor.map(square, [1], chunksize=0)
 
