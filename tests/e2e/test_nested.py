@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from raftctl import AsyncClient, Client
 from raftd.errors import Unauthenticated
 from tests.support.process_cluster import ProcessCluster, new_home, shell
+from tests.support.waiting import wait_until
 
 REMOTE_RAFTCTL = f"env -u RAFTCTL_CLUSTER -u XDG_STATE_HOME HOME=/ '{sys.executable}' -m raftctl"
 """Runs ``raftctl`` without access to the local cluster files, as on a remote host."""
@@ -133,3 +134,20 @@ def test_rejected_nested_call_fails_only_its_parent(cluster: ProcessCluster) -> 
         assert "1 call may not run" in str(caller.call(make_rejected_call, False).exception(60))
         assert isinstance(caller.call(make_rejected_call, True).exception(60), KeyError)
         assert caller.call(abs, -1).result(60) == 1
+
+
+def test_nested_call_reports_the_limit_that_its_parent_holds(
+    cluster: ProcessCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    def parent() -> int:
+        with Client() as nested:
+            return nested.with_options(limits={"db": 1}).call(abs, -1).result()
+
+    with Client(cluster.endpoints()) as client:
+        future = client.with_options(limits={"db": 1}).call(parent)
+        try:
+            wait_until(lambda: f"parent {future.task_id}" in caplog.text, 60, "the note")
+            [child] = client.tasks(states=["pending"])
+            assert f"{future.task_id} waits" in client.explain(child).summary
+        finally:
+            client.cancel(future)

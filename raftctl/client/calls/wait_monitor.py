@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from raftctl.client import wire
 from raftctl.client.calls.futures import Future
-from raftctl.client.models import Explanation
+from raftctl.client.models import Explanation, Task
 from raftctl.client.reads.explanations import describe_pending
 from raftctl.client.routing.channels import attempt_token
 from raftctl.client.routing.sender import Sender
@@ -22,6 +23,11 @@ log = logging.getLogger(__name__)  # warnings go to stderr by default
 
 STALL_S = 3.0
 HEALTH_POLL_S = 10.0
+
+_PARENT_LIMIT_NOTE = (
+    "note: the nested call %s needs the limit %s, which its parent %s holds even while it waits, so it may never "
+    "start; try: set the limit on only one of them"
+)
 
 _BUSY_CODES = ExplanationCode.RESOURCES, ExplanationCode.PREFETCHED
 _EXPECTED_CODES = (
@@ -78,6 +84,8 @@ class WaitMonitor:
             delay_s = HEALTH_POLL_S if task_ids else STALL_S
             try:
                 reports = [await self._explain(task_id) for task_id in task_ids]
+                if reports and attempt_token() and not self._has_warned:
+                    await self._warn_of_parent_limit(reports)
             except RaftdError:
                 continue  # the calls themselves report a lost cluster
             for report in reports:
@@ -95,10 +103,29 @@ class WaitMonitor:
         request = pb.ExplainRequest(task_id=task_id)
         return wire.EXPLANATION.from_message(await self._sender.call(lambda s: s.scheduler.Explain, request))
 
+    async def _warn_of_parent_limit(self, reports: list[Explanation]) -> None:
+        """Warn if a nested call is queued for a limit that this task holds. The cluster does not record parents."""
+        parent_id = os.environ.get("RAFTD_TASK_ID")
+        queued = [report.task for report in reports if report.code == ExplanationCode.RESOURCES]
+        limited = [task for task in queued if _limit_names(task)]
+        if not parent_id or not limited or self._is_advancing():
+            return
+        parent = (await self._explain(parent_id)).task
+        for task in limited:
+            if names := _limit_names(task) & _limit_names(parent):
+                self._has_warned = True
+                log.warning(_PARENT_LIMIT_NOTE, task.task_id, min(names), parent_id)
+                return
+
+    def _is_advancing(self) -> bool:
+        return self.has_progress or any(future.running() for future in self._accepted())
+
     def _is_stalled(self, report: Explanation) -> bool:
         if report.code not in _BUSY_CODES:
             return report.code not in _EXPECTED_CODES
         # Queueing behind the program's own calls is normal. A nested call's parent is one of them.
-        return not (
-            self.has_progress or attempt_token() or any(future.running() for future in self._accepted())
-        )
+        return not (attempt_token() or self._is_advancing())
+
+
+def _limit_names(task: Task) -> set[str]:
+    return set(task.resources.limits if task.resources else ())
