@@ -57,7 +57,9 @@ class LossReporter:
         """Report the losses that were only counted so far."""
         losses, self._deferred = self._deferred, []
         if losses:
-            self._print(f"an unknown amount of the output of {_list_tasks(losses)} may be missing", losses[0])
+            self._print(
+                f"if {_list_tasks(losses)} printed anything that was not shown, it is missing", losses[0]
+            )
 
     def _print(self, summary: str, example: Loss) -> None:
         text = f"{summary}: {example.reason}; try: raftctl logs {example.task_id}"
