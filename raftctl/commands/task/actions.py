@@ -170,6 +170,9 @@ async def cancel(
     Running tasks get SIGTERM, then SIGKILL after the grace period. `all` means all that you own, except schedules.
     3 means t3, but j3 in `job cancel`.
 
+    A running Python function cancels its nested calls. Those of a parent that has failed keep running: cancel them too.
+    A rerun parent submits them again.
+
     Examples:
       raftctl cancel last
     """
