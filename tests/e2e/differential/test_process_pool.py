@@ -45,9 +45,9 @@ MATCHING_CASES = {
                 print(list(pool.map(work, [1] * 6)), list(pool.map(work, [1] * 4, chunksize=2)))
                 print([try_call(pool.submit(work, item).result) for item in (0, 0, 1)])  # failures count
 
-            # The initializer adds an item, but does not count as a task.
+            # The initializer adds an item, but does not count as a task. Queued calls would hang Python's pool.
             with Executor(1, initializer=work, initargs=(1,), max_tasks_per_child=2) as pool:
-                print(sorted(set(pool.map(work, [1] * 6))))
+                print(sorted({pool.submit(work, 1).result() for _ in range(6)}))
 
             print([try_call(Executor, max_tasks_per_child=count) for count in (0, 1.5)])
             print(try_call(Executor, 1, multiprocessing.get_context("fork"), max_tasks_per_child=1))
