@@ -33,15 +33,16 @@ from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import SLURM_RANGE_VARIABLES, SLURM_TASK_ID
 from raftd.spec.file_names import (
+    PINNED_PREFIX,
     PRIVATE_CWD,
     PROJECT,
     RELOADS_VARIABLE,
     RUNTIME_ENV,
     RUNTIME_ENV_VARIABLE,
     SHELL_VARIABLE,
+    input_files,
 )
 from raftd.spec.shells import USER_SHELLS
-from raftd.tasks.files import PINNED_PREFIX, input_files
 from raftd.tasks.runtime_env import SETUP, RuntimeEnv, encrypt
 
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
