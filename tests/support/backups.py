@@ -32,7 +32,7 @@ class BackupSource:
         self.backups = BackupCreator(
             lambda: self.world.state,
             self._refresh,
-            blobs.open_group,
+            blobs.fetcher.open_group,
             single_host=True,
         )
 
