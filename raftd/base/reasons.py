@@ -175,7 +175,8 @@ class Reason(Struct, frozen=True, gc=False, array_like=True):
 
     def wrapped(self, code: ReasonCode, /, **fields: Unpack[ReasonFields]) -> Reason:
         """Return a reason with another code that keeps the fields and text. The old code becomes its ``cause``."""
-        return Reason(code.value, self.fields, self.text).with_fields(cause=self.code, **fields)
+        fields["cause"] = self.code
+        return Reason(code.value, self.fields, self.text).with_fields(**fields)
 
     def truncated(self) -> Reason:
         """Return a copy within the size limits. Fields take precedence over the text."""
