@@ -191,9 +191,8 @@ async def verify(
     targets = blobs or [info.blob.digest for info in await client.blobs.list()]
     if not all_:
         for blob in targets:
-            await get_connection(client).blobs.stat(
-                blob
-            )  # fail early, so that a typo is not reported as a lost blob
+            # Fail early, so that a typo is not reported as a lost blob.
+            await get_connection(client).blobs.stat(blob)
     results: dict[str, dict[str, bool]] = {}
     failed: list[str] = []
     for blob in targets:

@@ -387,9 +387,8 @@ class Interpreter:
                 self._has_program = True
                 if launch.runtime.main is not None:
                     call_warnings.collect()
-                    if (
-                        self._project_dir or not launch.runtime.path
-                    ):  # otherwise it uses the caller's packages
+                    # In the other cases, the call uses the caller's packages.
+                    if self._project_dir or not launch.runtime.path:
                         import_module("raftd.tasks.package_versions")  # an upgrade may replace it meanwhile
                         call_warnings.IMPORTS.watch(self._report_packages)
                 if self._project_dir is None:  # otherwise `import_first` already did this
@@ -421,9 +420,8 @@ class Interpreter:
 
             packages = {module: package for module, package in imported().items() if module in modules}
             return (packages, os.environ["RAFTD_NODE"], bool(self._project_dir)) if packages else None
-        except (
-            Exception
-        ) as error:  # the call may have broken the import system, but its result is still valid
+        except Exception as error:
+            # The call may have broken the import system, but its result is still valid.
             print(f"raftd: cannot read package versions: {describe_error(error)}", file=sys.stderr)
             return None
 

@@ -106,9 +106,8 @@ class Launch:
             self.env[os.fsencode(name)] = os.fsencode(value)
         for variable in _THREAD_VARIABLES:
             self.env.setdefault(variable, b"%d" % threads)
-        self.env.setdefault(
-            b"VECLIB_MAXIMUM_THREADS", self.env[b"OMP_NUM_THREADS"]
-        )  # Apple's BLAS has no fallback
+        # Apple's BLAS has no fallback.
+        self.env.setdefault(b"VECLIB_MAXIMUM_THREADS", self.env[b"OMP_NUM_THREADS"])
         if request.gpus:
             self.env = with_gpus(self.env, request, node_env)
 

@@ -303,9 +303,8 @@ def _apply_objects(module: str) -> None:
                 module_objects.adopt(load(data, is_call=False)[0])
             elif (entered()[1] or MainProgram()).setup.initializer:
                 module_objects.record_state((module, name))
-        except (
-            Exception
-        ) as error:  # the call may not use the object. If it refers to it, its own copy fails too.
+        except Exception as error:
+            # The call may not use the object. If it refers to it, its own copy fails too.
             call_warnings.warn_once(
                 f"state of {module}.{name}",
                 f"calls do not see your program's changes to {module}.{name}, because it cannot be unpickled:"

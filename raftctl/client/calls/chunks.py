@@ -65,9 +65,8 @@ class ChunkedFuture(Future[Any]):
         """Cancel the whole chunk unless it has started. ``map`` never cancels just one call."""
         if self.done():
             return self.cancelled()
-        self._chunker.is_cancelled = (
-            True  # set before reading `task`, which the event loop may be about to assign
-        )
+        # Set before reading `task`, which the event loop may be about to assign.
+        self._chunker.is_cancelled = True
         if (task := self.task) is not None and not task.cancel():
             return False
         return super().cancel()

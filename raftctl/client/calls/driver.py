@@ -96,9 +96,8 @@ class CallDriver:
         self._expiry_s = math.inf
         self._last_contact_s = 0.0
         self._to_cancel: list[str] = []  # task and job ids, until the cluster confirms
-        self.waits_for_cancels = (
-            True  # False from an abandoned wait until the cluster confirms a cancellation
-        )
+        # False from an abandoned wait until the cluster confirms a cancellation.
+        self.waits_for_cancels = True
         self._cancel_task: asyncio.Task[None] | None = None
         self.changed = asyncio.Event()  # set whenever a call may have been acknowledged or finished
         self._closed = False

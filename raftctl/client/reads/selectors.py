@@ -286,9 +286,8 @@ async def _find_name(
     while page.next_page_token:
         request.page_token = page.next_page_token
         page = await read(request)
-        if (
-            page.owner != found.owner
-        ):  # e.g. the rest was purged, and the name now matches another owner's work
+        if page.owner != found.owner:
+            # For example, the rest was purged, and the name now matches another owner's work.
             break
         found.unfinished_ids.extend(page.unfinished_ids)
         found.running_ids.extend(page.running_ids)
