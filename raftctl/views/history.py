@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict, deque
+from collections.abc import Collection
 from dataclasses import dataclass, field
+from enum import IntEnum
 from itertools import count
-from typing import NamedTuple
 
 from rich.text import Text
 
 from raftctl.base.text import join_names
-from raftctl.client.models import Event, Job, Task
+from raftctl.client.models import Attempt, Event, Job, Task
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views.failure_groups import shorten_reason
 from raftctl.views.occupancy import find_unhealthy
@@ -25,20 +26,28 @@ PIN_MS = 8_000
 """How long a *Log* line is protected from being displaced by lower-ranked lines."""
 STATUS_TTL_S = 4
 """How long a status is extrapolated before the sparklines show a gap."""
-ROUTINE, FAILURE, CLUSTER, ELECTION = range(4)
 
 
-class LogLine(NamedTuple):
+class Rank(IntEnum):
+    """A *Log* line's importance. Higher ranks displace lower ones."""
+
+    ROUTINE = 0
+    FAILURE = 1
+    CLUSTER = 2
+    ELECTION = 3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LogLine:
     """A line in the *Log* panel. `log_index` is empty if there is no corresponding Raft entry."""
 
-    number: int
     at_ms: int
-    rank: int
-    log_index: str
+    rank: Rank
     label: str
-    style: str
     text: str
-    task: Task | None
+    style: str = "yellow"
+    log_index: str = ""
+    task: Task | None = None
 
 
 @dataclass(slots=True)
@@ -72,7 +81,8 @@ class History:
         self.widths: dict[str, Counter[str]] = defaultdict(Counter)
         self.scroll_offsets = Counter[str]()
         self._buckets: dict[int, _Bucket] = defaultdict(_Bucket)
-        self._lines: dict[int, deque[LogLine]] = defaultdict(lambda: deque(maxlen=MAX_LINES))
+        self._lines: dict[Rank, deque[tuple[int, LogLine]]] = defaultdict(lambda: deque(maxlen=MAX_LINES))
+        """The latest lines of each rank, with their sequence numbers."""
         self._work: dict[str, Task | Job] = {}
         self._sequence = count()
         self._term = 0
@@ -82,51 +92,77 @@ class History:
         status, unhealthy = view.status, find_unhealthy(view)
         self.record_work(*status.recent)
         self._work = self.select_finished()
-        busy = {node.name: node.slots - node.slots_free for node in status.nodes if view.problem is None}
-        for second in range(now // 1000, now // 1000 + STATUS_TTL_S):
-            self._buckets[second].busy = {**busy, **dict.fromkeys(unhealthy)}
-        for second in [key for key in self._buckets if key < now // 1000 - RETENTION_S]:
-            del self._buckets[second]
+        self._record_utilization(view, unhealthy, now)
         self.healthy_at_ms = {name: at_ms for name, at_ms in self.healthy_at_ms.items() if name in unhealthy}
         self.healthy_at_ms |= {node.name: now for node in status.nodes if node.name not in unhealthy}
-        self.leader_seen_ms = now if status.leader else self.leader_seen_ms or now
+        if status.leader or not self.leader_seen_ms:
+            self.leader_seen_ms = now
         if status.leader and status.term > self._term:
-            vote = (status.term, status.leader)
-            voters = {name for name, info in view.infos.items() if (info.term, info.voted_for) == vote}
-            peers = sorted(voters - {status.leader})
-            noun = "votes" if len(peers) > 1 else "vote"
-            votes = f" with {noun} from {join_names(peers, 6)}" if peers else ""
-            rank = ELECTION if self._term else ROUTINE
+            # The leader in the first status was elected before the watch started.
+            rank = Rank.ELECTION if self._term else Rank.ROUTINE
             self._term = status.term
-            self._log(now, rank, "", f"term {status.term}", "yellow", f"{status.leader} elected{votes}")
+            text = _describe_election(view, status.leader)
+            self._log(LogLine(at_ms=now, rank=rank, label=f"term {status.term}", text=text))
+
+    def _record_utilization(self, view: ClusterView, unhealthy: Collection[str], now: int) -> None:
+        """Sample the occupied slots, and evict buckets older than `RETENTION_S`."""
+        now_s = now // 1000
+        nodes = view.status.nodes if view.problem is None else ()
+        busy = {node.name: node.slots - node.slots_free for node in nodes}
+        for second in range(now_s, now_s + STATUS_TTL_S):
+            self._buckets[second].busy = {**busy, **dict.fromkeys(unhealthy)}
+        for second in [key for key in self._buckets if key < now_s - RETENTION_S]:
+            del self._buckets[second]
 
     def record_event(self, event: Event, now: int) -> None:
         """Record a change if it affects *Executing*, *Free Nodes* or *Jobs*."""
-        task, kind, node, index = event.task, event.type, event.node, str(event.index)
-        if kind.startswith("node_"):
-            text = f"{node} is {kind.removeprefix('node_')}: {event.message}".removesuffix(": ")
-            self._log(now, CLUSTER, index, "Node", "yellow", text)
-        if task is not None:
-            self.record_work(task)
-        if task is None or not node or (attempt := task.last_attempt) is None:
+        if event.type.startswith("node_"):
+            text = f"{event.node} is {event.type.removeprefix('node_')}: {event.message}".removesuffix(": ")
+            index = str(event.index)
+            self._log(LogLine(at_ms=now, rank=Rank.CLUSTER, label="Node", text=text, log_index=index))
+        if (task := event.task) is None:
             return
-        subject = f"{task.task_id} on {node}"
-        if kind == "running":
-            suffix = f", attempt {attempt.number}" if attempt.number > 1 else ""
-            self._log(now, ROUTINE, index, "Occupy", BUSY_COLOUR, subject + suffix, task)
-        elif kind in ("succeeded", "failed", "cancelled", "retrying"):
-            bucket = self._buckets[now // 1000]
-            failed = attempt.outcome not in ("succeeded", "cancelled", "retracted", "not_started")
-            if failed:
-                bucket.failed.add(node)
-            if attempt.started_at_ms and attempt.finished_at_ms:
-                run_ms = min(max(attempt.finished_at_ms - attempt.started_at_ms, 1), 1000)
-                bucket.slot_time_s[node] += run_ms / 1000 * task.slots
-            reason = "" if attempt.reason_code == ReasonCode.NODE_LOST else shorten_reason(attempt)
-            text = f"{subject}: {attempt.outcome.replace('_', ' ')}: {reason}"
-            rank = FAILURE if failed else ROUTINE
-            style = "red" if failed else STATE_STYLES.get(attempt.outcome, "")
-            self._log(now, rank, index, "Vacate", style, text.removesuffix(": "), task)
+        self.record_work(task)
+        if not event.node or (attempt := task.last_attempt) is None:
+            return
+        if event.type == "running":
+            self._record_occupy(event, task, attempt, now)
+        elif event.type in ("succeeded", "failed", "cancelled", "retrying"):
+            self._record_vacate(event, task, attempt, now)
+
+    def _record_occupy(self, event: Event, task: Task, attempt: Attempt, now: int) -> None:
+        suffix = f", attempt {attempt.number}" if attempt.number > 1 else ""
+        line = LogLine(
+            at_ms=now,
+            rank=Rank.ROUTINE,
+            label="Occupy",
+            text=f"{task.task_id} on {event.node}{suffix}",
+            style=BUSY_COLOUR,
+            log_index=str(event.index),
+            task=task,
+        )
+        self._log(line)
+
+    def _record_vacate(self, event: Event, task: Task, attempt: Attempt, now: int) -> None:
+        bucket = self._buckets[now // 1000]
+        failed = attempt.outcome not in ("succeeded", "cancelled", "retracted", "not_started")
+        if failed:
+            bucket.failed.add(event.node)
+        if attempt.started_at_ms and attempt.finished_at_ms:
+            run_ms = min(max(attempt.finished_at_ms - attempt.started_at_ms, 1), 1000)
+            bucket.slot_time_s[event.node] += run_ms / 1000 * task.slots
+        reason = "" if attempt.reason_code == ReasonCode.NODE_LOST else shorten_reason(attempt)
+        text = f"{task.task_id} on {event.node}: {attempt.outcome.replace('_', ' ')}: {reason}"
+        line = LogLine(
+            at_ms=now,
+            rank=Rank.FAILURE if failed else Rank.ROUTINE,
+            label="Vacate",
+            text=text.removesuffix(": "),
+            style="red" if failed else STATE_STYLES.get(attempt.outcome, ""),
+            log_index=str(event.index),
+            task=task,
+        )
+        self._log(line)
 
     def record_work(self, *work: Task | Job) -> None:
         """Record the current state of jobs and standalone tasks."""
@@ -144,27 +180,30 @@ class History:
     def record_gap(self, now: int) -> None:
         """Record a gap in the change stream."""
         text = "missed some events that are no longer retained"
-        self._log(now, CLUSTER, "", "Gap", "yellow", text)
+        self._log(LogLine(at_ms=now, rank=Rank.CLUSTER, label="Gap", text=text))
 
-    def _log(
-        self, now: int, rank: int, index: str, label: str, style: str, text: str, task: Task | None = None
-    ) -> None:
-        self._lines[rank].append(LogLine(next(self._sequence), now, rank, index, label, style, text, task))
-        self._buckets[now // 1000].line_count += 1
+    def _log(self, line: LogLine) -> None:
+        self._lines[line.rank].append((next(self._sequence), line))
+        self._buckets[line.at_ms // 1000].line_count += 1
 
     def select_lines(self, rows: int, now: int) -> tuple[list[LogLine], int]:
         """Return up to `rows` lines, newest first, and the number of lines logged in the last second."""
-        lines = [line for queue in self._lines.values() for line in queue]
+        lines = {number: line for queue in self._lines.values() for number, line in queue}
         # Prefer the latest Occupy and Vacate. Slots refill immediately, so recency alone would rarely show a Vacate.
-        recent = [line for line in self._lines[ROUTINE] if line.log_index and now - line.at_ms < PIN_MS]
-        latest_pair = {line.label: line for line in recent}.values()
+        latest_by_label = {
+            line.label: number
+            for number, line in self._lines[Rank.ROUTINE]
+            if line.log_index and now - line.at_ms < PIN_MS
+        }
 
-        def get_priority(line: LogLine) -> tuple[int, bool, int]:
-            rank = line.rank if now - line.at_ms < PIN_MS else 0
-            return rank, line in latest_pair, line.number
+        def get_priority(number: int) -> tuple[Rank, bool, int]:
+            line = lines[number]
+            rank = line.rank if now - line.at_ms < PIN_MS else Rank.ROUTINE
+            return rank, number in latest_by_label.values(), number
 
-        lines.sort(key=get_priority, reverse=True)
-        return sorted(lines[:rows], reverse=True), self._buckets.get(now // 1000 - 1, _Bucket()).line_count
+        selected = sorted(lines, key=get_priority, reverse=True)[:rows]
+        last_second = self._buckets.get(now // 1000 - 1, _Bucket())
+        return [lines[number] for number in sorted(selected, reverse=True)], last_second.line_count
 
     def render_sparkline(self, name: str, slots: int, seconds: int, now: int) -> Text:
         """Render a node's utilization, one character per second. The tallest bar is reserved for failures."""
@@ -181,3 +220,13 @@ class History:
                 level = math.ceil(5 * min(max(busy, bucket.slot_time_s.get(name, 0)) / max(slots, 1), 1))
                 sparkline.append("▁▂▃▄▅▆"[level], BUSY_COLOUR if level else "dim")
         return sparkline
+
+
+def _describe_election(view: ClusterView, leader: str) -> str:
+    """Name the leader, and the peers that are known to have voted for it in this term."""
+    vote = (view.status.term, leader)
+    voters = {name for name, info in view.infos.items() if (info.term, info.voted_for) == vote}
+    if not (peers := sorted(voters - {leader})):
+        return f"{leader} elected"
+    noun = "votes" if len(peers) > 1 else "vote"
+    return f"{leader} elected with {noun} from {join_names(peers, 6)}"
