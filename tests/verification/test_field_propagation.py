@@ -14,6 +14,7 @@ import json
 import types
 import typing
 from collections.abc import Callable, Iterator
+from enum import Flag, auto
 from importlib import import_module
 from itertools import product
 from pkgutil import iter_modules
@@ -69,86 +70,132 @@ from tests.verification.sample_records import (
     wrap_in_record,
 )
 
-# The steps, which `STEPS` implements:
-#   log       the command encoding
-#   digest    the request digest for deduplication
-#   snapshot  the snapshot encoding
-#   hash      the state hash used by tests and the simulator
-#   packed    a finished task's compact form
-#   api       the protobuf message
-#   sdk       the SDK model
-#   json      the output of -o json
-CLIENT_STEPS = "api sdk json"
-STORAGE_STEPS = "snapshot hash"
 
-# Record type -> space-separated field names -> the steps that must preserve them.
-FIELD_STEPS: dict[type[Struct], dict[str, str]] = {
+class Step(Flag):
+    """A representation that may have to preserve a field. `CONVERTERS` implements each one."""
+
+    LOG = auto()  # the command encoding
+    DIGEST = auto()  # the request digest for deduplication
+    SNAPSHOT = auto()  # the snapshot encoding
+    HASH = auto()  # the state hash used by tests and the simulator
+    PACKED = auto()  # a finished task's compact form
+    API = auto()  # the protobuf message
+    SDK = auto()  # the SDK model
+    JSON = auto()  # the output of -o json
+
+    STORAGE = SNAPSHOT | HASH
+    CLIENT = API | SDK | JSON
+
+
+# Each record's fields, grouped by the steps that must preserve them.
+FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
     TaskSpec: {
-        "kind args env name priority retries run_timeout_ms queue_timeout_ms require slots owner files "
-        "outputs inputs": (f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}"),
-        "backoff resources grace_ms cron timezone stdout stderr": f"log digest {STORAGE_STEPS} packed {CLIENT_STEPS}",
-        "client": f"log digest {STORAGE_STEPS} packed api",
-        "payload delay_ms complete_output": f"log digest {STORAGE_STEPS} packed",
-        "schedule_id scheduled_wall_ms paused": f"log {STORAGE_STEPS} packed {CLIENT_STEPS}",
-        "submitter_id shell payload_ref received": f"log {STORAGE_STEPS} packed",
+        Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED | Step.CLIENT: [
+            "kind", "args", "env", "name", "priority", "retries", "run_timeout_ms", "queue_timeout_ms",
+            "require", "slots", "owner", "files", "outputs", "inputs", "backoff", "resources", "grace_ms",
+            "cron", "timezone", "stdout", "stderr",
+        ],
+        Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED | Step.API: ["client"],
+        Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED: ["payload", "delay_ms", "complete_output"],
+        Step.LOG | Step.STORAGE | Step.PACKED | Step.CLIENT: ["schedule_id", "scheduled_wall_ms", "paused"],
+        Step.LOG | Step.STORAGE | Step.PACKED: ["submitter_id", "shell", "payload_ref", "received"],
     },
     Task: {
-        "id state job_id array_index request_id submitted_at_ms finished_at_ms attempts failures crashes result reason "
-        "output_files values": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
-        "changed_index": f"{STORAGE_STEPS} packed api sdk",
-        "spec schedule": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
-        "not_before_ms after": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "uncharged_attempts upstream_failed attempts_before_retry input_waits oom_limits": f"{STORAGE_STEPS} packed",
-        "pinned_blobs": STORAGE_STEPS,
+        Step.STORAGE | Step.PACKED | Step.CLIENT: [
+            "id", "state", "job_id", "array_index", "request_id", "submitted_at_ms", "finished_at_ms",
+            "attempts", "failures", "crashes", "result", "reason", "output_files", "values", "spec",
+            "schedule",
+        ],
+        Step.STORAGE | Step.PACKED | Step.API | Step.SDK: ["changed_index"],
+        Step.STORAGE | Step.CLIENT: ["not_before_ms", "after"],
+        Step.STORAGE | Step.PACKED: [
+            "uncharged_attempts", "upstream_failed", "attempts_before_retry", "input_waits", "oom_limits",
+        ],
+        Step.STORAGE: ["pinned_blobs"],
     },
     Attempt: {
-        "number node slot token occupied_at_ms started_at_ms finished_at_ms outcome reason stopping extra_slots "
-        "stats": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
-        "incarnation gpus": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
-        "token_verifier": f"{STORAGE_STEPS} packed",
+        Step.STORAGE | Step.PACKED | Step.CLIENT: [
+            "number", "node", "slot", "token", "occupied_at_ms", "started_at_ms", "finished_at_ms", "outcome",
+            "reason", "stopping", "extra_slots", "stats", "incarnation", "gpus",
+        ],
+        Step.STORAGE | Step.PACKED: ["token_verifier"],
     },
     AttemptStats: {
-        "exit_status usage stdout_bytes stderr_bytes "
-        "undeclared_files_deleted": f"{STORAGE_STEPS} packed {CLIENT_STEPS}",
-        "killed_after_grace": f"{STORAGE_STEPS} packed",
+        Step.STORAGE | Step.PACKED | Step.CLIENT: [
+            "exit_status", "usage", "stdout_bytes", "stderr_bytes", "undeclared_files_deleted",
+        ],
+        Step.STORAGE | Step.PACKED: ["killed_after_grace"],
     },
-    Dependency: {"target job condition": f"log digest {STORAGE_STEPS} {CLIENT_STEPS}"},
+    Dependency: {
+        Step.LOG | Step.DIGEST | Step.STORAGE | Step.CLIENT: ["target", "job", "condition"],
+    },
     Job: {
-        "id name kind max_failures max_running first_task_id total pending running succeeded failed cancelled stopping "
-        "submitted_at_ms finished_at_ms usage": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "owner paused": f"{STORAGE_STEPS} {CLIENT_STEPS}",
-        "min_queue_deadline_ms evicted_count unmaterialized retained_files size_bytes": STORAGE_STEPS,
-        "unmaterialized_cancelled retried priority": STORAGE_STEPS,
+        Step.STORAGE | Step.CLIENT: [
+            "id", "name", "kind", "max_failures", "max_running", "first_task_id", "total", "pending",
+            "running", "succeeded", "failed", "cancelled", "stopping", "submitted_at_ms", "finished_at_ms",
+            "usage", "owner", "paused",
+        ],
+        Step.STORAGE: [
+            "min_queue_deadline_ms", "evicted_count", "unmaterialized", "retained_files", "size_bytes",
+            "unmaterialized_cancelled", "retried", "priority",
+        ],
     },
     model.LargeArray: {
-        "job_id request_id spec array after values_bytes released_at_ms upstream_failed": STORAGE_STEPS
+        Step.STORAGE: [
+            "job_id", "request_id", "spec", "array", "after", "values_bytes", "released_at_ms",
+            "upstream_failed",
+        ],
     },
-    model.PendingRetry: {"request_id job_id owner memory_mib worklist": STORAGE_STEPS},
+    model.PendingRetry: {
+        Step.STORAGE: ["request_id", "job_id", "owner", "memory_mib", "worklist"],
+    },
     model.Node: {
-        "name store_id incarnation role labels kinds address health eligibility executing "
-        "operator_labels drain_deadline_ms prefetched out_of_memory_at_ms waiting added_slots finished_at_ms "
-        "invitation revocation temporary expires_at_ms stopped evict_at_ms down_at_ms machine_id": STORAGE_STEPS,
+        Step.STORAGE: [
+            "name", "store_id", "incarnation", "role", "labels", "kinds", "address", "health", "eligibility",
+            "executing", "operator_labels", "drain_deadline_ms", "prefetched", "out_of_memory_at_ms",
+            "waiting", "added_slots", "finished_at_ms", "invitation", "revocation", "temporary",
+            "expires_at_ms", "stopped", "evict_at_ms", "down_at_ms", "machine_id",
+        ],
     },
     Settings: {
-        "max_args_bytes max_queue "
-        "array_window request_retention_ms max_finished_tasks "
-        "task_retention_ms crash_limit "
-        "lease_ms ageing_ms placement max_dependencies max_graph_tasks "
-        "prefetch_depth blob_retention_ms client_timeout_ms max_queue_bytes max_queue_memory_bytes "
-        "cordon_new_nodes": STORAGE_STEPS,
+        Step.STORAGE: [
+            "max_args_bytes", "max_queue", "array_window", "request_retention_ms", "max_finished_tasks",
+            "task_retention_ms", "crash_limit", "lease_ms", "ageing_ms", "placement", "max_dependencies",
+            "max_graph_tasks", "prefetch_depth", "blob_retention_ms", "client_timeout_ms", "max_queue_bytes",
+            "max_queue_memory_bytes", "cordon_new_nodes",
+        ],
     },
     model.RequestRecord: {
-        "request_id digest first_task_id count job_id expires_at_ms has_age retry": STORAGE_STEPS,
-        "number": "",  # assigned on insertion, so the test cannot vary it
+        Step.STORAGE: [
+            "request_id", "digest", "first_task_id", "count", "job_id", "expires_at_ms", "has_age", "retry",
+        ],
+        # Assigned on insertion, so the test cannot vary it.
+        Step(0): ["number"],
     },
-    model.BlobRecord: {"ref locations used_at_ms is_payload last_removed unreadable": STORAGE_STEPS},
-    model.BlobName: {"name digest removed": STORAGE_STEPS},
-    model.Invitation: {"name role token_digest expires_at_ms revoked": STORAGE_STEPS},
-    model.Keys: {"trusted new removed_count": STORAGE_STEPS},
-    members.MemberRecord: {"name store_id address status promote replaces by decommissioning": STORAGE_STEPS},
-    members.Bootstrap: {"cluster_id epoch members": f"log {STORAGE_STEPS}"},
-    members.Member: {"name store_id address voter": f"log {STORAGE_STEPS}"},
-}
+    model.BlobRecord: {
+        Step.STORAGE: ["ref", "locations", "used_at_ms", "is_payload", "last_removed", "unreadable"],
+    },
+    model.BlobName: {
+        Step.STORAGE: ["name", "digest", "removed"],
+    },
+    model.Invitation: {
+        Step.STORAGE: ["name", "role", "token_digest", "expires_at_ms", "revoked"],
+    },
+    model.Keys: {
+        Step.STORAGE: ["trusted", "new", "removed_count"],
+    },
+    members.MemberRecord: {
+        Step.STORAGE: [
+            "name", "store_id", "address", "status", "promote", "replaces", "by", "decommissioning",
+        ],
+    },
+    members.Bootstrap: {
+        Step.LOG | Step.STORAGE: ["cluster_id", "epoch", "members"],
+    },
+    members.Member: {
+        Step.LOG | Step.STORAGE: ["name", "store_id", "address", "voter"],
+    },
+}  # fmt: skip
 
 
 def make_state_with(record: Any) -> State:
@@ -232,15 +279,15 @@ def through_json(record: Any) -> str:
     return json.dumps(data.dump_job(value) if isinstance(record, Job) else data.dump_task(value))
 
 
-STEPS: dict[str, Callable[[Any], object]] = {
-    "log": through_log,
-    "digest": lambda task: request_digest(task.spec, array=None, after=task.after),
-    "snapshot": through_snapshot,
-    "hash": lambda record: state_hash(make_state_with(record)),
-    "packed": through_packing,
-    "api": through_api,
-    "sdk": through_sdk,
-    "json": through_json,
+CONVERTERS: dict[Step, Callable[[Any], object]] = {
+    Step.LOG: through_log,
+    Step.DIGEST: lambda task: request_digest(task.spec, array=None, after=task.after),
+    Step.SNAPSHOT: through_snapshot,
+    Step.HASH: lambda record: state_hash(make_state_with(record)),
+    Step.PACKED: through_packing,
+    Step.API: through_api,
+    Step.SDK: through_sdk,
+    Step.JSON: through_json,
 }
 
 
@@ -263,25 +310,25 @@ def test_every_record_field_is_listed() -> None:
     records -= {*NESTED_RECORDS, Record, SparseRecord}
     assert records == set(FIELD_STEPS)
     for record in records:
-        listed_names = " ".join(FIELD_STEPS[record]).split()
+        listed_names = [name for names in FIELD_STEPS[record].values() for name in names]
         assert sorted(listed_names) == sorted(field_names(record)), f"{record.__name__}: list each field once"
 
 
 def propagation_cases() -> Iterator[Any]:
     for record, groups in FIELD_STEPS.items():
-        for names, steps in groups.items():
-            for name, step in product(names.split(), steps.split()):
-                yield pytest.param(record, name, step, id=f"{record.__name__}-{name}-{step}")
+        for steps, names in groups.items():
+            for name, step in product(names, steps):
+                yield pytest.param(record, name, step, id=f"{record.__name__}-{name}-{step.name}")
 
 
 @pytest.mark.parametrize(("record", "name", "step"), list(propagation_cases()))
-def test_step_preserves_field(record: type[Struct], name: str, step: str) -> None:
+def test_step_preserves_field(record: type[Struct], name: str, step: Step) -> None:
     original = BASE_RECORDS[record]
     changed = with_changed_field(original, name)
-    convert = STEPS[step]
+    convert = CONVERTERS[step]
     # Steps take top-level records, so a part such as an attempt is first wrapped in its task.
     assert convert(wrap_in_record(original)) != convert(wrap_in_record(changed)), (
-        f"{step} omits {record.__name__}.{name}"
+        f"{step.name} omits {record.__name__}.{name}"
     )
 
 
