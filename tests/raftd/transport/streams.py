@@ -94,6 +94,47 @@ class FakeIncomingSnapshot:
         self.aborted = not self.finished
 
 
+class FakeSnapshotManager:
+    """Records each announced transfer, or rejects it with `begin_error`."""
+
+    def __init__(self) -> None:
+        self.incoming: list[FakeIncomingSnapshot] = []
+        self.on_chunk: Callable[[int], None] = lambda _: None
+        self.begin_error: RaftdError | None = None
+
+    def begin(self, announcement: InstallSnapshot) -> FakeIncomingSnapshot:
+        if self.begin_error is not None:
+            raise self.begin_error
+        self.incoming.append(FakeIncomingSnapshot(announcement, self._notify_chunk))
+        return self.incoming[-1]
+
+    def _notify_chunk(self, number: int) -> None:
+        self.on_chunk(number)  # a test may have replaced `on_chunk` since the last chunk
+
+
+class FakeRaftNode:
+    """Serves read indexes, and passes message batches to `deliver`."""
+
+    def __init__(self, deliver: Callable[[Sequence[Message]], None]) -> None:
+        self.loop = SimpleNamespace(deliver=deliver)
+
+    async def read_index(self, *, timeout: float, reader: int) -> int:
+        """Return ``READ_INDEX``. Tests pass a timeout above 100 s to provoke ``NotLeader``."""
+        assert reader == 1, "the calls come from n1"
+        if timeout > 100:
+            raise NotLeader("n2 is not the leader")
+        return READ_INDEX
+
+
+class FakeConsistencyChecker:
+    """Responds to state digests."""
+
+    def receive(self, store_id: int, digest: StateDigest) -> StateDigest:
+        """Return the digest for the next entry, of the same version."""
+        assert store_id == 1, "the calls come from n1"
+        return StateDigest(digest.index + 1, digest.version, b"of n2")
+
+
 def _is_past(at_s: float) -> bool:
     return time.monotonic() >= at_s
 
@@ -183,42 +224,13 @@ class Receiver:
         self.disk = SimulatedDisk()
         self.starts = empty_start_history(self.disk)
         self.learned: list[RemoteNode] = []
-        self.snapshots: list[FakeIncomingSnapshot] = []
-        self.on_chunk: Callable[[int], None] = lambda _: None
-        self.begin_error: RaftdError | None = None
+        self.snapshots = FakeSnapshotManager()
         self.batches: list[Sequence[Message]] = []
         self.busy = asyncio.Lock()  # hold this to stop the node from reading batches
         self._server: grpc.aio.Server | None = None
         self.disconnected: list[int] = []
         self.port = free_port()
         self.advertised_port = 0  # overrides `port` in this node's address
-        self.loop = self
-
-    def deliver(self, messages: Sequence[Message]) -> None:
-        self.batches.append(messages)
-
-    # Stand-ins for the Consensus service's snapshot manager, node and consistency checker.
-
-    def begin(self, announcement: InstallSnapshot) -> FakeIncomingSnapshot:
-        if self.begin_error is not None:
-            raise self.begin_error
-        self.snapshots.append(FakeIncomingSnapshot(announcement, self._notify_chunk))
-        return self.snapshots[-1]
-
-    def _notify_chunk(self, number: int) -> None:
-        self.on_chunk(number)  # a test may have replaced `on_chunk` since the last chunk
-
-    async def read_index(self, *, timeout: float, reader: int) -> int:
-        """Return ``READ_INDEX``. Tests pass a timeout above 100 s to provoke ``NotLeader``."""
-        assert reader == 1, "the calls come from n1"
-        if timeout > 100:
-            raise NotLeader("n2 is not the leader")
-        return READ_INDEX
-
-    def compare(self, store_id: int, digest: StateDigest) -> StateDigest:
-        """Return the digest for the next entry, of the same version."""
-        assert store_id == 1, "the calls come from n1"
-        return StateDigest(digest.index + 1, digest.version, b"of n2")
 
     @property
     def terms(self) -> list[int]:
@@ -242,9 +254,9 @@ class Receiver:
             state=self.stores,
             directory=SimpleNamespace(starts=self.starts, recovered=SimpleNamespace(entries=())),
             faults=self.faults,
-            node=self,
-            snapshots=self,
-            consistency=SimpleNamespace(receive=self.compare),
+            node=FakeRaftNode(self.batches.append),
+            snapshots=self.snapshots,
+            consistency=FakeConsistencyChecker(),
             network=SimpleNamespace(learn=self.learned.append, connection_lost=self.disconnected.append),
         )
         service = ConsensusService(cast("Any", member))

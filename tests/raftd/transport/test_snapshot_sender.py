@@ -1,8 +1,8 @@
 """Snapshot transfers over a real connection are all-or-nothing.
 
 Node n1 sends n2 an announcement and then the data, one chunk for each of `BLOCKS`. The receiver records every announced
-transfer in ``receiver.snapshots``. Tests inject faults through ``receiver.on_chunk``, which is called with the chunk's
-number before each chunk is stored, and with `FINISH` before the snapshot is installed.
+transfer in ``receiver.snapshots.incoming``. Tests inject faults through ``receiver.snapshots.on_chunk``, which is
+called with the chunk's number before each chunk is stored, and with `FINISH` before the snapshot is installed.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class SnapshotLink:
 
     def pause_receiver(self) -> None:
         """Block the current transfer at the receiver, as a hung disk would."""
-        self.receiver.snapshots[-1].gate.clear()
+        self.receiver.snapshots.incoming[-1].gate.clear()
 
     async def send_and_fail(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> RaftdError:
         """Attempt a transfer that must fail, and return its error."""
@@ -128,7 +128,7 @@ async def snapshot_link(
 async def test_snapshot_arrives_intact(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path) as link:
         await link.snapshots.send(ANNOUNCEMENT, stream_chunks(BLOCKS))
-        (incoming,) = link.receiver.snapshots
+        (incoming,) = link.receiver.snapshots.incoming
         assert incoming.announcement == ANNOUNCEMENT
         assert incoming.data == DATA
         assert incoming.finished
@@ -188,13 +188,13 @@ async def test_transfer_can_be_retried_after_fault_at_any_chunk(
 ) -> None:
     async with snapshot_link(tmp_path) as link:
         injector = FaultInjector(link)
-        link.receiver.on_chunk = lambda number: inject(injector) if number == fault_at else None
+        link.receiver.snapshots.on_chunk = lambda number: inject(injector) if number == fault_at else None
 
         injector.sending = asyncio.ensure_future(link.snapshots.send(ANNOUNCEMENT, stream_chunks(BLOCKS)))
         (failure,) = await asyncio.gather(injector.sending, return_exceptions=True)
-        (incoming,) = link.receiver.snapshots
+        (incoming,) = link.receiver.snapshots.incoming
         await eventually(lambda: incoming.aborted or incoming.finished, TIMEOUT_S, "the transfer to stop")
-        link.receiver.on_chunk = lambda _: None
+        link.receiver.snapshots.on_chunk = lambda _: None
 
         assert isinstance(failure, expected_error)
         # If only the response was lost, the receiver has the whole snapshot. Sending it again changes nothing.
@@ -208,8 +208,8 @@ async def test_transfer_can_be_retried_after_fault_at_any_chunk(
 
         await injector.undo()
         await link.snapshots.send(ANNOUNCEMENT, stream_chunks(BLOCKS))
-        assert link.receiver.snapshots[-1].finished
-        assert link.receiver.snapshots[-1].data == DATA
+        assert link.receiver.snapshots.incoming[-1].finished
+        assert link.receiver.snapshots.incoming[-1].data == DATA
 
 
 @pytest.mark.parametrize("fault_at", [0, LAST_CHUNK])
@@ -220,15 +220,17 @@ async def test_stalled_transfer_is_retried_on_new_connection(tmp_path: Path, fau
         await link.receiver.route_through(proxy)
         try:
             # The proxy silently stops forwarding on the open connection, but still serves new ones.
-            link.receiver.on_chunk = lambda number: proxy.blackhole() if number == fault_at else None
+            link.receiver.snapshots.on_chunk = lambda number: (
+                proxy.blackhole() if number == fault_at else None
+            )
             blocks = BLOCKS + [bytes(100_000)] * 200  # more than the connection can buffer
             announcement = make_announcement(sum(map(len, blocks)))
             failure = await link.send_and_fail(announcement, stream_chunks(blocks))
             assert isinstance(failure, PeerUnreachable)
 
-            link.receiver.on_chunk = lambda _: None
+            link.receiver.snapshots.on_chunk = lambda _: None
             await link.snapshots.send(ANNOUNCEMENT, stream_chunks(BLOCKS))
-            assert link.receiver.snapshots[-1].finished
+            assert link.receiver.snapshots.incoming[-1].finished
             assert proxy.connections_count == 2
         finally:
             await proxy.stop()
@@ -242,38 +244,40 @@ async def test_sender_times_out_without_final_response(tmp_path: Path) -> None:
             if number == FINISH:
                 link.pause_receiver()
 
-        link.receiver.on_chunk = block_at_finish
+        link.receiver.snapshots.on_chunk = block_at_finish
         failure = await link.send_and_fail(ANNOUNCEMENT, stream_chunks(BLOCKS))
         assert isinstance(failure, PeerUnreachable)
-        await eventually(lambda: link.receiver.snapshots[0].aborted, TIMEOUT_S, "the transfer to abort")
+        await eventually(
+            lambda: link.receiver.snapshots.incoming[0].aborted, TIMEOUT_S, "the transfer to abort"
+        )
 
 
 @pytest.mark.parametrize("error", [ShuttingDown("shutting down"), DiskFull("disk full")])
 async def test_rejection_keeps_its_error_type(tmp_path: Path, error: RaftdError) -> None:
     async with snapshot_link(tmp_path) as link:
-        link.receiver.begin_error = error
+        link.receiver.snapshots.begin_error = error
         failure = await link.send_and_fail(ANNOUNCEMENT, stream_chunks(BLOCKS))
         assert type(failure) is type(error)
-        assert not link.receiver.snapshots
+        assert not link.receiver.snapshots.incoming
 
 
 async def test_snapshot_failing_final_validation_is_rejected(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path) as link:
 
         def corrupt(_: int) -> None:
-            link.receiver.snapshots[0].corruption = StorageError("a block is corrupt")
+            link.receiver.snapshots.incoming[0].corruption = StorageError("a block is corrupt")
 
-        link.receiver.on_chunk = corrupt
+        link.receiver.snapshots.on_chunk = corrupt
         failure = await link.send_and_fail(ANNOUNCEMENT, stream_chunks(BLOCKS))
         assert isinstance(failure, StorageError)
         assert "a block is corrupt" in failure.message
-        assert link.receiver.snapshots[0].aborted
+        assert link.receiver.snapshots.incoming[0].aborted
 
 
 async def test_large_blocks_are_split_into_chunks(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path) as link:
         await link.snapshots.send(ANNOUNCEMENT, stream_chunks([DATA]))
-        (incoming,) = link.receiver.snapshots
+        (incoming,) = link.receiver.snapshots.incoming
         assert incoming.data == DATA
         assert max(incoming.sizes) == CHUNK_BYTES
 
@@ -289,7 +293,7 @@ async def test_source_error_aborts_transfer(tmp_path: Path) -> None:
         failure = await link.send_and_fail(ANNOUNCEMENT, failing_source())
         assert isinstance(failure, WrongIdentity)
         await eventually(
-            lambda: all(incoming.aborted for incoming in link.receiver.snapshots),
+            lambda: all(incoming.aborted for incoming in link.receiver.snapshots.incoming),
             TIMEOUT_S,
             "the transfer to abort",
         )
@@ -308,12 +312,14 @@ async def test_stalled_receiver_bounds_memory_and_does_not_block_raft(
             yield bytes(250_000)
 
     async with snapshot_link(tmp_path, stall_timeout_s=1.0, finish_timeout_s=2.0) as link:
-        link.receiver.on_chunk = lambda _: link.pause_receiver()
+        link.receiver.snapshots.on_chunk = lambda _: link.pause_receiver()
         sending = asyncio.ensure_future(
             link.send_and_fail(make_announcement(size_bytes=1 << 40), stream_forever())
         )
         await eventually(
-            lambda: link.receiver.snapshots and not link.receiver.snapshots[0].gate.is_set(),
+            lambda: (
+                link.receiver.snapshots.incoming and not link.receiver.snapshots.incoming[0].gate.is_set()
+            ),
             TIMEOUT_S,
             "the transfer to block",
         )
@@ -324,7 +330,9 @@ async def test_stalled_receiver_bounds_memory_and_does_not_block_raft(
         # The sender gives up after its stall timeout.
         assert isinstance(await sending, PeerUnreachable)
         assert sent_bytes < 32 * 1024 * 1024, "the amount of data in transit must be bounded"
-        await eventually(lambda: link.receiver.snapshots[0].aborted, TIMEOUT_S, "the transfer to abort")
+        await eventually(
+            lambda: link.receiver.snapshots.incoming[0].aborted, TIMEOUT_S, "the transfer to abort"
+        )
 
 
 @pytest.mark.parametrize(
@@ -343,7 +351,7 @@ async def test_snapshot_with_wrong_identity_is_rejected(
     async with snapshot_link(tmp_path, sender=sender, receiver=receiver) as link:
         failure = await link.send_and_fail(ANNOUNCEMENT, stream_chunks(BLOCKS))
         assert isinstance(failure, error)
-        assert not link.receiver.snapshots
+        assert not link.receiver.snapshots.incoming
 
 
 @pytest.mark.ci
@@ -351,7 +359,7 @@ async def test_snapshot_with_wrong_identity_is_rejected(
 async def test_failed_write_does_not_mask_rejection(tmp_path: Path, error: RaftdError) -> None:
     """The write races with the final status, so the test repeats."""
     async with snapshot_link(tmp_path) as link:
-        link.receiver.begin_error = error
+        link.receiver.snapshots.begin_error = error
         for _ in range(100):
             failure = await link.send_and_fail(ANNOUNCEMENT, stream_chunks(BLOCKS))
             assert type(failure) is type(error)
@@ -405,14 +413,14 @@ async def test_invalid_chunk_sequence_is_rejected(
 ) -> None:
     async with snapshot_link(tmp_path) as link:
         assert reason in await transfer_error(link, codec.INSTALL_SNAPSHOT.to_message(ANNOUNCEMENT), chunks)
-        assert [incoming.finished for incoming in link.receiver.snapshots] == [False]
-        assert link.receiver.snapshots[0].aborted
+        assert [incoming.finished for incoming in link.receiver.snapshots.incoming] == [False]
+        assert link.receiver.snapshots.incoming[0].aborted
 
 
 async def test_missing_announcement_is_rejected(tmp_path: Path) -> None:
     async with snapshot_link(tmp_path) as link:
         assert "has no announcement" in await transfer_error(link, announcement=None, chunks=[])
-        assert not link.receiver.snapshots
+        assert not link.receiver.snapshots.incoming
 
 
 async def test_announcement_with_invalid_configuration_is_rejected(tmp_path: Path) -> None:
@@ -420,14 +428,14 @@ async def test_announcement_with_invalid_configuration_is_rejected(tmp_path: Pat
     announcement = pb.InstallSnapshot(snapshot=pb.Snapshot(configuration=configuration))
     async with snapshot_link(tmp_path) as link:
         assert "both voter and learner" in await transfer_error(link, announcement, chunks=[])
-        assert not link.receiver.snapshots
+        assert not link.receiver.snapshots.incoming
 
 
 async def test_announcement_with_forged_sender_is_rejected(tmp_path: Path) -> None:
     announcement = codec.INSTALL_SNAPSHOT.to_message(replace(ANNOUNCEMENT, sender=9))
     async with snapshot_link(tmp_path) as link:
         assert "as store 0000000000000009" in await transfer_error(link, announcement, chunks=[])
-        assert not link.receiver.snapshots
+        assert not link.receiver.snapshots.incoming
 
 
 @pytest.mark.steady_time
@@ -450,5 +458,5 @@ async def test_receiver_times_out_idle_sender(tmp_path: Path, monkeypatch: pytes
         assert await send_then_idle(announcement) == "deadline_exceeded"
         assert await send_then_idle(announcement, ALL_CHUNKS[0]) == "deadline_exceeded"
 
-        assert len(link.receiver.snapshots) == 2  # one per announcement
-        assert all(incoming.aborted for incoming in link.receiver.snapshots)
+        assert len(link.receiver.snapshots.incoming) == 2  # one per announcement
+        assert all(incoming.aborted for incoming in link.receiver.snapshots.incoming)
