@@ -1,12 +1,20 @@
 """Enumerates all commands and the examples in their help."""
 
-import re
 from collections.abc import Iterator
 from typing import Any
 
 from raftctl.cli import root
 
-EXAMPLE = re.compile(r"^ +(?:eval \"\$\()?(raftctl .*?)(?:\)\")?(?: {2,}.*| \| .*)?$", re.MULTILINE)
+
+def find_examples(help_text: str) -> list[str]:
+    """Return the indented raftctl commands, without descriptions, pipelines or a surrounding ``eval``."""
+    examples = []
+    for line in help_text.splitlines():
+        text = line.lstrip().removeprefix('eval "$(')
+        if line.startswith(" ") and text.startswith("raftctl "):
+            without_description = text.partition("  ")[0]
+            examples.append(without_description.partition(" | ")[0].removesuffix(')"'))
+    return examples
 
 
 def _iter_leaves(path: str, command: Any) -> Iterator[tuple[str, Any]]:

@@ -20,7 +20,7 @@ from raftd.tasks import registry
 from raftd.tasks.context import TaskContext
 from raftd.tasks.registry import Args, task
 from raftd.tasks.render import frame
-from tests.raftctl.cli.command_tree import EXAMPLE, iter_commands
+from tests.raftctl.cli.command_tree import find_examples, iter_commands
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.support import repository_files
 
@@ -56,7 +56,7 @@ def parse_example(line: str) -> str:
     ("path", "command"), [pytest.param(path, command, id=path) for path, command in iter_commands()]
 )
 def test_every_command_has_a_valid_example(path: str, command: Any) -> None:
-    examples = EXAMPLE.findall(command.help or "")
+    examples = find_examples(command.help or "")
     assert examples, f"add an example to the docstring of raftctl {path}"
     assert {parse_example(line) for line in examples} == {path}
 
@@ -81,7 +81,7 @@ def test_builtin_kinds_have_valid_examples() -> None:
     for name, kind in registry.load().kinds.items():
         text = kinds.describe_kind(kind)
         assert max(map(len, text.splitlines())) <= MAX_HELP_WIDTH
-        for line in EXAMPLE.findall(text):
+        for line in find_examples(text):
             if name == "shell":  # this kind has its own command
                 assert parse_example(line) == "run"
             else:
