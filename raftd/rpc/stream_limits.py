@@ -5,7 +5,8 @@ times its size, and gRPC cannot discard them even if the handler exits. The limi
 write: the stream fails with ``Unavailable``, and the client resumes as it would after a lost connection.
 
 Only in-flight messages are counted. Every loop that relays messages must ``del`` its variable before awaiting the next
-one, or each idle stream would retain its last message.
+one, or each idle stream would retain its last message. No helper can do this for the loop: the reference is a variable
+in the loop's own suspended frame. ``tests/raftd/rpc/test_stream_limits.py`` finds the loops that forget.
 
 The peer port has no such limit.
 """

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from types import AsyncGeneratorType, CoroutineType
 from typing import Any
 
 import grpc
 import pytest
 
+import raftd
 from raftd.pb import blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.pb.blobs_pb2_grpc import BlobsStub
@@ -159,6 +162,43 @@ async def test_idle_stream_releases_its_last_message(
             what="the message to be freed",
         )
         assert not call.done()
+
+
+def find_retaining_handlers() -> list[str]:
+    """Return the names of the nodes' coroutines and async generators whose variables hold a large message."""
+    names = []
+    for frame in gc.get_objects():
+        if type(frame) not in (AsyncGeneratorType, CoroutineType):
+            continue
+        code = frame.ag_code if type(frame) is AsyncGeneratorType else frame.cr_code
+        if code.co_filename.startswith(raftd.__path__[0]) and any(map(is_large, gc.get_referents(frame))):
+            names.append(code.co_qualname)
+    return names
+
+
+def is_large(value: object) -> bool:
+    if isinstance(value, pb.LogsResponse):
+        return value.ByteSize() >= LARGE_BYTES
+    return isinstance(value, bytes) and len(value) >= LARGE_BYTES
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("source", ["n1", "n2", "w1"], ids=["local", "member", "worker"])
+async def test_no_relay_of_idle_output_retains_a_message(source: str) -> None:
+    with ThreadedCluster(size=2) as cluster:
+        cluster.start_worker("w1")
+        cluster.submit()
+        cluster.start_task("t1", on=source)
+        cluster.write_output("t1", bytes(LARGE_BYTES))
+        async with channel_to(cluster.nodes["n1"].address, cluster.endpoints.token, CLUSTER_ID) as channel:
+            call = SchedulerStub(channel).Logs(logs_request("t1", follow=True))
+            assert await read_outcome(call) == "read"
+            with suppress(AssertionError):  # the assertion below names the culprits
+                await eventually(
+                    lambda: not cluster.call(find_retaining_handlers), 30, "the message to be freed"
+                )
+            assert cluster.call(find_retaining_handlers) == []
+            assert not call.done()
 
 
 async def test_run_stream_over_limit_fails_with_retryable_error(
