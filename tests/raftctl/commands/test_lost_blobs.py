@@ -54,7 +54,7 @@ def lose_blob(cluster: ThreadedCluster) -> None:
     path.write_bytes(b"x" + DATA[1:])
     record = blobs.directory.record(DIGEST)
     assert record is not None
-    failures = cluster.run(blobs.pin_replicas([record]))  # pinning verifies the replica
+    failures = cluster.run(blobs.repairer.pin_replicas([record]))  # pinning verifies the replica
     assert DIGEST in failures
 
 
@@ -106,7 +106,7 @@ def test_unreadable_input_is_not_reported_as_lost(cli: CliRunner, cluster: Threa
 
     # The cluster recovers once the file is readable again and its node has verified it.
     backup_path.replace(path)
-    cluster.run(blobs.reinstate([BlobRecord(BlobRef(DIGEST, len(DATA)), ("n1",))]))
+    cluster.run(blobs.repairer.reinstate([BlobRecord(BlobRef(DIGEST, len(DATA)), ("n1",))]))
     assert cli("status", "--check").code == 0
 
 

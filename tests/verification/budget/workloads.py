@@ -152,7 +152,7 @@ class Workloads:
         single_thread.replace(digests, blake3=CountingHash)
         blobs = self._servers[0].member.blobs
         run = self._loop.run_until_complete
-        run(blobs.fetch(self._client.blobs.put(b"i" * size_bytes).digest))
+        run(blobs.fetcher.fetch(self._client.blobs.put(b"i" * size_bytes).digest))
         input_bytes = sum(sizes)
         result = run(self._servers[1].member.blobs.writer.put(b"r" * size_bytes, 1))
         self._client.blobs.get(BlobRef(result.digest, size_bytes))
