@@ -1,6 +1,6 @@
 """Node health: probes the node's own disk, and decides whether a failed attempt is the node's fault.
 
-See "Node health" in docs/internals/decisions/execution.md.
+See "Node health" in docs/internals/decisions/execution.md, and docs/reference/failures.md for the failure policy.
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ inputs fail too, so a node is judged by its *streak* of consecutive failures:
 - A node that cannot load a call because a module is missing is excluded immediately.
 
 This state is not replicated; a new leader relearns it. All times are cluster times.
+See docs/reference/failures.md for the whole failure policy.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from raftd.scheduler.planning.machine_sizes import MachineSizes
 from raftd.scheduler.rules.crashes import MAX_OOM_MACHINES, crash_signature
 from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.capacity import can_run
-from raftd.scheduler.state.model import AttemptOutcome, Node, Task, TaskSpec
+from raftd.scheduler.state.model import Attempt, AttemptOutcome, Node, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.task_class import TaskClass, WorkloadKey, classify, workload_key
 
@@ -50,6 +51,7 @@ MAX_MODULES = 16
 _FAILURE_CODES = (ReasonCode.ALL_CALLS_FAILED, ReasonCode.DISK_ERROR)
 """These count against a node whatever the outcome."""
 _FAILURES = (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT, AttemptOutcome.CRASHED)
+_RETURNS = (AttemptOutcome.NOT_STARTED, AttemptOutcome.CANCELLED)
 
 
 @dataclass(slots=True)
@@ -104,6 +106,17 @@ class _Workload:
                 return True
         return streak.failures >= self.tolerance + MAX_FAILURES and now_ms < streak.until_ms
 
+    def nodes_missing_modules(
+        self, state: State, task_class: TaskClass, unusable: AbstractSet[str], now_ms: int
+    ) -> frozenset[str]:
+        missing: frozenset[str] = frozenset()
+        for expiry_ms in self.missing.values():
+            # Ignore a module that is missing everywhere: it cannot help to place the program's other calls.
+            names = missing | _unexpired(expiry_ms, now_ms)
+            if any(_other_nodes(state, task_class, names | unusable, now_ms)):
+                missing = names
+        return missing
+
     def record_missing_module(
         self, state: State, task: Task, report: AttemptFinished, now_ms: int
     ) -> AttemptFinished:
@@ -118,13 +131,8 @@ class _Workload:
         tried = {
             attempt.node for attempt in task.attempts_since_retry if _missing_module(attempt.reason)
         } | missing_on
-        # The attempt history is truncated, so subtract unrelated returns from the total instead of counting.
-        unrelated = sum(
-            attempt.outcome is AttemptOutcome.NOT_STARTED
-            and code_of(attempt.reason) != ReasonCode.INPUT_UNREADABLE
-            and not _missing_module(attempt.reason)
-            for attempt in task.attempts_since_retry
-        )
+        # The attempt history is truncated, so subtract unrelated requeues from the total instead of counting.
+        unrelated = sum(map(_is_unrelated_requeue, task.attempts_since_retry))
         uncharged_attempts = task.uncharged_attempts - task.input_waits - unrelated
         if uncharged_attempts + 1 < MAX_UNCHARGED_ATTEMPTS and any(
             _other_nodes(state, classify(task.spec), tried, now_ms)
@@ -203,12 +211,7 @@ class Exclusions:
         """
         if not self._workloads or (workload := self._workloads.get(key := workload_key(task))) is None:
             return task_class, task_class
-        missing: frozenset[str] = frozenset()
-        for expiry_ms in workload.missing.values():
-            # Ignore a module that is missing everywhere: it cannot help to place the program's other calls.
-            names = missing | _unexpired(expiry_ms, now_ms)
-            if any(_other_nodes(state, task_class, names | unusable, now_ms)):
-                missing = names
+        missing = workload.nodes_missing_modules(state, task_class, unusable, now_ms)
         suspects = workload.suspects()
         # A node that is busy with other work is no alternative: it may stay busy for hours.
         if suspects and not any(
@@ -223,44 +226,50 @@ class Exclusions:
             task_class, avoided=missing | suspects
         )
 
+    def restrict_rerun(
+        self, state: State, task: Task, task_class: TaskClass, unusable: AbstractSet[str], now_ms: int
+    ) -> TaskClass:
+        """Add the nodes that a crashed task must skip to ``avoided``, in a class from ``restrict``.
 
-def restrict_rerun(
-    state: State, task: Task, task_class: TaskClass, unusable: AbstractSet[str], now_ms: int
-) -> TaskClass:
-    """Add the nodes that a crashed task must skip to ``avoided``. At least one feasible node always remains.
-
-    A crash is confirmed on another node. An OOM victim eventually stays on the machines that it has throttled, so that
-    its limits converge, unless a larger one has capacity. Before its last chance, it waits for the largest.
-    """
-    names = set()
-    for attempt in task.attempts_since_retry:
-        run_ms = attempt.finished_at_ms - (attempt.started_at_ms or attempt.finished_at_ms)
-        if crash_signature(attempt.reason) and now_ms < attempt.finished_at_ms + max(
-            run_ms, MIN_CRASH_WAIT_MS
-        ):
-            names.add(attempt.node)
-    if task.oom_limits:
-        sizes = MachineSizes(state)
-        task_class = _avoid(state, task_class, sizes.too_small(task, unusable, now_ms), unusable, now_ms)
-        if len(task.oom_limits) == MAX_OOM_MACHINES:
-            throttled = {limit.machine for limit in task.oom_limits}
-            machines = throttled | sizes.larger_than(throttled)
-            names.update(node.name for node in state.nodes.values() if node.machine not in machines)
-    return _avoid(state, task_class, names, unusable, now_ms)
-
-
-def _avoid(
-    state: State, task_class: TaskClass, names: AbstractSet[str], unusable: AbstractSet[str], now_ms: int
-) -> TaskClass:
-    """Add nodes to ``avoided``, unless no feasible node would remain."""
-    if names and any(_other_nodes(state, task_class, names | unusable, now_ms)):
-        return task_class.avoiding(names)
-    return task_class
+        At least one feasible node remains, except while an OOM victim waits for an exclusion to expire.
+        """
+        names = set()
+        for attempt in task.attempts_since_retry:
+            run_ms = attempt.finished_at_ms - (attempt.started_at_ms or attempt.finished_at_ms)
+            if crash_signature(attempt.reason) and now_ms < attempt.finished_at_ms + max(
+                run_ms, MIN_CRASH_WAIT_MS
+            ):
+                names.add(attempt.node)
+        if task.oom_limits:
+            sizes = MachineSizes(state)
+            too_small = sizes.too_small(task, unusable, now_ms)
+            # A large machine that is excluded is worth waiting for, but not one that lacks a module.
+            workload = self._workloads.get(workload_key(task), _Workload())
+            unrestricted = replace(task_class, avoided=frozenset())
+            missing = workload.nodes_missing_modules(state, unrestricted, unusable, now_ms)
+            if too_small and any(_other_nodes(state, unrestricted, too_small | missing | unusable, now_ms)):
+                task_class = task_class.avoiding(too_small)
+            # Staying on the machines that it has throttled lets a victim's limits converge.
+            if len(task.oom_limits) == MAX_OOM_MACHINES:
+                throttled = {limit.machine for limit in task.oom_limits}
+                machines = throttled | sizes.larger_than(throttled)
+                names.update(node.name for node in state.nodes.values() if node.machine not in machines)
+        if names and any(_other_nodes(state, task_class, names | unusable, now_ms)):
+            return task_class.avoiding(names)
+        return task_class
 
 
 def _missing_module(reason: Reason | None) -> str:
     """Return the uninstalled module that kept an attempt's calls from starting, or ""."""
     return "" if reason is None else dict(reason.truncated().fields).get("module", "")
+
+
+def _is_unrelated_requeue(attempt: Attempt) -> bool:
+    """Return whether an attempt can count in ``Task.uncharged_attempts``, but not for a module or an input."""
+    code = code_of(attempt.reason)
+    if attempt.stopping is not None or code == ReasonCode.INPUT_UNREADABLE or _missing_module(attempt.reason):
+        return False
+    return attempt.outcome in _RETURNS or code == ReasonCode.OUT_OF_MEMORY
 
 
 def _unexpired(expiry_ms: dict[str, int], now_ms: int) -> set[str]:

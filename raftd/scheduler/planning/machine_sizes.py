@@ -1,4 +1,7 @@
-"""Compares machines by memory, so that an OOM victim reaches a larger one before it fails."""
+"""Compares machines by memory, so that an OOM victim reaches a larger one before it fails.
+
+See docs/reference/failures.md for the whole failure policy.
+"""
 
 from __future__ import annotations
 

@@ -18,7 +18,6 @@ from dataclasses import dataclass, field
 from itertools import islice, takewhile
 
 from raftd.base.reasons import Reason, ReasonCode
-from raftd.scheduler.planning.exclusions import restrict_rerun
 from raftd.scheduler.planning.fair_share import (
     MAX_PROBES,
     BlockedTasks,
@@ -389,7 +388,7 @@ def _plan_placements(
         throttled, prefetchable = ranking.apply_throttles(task, shared, prefetchable)
         restricted = throttled
         if task.attempts:
-            rerun = restrict_rerun(state, task, shared, ranking.excluded, now_ms)
+            rerun = memo.exclusions.restrict_rerun(state, task, shared, ranking.excluded, now_ms)
             restricted = rerun.avoiding(throttled.avoided)
         command = None if restricted in prefetching else _place(view, ranking, task, restricted)
         if command is None and prefetcher is not None and prefetcher.accepts(task):

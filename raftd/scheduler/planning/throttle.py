@@ -6,6 +6,8 @@ tasks must hold the memory, so the throttle becomes *exclusive* for a while: it 
 
 Tasks that are blocked on other tasks do not count, which prevents deadlocks. Nor do tasks that outlast a drain timeout:
 they may be services that never finish. Running victims have no such timeout.
+
+See docs/reference/failures.md for the whole failure policy.
 """
 
 from __future__ import annotations

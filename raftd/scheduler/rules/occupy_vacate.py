@@ -67,19 +67,8 @@ from raftd.spec.resources import MAX_MEMORY_MIB, MIB, Resources
 
 
 # The tables and functions up to ``occupy`` change no records. ``settle`` derives a task's next state from the
-# attempt's outcome, any stop request, and the task's failure and crash counts:
-#
-# - A task error or run timeout is a *failure* and consumes one retry.
-# - A dead slot process or lost node is a *crash*. Crashes consume no retries but have their own limit, so that a poison
-#   task is not retried forever. Node loss counts because a node that the task killed is indistinguishable from a
-#   partitioned one. A deterministic crash fails the task sooner (``crashes.repeated_crash_nodes``).
-# - An OOM kill lowers the machine's concurrency and costs only a backoff. If it cannot be lowered, the kill is a crash.
-# - If the lost node's host ran out of memory, the task is a suspect. After two such nodes it fails rather than take
-#   down a third, and runs again only after ``raftctl retry``.
-# - An attempt that never started, or that the node stopped on its own, is a *return*. It costs only a short backoff.
-# - A prefetched attempt that is retracted, or whose node is lost before its promotion, costs nothing.
-# - A stop request overrides the executor's report, unless it reports success. An attempt stopped by a drain
-#   costs nothing, and its task is requeued immediately.
+# attempt's outcome, any stop request, and the task's failure and crash counts. docs/reference/failures.md specifies
+# the policy.
 
 TRANSITIONS: Mapping[TaskState, tuple[TaskState, ...]] = MappingProxyType(
     {
