@@ -30,7 +30,7 @@ class Parameter(Record):
 
 
 class Value(Record):
-    """An array task's value for one parameter. ``name`` and ``zipped`` are copied from the ``Parameter``.
+    """An array task's value for one parameter. ``name`` and ``zipped`` are copied from that parameter.
 
     Non-UTF-8 file names in ``text`` are escaped with ``file_names.to_utf8``.
     """
