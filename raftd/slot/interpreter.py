@@ -14,6 +14,8 @@ stdout and stderr are pipes to raftd, which therefore captures output from nativ
 truncate it without causing write errors in the task. All of an attempt's output is in the pipes before raftd receives
 its ``AttemptReport``. Each interpreter has its own pipes, because its threads and children may keep printing while the
 slot runs another program's task.
+
+docs/internals/patches.md lists everything that is patched or installed in this process.
 """
 
 from __future__ import annotations
