@@ -16,7 +16,7 @@ from raftd.base.reasons import PROCESS_CRASH_CODES, code_of
 from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.ref import PACKED_BLOB_BYTES
 from raftd.codec.api import encode_rejection, encode_task_crashed, encode_task_finished
-from raftd.errors import InvalidRequest, RaftdError, TaskNotFound, Unavailable
+from raftd.errors import IncompatibleVersion, InvalidRequest, RaftdError, TaskNotFound, Unavailable
 from raftd.node.change_feed import TaskNotifier
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import (
@@ -378,7 +378,7 @@ class RunHandler:
         try:
             return (await self._submissions.submit(batch, local_context(), len(requests))).replies
         except RaftdError as error:
-            if isinstance(error, InvalidRequest) and len(requests) > 1:
+            if isinstance(error, InvalidRequest | IncompatibleVersion) and len(requests) > 1:
                 # Retry individually, so that one invalid request does not fail other clients' tasks.
                 results = await asyncio.gather(*(self._submit_merged([item]) for item in requests))
                 return [reply for replies in results for reply in replies]

@@ -10,12 +10,15 @@ A request with a ``correlation_id`` gets exactly one response, in ``submit_respo
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
+from raftd.errors import IncompatibleVersion
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context
+from raftd.scheduler.state.replicated import State
 from raftd.services.scheduler import run_stream, submissions, validation
 from raftd.wire.stream import Stream
 from tests.raftd.services.members import grpc_cluster
@@ -144,6 +147,16 @@ async def test_concurrent_small_requests_are_batched(tmp_path: Path, monkeypatch
         # Invalid submissions fail individually: the array exceeds MAX_TASKS.
         codes = await send(make_task("b"), make_array("c", count=11), make_task("d"), make_task("e", "bad"))
         assert codes == {1: NO_ERROR, 2: "invalid_request", 3: NO_ERROR, 4: "invalid_arguments"}
+
+        # An older leader rejects a whole batch if one submission has an unknown option.
+        def reject_named(state: State, batch: Sequence[pb.Submission]) -> int:
+            if any(submission.name for submission in batch):
+                raise IncompatibleVersion("unknown option")
+            return len(batch)
+
+        monkeypatch.setattr(submissions, "count_tasks", reject_named)
+        codes = await send(make_task("g"), make_task("h", name="newer"), make_task("i"))
+        assert codes == {1: NO_ERROR, 2: "incompatible_version", 3: NO_ERROR}
 
         # A malformed request closes only its own stream.
         without_id = pb.RunRequest(correlation_id=1, submit=pb.SubmitRequest(submissions=[make_task("")]))
