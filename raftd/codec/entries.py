@@ -63,7 +63,8 @@ def encode_batch(batch: Batch) -> bytes:
     """Encode a command batch.
 
     Raises:
-        ValueError: an integer exceeds 64 bits, or a command uses a feature newer than ``Header.format``.
+        ValueError: an integer exceeds 64 bits.
+        IncompatibleVersion: a command uses a feature newer than ``Header.format``.
     """
     check_compatible(batch.commands, batch.header.format)
     try:
@@ -117,8 +118,8 @@ def encode_conf_change(changes: Sequence[MembershipChange], format_version: int 
         format_version: the cluster's active format.
 
     Raises:
-        ValueError: the changes cannot be combined in one entry, an integer exceeds 64 bits, or a change uses a feature
-            newer than the format.
+        ValueError: the changes cannot be combined in one entry, or an integer exceeds 64 bits.
+        IncompatibleVersion: a change uses a feature newer than the format.
     """
     _check_changes(changes)
     check_compatible(changes, format_version)

@@ -20,6 +20,7 @@ from raftd.codec.entries import encode_batch, encode_conf_change, to_core
 from raftd.errors import (
     ChangePending,
     DeadlineExceeded,
+    IncompatibleVersion,
     InvalidChange,
     InvalidRequest,
     NoLeader,
@@ -353,7 +354,7 @@ class Proposer:
             batch += [extra] if extra is not None else []
             try:
                 data = self._encode(batch)
-            except ValueError:
+            except (ValueError, IncompatibleVersion):
                 # Append the proposals individually to isolate the unencodable one. The extra commands will be rejected,
                 # as they can only place tasks created in the same entry. That is harmless: a later plan places them.
                 for proposal in batch:
@@ -453,6 +454,8 @@ class Proposer:
             data = self._encode([proposal])
         except ValueError as error:
             fail([proposal], InvalidRequest(f"cannot encode the command: {error}"))
+        except IncompatibleVersion as error:
+            fail([proposal], error)
         else:
             self._append([proposal], data)
 

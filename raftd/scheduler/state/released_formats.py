@@ -20,6 +20,7 @@ from msgspec import Struct
 from msgspec.structs import astuple, fields, replace
 
 from raftd.base.formats import BASE_FORMAT, FORMAT
+from raftd.errors import IncompatibleVersion
 from raftd.scheduler.state.commands import SetSettings
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.settings import Settings
@@ -85,10 +86,11 @@ def reset_newer_fields(value: T, version: int) -> T:
 
 
 def check_compatible(commands: Sequence[object], version: int) -> None:
-    """Raise ``ValueError`` if a command uses a feature newer than format ``version``."""
+    """Raise ``IncompatibleVersion`` if a command uses a feature newer than format ``version``."""
     if version < FORMAT and (feature := next(newer_features(commands, version), None)):
-        raise ValueError(
-            f"{feature} is newer than format {version}, which the cluster uses until all nodes have been upgraded"
+        raise IncompatibleVersion(
+            f"{feature} is not available until all nodes are upgraded: the cluster still uses format {version}",
+            hint="omit the option, or finish the upgrade; raftctl version shows each node's version",
         )
 
 

@@ -40,6 +40,7 @@ from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, 
 from raftd.scheduler.rules.upstream_files import input_sources
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import RetryResult, Schedule, TaskSpec
+from raftd.scheduler.state.released_formats import check_compatible
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection, Reply
 from raftd.scheduler.state.task_class import classify
@@ -223,6 +224,8 @@ class SubmissionHandler(MemberService):
         for submission in request.submissions:
             try:
                 command = decode_submission(submission, self._created_ms(submission, now_ms))
+                # The log encoder checks this too, but would reject the whole batch.
+                check_compatible((command,), self._member.state.format)
                 if command.array is None:
                     await self._check_spec(command.spec)
                 elif is_within_limits(self._member.state, command.spec, command.array):

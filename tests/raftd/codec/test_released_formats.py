@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from raftd.base.attempt_stats import AttemptStats
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.codec.entries import encode_batch
+from raftd.errors import IncompatibleVersion
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import Batch, Cancel, Header, SetSettings, UseFormat, Vacate
@@ -59,7 +60,7 @@ def test_newer_features_detects_settings(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_newer_command_is_not_encoded_in_old_format() -> None:
     header = Header(cluster_time_ms=1, random_u64=1, format=OLD_FORMAT)
     assert encode_batch(Batch(header, (Cancel(task_id=1),)))
-    with pytest.raises(ValueError, match=f"UseFormat is newer than format {OLD_FORMAT}"):
+    with pytest.raises(IncompatibleVersion, match=f"UseFormat is not available .* format {OLD_FORMAT}"):
         encode_batch(Batch(header, (Cancel(task_id=1), UseFormat(FORMAT))))
 
 
