@@ -23,7 +23,7 @@ from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.errors import IncompatibleVersion
 from raftd.scheduler.state.commands import SetSettings
 from raftd.spec.encoding import encoded_bytes
-from raftd.spec.settings import Settings
+from raftd.spec.settings import Placement, Settings
 
 T = TypeVar("T")
 
@@ -99,11 +99,6 @@ def newer_features(value: object, version: int) -> Iterator[str]:
     if isinstance(value, tuple):
         for part in value:
             yield from newer_features(part, version)
-    elif isinstance(value, SetSettings):
-        names = _released_names(Settings, version)
-        yield from (
-            f"the setting {name}" for name, _ in value.changes if name in _SETTING_NAMES and name not in names
-        )
     elif isinstance(value, Enum):
         if value.name not in _released_names(type(value), version):
             yield f"{type(value).__name__}.{value.name}"
@@ -117,6 +112,17 @@ def newer_features(value: object, version: int) -> Iterator[str]:
         for name, default in _newer_fields(cls, version):
             if getattr(value, name) != default:
                 yield f"{cls.__name__}.{name}"
+        if isinstance(value, SetSettings):
+            yield from _newer_settings(value, version)
+
+
+def _newer_settings(command: SetSettings, version: int) -> Iterator[str]:
+    """Yield the settings and placement strategies that postdate a format. The command holds plain names and numbers."""
+    for name, number in command.changes:
+        if name in _SETTING_NAMES and name not in _released_names(Settings, version):
+            yield f"the setting {name}"
+        elif name == "placement" and number in list(Placement):
+            yield from newer_features(Placement(number), version)
 
 
 @cache

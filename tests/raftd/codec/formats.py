@@ -101,7 +101,7 @@ def previous_format(*newer_fields: str) -> Iterator[None]:
     """Pretend that this version also reads format ``FORMAT - 1``, which lacks ``UseFormat`` and ``Cancel.by``.
 
     Args:
-        newer_fields: more fields that it lacks, as "Record.field". It also lacks all fields after them.
+        newer_fields: more fields that it lacks, as "Record.field" or "Enum.VALUE". It also lacks all that follow them.
     """
     records = describe()
     del records["UseFormat"]

@@ -56,6 +56,13 @@ def test_newer_features_detects_settings(monkeypatch: pytest.MonkeyPatch) -> Non
     assert list(newer_features(changes, OLD_FORMAT)) == ["the setting later"]
 
 
+@previous_format("SetSettings.by", "Placement.BINPACK")
+def test_newer_features_detects_fields_and_enum_values_of_a_settings_change() -> None:
+    assert list(newer_features(SetSettings((("placement", 1),)), OLD_FORMAT)) == []
+    change = SetSettings((("placement", 2),), by="ada")
+    assert list(newer_features(change, OLD_FORMAT)) == ["SetSettings.by", "Placement.BINPACK"]
+
+
 @previous_format()
 def test_newer_command_is_not_encoded_in_old_format() -> None:
     header = Header(cluster_time_ms=1, random_u64=1, format=OLD_FORMAT)
