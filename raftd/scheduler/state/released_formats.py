@@ -66,7 +66,9 @@ def _to_canonical(value: object) -> object:
     if not newer or not cls.__struct_config__.array_like:  # a sparse record already omits its defaults
         return record
     changed = [(name, getattr(record, name)) for name, default in newer if getattr(value, name) != default]
-    return (*astuple(record)[: -len(newer)], *changed)
+    parts = (*astuple(record)[: -len(newer)], *changed)
+    tag = cls.__struct_config__.tag
+    return parts if tag is None else (tag, *parts)
 
 
 def reset_newer_fields(value: T, version: int) -> T:

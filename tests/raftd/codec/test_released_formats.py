@@ -79,6 +79,12 @@ def test_newer_field_counts_towards_size_only_if_set() -> None:
     assert canonical_bytes(replace(attempt, gpus=("x" * 100,))) > old_bytes + 100
 
 
+@previous_format()
+def test_canonical_form_keeps_the_tag() -> None:
+    old_bytes = encoded_bytes((Cancel.__struct_config__.tag, 1, None, None))
+    assert canonical_bytes(Cancel(task_id=1)) == old_bytes
+
+
 @previous_format("Backoff.max_ms")
 def test_newer_field_inside_sparse_record_counts_only_if_set() -> None:
     spec = TaskSpec("noop", backoff=Backoff(first_ms=7))
