@@ -12,6 +12,7 @@ from enum import IntEnum
 
 import pytest
 from hypothesis import given
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftd.base.attempt_stats import AttemptStats
@@ -25,7 +26,7 @@ from raftd.scheduler.state.model import Attempt, AttemptOutcome, Condition, Depe
 from raftd.scheduler.state.released_formats import canonical_bytes, newer_features, reset_newer_fields
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
-from raftd.spec.encoding import encoded_bytes
+from raftd.spec.encoding import encode, encoded_bytes
 from raftd.spec.records import Backoff, FencingToken
 from tests.raftd.codec.formats import SCHEMA_DIR, describe, previous_format
 from tests.raftd.codec.golden_files import IS_FREEZING, IS_RELEASE
@@ -89,6 +90,17 @@ def test_canonical_form_keeps_the_tag() -> None:
 def test_newer_field_inside_sparse_record_counts_only_if_set() -> None:
     spec = TaskSpec("noop", backoff=Backoff(first_ms=7))
     assert canonical_bytes(spec) == encoded_bytes(replace(spec, backoff=(7,)))
+
+
+@pytest.mark.parametrize("name", TaskSpec.__struct_fields__[1:])
+def test_task_spec_omits_a_value_that_equals_its_default(name: str) -> None:
+    """Otherwise a new version would count the field towards sizes and digests, and an old one would not."""
+    spec = TaskSpec("noop")
+    default = getattr(spec, name)
+    decoded = replace(spec, **{name: msgpack.decode(encode(default), type=type(default))})
+    assert canonical_bytes(decoded) == canonical_bytes(spec), (
+        f"msgspec detects defaults by identity: give TaskSpec.{name} the default None, False, 0, '' or ()"
+    )
 
 
 @previous_format("Dependency.job")
