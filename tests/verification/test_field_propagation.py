@@ -289,6 +289,7 @@ def test_step_preserves_field(record: type[Struct], name: str, step: str) -> Non
 def test_snapshot_preserves_integer_state_fields() -> None:
     for name in State.__slots__:
         state = State()
+        state.format = FORMAT
         before = b"".join(encode_snapshot(state.freeze()))
         if isinstance(getattr(state, name), int):
             value = FORMAT - 1 if name == "format" else 7
