@@ -24,6 +24,10 @@ release = release_fixture(write_inventories, level=pytest.mark.ci)
 def assert_compatible(release: Release, fixture: str, current: Inventory, *, may_move: bool = False) -> None:
     violations = find_violations(release.load(fixture), current, may_move=may_move)
     header = f"incompatible with {release} (docs/internals/formats.md):"
+    if any("lost `#" in violation for violation in violations):
+        violations.append(
+            "#N is a position: add new fields, parameters and enum values after the released ones"
+        )
     assert not violations, "\n".join([header, *violations])
 
 
