@@ -20,9 +20,10 @@ from msgspec import Struct
 from msgspec.structs import astuple, fields, replace
 
 from raftd.base.formats import BASE_FORMAT, FORMAT
+from raftd.errors import IncompatibleVersion
 from raftd.scheduler.state.commands import SetSettings
 from raftd.spec.encoding import encoded_bytes
-from raftd.spec.settings import Settings
+from raftd.spec.settings import Placement, Settings
 
 T = TypeVar("T")
 
@@ -65,7 +66,9 @@ def _to_canonical(value: object) -> object:
     if not newer or not cls.__struct_config__.array_like:  # a sparse record already omits its defaults
         return record
     changed = [(name, getattr(record, name)) for name, default in newer if getattr(value, name) != default]
-    return (*astuple(record)[: -len(newer)], *changed)
+    parts = (*astuple(record)[: -len(newer)], *changed)
+    tag = cls.__struct_config__.tag
+    return parts if tag is None else (tag, *parts)
 
 
 def reset_newer_fields(value: T, version: int) -> T:
@@ -85,10 +88,11 @@ def reset_newer_fields(value: T, version: int) -> T:
 
 
 def check_compatible(commands: Sequence[object], version: int) -> None:
-    """Raise ``ValueError`` if a command uses a feature newer than format ``version``."""
+    """Raise ``IncompatibleVersion`` if a command uses a feature newer than format ``version``."""
     if version < FORMAT and (feature := next(newer_features(commands, version), None)):
-        raise ValueError(
-            f"{feature} is newer than format {version}, which the cluster uses until all nodes have been upgraded"
+        raise IncompatibleVersion(
+            f"{feature} is not available until all nodes are upgraded: the cluster still uses format {version}",
+            hint="omit the option, or finish the upgrade; raftctl version shows each node's version",
         )
 
 
@@ -97,11 +101,6 @@ def newer_features(value: object, version: int) -> Iterator[str]:
     if isinstance(value, tuple):
         for part in value:
             yield from newer_features(part, version)
-    elif isinstance(value, SetSettings):
-        names = _released_names(Settings, version)
-        yield from (
-            f"the setting {name}" for name, _ in value.changes if name in _SETTING_NAMES and name not in names
-        )
     elif isinstance(value, Enum):
         if value.name not in _released_names(type(value), version):
             yield f"{type(value).__name__}.{value.name}"
@@ -115,6 +114,17 @@ def newer_features(value: object, version: int) -> Iterator[str]:
         for name, default in _newer_fields(cls, version):
             if getattr(value, name) != default:
                 yield f"{cls.__name__}.{name}"
+        if isinstance(value, SetSettings):
+            yield from _newer_settings(value, version)
+
+
+def _newer_settings(command: SetSettings, version: int) -> Iterator[str]:
+    """Yield the settings and placement strategies that postdate a format. The command holds plain names and numbers."""
+    for name, number in command.changes:
+        if name in _SETTING_NAMES and name not in _released_names(Settings, version):
+            yield f"the setting {name}"
+        elif name == "placement" and number in list(Placement):
+            yield from newer_features(Placement(number), version)
 
 
 @cache

@@ -12,11 +12,13 @@ from enum import IntEnum
 
 import pytest
 from hypothesis import given
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftd.base.attempt_stats import AttemptStats
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.codec.entries import encode_batch
+from raftd.errors import IncompatibleVersion
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import Batch, Cancel, Header, SetSettings, UseFormat, Vacate
@@ -24,7 +26,7 @@ from raftd.scheduler.state.model import Attempt, AttemptOutcome, Condition, Depe
 from raftd.scheduler.state.released_formats import canonical_bytes, newer_features, reset_newer_fields
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
-from raftd.spec.encoding import encoded_bytes
+from raftd.spec.encoding import encode, encoded_bytes
 from raftd.spec.records import Backoff, FencingToken
 from tests.raftd.codec.formats import SCHEMA_DIR, describe, previous_format
 from tests.raftd.codec.golden_files import IS_FREEZING, IS_RELEASE
@@ -55,11 +57,18 @@ def test_newer_features_detects_settings(monkeypatch: pytest.MonkeyPatch) -> Non
     assert list(newer_features(changes, OLD_FORMAT)) == ["the setting later"]
 
 
+@previous_format("SetSettings.by", "Placement.BINPACK")
+def test_newer_features_detects_fields_and_enum_values_of_a_settings_change() -> None:
+    assert list(newer_features(SetSettings((("placement", 1),)), OLD_FORMAT)) == []
+    change = SetSettings((("placement", 2),), by="ada")
+    assert list(newer_features(change, OLD_FORMAT)) == ["SetSettings.by", "Placement.BINPACK"]
+
+
 @previous_format()
 def test_newer_command_is_not_encoded_in_old_format() -> None:
     header = Header(cluster_time_ms=1, random_u64=1, format=OLD_FORMAT)
     assert encode_batch(Batch(header, (Cancel(task_id=1),)))
-    with pytest.raises(ValueError, match=f"UseFormat is newer than format {OLD_FORMAT}"):
+    with pytest.raises(IncompatibleVersion, match=f"UseFormat is not available .* format {OLD_FORMAT}"):
         encode_batch(Batch(header, (Cancel(task_id=1), UseFormat(FORMAT))))
 
 
@@ -71,10 +80,27 @@ def test_newer_field_counts_towards_size_only_if_set() -> None:
     assert canonical_bytes(replace(attempt, gpus=("x" * 100,))) > old_bytes + 100
 
 
+@previous_format()
+def test_canonical_form_keeps_the_tag() -> None:
+    old_bytes = encoded_bytes((Cancel.__struct_config__.tag, 1, None, None))
+    assert canonical_bytes(Cancel(task_id=1)) == old_bytes
+
+
 @previous_format("Backoff.max_ms")
 def test_newer_field_inside_sparse_record_counts_only_if_set() -> None:
     spec = TaskSpec("noop", backoff=Backoff(first_ms=7))
     assert canonical_bytes(spec) == encoded_bytes(replace(spec, backoff=(7,)))
+
+
+@pytest.mark.parametrize("name", TaskSpec.__struct_fields__[1:])
+def test_task_spec_omits_a_value_that_equals_its_default(name: str) -> None:
+    """Otherwise a new version would count the field towards sizes and digests, and an old one would not."""
+    spec = TaskSpec("noop")
+    default = getattr(spec, name)
+    decoded = replace(spec, **{name: msgpack.decode(encode(default), type=type(default))})
+    assert canonical_bytes(decoded) == canonical_bytes(spec), (
+        f"msgspec detects defaults by identity: give TaskSpec.{name} the default None, False, 0, '' or ()"
+    )
 
 
 @previous_format("Dependency.job")
