@@ -12,6 +12,7 @@ from enum import StrEnum, auto
 from typing import Literal, TypedDict, Unpack
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 MAX_REASON_CHARS = 1_000
 """The limit on a reason's field values and text together."""
@@ -167,16 +168,16 @@ class Reason(Struct, frozen=True, gc=False, array_like=True):
     def with_fields(self, /, **fields: Unpack[ReasonFields]) -> Reason:
         """Return a copy with additional fields, within the size limits. Empty fields are omitted."""
         merged = dict(self.fields) | {name: str(value) for name, value in fields.items() if value != ""}
-        return Reason(self.code, tuple(sorted(merged.items())), self.text).truncated()
+        return replace(self, fields=tuple(sorted(merged.items()))).truncated()
 
     def with_note(self, note: str, separator: str = "; ") -> Reason:
         """Return a copy with a note appended to the text."""
-        return Reason(self.code, self.fields, f"{self.text}{separator}{note}" if self.text else note)
+        return replace(self, text=f"{self.text}{separator}{note}" if self.text else note)
 
     def wrapped(self, code: ReasonCode, /, **fields: Unpack[ReasonFields]) -> Reason:
         """Return a reason with another code that keeps the fields and text. The old code becomes its ``cause``."""
         fields["cause"] = self.code
-        return Reason(code.value, self.fields, self.text).with_fields(**fields)
+        return replace(self, code=code.value).with_fields(**fields)
 
     def truncated(self) -> Reason:
         """Return a copy within the size limits. Fields take precedence over the text."""
@@ -185,7 +186,9 @@ class Reason(Struct, frozen=True, gc=False, array_like=True):
             kept = value[: min(free_chars, _MAX_VALUE_CHARS)]
             fields.append((name[:_MAX_NAME_CHARS], kept))
             free_chars -= len(kept)
-        return Reason(self.code[:_MAX_NAME_CHARS], tuple(fields), self.text[:free_chars])
+        return replace(
+            self, code=self.code[:_MAX_NAME_CHARS], fields=tuple(fields), text=self.text[:free_chars]
+        )
 
 
 def code_of(reason: Reason | None) -> str:

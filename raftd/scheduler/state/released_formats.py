@@ -10,11 +10,11 @@ has no such file yet.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum
 from functools import cache
 from importlib.resources import files
-from typing import TypeVar, cast, get_args
+from typing import Any, TypeVar, cast, get_args
 
 from msgspec import Struct
 from msgspec.structs import astuple, fields, replace
@@ -54,21 +54,41 @@ def canonical(values: tuple[object, ...]) -> tuple[object, ...]:
     return tuple(map(_to_canonical, values)) if OLDER_SCHEMAS else values
 
 
-def _to_canonical(value: object) -> object:
-    if isinstance(value, tuple):
-        return tuple(map(_to_canonical, value))
-    if not isinstance(value, Struct):
-        return value
-    cls = type(value)
-    nested = {name: _to_canonical(getattr(value, name)) for name in _fields_with_newer_parts(cls)}
-    record = replace(value, **nested) if nested else value
+def _to_canonical(value: Any) -> object:
+    return _canonical_converter(type(value))(value)
+
+
+@cache
+def _canonical_converter(cls: type) -> Callable[[Any], object]:
+    """Return the function that converts a type's values. It is prepared once, because every task is measured."""
+    if cls is tuple:
+        return canonical
+    if not issubclass(cls, Struct) or not _has_newer_parts(cls):
+        return lambda value: value
     newer = _newer_fields(cls, min(OLDER_SCHEMAS))
-    if not newer or not cls.__struct_config__.array_like:  # a sparse record already omits its defaults
-        return record
-    changed = [(name, getattr(record, name)) for name, default in newer if getattr(value, name) != default]
-    parts = (*astuple(record)[: -len(newer)], *changed)
-    tag = cls.__struct_config__.tag
-    return parts if tag is None else (tag, *parts)
+    nested = [
+        (position, field.name) for position, field in enumerate(fields(cls)) if _has_newer_parts(field.type)
+    ]
+    base_count = len(cls.__struct_fields__) - len(newer)
+    defaults = tuple(default for _, default in newer)
+    tags = [] if cls.__struct_config__.tag is None else [cls.__struct_config__.tag]
+
+    def convert_sparse(record: Struct) -> Struct:
+        # Its encoding already omits defaults.
+        return replace(record, **{name: _to_canonical(getattr(record, name)) for _, name in nested})
+
+    def convert_array(record: Struct) -> list[object]:
+        values = astuple(record)
+        parts = list(values)
+        for position, _ in nested:
+            parts[position] = _to_canonical(values[position])
+        if values[base_count:] == defaults:
+            return tags + parts[:base_count]
+        pairs = zip(newer, values[base_count:], parts[base_count:], strict=True)
+        changed = [(name, part) for (name, default), value, part in pairs if value != default]
+        return [*tags, *parts[:base_count], *changed]
+
+    return convert_array if cls.__struct_config__.array_like else convert_sparse
 
 
 def reset_newer_fields(value: T, version: int) -> T:
@@ -139,13 +159,9 @@ def _newer_fields(cls: type[Struct], version: int) -> tuple[tuple[str, object], 
     return tuple((field.name, field.default) for field in fields(cls) if field.name not in names)
 
 
-@cache
-def _fields_with_newer_parts(cls: type[Struct]) -> tuple[str, ...]:
-    """Return the fields that can contain a record with newer fields. Skipping the others keeps sizes cheap."""
-    return tuple(field.name for field in fields(cls) if _has_newer_parts(field.type))
-
-
 def _has_newer_parts(annotation: object) -> bool:
+    """Return whether a type is or can contain a record with fields that postdate the base format."""
     if isinstance(annotation, type) and issubclass(annotation, Struct):
-        return bool(_newer_fields(annotation, min(OLDER_SCHEMAS)) or _fields_with_newer_parts(annotation))
+        is_extended = bool(_newer_fields(annotation, min(OLDER_SCHEMAS)))
+        return is_extended or any(_has_newer_parts(field.type) for field in fields(annotation))
     return any(map(_has_newer_parts, get_args(annotation)))

@@ -123,6 +123,6 @@ def _clear_caches() -> None:
     for function in (
         released_formats._released_names,
         released_formats._newer_fields,
-        released_formats._fields_with_newer_parts,
+        released_formats._canonical_converter,
     ):
         function.cache_clear()
