@@ -1,8 +1,6 @@
 """Alternative spellings that people guess. They run a canonical command, which help and hints show instead."""
 
-from typing import Any, NamedTuple
-
-import typer.core
+from typing import NamedTuple
 
 
 class Alias(NamedTuple):
@@ -37,16 +35,3 @@ ALIASES = {
 def get_aliases(group: str) -> dict[str, Alias]:
     """Return a group's aliases by their last word. The root group's name is empty."""
     return {name.split()[-1]: alias for name, alias in ALIASES.items() if name.rpartition(" ")[0] == group}
-
-
-class AliasGroup(typer.core.TyperGroup):
-    """A command group that also accepts its `ALIASES`."""
-
-    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Return the name, command and remaining arguments, after expanding an alias."""
-        alias = get_aliases(ctx.info_name if ctx.parent else "").get(args[0])
-        if alias is None:
-            return super().resolve_command(ctx, args)
-        root = ctx.find_root()
-        root.obj.prefer_jobs = alias.prefer_jobs
-        return root.command.resolve_command(root, [*alias.expansion.split(), *args[1:]])

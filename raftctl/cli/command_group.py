@@ -26,8 +26,8 @@ from typing import Any, NoReturn, TypeVar, cast
 import typer
 from msgspec.structs import replace
 
-from raftctl.cli.aliases import AliasGroup
 from raftctl.cli.options import GlobalOptions, resolve_options
+from raftctl.cli.parsing import AliasGroup, BaseCommand
 from raftctl.cli.runner import run
 from raftctl.client.async_client import AsyncClient
 from raftctl.discovery import last
@@ -41,15 +41,15 @@ class CommandGroup:
     """A module's commands. If `help` is given, they become subcommands of a group such as ``raftctl job``."""
 
     def __init__(self, help: str | None = None) -> None:
-        self.typer = typer.Typer(
-            cls=AliasGroup, add_completion=False, help=help, no_args_is_help=help is not None
-        )
+        self.typer = typer.Typer(cls=AliasGroup, add_completion=False, help=help)
 
-    def command(self, name: str | None = None, **kwargs: Any) -> Callable[[Command], Command]:
+    def command(
+        self, name: str | None = None, cls: type[BaseCommand] = BaseCommand, **kwargs: Any
+    ) -> Callable[[Command], Command]:
         """Return a decorator that registers a command. Accepts the same arguments as ``typer.Typer.command``."""
 
         def register(command: Command) -> Command:
-            self.typer.command(name, **kwargs)(_make_callback(command))
+            self.typer.command(name, cls=cls, **kwargs)(_make_callback(command))
             return command
 
         return register

@@ -1,10 +1,8 @@
 """Command dispatch, and the single place that turns exceptions into error messages and exit codes."""
 
-import re
 import sys
 import traceback
 from collections.abc import Sequence
-from typing import Any
 
 import typer
 
@@ -12,6 +10,7 @@ from raftctl.base.failures import DetailedError, format_os_error, hint_for_os_er
 from raftctl.base.hints import command_prefix
 from raftctl.cli import output, root, suggestions
 from raftctl.cli.options import GlobalOptions
+from raftctl.cli.parse_errors import ParseError, from_typer
 from raftctl.errors import format_error
 from raftd.errors import ExitCode, RaftdError
 
@@ -65,11 +64,11 @@ def _invoke(argv: Sequence[str], options: GlobalOptions) -> int:
 
 def _report_error(error: Exception, options: GlobalOptions) -> int:
     """Print an error to stderr, with a traceback if ``-v`` is set, and return its exit code."""
-    if isinstance(error, RaftdError):
+    if isinstance(error, ParseError | typer.TyperException):
+        failure = error if isinstance(error, ParseError) else from_typer(error)
+        message, hint, code = failure.message, _find_hint(failure, options), int(failure.exit_code)
+    elif isinstance(error, RaftdError):
         message, hint, code = format_error(error), error.hint, int(error.exit_code)
-    elif (format_message := getattr(error, "format_message", None)) is not None:
-        # A typer usage error.
-        message, hint, code = _describe_usage_error(error, format_message(), options)
     elif isinstance(error, OSError):
         message, hint, code = format_os_error(error), hint_for_os_error(error), ExitCode.ERROR
     else:
@@ -85,36 +84,7 @@ def _report_error(error: Exception, options: GlobalOptions) -> int:
     return code
 
 
-_NOT_INTEGER = r"is not a valid int\w*( range)?"
-"""Typer's message for an invalid integer, which `_describe_usage_error` rewords."""
-
-
-_TYPER_HINT = r" \(Possible options: .*\)|\. Did you mean .*"
-"""Typer's suggestions, which are too loose (``config`` for ``cron``). `suggestions` replaces them."""
-
-
-def _add_rejected_value(message: str, cause: Any) -> str:
-    """Add the rejected value to an error from typer 0.29, which delegates number validation to pydantic."""
-    if not hasattr(cause, "errors"):
-        return message
-    detail = cause.errors()[0]
-    limit = next(iter(detail.get("ctx", {}).values()), None)
-    messages = {
-        "int_parsing": f"{detail['input']!r} is not an integer",
-        "float_parsing": f"{detail['input']!r} is not a number",
-        "greater_than_equal": f"{detail['input']} is less than {limit}",
-        "less_than_equal": f"{detail['input']} is greater than {limit}",
-    }
-    return message.replace(detail["msg"], messages.get(detail["type"], detail["msg"]))
-
-
-def _describe_usage_error(error: Any, message: str, options: GlobalOptions) -> tuple[str, str, int]:
-    context = getattr(error, "ctx", None)
-    path = context.command_path if context is not None else "raftctl"
-    if "\n" in message:  # a group was invoked without a subcommand, so the message is its help
-        message = f"{path} requires a subcommand"
-    message = re.sub(_NOT_INTEGER, "is not an integer", message[:1].lower() + message[1:].rstrip("."))
-    message = _add_rejected_value(message, error.__cause__)
-    hint = "" if context is None else suggestions.suggest_correction(message, context, options.argv)
-    message = re.sub(_TYPER_HINT, "", message)
-    return message, hint or f"{path} --help", int(getattr(error, "exit_code", ExitCode.USAGE))
+def _find_hint(error: ParseError, options: GlobalOptions) -> str:
+    if error.context is None:
+        return "raftctl --help"
+    return suggestions.suggest_correction(error, options.argv) or f"{error.context.command_path} --help"

@@ -50,12 +50,7 @@ def is_valid(argv: Sequence[str], options: GlobalOptions | None = None) -> bool:
             parse(argv, options)
     except typer.Exit:  # after --help or --version
         return True
-    except RaftdError:
-        return False
-    except Exception as error:
-        # Typer does not export its error class, so rely on duck typing.
-        if not hasattr(error, "format_message"):
-            raise
+    except (RaftdError, typer.TyperException):
         return False
     return True
 

@@ -14,8 +14,9 @@ import typer.main
 
 import raftctl
 from raftctl.cli import output
-from raftctl.cli.aliases import AliasGroup, get_aliases
+from raftctl.cli.aliases import get_aliases
 from raftctl.cli.options import build_global_parameters
+from raftctl.cli.parsing import AliasGroup
 
 
 class CommandEntry(NamedTuple):

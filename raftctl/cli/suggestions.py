@@ -16,6 +16,7 @@ from raftctl.cli import root
 from raftctl.cli.aliases import get_aliases
 from raftctl.cli.hint_validation import format_command
 from raftctl.cli.other_tools import find_equivalent
+from raftctl.cli.parse_errors import Mistake, ParseError
 from raftctl.cli.programs import guess_argv, is_assignment, looks_unsplit
 from raftctl.discovery.cluster_files import cluster_names
 
@@ -39,48 +40,43 @@ _MAX_SUGGESTIONS = 3
 _SIMILARITY_CUTOFF = 0.8
 """The minimum similarity for a typo correction. A lower value would correct ``cron`` to ``config``."""
 
-_UNKNOWN_COMMAND = r"(?i)no such command '(.*?)'"
-_UNKNOWN_OPTION = r"(?i)no such option: (\S+)"
-_EXTRA_ARGUMENT = r"(?i)unexpected extra arguments?(?:\(s\))? \((\S+).*\)"
 _EXAMPLE = r"(?m)^ +(raftctl .*?)(?: {2,}.*)?$"
 _UNQUALIFIED_ID = r"(^|,)(\d+(-\d+)?|last)(,|$)"
 _ID_PATTERNS = {"task": r"t\d.*|last", "job": r"j\d+", "node": r"[nw]\d+|leader"}
 
 
-def suggest_correction(message: str, context: Any, argv: Sequence[str]) -> str:
+def suggest_correction(error: ParseError, argv: Sequence[str]) -> str:
     """Return a hint for a usage error, or an empty string if there is nothing better than ``--help``.
 
     Args:
-        message: typer's error message.
-        context: the typer context in which parsing failed.
+        error: an error whose context is known.
         argv: the arguments after ``raftctl``.
     """
     _, args = _split_options(argv, root.get_root())
-    unknown = re.search(_UNKNOWN_OPTION, message)
-    group = context.command_path.split()[1:]
-    if example := (unknown and find_equivalent([*group, unknown[1]])) or find_equivalent(args):
+    group = error.context.command_path.split()[1:]
+    by_option = error.mistake is Mistake.UNKNOWN_OPTION and find_equivalent([*group, error.argument])
+    if example := by_option or find_equivalent(args):
         return f"{prog()} {example}"
-    lines = [line for guess in _find_candidates(message, context, argv) if (line := format_command(guess))]
-    if not lines and "missing argument 'ID" in message and (line := format_command([*argv, "last"])):
-        return line
-    if not lines and "missing argument" in message.lower():
-        return (
-            with_target_note(match[1]) if (match := re.search(_EXAMPLE, context.command.help or "")) else ""
-        )
+    if error.mistake is Mistake.MISSING_ARGUMENT:
+        if error.argument == "ID" and (line := format_command([*argv, "last"])):
+            return line
+        match = re.search(_EXAMPLE, error.context.command.help or "")
+        return with_target_note(match[1]) if match else ""
+    lines = [line for guess in _find_candidates(error, argv) if (line := format_command(guess))]
     return ", or ".join(lines[:_MAX_SUGGESTIONS])
 
 
-def _find_candidates(message: str, context: Any, argv: Sequence[str]) -> list[list[str]]:
+def _find_candidates(error: ParseError, argv: Sequence[str]) -> list[list[str]]:
     """Return unvalidated candidate corrections, each as an argv."""
-    group = context.command_path.removeprefix("raftctl").strip()
-    if unknown := re.search(_UNKNOWN_COMMAND, message):
-        rest = _args_after(argv, unknown[1])
-        return _correct_subcommand(group, unknown[1], rest) if group else _correct_command(unknown[1], rest)
-    if unknown := re.search(_UNKNOWN_OPTION, message):
-        corrections = _correct_option(unknown[1], list_options(context.command), argv)
+    group, argument = error.context.command_path.removeprefix("raftctl").strip(), error.argument
+    if error.mistake is Mistake.UNKNOWN_COMMAND:
+        rest = _args_after(argv, argument)
+        return _correct_subcommand(group, argument, rest) if group else _correct_command(argument, rest)
+    if error.mistake is Mistake.UNKNOWN_OPTION:
+        corrections = _correct_option(argument, list_options(error.context.command), argv)
         return corrections if group else corrections + _move_options_last(argv)
-    if extra := re.search(_EXTRA_ARGUMENT, message):
-        return _relocate_argument(group, extra[1])
+    if error.mistake is Mistake.EXTRA_ARGUMENT:
+        return _relocate_argument(group, argument)
     return []
 
 

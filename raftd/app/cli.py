@@ -19,7 +19,7 @@ import logging
 import os
 import sys
 from pathlib import Path
-from typing import Annotated, Any, NoReturn
+from typing import Annotated, Any
 
 import typer
 from msgspec.structs import replace
@@ -210,23 +210,18 @@ def _with_default_command(argv: list[str]) -> list[str]:
     return ["run", *argv] if argv and argv[0].startswith("--") and argv[0] != "--help" else argv
 
 
-def main() -> NoReturn:
+def main() -> None:
     """Entry point of the ``raftd`` console script."""
     gc.set_threshold(GC_THRESHOLD, 5, 400)
     try:
-        code = app(_with_default_command(sys.argv[1:]), standalone_mode=False)
+        # Typer reports usage errors itself, and exits with the command's code.
+        app(_with_default_command(sys.argv[1:]))
     except RaftdError as error:
         print_error(error)
         sys.exit(exit_code(error))
-    except (KeyboardInterrupt, typer.Abort):
+    except KeyboardInterrupt:
         sys.exit(130)
     except Exception as error:
-        # Typer raises its own exceptions for usage errors. Anything else is a bug, so log the traceback.
-        show = getattr(error, "show", None)
-        if show is None:
-            logging.getLogger("raftd").exception("raftd failed")
-            print(f"error: {type(error).__name__}: {error}", file=sys.stderr)
-            sys.exit(1)
-        show()
-        sys.exit(getattr(error, "exit_code", 2))
-    sys.exit(code or 0)
+        logging.getLogger("raftd").exception("raftd failed")
+        print(f"error: {type(error).__name__}: {error}", file=sys.stderr)
+        sys.exit(1)

@@ -21,7 +21,9 @@ pytestmark = pytest.mark.ci
 
 ROOT = Path(__file__).parents[2]
 
-MESSAGE = re.compile(r"(.*\.(message|hint|summary|cause|fault|note|reason)|hint|summary|wait|str\(error\))")
+MESSAGE = re.compile(
+    r".*\.(message|hint|summary|cause|fault|note|reason|format_message\(\))|message|hint|summary|wait|str\(error\)"
+)
 """Matches expressions that hold a message."""
 
 TEXT_OPERATIONS = {
@@ -43,13 +45,13 @@ TEXT_OPERATIONS = {
 }
 
 FOREIGN_MESSAGES = {
+    "raftctl/base/failures.py": "strerror, as quoted by a node that failed to start",
     "raftctl/client/pickling.py": "multiprocessing",
-    "raftctl/commands/submit/submission_file.py": "msgspec",
     "raftd/tasks/builtin.py": "pickle",
     "raftd/tasks/missing_files.py": "NumPy",
     "raftd/tasks/render/tile.py": "Mitsuba",
 }
-"""Modules that parse ``str(error)`` from a library without error codes."""
+"""Modules that parse another library's message, because no error code is available."""
 
 SHARED_CODE = (
     "raftctl/client/**/*.py",
@@ -119,6 +121,9 @@ def format_part(part: ast.expr) -> str:
 def inspected_operands(node: ast.AST) -> list[ast.expr]:
     """Return the expressions whose text `node` searches, rewrites or compares with a constant."""
     match node:
+        # This only folds whitespace, as in " ".join(message.split()).
+        case ast.Call(func=ast.Attribute(value=ast.Name(id="message"), attr="split"), args=[]):
+            return []
         case ast.Call(func=ast.Attribute(value=receiver, attr=method)) if method in TEXT_OPERATIONS:
             return [receiver, *node.args]
         case ast.Compare(ops=[ast.In() | ast.NotIn()]):
@@ -137,7 +142,7 @@ def test_no_code_matches_message_text() -> None:
     for name, nodes in modules("raftd/**/*.py", "raftctl/**/*.py", "contrib/**/*.py"):
         for node in nodes:
             for operand in map(ast.unparse, inspected_operands(node)):
-                is_foreign = operand == "str(error)" and name in FOREIGN_MESSAGES
+                is_foreign = operand in ("str(error)", "message") and name in FOREIGN_MESSAGES
                 if MESSAGE.fullmatch(operand) and not is_foreign:
                     violations.append(f"{name}: {ast.unparse(node)}")
     assert not violations, "\n".join(("use a code or a field:", *violations))

@@ -13,6 +13,7 @@ from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.other_tools import find_equivalent, format_cheat_sheet
 from raftctl.cli.output import is_interactive, notify
+from raftctl.cli.parse_errors import Mistake, from_typer
 from raftctl.cli.selectors import create_resolver
 from raftctl.cli.suggestions import insert_separator, list_options, suggest_run
 from raftctl.client.async_client import AsyncClient
@@ -57,16 +58,16 @@ class SubmitCommand(TaskCommand):
         argv, flags = list(args), list_options(self)  # the parser consumes `args`
         try:
             extra_args = super().parse_args(ctx, args)
-        except Exception as error:
-            # Detect NoSuchOption by its attribute, because typer does not export the class.
-            bad_option = getattr(error, "option_name", "")
-            if hasattr(error, "possibilities"):
+        except typer.TyperException as error:
+            failure = from_typer(error)
+            if failure.mistake is Mistake.UNKNOWN_OPTION:
+                bad_option = failure.argument
                 corrected = insert_separator(argv, flags)
                 if corrected == argv and find_equivalent(["submit", bad_option]):
                     raise  # another tool's option, not a typo
                 if matches := get_close_matches(bad_option, flags, n=1, cutoff=0.8):
                     corrected = [re.sub(rf"^{re.escape(bad_option)}(?==|$)", matches[0], arg) for arg in argv]
-                _raise_if_corrected(resolve_options(ctx), f"no such option: {bad_option}", argv, corrected)
+                _raise_if_corrected(resolve_options(ctx), failure.message, argv, corrected)
             raise
         # In `submit shell sh -c 'echo hi'`, -c is parsed as --cluster with the value 'echo hi'.
         options = resolve_options(ctx)

@@ -7,9 +7,9 @@ from functools import wraps
 from typing import Annotated, Any
 
 import typer
-import typer.core
 
 from raftctl.base.record import Record
+from raftctl.cli.parsing import BaseCommand
 from raftctl.client.submission import OPTIONS, Option, Panel
 from raftctl.errors import UsageError, option_name
 
@@ -27,7 +27,7 @@ _SINGLE_USE_OPTIONS = frozenset(("--array", "--each-line", "--each-row", "--file
 """Repeating one of these would silently drop work. For all others the last value wins, so wrappers can override."""
 
 
-class TaskCommand(typer.core.TyperCommand):
+class TaskCommand(BaseCommand):
     """A command that takes the task flags and groups them in its help."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
