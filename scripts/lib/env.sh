@@ -6,7 +6,7 @@ root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 cd "$root"
 . scripts/lib/venv.sh
 
-EXIT_SKIPPED=77 # exit status of a nightly check that cannot run on this machine
+EXIT_SKIPPED=77 # exit status of a check that cannot run on this machine
 
 # Report all missing system packages, and exit if there are any.
 check_prerequisites() {
@@ -74,7 +74,7 @@ install_dev_packages() {
         pip_install "$python" "$@" || log "continuing without uv"
     install_editable "$python" dev,render,web --constraint scripts/constraints.txt pip
     # Users get this version; scripts/gen_constraints explains why developers do not.
-    [ -z "${LATEST_TYPER:-}" ] || pip_install "$python" 'typer==0.29.*'
+    [ -z "${LATEST_TYPER:-}" ] || pip_install "$python" --upgrade typer
 }
 
 # Some container images set this. Without cached bytecode, each of the hundreds of processes that the tests start would

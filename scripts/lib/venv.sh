@@ -5,10 +5,11 @@
 
 log() { printf '%s\n' "$*" >&2; }
 
-# Print the newest supported Python. Each candidate is run, because it may be a shim for an uninstalled version.
+# Print the newest supported Python, but prefer those that can run scripts/gen_protos. Each candidate is run, because it
+# may be a shim for an uninstalled version.
 find_python() {
     local name
-    for name in ${PYTHON:-} python3.14 python3.13 python3.12 python3.11 python3 python; do
+    for name in ${PYTHON:-} python3.14 python3.13 python3.12 python3.11 python3.15 python3 python; do
         if "$name" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then
             command -v "$name"
             return
