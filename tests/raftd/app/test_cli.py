@@ -343,7 +343,12 @@ def test_help_lists_settings(raftd: Raftd, option: str, count: int) -> None:
 
 def test_options_become_settings(raftd: Raftd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     configs: list[NodeConfig] = []
-    monkeypatch.setattr(process, "serve", lambda config, *_, **__: configs.append(config))
+
+    def serve(config: NodeConfig, *_: object) -> int:
+        configs.append(config)
+        return 0
+
+    monkeypatch.setattr(process, "serve", serve)
     monkeypatch.setenv("RAFTD_ALLOW", "shell")
     monkeypatch.setenv("RAFTD_SINGLE_HOST", "yes")
 
