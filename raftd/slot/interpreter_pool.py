@@ -402,11 +402,11 @@ def _open_submitter_pidfd(launch: Launch) -> int:
     """Return a descriptor that becomes readable when the submitting program exits, or -1 if unavailable."""
     is_local = launch.runtime is not None and launch.runtime.is_local
     pid = launch.request.submitter_id.rpartition(".")[2]
-    if not is_local or not pid.isdecimal() or not hasattr(os, "pidfd_open"):
+    if not is_local or not pid.isdecimal():
         return -1
     try:
-        return os.pidfd_open(int(pid))
+        return syscalls.open_pidfd(int(pid))
     except ProcessLookupError:
         return os.open(os.devnull, os.O_RDONLY)  # already exited; always readable
-    except OSError:  # forbidden by a sandbox, or out of descriptors
+    except OSError:  # unsupported, forbidden by a sandbox, or out of descriptors
         return -1

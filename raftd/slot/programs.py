@@ -338,7 +338,7 @@ def open_payload(payload: bytes, payload_file: Path | None) -> IO[bytes]:
     if hasattr(os, "memfd_create"):
         file: IO[bytes] = os.fdopen(os.memfd_create("stdin"), "w+b")
     else:
-        from tempfile import mkstemp  # lazy: slow, and needed only on macOS
+        from tempfile import mkstemp  # lazy: slow, and needed only on macOS and with conda's Python
 
         fd, path = mkstemp()
         os.unlink(path)

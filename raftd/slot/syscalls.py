@@ -43,6 +43,8 @@ _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _F_SETSIG = 10
+_SYS_PIDFD_SEND_SIGNAL = 424
+_SYS_PIDFD_OPEN = 434
 EXIT_POLL_S = 0.005
 _HIGH_FD_END = 1_000
 _HIGH_FD_COUNT = 100
@@ -255,6 +257,26 @@ def _prctl(option: int, value: int) -> None:
     if _libc().prctl(option, ctypes.c_ulong(value), 0, 0, 0) != 0:
         errno = ctypes.get_errno()
         raise OSError(errno, f"prctl({option}): {os.strerror(errno)}")
+
+
+def open_pidfd(pid: int) -> int:
+    """Like ``os.pidfd_open``, which Python omits if it was built against old kernel headers, as conda's is.
+
+    Raises:
+        ProcessLookupError: the process has exited.
+        OSError: the system does not support or allow process descriptors.
+    """
+    return _syscall(_SYS_PIDFD_OPEN, pid, 0)
+
+
+def _syscall(number: int, *args: int) -> int:
+    if not LINUX:
+        raise OSError(f"system call {number} requires Linux")
+    result: int = _libc().syscall(*map(ctypes.c_long, (number, *args)))
+    if result < 0:
+        errno = ctypes.get_errno()
+        raise OSError(errno, f"system call {number}: {os.strerror(errno)}")
+    return result
 
 
 ProcessTable = dict[int, int]
@@ -495,12 +517,12 @@ def kill_marked(mark: int, exclude: Iterable[int]) -> set[int]:
 def _kill_if_marked(pid: int, mark: int) -> bool:
     """Kill a process if it has the mark. Return False if permission is denied."""
     try:
-        pidfd = os.pidfd_open(pid)
+        pidfd = open_pidfd(pid)
     except OSError:  # it has exited, or a sandbox forbids pidfd_open
         return not (_has_mark(pid, mark) and send_signal((pid,), signal.SIGKILL))
     try:
         if _has_mark(pid, mark):
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            _syscall(_SYS_PIDFD_SEND_SIGNAL, pidfd, signal.SIGKILL, 0, 0)
     except ProcessLookupError:
         return True
     except PermissionError:
