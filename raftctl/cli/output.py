@@ -291,8 +291,10 @@ def supports_images(*, stderr: bool = False) -> bool:
 
 def supports_unicode(console: Console) -> bool:
     """Return whether both the console and the locale use Unicode. Python writes UTF-8 even in the C locale."""
-    # Python replaces LANG=C with a UTF-8 locale (PEP 538), and enables UTF-8 mode when it does (PEP 540).
-    if sys.flags.utf8_mode and os.environ.get("LANG") in ("C", "POSIX"):
+    # Python replaces LANG=C with this LC_CTYPE (PEP 538), and enables UTF-8 mode when it does (PEP 540). Since 3.15,
+    # that mode is the default, so a user who sets the same value looks no different.
+    is_replaced = sys.flags.utf8_mode and os.environ.get("LC_CTYPE") in ("C.UTF-8", "C.utf8", "UTF-8")
+    if is_replaced and os.environ.get("LANG") in ("C", "POSIX") and not os.environ.get("LC_ALL"):
         return False
     return all(name.lower().startswith("utf") for name in (console.encoding, locale.getencoding()))
 

@@ -199,7 +199,9 @@ async def test_screen_rewrites_only_changed_lines(monkeypatch: pytest.MonkeyPatc
     [
         ({"LANG": "C"}, False),
         ({"LC_ALL": "C"}, False),
-        ({"LANG": "C", "LC_CTYPE": "C.UTF-8"}, True),
+        ({"LANG": "C", "LC_CTYPE": "C.UTF-8"}, sys.version_info < (3, 15)),
+        ({"LANG": "C", "LC_ALL": "C.UTF-8"}, True),
+        ({"LANG": "C", "LC_ALL": "C.UTF-8", "PYTHONUTF8": "1"}, True),
         ({"LANG": "C.UTF-8"}, True),
         ({}, True),  # as in most containers
     ],
