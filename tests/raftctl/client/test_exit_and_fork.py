@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import gzip
+import bz2
 import os
 import pickle
 import subprocess
@@ -152,10 +152,11 @@ def test_exit_closes_files_that_program_left_open(
     cluster: ThreadedCluster, task_runner: FunctionRunner, tmp_path: Path, calls: str
 ) -> None:
     """Python does so only if nothing keeps the main module's globals alive, as a cached function would."""
-    path = tmp_path / "rows.gz"
-    program = f"import gzip\ndef work(): pass\nrows = gzip.open({str(path)!r}, 'wb')\nrows.write(b'row')\n"
+    # Not gzip: since 3.14, Python itself fails to close those files at exit.
+    path = tmp_path / "rows.bz2"
+    program = f"import bz2\ndef work(): pass\nrows = bz2.open({str(path)!r}, 'wb')\nrows.write(b'row')\n"
     run_program(cluster, UNCLOSED_PRELUDE + program + calls, warnings="ignore")
-    assert gzip.decompress(path.read_bytes()) == b"row"
+    assert bz2.decompress(path.read_bytes()) == b"row"
 
 
 FORKING_PROGRAM = """
