@@ -54,7 +54,7 @@ def canonical(values: tuple[object, ...]) -> tuple[object, ...]:
     return tuple(map(_to_canonical, values)) if OLDER_SCHEMAS else values
 
 
-def _to_canonical(value: Any) -> object:
+def _to_canonical(value: object) -> object:
     return _canonical_converter(type(value))(value)
 
 
