@@ -273,10 +273,17 @@ def own_modules(modules: Mapping[str, ModuleType]) -> dict[str, ModuleType]:
 
 def own_places(module: ModuleType) -> list[str]:
     """Return a user module's file, or a package's directories. The list is empty for installed modules."""
+    path = getattr(module, "__dict__", {}).get("__path__") or [module_file(module)]
+    return [location for location in path if isinstance(location, str) and not is_installed(location)]
+
+
+def module_file(module: ModuleType) -> str | None:
+    """Return the file that a module was loaded from. Its spec knows best: ``tlz.__file__`` names a file of ``toolz``."""
     # Bypass `__getattr__`: some entries in `sys.modules`, such as `torch.classes`, resolve any name.
     attributes = getattr(module, "__dict__", {})
-    path = attributes.get("__path__") or [attributes.get("__file__")]
-    return [location for location in path if isinstance(location, str) and not is_installed(location)]
+    spec = attributes.get("__spec__")
+    file = spec.origin if isinstance(spec, ModuleSpec) and spec.has_location else attributes.get("__file__")
+    return file if isinstance(file, str) else None
 
 
 def encode_modules(files: Mapping[str, bytes]) -> bytes:

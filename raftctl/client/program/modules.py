@@ -25,6 +25,7 @@ from raftd.tasks.runtime_env import (
     OF_PROJECT,
     encode_modules,
     is_installed,
+    module_file,
     own_modules,
     own_path,
     own_places,
@@ -204,8 +205,7 @@ def _was_edited(module: ModuleType) -> bool:
 
 def _source_file(module: ModuleType) -> str:
     """Return a module's source path, or an empty string if it has none."""
-    file = getattr(module, "__file__", None)
-    if not isinstance(file, str):
+    if (file := module_file(module)) is None:
         return ""
     is_source = file.endswith(".py") or type(getattr(module, "__loader__", None)) is SourceFileLoader
     return os.path.abspath(file) if is_source else ""
@@ -220,7 +220,9 @@ def _is_importable(name: str) -> bool:
     spec = search_meta_path(name, search_path, skip=FINDER)
     if spec is None or name not in sys.modules:
         return spec is not None
-    file = getattr(sys.modules[name], "__file__", None)
+    if parent and spec.loader is not None and spec.loader is getattr(sys.modules[name], "__loader__", None):
+        return True  # the package's own import hook creates it
+    file = module_file(sys.modules[name])
     return (spec.origin and os.path.abspath(spec.origin)) == (file and os.path.abspath(file))
 
 

@@ -27,6 +27,21 @@ from tests.raftctl.harness.functions import FunctionRunner
 
 TIMEOUT_S = 20
 
+FACADE_PACKAGE = """
+import importlib.machinery, sys, later
+
+class Hook:
+    def find_spec(self, name, path, target=None):
+        return importlib.machinery.ModuleSpec(name, self) if name == "pack.virtual" else None
+    def create_module(self, spec):
+        return None
+    def exec_module(self, module):
+        module.__file__ = later.__file__
+
+__file__ = later.__file__
+sys.meta_path.append(Hook())
+"""
+
 
 @pytest.fixture
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
@@ -140,3 +155,16 @@ def test_calls_share_runtime_env_blobs(
         runtime_env = cluster.runtime_env(task.task_id)
         assert runtime_env.env[b"TZ"] == b"CET"
         assert runtime_env.modules == ""
+
+
+def test_module_that_borrows_another_file_name_is_still_imported_by_name(directory: Path) -> None:
+    # Dask's `tlz` presents itself as `toolz`, and creates its submodules with an import hook.
+    (directory / "helper.py").write_text("__file__ = __file__.replace('helper.py', 'later.py')")
+    (directory / "pack/__init__.py").write_text(FACADE_PACKAGE)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "meta_path", list(sys.meta_path))
+        for name in ("later", "helper", "pack.virtual"):
+            importlib.import_module(name)
+        tracker = ModuleTracker()
+        assert {"helper.py", "pack/__init__.py"} <= shipped_files(tracker).keys()
+        assert not tracker.path_modules().keys() & {"helper", "pack", "pack.virtual"}
