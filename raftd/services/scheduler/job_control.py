@@ -83,10 +83,11 @@ def _task_commands(state: State, command: ControlCommand, limit: int) -> Iterato
         # Within the window, each cancelled record would be replaced by a new one.
         if job.unmaterialized_pending:
             limit = state.settings.array_window
-        if state.indexes.upstream_failed:
-            task_ids += state.tasks.unsuccessful(job.task_ids)
         if not job.kind:
             task_ids.sort(key=rank_graph(state, job).__getitem__)
+        # These come last: the job's own command marks it as stopping only if an unfinished task is left.
+        if state.indexes.upstream_failed:
+            task_ids += state.tasks.unsuccessful(job.task_ids)
     for task_id in reversed(task_ids[limit:]):
         yield replace(command, task_id=task_id, job_id=None)
 

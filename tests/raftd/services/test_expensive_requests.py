@@ -232,6 +232,18 @@ def test_bulk_changes_touch_few_tasks_per_entry(empty_cluster: ThreadedCluster, 
     assert outcomes == {(3, False, "cancelled")}
 
 
+def test_split_cancellation_marks_a_partly_failed_graph_as_cancelled(empty_cluster: ThreadedCluster) -> None:
+    tasks = [pb.GraphTask(key=f"k{n}", submission=make_noop()) for n in range(TASK_COUNT)]
+    tasks[-1].after.add(position=0)
+    call_rpc(empty_cluster, "SubmitGraph", pb.SubmitGraphRequest(graph=pb.Graph(tasks=tasks)))
+    for number in range(1, BATCH_TASKS + 1):
+        empty_cluster.finish_task(f"t{number}", pb.TASK_STATE_FAILED, reason="exit code 3")
+
+    [reply] = call_rpc(empty_cluster, "Cancel", pb.CancelRequest(ids=["j1"])).replies
+    assert reply.count == TASK_COUNT - BATCH_TASKS - 1
+    assert call_rpc(empty_cluster, "GetJob", pb.GetJobRequest(job_id="j1")).job.stopping
+
+
 def test_dependents_count_towards_a_cancellation_batch(empty_cluster: ThreadedCluster) -> None:
     empty_cluster.submit(BATCH_TASKS)
     root_ids = list(empty_cluster.tasks)
