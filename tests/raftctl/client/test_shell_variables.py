@@ -210,6 +210,7 @@ x=$(cat {}) 2>/dev/null; echo $x
 while getopts ab: opt; do echo $opt; done
 mapfile -t rows <{}; command read -ra cells; echo ${rows[0]} ${#cells[@]}
 for x in a b; do all="$all $x"; done; echo $all
+for x in a b; do csv="$csv,$x" joined=${joined}$x; dirs=$dirs:$x; done; echo $csv $joined $dirs
 if [ -n "${v:-}" ]; then echo $v; fi
 g(){ x=1; }; g; echo $x
 declare -A ids=([a]=1); echo ${ids[a]}
