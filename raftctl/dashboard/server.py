@@ -116,6 +116,7 @@ class Dashboard:
             "command": shlex.join(argv),
             "resources": task.resources and resources.format_requests(task.resources),
             "using": resources.format_current_usage(rows.get(task.task_id)),
+            "attempts_since_retry": [attempt.number for attempt in task.attempts_since_retry],
         }
         return JSONResponse(data.dump_task(task) | details)
 

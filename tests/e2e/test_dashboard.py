@@ -253,6 +253,27 @@ def test_retry_reports_requeued_task_count(cluster: ProcessCluster, page: Page) 
     page.run("location.hash = ''")
 
 
+def test_details_do_not_show_the_attempt_before_a_retry_as_current(
+    cluster: ProcessCluster, page: Page
+) -> None:
+    task = cluster.submit("shell", "--", "sh", "-c", "echo output-$RAFTD_ATTEMPT; false")
+    page.run(f"location.hash = '{task}'")
+    wait_for_text(page, "#details", "exit status 1")
+    wait_for_text(page, "#details pre", "output-1")
+
+    cluster.run("node", "cordon", "n1", "n2", "n3")
+    try:
+        cluster.run("retry", task)
+        wait_for_text(page, "#details dl", "pending")
+        text = page.run("document.querySelector('#details').innerText")
+    finally:
+        cluster.run("node", "uncordon", "n1", "n2", "n3")
+    assert "Attempt 1" in text
+    assert not [stale for stale in ("output-1", "Started", "Used") if stale in text]
+    wait_for_text(page, "#details pre", "output-2")
+    page.run("location.hash = ''")
+
+
 def test_old_jobs_and_failure_reasons_are_collapsed(cluster: ProcessCluster, page: Page) -> None:
     """A collapsed list has three rows, so four jobs with distinct exit statuses overflow both lists."""
     pending_job = cluster.run("submit", "-q", "noop", "--array", "1-2", *STAY_PENDING, "--name", "unfinished")

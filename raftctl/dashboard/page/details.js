@@ -58,8 +58,10 @@ export class DetailPanel {
       button.onclick = () => runAction(button, () => (task.finished_at ? retry : cancel)([id]))
       if (!task.redacted) {
         if (task.state === 'succeeded' && previous?.state !== task.state) this.#showResult(result, task, signal).catch(showErrorIn(result))
-        // A retry adds an attempt, whose output replaces the previous one's.
-        if (task.attempts.at(-1)?.number !== previous?.attempts.at(-1)?.number) this.#showOutput(output, id, signal).catch(showErrorIn(output))
+        // A new attempt's output replaces the previous one's, which is hidden from the moment of a manual retry.
+        const attempt = task.attempts_since_retry.at(-1)
+        if (!attempt) output.replaceChildren()
+        else if (attempt !== previous?.attempts_since_retry.at(-1)) this.#showOutput(output, id, signal).catch(showErrorIn(output))
       }
       if (!previous) this.panel.scrollIntoView({ block: 'nearest' })
       previous = task
@@ -197,8 +199,9 @@ const readResult = async (id, signal) => (await request(`/tasks/${id}/result`, {
 /** Render a task's pending or failure reason, fields and attempts. */
 function renderTask(task) {
   const reason = task.reason ?? task.waits
-  const usage = task.attempts.findLast(attempt => attempt.usage)?.usage
-  const started = task.attempts.at(-1)?.started_at ?? task.attempts.at(-1)?.occupied_at
+  const attempts = task.attempts.filter(attempt => task.attempts_since_retry.includes(attempt.number))
+  const usage = attempts.findLast(attempt => attempt.usage)?.usage
+  const started = attempts.at(-1)?.started_at ?? attempts.at(-1)?.occupied_at
   const times = [['Submitted', task.submitted_at], ['Started', started], ['Finished', task.finished_at], ['Next run', !task.finished_at && task.schedule?.next_at]]
   const required = Object.entries(task.require ?? {}).map(([name, value]) => `--require ${name}=${value}`)
   const fields = [
