@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 from _thread import allocate_lock
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from raftd.base.paths import is_dir, is_symlink
@@ -59,11 +59,10 @@ def _make_writable(directory: str) -> None:
         return
 
 
-def remove_trees(paths: Iterable[Path]) -> None:
-    """Remove the directories and leaked shared memory of slots that have exited."""
-    for path in paths:
-        shared_memory.remove_leaked(path.glob("python-*"))
-        remove_tree(path)
+def remove_run_dir(run_dir: Path) -> None:
+    """Remove the directory and leaked shared memory of a slot that has exited."""
+    shared_memory.remove_leaked(run_dir.glob("python-*"))
+    remove_tree(run_dir)
 
 
 def remove_slot_files(run_dir: Path, token: str) -> None:
