@@ -278,7 +278,7 @@ def own_places(module: ModuleType) -> list[str]:
 
 
 def module_file(module: ModuleType) -> str | None:
-    """Return the file that a module was loaded from. Its spec knows best: ``tlz.__file__`` names a file of ``toolz``."""
+    """Return the file that a module was loaded from. ``__file__`` can be wrong: in ``tlz``, it points to ``toolz``."""
     # Bypass `__getattr__`: some entries in `sys.modules`, such as `torch.classes`, resolve any name.
     attributes = getattr(module, "__dict__", {})
     spec = attributes.get("__spec__")
