@@ -22,7 +22,7 @@ _UNQUOTED_TOKEN = re.compile(r"""(?xs)
     """)
 """Matches syntax that double quotes disable: a single-quoted string, a comment or a here-document."""
 
-_EXPANSION = re.compile(r"\$(?:\{[#!]?(\w+)(?:\[([^]]*))?(:?[-+=])?|(\w+))")
+_EXPANSION = re.compile(r"\$(?:\{[#!]?(\w+)(?:\[([^]]*))?(:?[-+=?])?|(\w+))")
 _OPERAND = re.compile(r"(?<![$#])\b(\w+)\b(?!\()(\s*=(?!=))?")
 _SUBSTITUTION = re.compile(r"\$\((?!\()(?:[^()]|\([^()]*\))*\)|`[^`]*`|\$\{[^{}]*\}")
 

@@ -117,7 +117,7 @@ def _find_shell_code(argv: Sequence[str]) -> int | None:
     """Return the index of CODE in a command such as ``nice bash -lc CODE``."""
     is_shell = has_option = False
     for index, (previous, arg) in enumerate(pairwise(("", *argv))):
-        if is_shell and (arg.startswith("-") or re.fullmatch(r"-[a-z]*[oO]", previous)):
+        if is_shell and (arg.startswith(("-", "+")) or re.fullmatch(r"[-+][a-z]*[oO]", previous)):
             has_option |= bool(re.match(r"-[a-z]*c", arg))
         elif has_option:
             return index

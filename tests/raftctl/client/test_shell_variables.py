@@ -173,6 +173,7 @@ def test_parameter_must_be_set_explicitly(monkeypatch: pytest.MonkeyPatch) -> No
 
 # Each line reads a lower-case variable that nothing sets. The array has no named parameter.
 UNSET_LOWER_CASE = r"""
+bash +e -c 'mv {} $g.new'
 mv {} $f.new
 mv {} $(basename $f .fq).new
 mv {} "${file%.fq}.new"
@@ -211,6 +212,7 @@ while getopts ab: opt; do echo $opt; done
 mapfile -t rows <{}; command read -ra cells; echo ${rows[0]} ${#cells[@]}
 for x in a b; do all="$all $x"; done; echo $all
 for x in a b; do csv="$csv,$x" joined=${joined}$x; dirs=$dirs:$x; done; echo $csv $joined $dirs
+cp {} "${outdir:?}/"
 if [ -n "${v:-}" ]; then echo $v; fi
 g(){ x=1; }; g; echo $x
 declare -A ids=([a]=1); echo ${ids[a]}
