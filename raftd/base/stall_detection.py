@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from contextlib import aclosing, contextmanager
 from contextvars import ContextVar, copy_context
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from raftd.base.cancellation import cancel_and_wait
@@ -88,25 +89,29 @@ class MonitoredTask(Generic[T]):
 
 
 class SharedProgress:
-    """Shares progress among all transfers on one connection.
+    """Shares progress among all transfers on the same connection.
 
     They block each other: at 2 Mbit/s, a new transfer's first frame can sit in the socket buffer for 10 seconds.
     """
 
     def __init__(self) -> None:
-        self._waiters: list[_Progress | None] = []
+        self._waiters: dict[str, list[_Progress | None]] = {}
 
     @contextmanager
-    def join(self) -> Iterator[Callable[[], None]]:
+    def join(self, connection: str) -> Iterator[Callable[[], None]]:
         """Add the current task for the duration of the block. Yield a callback that records progress for all tasks."""
-        self._waiters.append(current := _current.get())
+        waiters = self._waiters.setdefault(connection, [])
+        waiters.append(current := _current.get())
         try:
-            yield self._record
+            yield partial(self._record, waiters)
         finally:
-            self._waiters.remove(current)
+            waiters.remove(current)
+            if not waiters:
+                del self._waiters[connection]
 
-    def _record(self) -> None:
-        for waiter in filter(None, self._waiters):
+    @staticmethod
+    def _record(waiters: list[_Progress | None]) -> None:
+        for waiter in filter(None, waiters):
             waiter.record()
 
 

@@ -325,14 +325,19 @@ class ClusterBlobs:
         write = QuorumWrite(store, partial(self.renew_on, refs=refs), candidates, sent_bytes, self._timeouts)
         with self.local.protect(refs):
             locations = await write.run(voters, next_voters, stall_s)
-        until_s = asyncio.get_running_loop().time() + STALL_COOLDOWN_S
-        self._cooldown_until_s.update(dict.fromkeys(write.stalled, until_s))
+        if write.stalled:
+            self._start_cooldown(write.stalled)
         if has_majority(locations, voters):
             return tuple(sorted(locations))
         if write.full and not has_majority(set(voters) - write.full, voters):
             raise DiskFull(f"too many disks are full: {', '.join(sorted(write.full))}", hint=DISK_FULL_HINT)
         voter_locations = tuple(sorted(locations.intersection(voters)))
         raise NotEnoughReplicas(refs[0].digest, quorum_size(voters), voter_locations, write.failures)
+
+    def _start_cooldown(self, nodes: Collection[str]) -> None:
+        now_s = asyncio.get_running_loop().time()
+        unexpired = {node: until_s for node, until_s in self._cooldown_until_s.items() if until_s > now_s}
+        self._cooldown_until_s = unexpired | dict.fromkeys(nodes, now_s + STALL_COOLDOWN_S)
 
     def _is_healthy(self, node: str) -> bool:
         """Return whether a node is likely to respond."""

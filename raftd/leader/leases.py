@@ -194,6 +194,7 @@ class NodeLeases:
             previous = self._incarnations.get(node.name)
             if previous is not None and previous != node.incarnation:
                 table.remove((node.name, previous))
+                self._revoked.discard((node.name, previous))
             self._incarnations[node.name] = node.incarnation
             table.grant(key, self._member.clock.monotonic_ms())
 

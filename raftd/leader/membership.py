@@ -201,6 +201,12 @@ class MembershipManager:
                     await self._node.leader_changed()
 
     async def _promote_ready(self) -> None:
+        # A learner that never catches up keeps ``run`` from clearing the table.
+        self._target_indexes = {
+            store_id: index
+            for store_id, index in self._target_indexes.items()
+            if self._members.name_of(store_id)
+        }
         for member in self._members.all():
             if not member.promote or member.voter or not self._has_caught_up(member.store_id):
                 continue

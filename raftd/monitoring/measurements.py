@@ -52,10 +52,17 @@ class LeaderStats:
                 self._on_reply(message)
 
     def _on_heartbeat(self, message: AppendEntries) -> None:
+        if message.receiver not in self.round_trips_s:
+            self._drop_former_members()
         pending = self._sent.get(message.receiver)
         # A heartbeat from an earlier term will never be acknowledged.
         if pending is None or pending[0] != message.term:
             self._sent[message.receiver] = message.term, self._now_s()
+
+    def _drop_former_members(self) -> None:
+        members = self._member.node.loop.configuration.members()
+        self.round_trips_s = {peer: times for peer, times in self.round_trips_s.items() if peer in members}
+        self._sent = {peer: sent for peer, sent in self._sent.items() if peer in members}
 
     def _on_reply(self, message: AppendEntriesReply) -> None:
         term, sent_s = self._sent.get(message.sender, (0, 0.0))

@@ -278,9 +278,14 @@ class RaftEventLog:
         if peer != NO_NODE:
             store_id = f"{peer:016x}"
             peers = (self._resolve_name(peer) or store_id,)
-            if peers == (store_id,):
-                self._late_names.setdefault(store_id, "")
+            if peers == (store_id,) and store_id not in self._late_names:
+                self._drop_unused_names()
+                self._late_names[store_id] = ""
         self._record(kind, self._term if term is None else term, peers, index)
+
+    def _drop_unused_names(self) -> None:
+        used = {peer for event in self._events for peer in event.peers}
+        self._late_names = {store_id: name for store_id, name in self._late_names.items() if store_id in used}
 
     def _resolve_names(self) -> None:
         for store_id, name in self._late_names.items():

@@ -103,6 +103,7 @@ class ConsistencyChecker:
                 continue  # superseded by a later check
             local = StateDigest(index, self._version, digest)
             self._configuration = configuration
+            self.diverged.intersection_update(configuration.members())
             self._add_digest(self._member.local.store_id, local)
             peers = [peer for peer in configuration.members() if peer != self._member.local.store_id]
             await asyncio.gather(*[self._exchange(store_id, local) for store_id in peers])

@@ -15,7 +15,7 @@ import contextvars
 import logging
 import secrets
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from raftd.errors import ShuttingDown
 from raftd.node.applier import Applier, ApplyQueue
@@ -154,6 +154,10 @@ class RaftLoop:
         """Return the time since a peer's last message, or None if it has sent none."""
         contact_ms = self._last_contact_ms.get(store_id)
         return None if contact_ms is None else self._clock.monotonic_ms() - contact_ms
+
+    def retain_contacts(self, store_ids: Container[raft.NodeId]) -> None:
+        """Drop the contact times of all other peers."""
+        self._last_contact_ms = {peer: ms for peer, ms in self._last_contact_ms.items() if peer in store_ids}
 
     def report_unreachable(self, store_id: raft.NodeId) -> None:
         """Report that messages to a peer may have been lost."""

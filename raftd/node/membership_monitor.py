@@ -168,6 +168,9 @@ class MembershipMonitor:
                 peers = members
                 await self._set_peers([member.remote for member in members])
                 self._member.node.members_changed()
+                # A removed member keeps its node record, and needs its contact time, until its lease expires.
+                known = (*members, *self._member.state.nodes.values())
+                self._member.node.loop.retain_contacts({node.store_id for node in known})
 
     def _check_incarnation(self) -> None:
         """Halt if the data directory is a stale copy.

@@ -251,6 +251,8 @@ class SnapshotManager:
         if self._closed:
             self._host.report_snapshot(receiver, False)
             return
+        members = self._host.configuration.members()
+        self._backoffs = {peer: backoff for peer, backoff in self._backoffs.items() if peer in members}
         if receiver in self._transfers:
             self._transfers[receiver][1].cancel()
         self._transfers[receiver] = (announcement, self._tasks.spawn(self._send(announcement)))

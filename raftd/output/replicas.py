@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 
@@ -45,6 +46,10 @@ class Watermarks:
             open(os.open(self._path(store_id), os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file,
         ):
             file.write(batch_id.to_bytes(_WATERMARK_BYTES))
+
+    def retain(self, store_ids: Container[int]) -> None:
+        """Evict all other peers from memory. Their files remain, because a stale voter list may omit a peer."""
+        self._batch_ids = {peer: batch_id for peer, batch_id in self._batch_ids.items() if peer in store_ids}
 
     def _path(self, store_id: int) -> Path:
         return self._directory / f"watermark-{store_id:016x}"

@@ -86,6 +86,7 @@ class OutputReplicator:
         self._sent_stranded: dict[int, set[AttemptKey]] = {}  # by store id
         self._retry_at_s: dict[int, float] = {}
         self._failures: dict[int, str] = {}
+        self._voter_ids: set[int] = set()
 
     async def run(self) -> None:
         """Sync, and replicate to lagging targets, until cancelled."""
@@ -146,6 +147,7 @@ class OutputReplicator:
         if not self._has_output:
             return []
         voters = {voter.name: voter for voter in self._voters()}
+        self._track_voters({voter.store_id for voter in voters.values()})
         now_s = asyncio.get_running_loop().time()
         groups: dict[int, list[RemoteNode]] = {}
         for name in voters if all_voters else choose_targets(self._client.local.name, list(voters)):
@@ -154,6 +156,16 @@ class OutputReplicator:
             if is_ready and not self._is_caught_up(store_id):
                 groups.setdefault(self._watermarks.get(store_id), []).append(voters[name])
         return list(groups.items())
+
+    def _track_voters(self, store_ids: set[int]) -> None:
+        """Drop the state of former voters when the voters change."""
+        if store_ids == self._voter_ids:
+            return
+        self._voter_ids = store_ids
+        self._watermarks.retain(store_ids)
+        for table in (self._sent_stranded, self._retry_at_s, self._failures):
+            for store_id in table.keys() - store_ids:
+                del table[store_id]
 
     async def _send(self, watermark: int, nodes: list[RemoteNode]) -> None:
         """Send all output after the watermark to these peers. A peer that fails is skipped for this round."""

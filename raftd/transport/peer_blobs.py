@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from typing import TypeAlias
@@ -67,12 +66,12 @@ class GrpcPeerBlobs:
     def __init__(self, client: PeerClient, resolve_node: Callable[[str], RemoteNode | None]) -> None:
         self._client = client
         self._resolve_node = resolve_node
-        self._pushes: defaultdict[str, SharedProgress] = defaultdict(SharedProgress)
-        self._pulls: defaultdict[str, SharedProgress] = defaultdict(SharedProgress)
+        self._pushes = SharedProgress()
+        self._pulls = SharedProgress()
 
     async def push(self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk]) -> None:
         """Upload a group of blobs. Return once the peer has verified and persisted them."""
-        with self._pushes[node].join() as progress:
+        with self._pushes.join(node) as progress:
             await self._push(node, refs, chunks, progress)
             progress()
 
@@ -101,7 +100,7 @@ class GrpcPeerBlobs:
         """Download a group of blobs, skipping those that the peer does not have."""
         request = pb.GetReplicasRequest(digests=digests).SerializeToString()
         async with aclosing(self._stream(node, GET_REPLICAS, request)) as responses:
-            with self._pulls[node].join() as progress:
+            with self._pulls.join(node) as progress:
                 async for data in responses:
                     progress()
                     yield decode_chunk(pb.Replicas.FromString(data))

@@ -127,6 +127,12 @@ def wrap_rpc_error(error: grpc.aio.AioRpcError) -> RpcFailed:
     return RpcFailed(error.code(), error.details() or "", trailing)
 
 
+def _is_idle(channel: grpc.aio.Channel, last_used_s: float) -> bool:
+    """Return whether a channel is disconnected and was last used over ``IDLE_TIMEOUT_S`` ago."""
+    idle_s = asyncio.get_running_loop().time() - last_used_s
+    return idle_s > IDLE_TIMEOUT_S and channel.get_state() is not grpc.ChannelConnectivity.READY
+
+
 class PeerClient:
     """Sends RPCs to other nodes over pooled channels."""
 
@@ -136,8 +142,8 @@ class PeerClient:
         self._channels: dict[tuple[Purpose, RemoteNode], tuple[grpc.aio.Channel, bytes, tuple[str, ...]]] = {}
         """Pooled channels, each with the certificate and signing keys that were current when it was opened."""
         self._last_used_s: dict[tuple[Purpose, RemoteNode], float] = {}
-        self._retired: list[grpc.aio.Channel] = []
-        """Channels retired by key rotation. Closing them early would cancel tasks that still await responses."""
+        self._retired: dict[grpc.aio.Channel, float] = {}
+        """Channels retired by key rotation, and when. Closing them early would cancel tasks that await responses."""
 
     async def _get_channel(self, purpose: Purpose, remote: RemoteNode) -> grpc.aio.Channel:
         """Return the pooled channel, reopening it if its credentials are stale."""
@@ -147,7 +153,7 @@ class PeerClient:
             await self._close_idle()
         cached = self._channels.get((purpose, remote))
         if cached is not None and cached[2] != keys:
-            self._retired.append(cached[0])
+            self._retired[cached[0]] = asyncio.get_running_loop().time()
             cached = None
         # A channel reconnects with its original certificate, even an expired one. An established connection keeps
         # working, so replace the channel only once it is disconnected and has no RPCs in flight.
@@ -163,16 +169,15 @@ class PeerClient:
 
     async def _close_idle(self) -> None:
         """Close idle, disconnected channels. Otherwise a member would leak channels for every former worker."""
-        cutoff_s = asyncio.get_running_loop().time() - IDLE_TIMEOUT_S
         for key in list(self._channels):
             cached = self._channels.get(key)
-            if (
-                cached
-                and self._last_used_s[key] < cutoff_s
-                and cached[0].get_state() is not grpc.ChannelConnectivity.READY
-            ):
+            if cached and _is_idle(cached[0], self._last_used_s[key]):
                 del self._channels[key], self._last_used_s[key]
                 await cached[0].close()
+        for channel in list(self._retired):
+            if channel in self._retired and _is_idle(channel, self._retired[channel]):
+                del self._retired[channel]
+                await channel.close()
 
     def open(self, remote: RemoteNode, *, bulk: bool = False) -> grpc.aio.Channel:
         """Open an unpooled channel, which the caller must close. See ``channel_options`` for ``bulk``."""
@@ -330,4 +335,5 @@ class PeerClient:
             _, (channel, _, _) = self._channels.popitem()
             await channel.close()
         while self._retired:
-            await self._retired.pop().close()
+            channel, _ = self._retired.popitem()
+            await channel.close()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
@@ -139,6 +139,15 @@ class AdmissionControl:
                 f"{hello.incarnation}, with another process: its data directory was copied",
                 hint="stop both processes, and replace the node: raftctl node replace NODE",
             )
+
+    def prune_start_ids(self, sessions: Iterable[Session]) -> None:
+        """Keep only the start ids of incarnations that are registered or connected.
+
+        Any other incarnation is either superseded, and rejected as stale, or holds no lease that a clone could share.
+        """
+        nodes = (*self._member.state.nodes.values(), *(session.hello for session in sessions))
+        current = {(node.store_id, node.incarnation) for node in nodes}
+        self.start_ids = {key: start_id for key, start_id in self.start_ids.items() if key in current}
 
     def live_record(self, hello: Hello) -> Node | None:
         """Return this incarnation's node record, or None if it is unregistered or lost."""

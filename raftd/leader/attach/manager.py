@@ -222,9 +222,10 @@ class SessionManager:
         session.previous_contact_ms = (
             self._last_contact_ms.get(hello.name) if old is None else old.last_contact_ms
         )
+        self._sessions[hello.name] = session
         if old is not None:
             old.close(Unavailable("the executor has opened another stream"))
-        self._sessions[hello.name] = session
+            self._admission.prune_start_ids(self._sessions.values())
         if hello.remaining_ms:
             session.expires_at_ms = self._member.cluster_clock.now_ms() + min(
                 hello.remaining_ms, MAX_DURATION_MS
@@ -257,10 +258,14 @@ class SessionManager:
         session.push_starts(overflow)
 
     def _remove_session(self, name: str, session: Session) -> None:
-        """Remove a session, keeping its last contact time for the rest of this term."""
+        """Remove a session, keeping its last contact time while this term lasts and the node is registered."""
         del self._sessions[name]
-        if name in self._member.state.nodes and not isinstance(session.error, NoLeader):
-            self._last_contact_ms[name] = session.last_contact_ms
+        if isinstance(session.error, NoLeader):
+            return
+        self._last_contact_ms[name] = session.last_contact_ms
+        nodes = self._member.state.nodes
+        self._last_contact_ms = {node: ms for node, ms in self._last_contact_ms.items() if node in nodes}
+        self._admission.prune_start_ids(self._sessions.values())
 
     def _desired_assignments(self, session: Session) -> tuple[Assignment, ...]:
         # An unreachable node must re-register, but keeps its attempts.

@@ -89,6 +89,13 @@ class _Workload:
                 streak.backoff_ms = min(BACKOFF_FACTOR * streak.backoff_ms, MAX_BACKOFF_MS)
             streak.until_ms = now_ms + streak.backoff_ms
 
+    def drop_deleted_nodes(self, state: State) -> None:
+        """Bound the tables by the cluster size. A pool's workers keep arriving under new names."""
+        for table in (self.streaks, self.succeeded_ms, *self.missing.values()):
+            if len(table) > len(state.nodes):
+                for name in [name for name in table if name not in state.nodes]:
+                    del table[name]
+
     def suspects(self) -> set[str]:
         return {node for node, streak in self.streaks.items() if streak.failures > self.tolerance}
 
@@ -154,6 +161,8 @@ class Exclusions:
         if task is None or (attempt := task.current) is None or attempt.token != report.token:
             return report
         key, workloads = workload_key(task), self._workloads
+        if key in workloads:
+            workloads[key].drop_deleted_nodes(state)
         if has_failed:
             workload = workloads[key] = workloads.pop(key, _Workload())
             if len(workloads) > MAX_WORKLOADS:

@@ -168,10 +168,10 @@ async def test_keepalives_are_sent_only_after_progress(cluster: SlowCluster) -> 
 
 @simulated
 async def test_progress_on_shared_connection_prevents_stall_timeout(cluster: SlowCluster) -> None:
-    connection = SharedProgress()
+    progress = SharedProgress()
 
     async def transfer(*frames_s: float) -> None:
-        with connection.join() as report_progress:
+        with progress.join("n2") as report_progress:
             for frame_s in frames_s:
                 await sleep(frame_s)
                 report_progress()

@@ -10,6 +10,7 @@ from raftd.base.histogram import Histogram
 from raftd.monitoring.measurements import LeaderStats
 from raftd.node.applier import EffectsListener
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
+from raftd.raft.types import Configuration
 from raftd.scheduler.state.model import AttemptOutcome, TaskState
 from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.certificates import simulated_node
@@ -38,6 +39,7 @@ class FakeNode:
         self.now_s = 0.0
         self.is_leader = True
         self.loop = self
+        self.configuration = Configuration(voters=(1, 2))
         self.stats = LeaderStats(
             cast(
                 "Any",

@@ -50,7 +50,8 @@ class MonitorHarness:
         member = SimpleNamespace(
             local=simulated_node(cluster_id=0xC1, store_id=1, name="n1"),
             node=SimpleNamespace(
-                loop=SimpleNamespace(halt=self.fatal_errors.append), members_changed=lambda: None
+                loop=SimpleNamespace(halt=self.fatal_errors.append, retain_contacts=lambda _: None),
+                members_changed=lambda: None,
             ),
             applier=applier,
             state=self.state,

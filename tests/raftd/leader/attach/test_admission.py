@@ -27,6 +27,7 @@ from raftd.scheduler.state.model import NodeRole
 from raftd.spec.limits import MAX_LABELS, MAX_SLOTS
 from tests.raftd.leader.attach.attaching import HELLO, WAIT_S, attach_executor, try_hello
 from tests.raftd.node.cluster import MemberCluster
+from tests.raftd.node.executors import FakeExecutor
 from tests.support.waiting import eventually
 
 MAX_TEXT_CHARS = 256  # for label names, label values and addresses
@@ -116,3 +117,22 @@ async def test_worker_with_duplicate_store_is_rejected() -> None:
 
         # With a new incarnation, it is an ordinary restart.
         assert await try_hello(member, replace(duplicate, incarnation=2)) is None
+
+
+@pytest.mark.parametrize("is_registered", [True, False])
+async def test_clone_is_rejected_after_other_executors_have_come_and_gone(is_registered: bool) -> None:
+    """The original is either registered and disconnected, or connected and not yet registered."""
+    async with MemberCluster(1) as cluster:
+        member = await cluster.leader()
+        original = FakeExecutor("w1", store_id=9)
+        original.hello = replace(HELLO, store_id=9, name="w1", role="worker", start_id=77)
+        if is_registered:
+            assert await try_hello(member, original.hello) is None
+        else:
+            original.attach(member, hello_only=True)
+            await eventually(lambda: member.leadership.sessions.session("w1"), WAIT_S, "a session")
+
+        assert await try_hello(member, replace(HELLO, store_id=10, name="w2", role="worker")) is None
+
+        assert isinstance(await try_hello(member, replace(original.hello, start_id=78)), DuplicateStore)
+        await original.detach()

@@ -145,6 +145,29 @@ async def test_idle_channel_to_stopped_node_is_closed(
     await client.close()
 
 
+async def test_channel_retired_by_key_rotation_is_closed_once_disconnected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftd.transport.peer_client.IDLE_TIMEOUT_S", -1)  # every channel counts as idle
+    listen = f"127.0.0.1:{free_port()}"
+    tls = TlsConfig(SIGNER.certificate, MEMBER.identity)
+    local = replace(member_node(CLUSTER, store_id=2, name="n2"), tls=tls)
+    client = PeerClient(local, FaultTable("n2", file=None))
+    remote = RemoteNode("n1", store_id=1, address=listen)
+    async with serving(make_host(tmp_path, listen=listen)):
+        retired = await client.connect(remote, Purpose.LOGS, timeout=10)
+        tls.renew(tls.identity, SIGNER.certificate + create_signer(CLUSTER).certificate)
+        assert await client.connect(remote, Purpose.LOGS, timeout=10) is not retired
+        await client.connect(remote, Purpose.BLOBS, timeout=10)
+        assert retired.get_state() is grpc.ChannelConnectivity.READY, "its RPCs may be in flight"
+
+    await retired.wait_for_state_change(grpc.ChannelConnectivity.READY)
+    with pytest.raises(PeerUnreachable):
+        await client.connect(remote, Purpose.FORWARD, timeout=10)
+    assert retired.get_state() is grpc.ChannelConnectivity.SHUTDOWN
+    await client.close()
+
+
 async def test_aborted_handshake_is_not_reported_as_certificate_error() -> None:
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(65536)
