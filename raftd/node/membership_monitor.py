@@ -169,8 +169,8 @@ class MembershipMonitor:
                 await self._set_peers([member.remote for member in members])
                 self._member.node.members_changed()
                 # A removed member keeps its node record, and needs its contact time, until its lease expires.
-                known = (*members, *self._member.state.nodes.values())
-                self._member.node.loop.retain_contacts({node.store_id for node in known})
+                store_ids = {node.store_id for node in self._member.state.nodes.values()}
+                self._member.node.loop.retain_contacts(store_ids | {member.store_id for member in members})
 
     def _check_incarnation(self) -> None:
         """Halt if the data directory is a stale copy.

@@ -145,8 +145,8 @@ class AdmissionControl:
 
         Any other incarnation is either superseded, and rejected as stale, or holds no lease that a clone could share.
         """
-        nodes = (*self._member.state.nodes.values(), *(session.hello for session in sessions))
-        current = {(node.store_id, node.incarnation) for node in nodes}
+        current = {(node.store_id, node.incarnation) for node in self._member.state.nodes.values()}
+        current |= {(session.hello.store_id, session.hello.incarnation) for session in sessions}
         self.start_ids = {key: start_id for key, start_id in self.start_ids.items() if key in current}
 
     def live_record(self, hello: Hello) -> Node | None:

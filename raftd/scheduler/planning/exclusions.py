@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -91,7 +92,8 @@ class _Workload:
 
     def drop_deleted_nodes(self, state: State) -> None:
         """Bound the tables by the cluster size. A pool's workers keep arriving under new names."""
-        for table in (self.streaks, self.succeeded_ms, *self.missing.values()):
+        tables: list[dict[str, Any]] = [self.streaks, self.succeeded_ms, *self.missing.values()]
+        for table in tables:
             if len(table) > len(state.nodes):
                 for name in [name for name in table if name not in state.nodes]:
                     del table[name]
