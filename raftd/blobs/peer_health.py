@@ -21,8 +21,9 @@ class PeerHealth:
 
     def record_stalls(self, nodes: Iterable[str]) -> None:
         """Treat these nodes as unhealthy for ``STALL_COOLDOWN_S``."""
-        until_s = asyncio.get_running_loop().time() + STALL_COOLDOWN_S
-        self._cooldown_until_s.update(dict.fromkeys(nodes, until_s))
+        now_s = asyncio.get_running_loop().time()
+        unexpired = {node: until_s for node, until_s in self._cooldown_until_s.items() if until_s > now_s}
+        self._cooldown_until_s = unexpired | dict.fromkeys(nodes, now_s + STALL_COOLDOWN_S)
 
     def is_healthy(self, node: str) -> bool:
         """Return whether a node is likely to respond."""

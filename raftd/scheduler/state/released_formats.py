@@ -55,7 +55,8 @@ def canonical(values: tuple[object, ...]) -> tuple[object, ...]:
 
 
 def _to_canonical(value: object) -> object:
-    return _canonical_converter(type(value))(value)
+    cls: type = type(value)
+    return _canonical_converter(cls)(value)
 
 
 @cache
