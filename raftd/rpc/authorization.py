@@ -101,7 +101,7 @@ class Authorizer:
             on_message()
             await respond(context, message)
 
-        async with self._cancel_on_revocation():
+        async with self._cancel_on_revocation(context):
             responses = get_behaviour(handler)(read() if handler.request_streaming else request, context)
             return await (write_responses(responses, write) if handler.response_streaming else responses)
 
@@ -118,7 +118,7 @@ class Authorizer:
                     self._check_repeated_fields(inner)
 
     @asynccontextmanager
-    async def _cancel_on_revocation(self) -> AsyncIterator[None]:
+    async def _cancel_on_revocation(self, context: Context) -> AsyncIterator[None]:
         """Revalidate the credentials periodically. On failure, cancel the block and raise the reason."""
         loop, revocation = asyncio.get_running_loop(), None
         timer: asyncio.TimerHandle
@@ -137,6 +137,8 @@ class Authorizer:
             async with asyncio.timeout(None) as timeout:
                 yield
         except TimeoutError as error:
-            raise revocation or error from None
+            # The handler may have been blocked in an abort of its own, and gRPC allows only one.
+            if not context.done():
+                raise revocation or error from None
         finally:
             timer.cancel()

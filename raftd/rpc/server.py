@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import os
 import socket
 from collections.abc import Callable
@@ -43,6 +44,14 @@ MAX_CONCURRENT_RPCS = 4096
 
 _SERVING = health_pb2.HealthCheckResponse.SERVING
 _NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Omit gRPC's traceback for a response whose client disconnected while it was being sent."""
+    return not (record.exc_info and isinstance(record.exc_info[1], grpc.aio.InternalError))
+
+
+logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
 
 
 def server_options() -> list[tuple[str, int]]:
