@@ -113,7 +113,7 @@ def check_compatible(commands: Sequence[object], version: int) -> None:
     if version < FORMAT and (feature := next(newer_features(commands, version), None)):
         raise IncompatibleVersion(
             f"{feature} is not available until all nodes are upgraded: the cluster still uses format {version}",
-            hint="omit the option, or finish the upgrade; raftctl version shows each node's version",
+            hint="omit the option, or finish the upgrade; to list the versions: raftctl version",
         )
 
 
