@@ -1,5 +1,8 @@
-"""Cuts the power of a virtual machine that runs a real cluster, reboots it, and verifies what was acknowledged.
+"""Cuts the power of virtual machines that run a real cluster, reboots them, and verifies what was acknowledged.
 
-`machine` runs on the host and simulates the hardware. `guest` runs inside it, once per boot: it audits the `ledger`,
-and then runs `workloads` and commands until the next cut.
+`machine` simulates the hardware. `workloads` record each acknowledgement in the `ledger`, and audit it after a cut.
+There are two sets of scenarios:
+
+- `guest` runs inside one machine, with the whole cluster. Its cuts strike during disk flushes, and test durability.
+- `laptop` runs on the host, as the client of three machines with one member each. Its cuts test failover.
 """

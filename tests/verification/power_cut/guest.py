@@ -9,7 +9,7 @@ import re
 import secrets
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,7 +18,7 @@ from raftctl import Client
 from tests.support.process_cluster import COMMAND_TIMEOUT_S, STABLE_LEADER_CONFIG, ProcessCluster, show_logs
 from tests.verification.power_cut.ledger import LedgerFile, Promise
 from tests.verification.power_cut.machine import Machine
-from tests.verification.power_cut.workloads import WORKER_LABEL, WORKLOADS, audit
+from tests.verification.power_cut.workloads import WORKER_LABEL, WORKLOADS, Workload, audit, run_workload
 
 CONFIG = STABLE_LEADER_CONFIG + "segment_bytes = 65536\nsnapshot_entries = 25\nsnapshot_catchup_entries = 3\n"
 """Makes segment rotation, snapshots and compaction frequent enough for cuts to hit them."""
@@ -160,12 +160,10 @@ class Guest:
             ledger.backed_up_count = len(ledger.promises)
 
     def _run_workloads(self, rounds: int = 1) -> None:
-        def repeat(workload: Callable[[Client, str], Iterator[Promise]]) -> None:
+        def repeat(workload: Workload) -> None:
             with self.exit_on_error():
                 for _ in range(rounds):
-                    for promise in workload(client, f"{workload.__name__}-{secrets.token_hex(4)}"):
-                        with self._ledger.update() as ledger:
-                            ledger.promises.append(promise)
+                    run_workload(workload, client, self._ledger)
 
         with _connect(self._cluster) as client, ThreadPoolExecutor(len(WORKLOADS)) as pool:
             list(pool.map(repeat, WORKLOADS))

@@ -14,5 +14,6 @@ hostname guest
 insmod "/usr/lib/uml/modules/$(uname -r)/kernel/drivers/block/loop.ko"
 echo 0 >/proc/sys/vm/dirty_writeback_centisecs # periodic writeback would hide a missing fsync
 
-# No exec: this shell must reap orphaned processes.
-sh "$MACHINE/command" >"$MACHINE/output" 2>&1
+# This shell reaps orphaned processes, unless the command replaces it with another init.
+# shellcheck disable=SC1091
+. "$MACHINE/command" >"$MACHINE/output" 2>&1

@@ -1,12 +1,15 @@
 """A User-Mode Linux machine whose power can be cut. It sees the host's files read-only, and has no external network.
 
-A cut is a SIGKILL to the guest kernel, which loses its page cache. It strikes during a disk flush, when most is at
-stake. The disks lose their write caches too: ``write_cache.c`` keeps an undo log of the blocks written since the last
-flush, and a random subset of them is rolled back. That yields torn and reordered writes.
+A cut is a SIGKILL to the guest kernel, which loses its page cache. Unlike killing a process, that closes no socket, so
+peers hear nothing. The disks lose their write caches too: ``write_cache.c`` keeps an undo log of the blocks written since
+the last flush, and a random subset of them is rolled back. That yields torn and reordered writes.
+
+The host can cut the power at any time. The guest can schedule a cut for a disk flush, when most is at stake.
 
 The disks are loop devices on host files, because the ubd driver of Linux 6.1 does not pass flushes on to the host.
 """
 
+import itertools
 import os
 import random
 import shlex
@@ -17,7 +20,6 @@ import subprocess
 import sys
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
@@ -33,16 +35,23 @@ MOUNT_OPTIONS = f"loop,data=writeback,noauto_da_alloc,commit={BOOT_TIMEOUT_S}"
 """Disables the ext4 features that protect programs from a missing fsync."""
 KERNEL_OPTIONS = ("mem=2G", "rootfstype=hostfs", "rootflags=/", "ro", "con=null", "con0=null,fd:1", "quiet")
 
+_cores = itertools.cycle(os.sched_getaffinity(0))
+
 
 class GuestFailed(Exception):
     """The guest stopped without a power cut. The message is its output."""
 
 
-@dataclass(frozen=True)
 class Machine:
-    """A machine's files. `directory` has the same path on the host and in the guest, and is unaffected by cuts."""
+    """A virtual machine. `directory` has the same path on the host and in the guest, and is unaffected by cuts."""
 
-    directory: Path
+    _kernel: "subprocess.Popen[bytes]"
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.output = directory / "output"
+        # Each guest system call switches between two host processes, which is faster on a single core.
+        self._core = next(_cores)
 
     def _image(self, disk: int) -> Path:
         return self.directory / f"disk{disk}.img"
@@ -50,11 +59,11 @@ class Machine:
     # --- on the host ---
 
     def create(self, disk_count: int) -> None:
-        """Build the write cache and format the disks."""
-        library = self.directory / "write_cache.so"
-        subprocess.run(
-            ["cc", "-O2", "-shared", "-fPIC", "-o", library, SOURCES / "write_cache.c"], check=True
-        )
+        """Build the kernel's hooks and format the disks."""
+        self.directory.mkdir(exist_ok=True)
+        sources = (SOURCES / "write_cache.c", SOURCES / "xsave.c")
+        library = self.directory / "hooks.so"
+        subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, *sources], check=True)
         # The checkout's path may contain spaces, which would split a kernel option.
         shutil.copy(SOURCES / "init.sh", self.directory)
         for image in map(self._image, range(disk_count)):
@@ -62,52 +71,65 @@ class Machine:
             os.truncate(image, DISK_BYTES)
             subprocess.run(["mkfs.ext4", "-q", "-E", "lazy_itable_init=0", image], check=True)
 
-    def boot(self, module: str, *arguments: str) -> str:
-        """Run one of this package's modules in the guest until it cuts the power, and return its output.
+    def power_on(self, command: str, *kernel_options: str) -> None:
+        """Start the kernel. Its first process runs a shell command, which writes to `output`."""
+        (self.directory / "command").write_text(command)
+        self.output.write_text("")
+        paths = (f"init={self.directory}/init.sh", f"uml_dir={self.directory}", f"MACHINE={self.directory}")
+        options = (*KERNEL_OPTIONS, *paths, *kernel_options)
+        environment = {
+            "PATH": os.environ["PATH"],
+            "HOME": str(self.directory),
+            "LD_PRELOAD": str(self.directory / "hooks.so"),
+            "LD_BIND_NOW": "1",  # lazy binding would overflow a kernel stack
+        }
+        with (self.directory / "console").open("wb") as console:
+            self._kernel = subprocess.Popen(
+                ["taskset", "--cpu-list", str(self._core), "linux.uml", *options],
+                cwd=self.directory,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=console,
+                stderr=console,
+                start_new_session=True,
+            )
+
+    def run(self, module: str, *arguments: str) -> str:
+        """Boot, run one of this package's modules in the guest until it cuts the power, and return its output.
 
         The module's first argument is `directory`. Raises GuestFailed if it exits or hangs.
         """
         python = [sys.executable, "-u", "-m", f"{__package__}.{module}", str(self.directory), *arguments]
-        (self.directory / "command").write_text(shlex.join(["env", f"PYTHONPATH={ROOT}", *python]))
-        output = self.directory / "output"
-        output.write_text("")
-        console = self.directory / "console"
-        if not self._run_kernel(console):
-            raise GuestFailed(f"{output.read_text()}\nThe kernel's messages are in {console}")
-        for image in self.directory.glob("disk*.img"):
-            _lose_write_cache(image)
-        return output.read_text()
-
-    def _run_kernel(self, console: Path) -> bool:
-        """Run the kernel until it stops or times out, and return whether its power was cut."""
-        paths = (f"init={self.directory}/init.sh", f"uml_dir={self.directory}", f"MACHINE={self.directory}")
-        environment = {
-            "PATH": os.environ["PATH"],
-            "HOME": str(self.directory),
-            "LD_PRELOAD": str(self.directory / "write_cache.so"),
-            "LD_BIND_NOW": "1",  # lazy binding would overflow a kernel stack
-        }
-        # Each guest system call switches between two host processes, which is faster on a single core.
-        core = random.choice(list(os.sched_getaffinity(0)))
-        with console.open("wb") as log:
-            kernel = subprocess.Popen(
-                ["taskset", "--cpu-list", str(core), "linux.uml", *KERNEL_OPTIONS, *paths],
-                cwd=self.directory,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+        self.power_on(shlex.join(["env", f"PYTHONPATH={ROOT}", *python]))
         try:
-            was_killed = kernel.wait(BOOT_TIMEOUT_S) == -signal.SIGKILL
-            return was_killed and (self.directory / "countdown").stat().st_size == 1
+            was_killed = self._kernel.wait(BOOT_TIMEOUT_S) == -signal.SIGKILL
         except subprocess.TimeoutExpired:
-            return False
+            was_killed = False
         finally:
-            with suppress(ProcessLookupError):  # a cut has killed the whole group
-                os.killpg(kernel.pid, signal.SIGKILL)
-            kernel.wait()
+            Machine.power_off(self)
+        if not was_killed or (self.directory / "countdown").stat().st_size != 1:
+            console = self.directory / "console"
+            raise GuestFailed(f"{self.output.read_text()}\nThe kernel's messages are in {console}")
+        return self.output.read_text()
+
+    @staticmethod
+    def power_off(*machines: "Machine") -> None:
+        """Cut the power of these machines simultaneously."""
+        for machine in machines:
+            with suppress(ProcessLookupError):  # a scheduled cut has killed the whole group
+                os.killpg(machine._kernel.pid, signal.SIGKILL)
+        for machine in machines:
+            machine._kernel.wait()
+            for undo_log in machine.directory.glob("disk*.undo"):
+                _lose_write_cache(undo_log)
+
+    def pause(self) -> None:
+        """Stop the kernel. It traces the guest's processes, so they stop at their next system call or timer tick."""
+        self._kernel.send_signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        """Continue after `pause`."""
+        self._kernel.send_signal(signal.SIGCONT)
 
     # --- in the guest ---
 
@@ -132,13 +154,16 @@ class Machine:
         raise AssertionError("the machine survived a power cut")
 
 
-def _lose_write_cache(image: Path) -> None:
+def _lose_write_cache(undo_log: Path) -> None:
     """Roll back a random subset of the unflushed blocks, each to one of its earlier versions."""
     versions = defaultdict(list)
-    for offset, contents in UNDO_RECORD.iter_unpack(image.with_suffix(".undo").read_bytes()):
+    records = undo_log.read_bytes()
+    # A cut can tear the last record. Its block has not been written yet.
+    complete_bytes = len(records) - len(records) % UNDO_RECORD.size
+    for offset, contents in UNDO_RECORD.iter_unpack(records[:complete_bytes]):
         versions[offset].append(contents)
     probability = random.choice(LOSS_PROBABILITIES)
-    with image.open("r+b") as file:
+    with undo_log.with_suffix(".img").open("r+b") as file:
         for offset, earlier in versions.items():
             if random.random() < probability:
                 os.pwrite(file.fileno(), random.choice(earlier), offset)

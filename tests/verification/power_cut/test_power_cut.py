@@ -1,13 +1,15 @@
-"""Real power failures. POWER_CUTS sets the total number of cuts, which the cluster sizes share.
+"""Real power failures of User-Mode Linux guests. See this package's docstring.
 
-The cluster runs in a User-mode Linux guest. Each ``machine.boot(module, ...)`` runs a module of this package there,
-and ends with a power cut. A ledger on the host records what the cluster has acknowledged, for later boots to audit.
+POWER_CUTS sets the total number of cuts on a single machine, which the cluster sizes share. There, each
+``machine.run(module, ...)`` is one boot, and ends with a cut.
 """
 
 import compileall
 import itertools
 import math
 import os
+import subprocess
+import sys
 import sysconfig
 import time
 from pathlib import Path
@@ -15,8 +17,9 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
+from tests.verification.power_cut import laptop
 from tests.verification.power_cut.ledger import LedgerFile
-from tests.verification.power_cut.machine import GuestFailed, Machine
+from tests.verification.power_cut.machine import BOOT_TIMEOUT_S, GuestFailed, Machine
 
 pytestmark = [
     pytest.mark.check("power"),
@@ -45,7 +48,7 @@ def _compile_sources() -> None:
 
 def run_scenario(machine: Machine, member_count: int, scenario: str) -> None:
     start_s = time.monotonic()
-    output = machine.boot("guest", str(member_count), scenario)
+    output = machine.run("guest", str(member_count), scenario)
     print(f"{scenario}: {time.monotonic() - start_s:.0f} s", *output.splitlines(), sep="; ", flush=True)
 
 
@@ -60,8 +63,8 @@ def test_cut_loses_only_unsynced_writes(tmp_path: Path) -> None:
     """The guest writes three files, named after how far their data gets. Each boot prints the intact ones."""
     machine = Machine(tmp_path)
     machine.create(disk_count=1)
-    assert machine.boot("control", "write").split() == ["disk-cache", "page-cache", "synced"]
-    assert machine.boot("control", "read").split() == ["synced"]
+    assert machine.run("control", "write").split() == ["disk-cache", "page-cache", "synced"]
+    assert machine.run("control", "read").split() == ["synced"]
 
 
 def test_audit_detects_nodes_that_skip_fsync(tmp_path: Path) -> None:
@@ -83,3 +86,13 @@ def test_acknowledged_work_survives_power_cuts(tmp_path: Path, member_count: int
     run_scenario(machine, member_count, "final_audit")
     ledger = LedgerFile(tmp_path).read()
     assert ledger.audited_count == len(ledger.promises) > 0
+
+
+@pytest.mark.root
+@pytest.mark.requires("systemctl")
+@pytest.mark.parametrize("scenario", laptop.SCENARIOS)
+def test_three_machines(tmp_path: Path, scenario: str) -> None:
+    # The network and the machines disappear with these namespaces.
+    unshare = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+    python = (sys.executable, "-u", "-m", laptop.__name__, str(tmp_path), scenario)
+    subprocess.run([*unshare, *python], cwd=ROOT, timeout=BOOT_TIMEOUT_S, check=True)

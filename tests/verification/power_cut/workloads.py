@@ -1,24 +1,32 @@
 """Client operations, which yield a promise for each acknowledgement, and the checks for those promises."""
 
-from collections.abc import Iterator, Sequence
+import secrets
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from random import Random
 
 from raftctl import Client, DataLost, Submission, Task, TaskState
 from tests.support.process_cluster import COMMAND_TIMEOUT_S
-from tests.verification.power_cut.ledger import Promise
+from tests.verification.power_cut.ledger import LedgerFile, Promise
+
+Workload = Callable[[Client, str], Iterator[Promise]]
 
 WORKER_LABEL = "disk=worker"
 DATA_SIZES = (40, 3000, 20_000, 300_000, 1_500_000)
 """From values that are stored in the log to blobs of several chunks."""
+LARGE_PREFIX = "large"
+LARGE_BYTES = 32 << 20
+"""The data size for names with `LARGE_PREFIX`. Transferring it takes long enough for a cut."""
+LINE_COUNTS = (10, 1000, 30_000)
 MAX_STDIN_BYTES = 200_000
 SHARED_INPUT = b"Every program reads this file, so nodes find it in their cache after a cut.\n" * 5000
 
 
 def _data(name: str) -> bytes:
+    """Return the data that belongs to a task, map or blob name."""
     random = Random(name)
-    return random.randbytes(random.choice(DATA_SIZES))
+    return random.randbytes(LARGE_BYTES if name.startswith(LARGE_PREFIX) else random.choice(DATA_SIZES))
 
 
 def _stdin(name: str) -> bytes:
@@ -27,6 +35,10 @@ def _stdin(name: str) -> bytes:
 
 def _program_output(name: str) -> bytes:
     return _data(name) + SHARED_INPUT
+
+
+def _line_count(name: str) -> int:
+    return Random(name).choice(LINE_COUNTS)
 
 
 def _call_arguments(name: str) -> list[bytes]:
@@ -78,6 +90,14 @@ def run_with_streams(client: Client, name: str) -> Iterator[Promise]:
     yield Promise("success", name, task_id, len(task.attempts))
 
 
+def print_lines(client: Client, name: str) -> Iterator[Promise]:
+    """Run a program whose output the nodes store."""
+    task_id = client.submit(Submission("shell", ("seq", str(_line_count(name))), name=name)).task_id
+    yield Promise("output", name, task_id)
+    task = _wait_for_success(client, task_id)
+    yield Promise("success", name, task_id, len(task.attempts))
+
+
 def call_function(client: Client, name: str) -> Iterator[Promise]:
     """Run Python calls as a named map, which outlives its client."""
     futures = client.with_options(name=name).map(bytes.upper, _call_arguments(name))
@@ -91,7 +111,14 @@ def put_blob(client: Client, name: str) -> Iterator[Promise]:
     yield Promise("blob", name)
 
 
-WORKLOADS = (submit_noop, run_with_files, run_with_streams, call_function, put_blob)
+WORKLOADS = (submit_noop, run_with_files, run_with_streams, print_lines, call_function, put_blob)
+
+
+def run_workload(workload: Workload, client: Client, ledger_file: LedgerFile, name: str = "") -> None:
+    """Run a workload once, by default under a new name, and record its promises."""
+    for promise in workload(client, name or f"{workload.__name__}-{secrets.token_hex(4)}"):
+        with ledger_file.update() as ledger:
+            ledger.promises.append(promise)
 
 
 def _audit_tasks(client: Client, promises: Sequence[Promise]) -> None:
@@ -106,6 +133,19 @@ def audit(client: Client, promises: Sequence[Promise]) -> None:
     _audit_tasks(client, promises)
     for promise in promises:
         assert _is_kept(client, promise), f"broken: {promise}"
+
+
+def _is_output_intact_or_reported_lost(client: Client, task: Task, expected: bytes) -> bool:
+    """A cut may lose recent output, but never silently."""
+    with suppress(DataLost):
+        if client.result(task) != expected:
+            return False
+    with suppress(DataLost):
+        chunks = list(client.logs(task))
+        if not any(chunk.gap_bytes for chunk in chunks):
+            return b"".join(chunk.data for chunk in chunks) == expected
+    print(f"the output of {task.task_id} is reported as lost")
+    return True
 
 
 def _is_kept(client: Client, promise: Promise) -> bool:
@@ -126,6 +166,10 @@ def _is_kept(client: Client, promise: Promise) -> bool:
         case "streams":
             _wait_for_success(client, promise.task_id)
             return Path(name, "stdout").read_bytes() == _stdin(name)
+        case "output":
+            task = _wait_for_success(client, promise.task_id)
+            lines = "".join(f"{number + 1}\n" for number in range(_line_count(name)))
+            return _is_output_intact_or_reported_lost(client, task, lines.encode())
         case "calls":
             results = client.gather(client.futures(name), timeout=COMMAND_TIMEOUT_S)
             return results == [argument.upper() for argument in _call_arguments(name)]
