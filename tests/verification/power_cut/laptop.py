@@ -1,7 +1,7 @@
 """One scenario on three machines, each of which runs a member under systemd with cgroup v2 and default settings.
 
-This process is their client. It must run in new network, mount and PID namespaces, where it connects the machines with a
-bridge. Durations are printed, but never checked: they depend on the host's load.
+This process is their client. It must run in new network, mount and PID namespaces, where it connects the machines with
+a bridge. Durations are printed, but never checked: they depend on the host's load.
 """
 
 import os
@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raftctl import Client
+from raftd.errors import ExitCode
 from tests.support import ROOT
 from tests.support.process_cluster import COMMAND_TIMEOUT_S, LOG_LINES, CommandResult, ProcessCluster
 from tests.support.waiting import wait_until
@@ -45,7 +46,7 @@ SCENARIOS = (
 BRIDGE = "switch"
 TIMEOUT = "--timeout=150s"
 LOAD_INTERVAL_S = 2.0
-PROBE_INTERVAL_S = 0.1
+SHORT_INTERVAL_S = 0.1
 COUNTER = 'seq 1 3; [ "$RAFTD_ATTEMPT" != 1 ] || { echo $$ >/tmp/counter.pid; exec sleep infinity; }; seq 4 6'
 """A program whose first attempt hangs after half of its output."""
 
@@ -106,8 +107,8 @@ class Laptop:
                 self._machines[victim].pause()
             self._machines[victim].resume()
             self._raftctl("cluster", "wait", "--for=healthy")
-        is_gone = "pid=$(cat /tmp/counter.pid) && test ! -e /proc/$pid"
-        self._raftctl("run", f"--require=machine={victim}", is_gone)
+        wait_for_exit = "pid=$(cat /tmp/counter.pid) && while [ -e /proc/$pid ]; do sleep 0.1; done"
+        self._raftctl("run", f"--require=machine={victim}", wait_for_exit)
 
     def upload(self) -> None:
         """A machine loses power while it receives a blob."""
@@ -140,14 +141,14 @@ class Laptop:
     def _lose_minority(self, victim: str) -> None:
         with self._load(), self._counter(victim):
             self._power_off(victim)
-        self._audit()
+        # Recent output may exist only on the victim.
+        self._audit(skipped_kinds=("stdout", "output"))
         self._power_on(victim)
 
     def _lose_quorum(self, *victims: str) -> None:
         with self._load(), self._counter(victims[0]):
             self._power_off(*victims)
-            result = self._raftctl("submit", "noop", timeout="--timeout=10s", code=None)
-            assert result.code != 0, f"a task was acknowledged without a quorum\n{result}"
+            self._raftctl("submit", "noop", timeout="--timeout=10s", code=ExitCode.UNAVAILABLE)
             self._power_on(*victims)
 
     def _interrupt_transfer(self, transfer: Callable[[], None], after_bytes: int) -> None:
@@ -189,11 +190,13 @@ class Laptop:
 
         # --stdout needs a shared file system.
         remote = [workload for workload in workloads.WORKLOADS if workload is not workloads.run_with_streams]
-        with self._connect() as client, ThreadPoolExecutor(len(remote) + 1) as pool:
+        frequent = [probe, workloads.print_lines]
+        with self._connect() as client, ThreadPoolExecutor(len(remote) + len(frequent)) as pool:
             for workload in remote:
                 run_workload(workload, client, self._ledger)
             futures = [pool.submit(repeat, workload, LOAD_INTERVAL_S) for workload in remote]
-            futures.append(pool.submit(repeat, probe, PROBE_INTERVAL_S))
+            # Output is synced after a second, so only frequent programs have unsynced output at the cut.
+            futures += [pool.submit(repeat, workload, SHORT_INTERVAL_S) for workload in frequent]
             try:
                 yield
             finally:
@@ -212,6 +215,7 @@ class Laptop:
             try:
                 first_lines = [process.stdout.readline() for _ in range(3)]
                 self._raftctl("node", "uncordon", *others)
+                print(f"{victim} runs the program, and {self._members()[0]} is the leader")
                 with _measure("the rest of `raftctl run`"):
                     yield
                     stdout, stderr = process.communicate(timeout=COMMAND_TIMEOUT_S)
@@ -228,8 +232,8 @@ class Laptop:
 
     # --- checks ---
 
-    def _audit(self) -> None:
-        promises = self._ledger.read().promises
+    def _audit(self, skipped_kinds: tuple[str, ...] = ()) -> None:
+        promises = [promise for promise in self._ledger.read().promises if promise.kind not in skipped_kinds]
         with self._connect() as client:
             workloads.audit(client, promises)
         print(f"the cluster kept {len(promises)} promises")
@@ -280,7 +284,7 @@ class Laptop:
         leader = self._raftctl("status", "-o", "json").json()["leader"]
         return sorted(ADDRESSES, key=lambda name: name != leader)
 
-    def _raftctl(self, *arguments: str, timeout: str = TIMEOUT, code: int | None = 0) -> CommandResult:
+    def _raftctl(self, *arguments: str, timeout: str = TIMEOUT, code: int = 0) -> CommandResult:
         return self._cli.run(f"--join-file={self._join_file}", timeout, *arguments, code=code)
 
     def _connect(self) -> Client:

@@ -18,7 +18,7 @@ class Promise(msgspec.Struct, frozen=True):
         attempt_count: how many attempts a task had when it was reported as succeeded.
     """
 
-    kind: Literal["task", "success", "files", "download", "streams", "output", "calls", "blob"]
+    kind: Literal["task", "success", "files", "stdout", "download", "streams", "output", "calls", "blob"]
     name: str
     task_id: str = ""
     attempt_count: int = 0

@@ -1,8 +1,8 @@
 """A User-Mode Linux machine whose power can be cut. It sees the host's files read-only, and has no external network.
 
 A cut is a SIGKILL to the guest kernel, which loses its page cache. Unlike killing a process, that closes no socket, so
-peers hear nothing. The disks lose their write caches too: ``write_cache.c`` keeps an undo log of the blocks written since
-the last flush, and a random subset of them is rolled back. That yields torn and reordered writes.
+peers hear nothing. The disks lose their write caches too: ``write_cache.c`` keeps an undo log of the blocks written
+since the last flush, and a random subset of them is rolled back. That yields torn and reordered writes.
 
 The host can cut the power at any time. The guest can schedule a cut for a disk flush, when most is at stake.
 

@@ -24,7 +24,6 @@ SHARED_INPUT = b"Every program reads this file, so nodes find it in their cache 
 
 
 def _data(name: str) -> bytes:
-    """Return the data that belongs to a task, map or blob name."""
     random = Random(name)
     return random.randbytes(LARGE_BYTES if name.startswith(LARGE_PREFIX) else random.choice(DATA_SIZES))
 
@@ -75,6 +74,7 @@ def run_with_files(client: Client, name: str) -> Iterator[Promise]:
     )
     task_id = client.submit(submission).task_id
     yield Promise("files", name, task_id)
+    yield Promise("stdout", name, task_id)
     task = _wait_for_success(client, task_id)
     yield Promise("success", name, task_id, len(task.attempts))
     client.download_files(task, directory)
@@ -135,16 +135,19 @@ def audit(client: Client, promises: Sequence[Promise]) -> None:
         assert _is_kept(client, promise), f"broken: {promise}"
 
 
-def _is_output_intact_or_reported_lost(client: Client, task: Task, expected: bytes) -> bool:
-    """A cut may lose recent output, but never silently."""
+def _is_result_intact_or_reported_lost(client: Client, task_id: str, expected: bytes) -> bool:
+    """A cut may lose a program's recent output, but never silently."""
     with suppress(DataLost):
-        if client.result(task) != expected:
-            return False
+        return client.result(_wait_for_success(client, task_id)) == expected
+    return True
+
+
+def _is_log_intact_or_reported_lost(client: Client, task_id: str, expected: bytes) -> bool:
     with suppress(DataLost):
-        chunks = list(client.logs(task))
+        chunks = list(client.logs(task_id))
         if not any(chunk.gap_bytes for chunk in chunks):
             return b"".join(chunk.data for chunk in chunks) == expected
-    print(f"the output of {task.task_id} is reported as lost")
+    print(f"the output of {task_id} is reported as lost")
     return True
 
 
@@ -158,18 +161,18 @@ def _is_kept(client: Client, promise: Promise) -> bool:
             return task.state is TaskState.SUCCEEDED and len(task.attempts) == promise.attempt_count
         case "files":
             task = _wait_for_success(client, promise.task_id)
-            with suppress(DataLost):  # stdout may be reported as lost, but must never be wrong
-                assert client.result(task) == _program_output(name), f"wrong stdout: {promise}"
             return client.blobs.get(task.output_files["out"]) == _program_output(name)
+        case "stdout":
+            return _is_result_intact_or_reported_lost(client, promise.task_id, _program_output(name))
         case "download":
             return Path(name, "out").read_bytes() == _program_output(name)
         case "streams":
             _wait_for_success(client, promise.task_id)
             return Path(name, "stdout").read_bytes() == _stdin(name)
         case "output":
-            task = _wait_for_success(client, promise.task_id)
-            lines = "".join(f"{number + 1}\n" for number in range(_line_count(name)))
-            return _is_output_intact_or_reported_lost(client, task, lines.encode())
+            lines = "".join(f"{number + 1}\n" for number in range(_line_count(name))).encode()
+            checks = (_is_result_intact_or_reported_lost, _is_log_intact_or_reported_lost)
+            return all(check(client, promise.task_id, lines) for check in checks)
         case "calls":
             results = client.gather(client.futures(name), timeout=COMMAND_TIMEOUT_S)
             return results == [argument.upper() for argument in _call_arguments(name)]
