@@ -60,6 +60,9 @@ class Machine:
 
     def create(self, disk_count: int) -> None:
         """Build the kernel's hooks and format the disks."""
+        assert not self.directory.is_relative_to("/dev"), (
+            f"the guest's own /dev hides {self.directory}; try: run pytest directly, with TMPDIR on a disk"
+        )
         self.directory.mkdir(exist_ok=True)
         sources = (SOURCES / "write_cache.c", SOURCES / "xsave.c")
         library = self.directory / "hooks.so"
