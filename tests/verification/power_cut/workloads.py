@@ -1,24 +1,31 @@
 """Client operations, which yield a promise for each acknowledgement, and the checks for those promises."""
 
-from collections.abc import Iterator, Sequence
+import secrets
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from random import Random
 
 from raftctl import Client, DataLost, Submission, Task, TaskState
 from tests.support.process_cluster import COMMAND_TIMEOUT_S
-from tests.verification.power_cut.ledger import Promise
+from tests.verification.power_cut.ledger import LedgerFile, Promise
+
+Workload = Callable[[Client, str], Iterator[Promise]]
 
 WORKER_LABEL = "disk=worker"
 DATA_SIZES = (40, 3000, 20_000, 300_000, 1_500_000)
 """From values that are stored in the log to blobs of several chunks."""
+LARGE_PREFIX = "large"
+LARGE_BYTES = 32 << 20
+"""The data size for names with `LARGE_PREFIX`. Transferring it takes long enough for a cut."""
+LINE_COUNTS = (10, 1000, 30_000)
 MAX_STDIN_BYTES = 200_000
 SHARED_INPUT = b"Every program reads this file, so nodes find it in their cache after a cut.\n" * 5000
 
 
 def _data(name: str) -> bytes:
     random = Random(name)
-    return random.randbytes(random.choice(DATA_SIZES))
+    return random.randbytes(LARGE_BYTES if name.startswith(LARGE_PREFIX) else random.choice(DATA_SIZES))
 
 
 def _stdin(name: str) -> bytes:
@@ -27,6 +34,10 @@ def _stdin(name: str) -> bytes:
 
 def _program_output(name: str) -> bytes:
     return _data(name) + SHARED_INPUT
+
+
+def _line_count(name: str) -> int:
+    return Random(name).choice(LINE_COUNTS)
 
 
 def _call_arguments(name: str) -> list[bytes]:
@@ -63,6 +74,7 @@ def run_with_files(client: Client, name: str) -> Iterator[Promise]:
     )
     task_id = client.submit(submission).task_id
     yield Promise("files", name, task_id)
+    yield Promise("stdout", name, task_id)
     task = _wait_for_success(client, task_id)
     yield Promise("success", name, task_id, len(task.attempts))
     client.download_files(task, directory)
@@ -74,6 +86,14 @@ def run_with_streams(client: Client, name: str) -> Iterator[Promise]:
     submission = Submission("shell", ("cat",), name=name, stdin=_stdin(name), stdout=f"{name}/stdout")
     task_id = client.submit(submission).task_id
     yield Promise("streams", name, task_id)
+    task = _wait_for_success(client, task_id)
+    yield Promise("success", name, task_id, len(task.attempts))
+
+
+def print_lines(client: Client, name: str) -> Iterator[Promise]:
+    """Run a program whose output the nodes store."""
+    task_id = client.submit(Submission("shell", ("seq", str(_line_count(name))), name=name)).task_id
+    yield Promise("output", name, task_id)
     task = _wait_for_success(client, task_id)
     yield Promise("success", name, task_id, len(task.attempts))
 
@@ -91,7 +111,14 @@ def put_blob(client: Client, name: str) -> Iterator[Promise]:
     yield Promise("blob", name)
 
 
-WORKLOADS = (submit_noop, run_with_files, run_with_streams, call_function, put_blob)
+WORKLOADS = (submit_noop, run_with_files, run_with_streams, print_lines, call_function, put_blob)
+
+
+def run_workload(workload: Workload, client: Client, ledger_file: LedgerFile, name: str = "") -> None:
+    """Run a workload once, by default under a new name, and record its promises."""
+    for promise in workload(client, name or f"{workload.__name__}-{secrets.token_hex(4)}"):
+        with ledger_file.update() as ledger:
+            ledger.promises.append(promise)
 
 
 def _audit_tasks(client: Client, promises: Sequence[Promise]) -> None:
@@ -108,6 +135,22 @@ def audit(client: Client, promises: Sequence[Promise]) -> None:
         assert _is_kept(client, promise), f"broken: {promise}"
 
 
+def _is_result_intact_or_reported_lost(client: Client, task_id: str, expected: bytes) -> bool:
+    """A cut may lose a program's recent output, but never silently."""
+    with suppress(DataLost):
+        return client.result(_wait_for_success(client, task_id)) == expected
+    return True
+
+
+def _is_log_intact_or_reported_lost(client: Client, task_id: str, expected: bytes) -> bool:
+    with suppress(DataLost):
+        chunks = list(client.logs(task_id))
+        if not any(chunk.gap_bytes for chunk in chunks):
+            return b"".join(chunk.data for chunk in chunks) == expected
+    print(f"the output of {task_id} is reported as lost")
+    return True
+
+
 def _is_kept(client: Client, promise: Promise) -> bool:
     name = promise.name
     match promise.kind:
@@ -118,14 +161,18 @@ def _is_kept(client: Client, promise: Promise) -> bool:
             return task.state is TaskState.SUCCEEDED and len(task.attempts) == promise.attempt_count
         case "files":
             task = _wait_for_success(client, promise.task_id)
-            with suppress(DataLost):  # stdout may be reported as lost, but must never be wrong
-                assert client.result(task) == _program_output(name), f"wrong stdout: {promise}"
             return client.blobs.get(task.output_files["out"]) == _program_output(name)
+        case "stdout":
+            return _is_result_intact_or_reported_lost(client, promise.task_id, _program_output(name))
         case "download":
             return Path(name, "out").read_bytes() == _program_output(name)
         case "streams":
             _wait_for_success(client, promise.task_id)
             return Path(name, "stdout").read_bytes() == _stdin(name)
+        case "output":
+            lines = "".join(f"{number + 1}\n" for number in range(_line_count(name))).encode()
+            checks = (_is_result_intact_or_reported_lost, _is_log_intact_or_reported_lost)
+            return all(check(client, promise.task_id, lines) for check in checks)
         case "calls":
             results = client.gather(client.futures(name), timeout=COMMAND_TIMEOUT_S)
             return results == [argument.upper() for argument in _call_arguments(name)]
