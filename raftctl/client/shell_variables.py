@@ -26,7 +26,7 @@ _ASSIGNMENT = r"(\w+)(\[.*\])?\+?="
 _OPTIONAL = r"""(?x)
       \b(\w+) (?: =\$\(\( | \+\+ | \s*[-+]= | ="\$\{?\1\}?\s ) | \+\+(\w+)   # n=$((n+1))  ((n++))  all="$all $x"
     | \b(\w+) ="?\$\{?\3\}? [,:$]                                            # csv=$csv,$x
-    | \$\{(\w+):?\+ | (?:\[|\btest) [\s!]+ -[nzv] \s+ "?\$?\{?(\w+)          # ${x:+--flag $x}  [ -n "$x" ]
+    | \$\{(\w+):?\+ | (?:\[|\btest) [\s!]+ -[nzv] \s+ "?\$?\{?(\w+)          # ${x:+-f $x}  [ -n "$x" ]
     """
 """Matches variables that may be unset: counters, accumulators and those that the code tests."""
 
