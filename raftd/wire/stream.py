@@ -86,11 +86,11 @@ class Stream(Generic[Request, Response]):
 
     async def write(self, message: Request) -> None:
         """Send a message, subject to flow control."""
-        try:
-            with _preserve_cancellation():
-                await self.call.write(message)
-        except (AioRpcError, asyncio.InvalidStateError):
-            raise await self._tracker.status() from None
+        with suppress(AioRpcError, asyncio.InvalidStateError), _preserve_cancellation():
+            await self.call.write(message)
+            return
+        # Raised outside a handler, because gRPC's own error as its context would keep the connection open.
+        raise await self._tracker.status()
 
     async def read(self) -> Response:
         """Return the server's next message."""
