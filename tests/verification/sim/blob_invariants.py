@@ -44,6 +44,8 @@ class BlobInvariants:
         """(Node, digest) -> when a fault last destroyed that replica."""
         self._removals: dict[str, tuple[float, set[str]]] = {}
         """Member -> when its removal was first requested, and the blobs that it stored then."""
+        self._unreplicated: set[str] = set()
+        """The blobs that a sole voter stored, and that have had no other location since."""
 
     def record_destroyed(self, name: str, digest: str) -> None:
         """Record that a fault destroyed a replica."""
@@ -61,6 +63,8 @@ class BlobInvariants:
             self._check_handoff(name, voters)
         self._voters = voters
         self.records = list(state.blobs.values())
+        single = {record.ref.digest for record in self.records if len(record.locations) == 1}
+        self._unreplicated = single if len(voters) == 1 else single & self._unreplicated
         lost = state.indexes.blob_refcounts.keys() - {
             blob_key(record.ref.digest) for record in self.records if record.locations
         }
@@ -117,12 +121,12 @@ class BlobInvariants:
         return True
 
     def stranded_digests(self) -> set[str]:
-        """Return the blobs whose only location is a lost disk, because faults also destroyed other replicas."""
+        """Return the blobs whose only location is a lost disk, because others were destroyed or never existed."""
         destroyed_counts = Counter(digest for _, digest in self._destroyed_at_s)
         return {
             record.ref.digest
             for record in self.records
-            if destroyed_counts[record.ref.digest] > 1
+            if (destroyed_counts[record.ref.digest] > 1 or record.ref.digest in self._unreplicated)
             and record.locations
             and all(self._world.by_name(name).lost for name in record.locations)
         }

@@ -56,6 +56,7 @@ def test_member_replacement_waits_for_blob_handoff() -> None:
         pytest.param(20817589, id="purge names both a task and its job"),
         pytest.param(20818483, id="paused leader commits and steps down in one event"),
         pytest.param(20818257, id="repair records a replica on a member just before it leaves"),
+        pytest.param(20818681, id="a former sole voter loses a payload before it can be replicated"),
     ],
 )
 def test_checker_accepts_valid_history(seed: int) -> None:
