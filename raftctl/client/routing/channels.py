@@ -218,6 +218,7 @@ class ChannelPool:
             raise errors.NodeUnreachable(f"{self.nodes.name_of(address)} is not responding") from None
         except asyncio.CancelledError as error:
             _drop_inner_frames(error)
+            error.__context__ = None  # gRPC's own cancellation
             # gRPC also raises this when its channel closes, which must not look like a cancellation of the caller.
             task = asyncio.current_task()
             if self._closed and task is not None and not task.cancelling():
