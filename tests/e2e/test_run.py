@@ -154,13 +154,17 @@ def last_task_state(cluster: ProcessCluster) -> str:
 def test_streams_and_exit_status_match_local_execution(cluster: ProcessCluster) -> None:
     script = PRELUDE + "\n".join(commands for commands, _ in STEPS)
     expected_output = "".join(output for _, output in STEPS)
+    # As with execvp, an inaccessible directory on PATH would turn a missing program's status into 126.
+    path = os.pathsep.join(
+        entry for entry in os.get_exec_path(cluster.environment) if os.access(entry, os.X_OK)
+    )
 
     result = subprocess.run(
         ["bash", "-c", script],
         check=False,
         capture_output=True,
         cwd=cluster.home,
-        env={**cluster.environment, "PYTHON": sys.executable},
+        env={**cluster.environment, "PATH": path, "PYTHON": sys.executable},
         timeout=COMMAND_TIMEOUT_S,
     )
 
