@@ -13,6 +13,7 @@ import pickle
 import pickletools
 import sys
 import tempfile
+from email.charset import ALIASES
 from types import CodeType, ModuleType
 from typing import Any
 
@@ -41,6 +42,7 @@ MISSING = object()
 UNSAMPLED_RECONSTRUCTORS = (
     library_settings.load_jax_array,
     main_program.define,
+    main_program.set_max_tasks_per_child,
     type_hints.annotate,
     type_hints.make_alias,
     type_hints.make_parameter,
@@ -66,6 +68,10 @@ def compute(number: int) -> object:
     return scale(number), Box.size, Color.RED.name, type(MISSING).__name__
 
 
+def read_imported_object() -> object:
+    return ALIASES is sys.modules["email.charset"].ALIASES, ALIASES["sample"]
+
+
 def reduce_code(code: CodeType) -> tuple[Any, ...]:
     """Pickle source text instead of bytecode, so that every Python version can run the payloads."""
     constants = f"compile({inspect.getsource(code)!r}, 'main.py', 'exec').co_consts"
@@ -82,8 +88,10 @@ def portable_calls() -> tuple[dict[str, bytes], dict[str, bytes]]:
     map_payload, blobs = named_map.finish()
     whole = pickling.dump_call(abs, (-6,), {})
     describe_error = operator.attrgetter("__class__", "message", "hint")
+    ALIASES["sample"] = "utf-8"
     return {
         "main program": pickling.dump_call(compute, (7,), {}),
+        "imported object": pickling.dump_call(read_imported_object, (), {}),
         "local class": pickling.dump_call(getattr, (type("Local", (), {"size": 9}), "size"), {}),
         "future": parts.pickle_call(abs, (FutureValue(0),), {}).with_values([-3]).payload(),
         "single": function.passed_to(chunks.run_single, arguments).payload(),

@@ -13,6 +13,7 @@ import pytest
 import raftctl
 from raftctl.client import pickling
 from raftd import errors
+from raftd.base.formats import version_key
 from raftd.security import attempt_tokens
 from raftd.tasks import call_output, call_warnings, runtime_env
 from raftd.tasks.pickles import dump_result
@@ -21,6 +22,9 @@ from tests.compatibility.generate.samples import write_samples
 from tests.compatibility.releases import Release, release_fixture
 
 release = release_fixture(write_samples, level=pytest.mark.ci)
+
+ADDED_NAMES = {"raftd.tasks.main_program:set_max_tasks_per_child": "1.0.0"}
+"""The version that added each pickled name. Older nodes cannot load it, so only a new feature may send it."""
 
 
 def test_released_calls_return_same_results(
@@ -48,7 +52,9 @@ def test_released_failure_decodes_with_exception_and_warnings(
 
 def test_current_pickles_use_released_names(release: Release) -> None:
     # `run_submitter` pickles sample calls with the current SDK. "names" has each `module:name` of ours in them.
-    assert run_submitter()["names"] == release.load("pickles")["names"]
+    newer = {name for name, added in ADDED_NAMES.items() if version_key(added) > version_key(str(release))}
+    names = {name: facts for name, facts in run_submitter()["names"].items() if name not in newer}
+    assert names == release.load("pickles")["names"]
 
 
 @pytest.mark.ci

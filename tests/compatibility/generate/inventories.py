@@ -44,13 +44,15 @@ CONSTANTS = r"""
     blobs.packs:(_HEADER|_INDEX_ENTRY|_INDEX_HEADER|_NAME) codec.entry_summary:NO_OP raftd.errors:INTERNAL_CODE
     monitoring.metrics:OTHER output.store:(STDERR|STDOUT)
     rules.request_ids:OWNER_SEPARATOR
-    spec.file_names:(MAP_INPUT|NOT_IN_BACKUP|PROJECT|STDIN|RUNTIME_ENV|_INDEX_SEPARATOR)
+    spec.arrays:SLURM_\w+
+    spec.file_names:(MAP_INPUT|NOT_IN_BACKUP|PINNED_PREFIX|PROJECT|STDIN|RUNTIME_ENV|_INDEX_SEPARATOR)
     security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)
     scheduler.status:REMOVED
     slot.syscalls:SLOT_NAME
     storage.segment:(TEMP_NAME|_BASE|_ENTRY|_HARD_STATE|_HEADER|_HEADER_CHECKED|_SEGMENT_HEADER|_TAG)
     storage.snapshot_files:(SUFFIX|TEMP_SUFFIX|_BLOCK|_CRC|_HEADER|_TRAILER) storage.wal:_MARK
-    tasks.call_warnings:_ONCE tasks.files:(PINNED_PREFIX|TASK_DIR) tasks.main_program:MEMBERS tasks.registry:GROUP
+    tasks.call_warnings:_ONCE tasks.files:TASK_DIR tasks.main_program:MEMBERS tasks.registry:GROUP
+    tasks.module_objects:(NESTED|STATELESS|TABLE) reads.selectors:(PARTLY_RETRIED|WITHOUT_JOB)
     render.bundle:ROOT_NAME render.tile:HEADER
     transport.channels:(CLUSTER|FROM_NAME|FROM_STORE|TO_STORE)
 """
