@@ -15,7 +15,6 @@ from _thread import allocate_lock, get_ident
 from collections.abc import Callable
 from pathlib import Path
 
-from raftd.slot import debugging
 from raftd.slot.frames import (
     AttemptReport,
     BlobResponse,
@@ -177,7 +176,6 @@ class AttemptLink:
             self._drain_socket()
         self._interruptible = True
         if self.consume_stop():
-            debugging.answer_request()  # before the stack unwinds
             raise AttemptCancelled("the attempt was stopped")
 
     def _drain_socket(self) -> None:

@@ -11,11 +11,13 @@ from collections.abc import Callable
 from signal import SIG_IGN, SIGTERM
 from typing import Any
 
+from raftd.slot import debugging
+
 _real_signal, _real_getsignal = _signal.signal, _signal.getsignal
 
 
 class RecordingHandler:
-    """A SIGTERM handler that sets ``was_received``, then calls ``handler``."""
+    """A SIGTERM handler that sets ``was_received``, writes a requested stack dump, then calls ``handler``."""
 
     was_received = False
     """Shared by all instances, and cleared when an attempt begins."""
@@ -28,6 +30,7 @@ class RecordingHandler:
     def __call__(self, *args: object) -> None:
         """Handle the signal."""
         RecordingHandler.was_received = True
+        debugging.answer_request()  # before the stack unwinds
         self.handler(*args)
 
     def install(self) -> bool:

@@ -51,6 +51,8 @@ _HIGH_FD_COUNT = 100
 """The size of the range below ``_HIGH_FD_END`` that ``move_to_high_fd`` uses."""
 _BLOCKED_FIELD = 29
 """The index of ``blocked``, the main thread's signal mask, in the result of ``parse_stat``."""
+_CAUGHT_FIELD = 31
+"""The index of ``sigcatch``, the mask of the signals that have a handler."""
 _ARG_START_FIELD = 45
 """The index of ``arg_start``, the command line's address, in the result of ``parse_stat``. ``arg_end`` follows it."""
 
@@ -440,19 +442,26 @@ def signal_main_thread(pid: int, signum: signal.Signals) -> None:
     only in the main thread, which is then not woken if it is waiting for a lock.
     """
     tgkill = getattr(_libc(), "tgkill", None)  # glibc 2.30 and later
-    if tgkill is None or not _main_thread_accepts(pid, signum) or tgkill(pid, pid, signum) != 0:
+    if (
+        tgkill is None
+        or _is_in_mask(pid, _BLOCKED_FIELD, signum, default=True)
+        or tgkill(pid, pid, signum) != 0
+    ):
         send_signal((pid,), signum)
 
 
-def _main_thread_accepts(pid: int, signum: signal.Signals) -> bool:
-    """Return whether a standard (not real-time) signal is known to be unblocked in a process's main thread."""
+def has_handler(pid: int, signum: signal.Signals) -> bool:
+    """Return whether a process is known to have a handler for a standard (not real-time) signal."""
+    return _is_in_mask(pid, _CAUGHT_FIELD, signum, default=False)
+
+
+def _is_in_mask(pid: int, field: int, signum: signal.Signals, *, default: bool) -> bool:
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
-            blocked_mask = int(parse_stat(file.read())[_BLOCKED_FIELD])
+            mask = int(parse_stat(file.read())[field])
     except OSError:  # it has exited, or there is no /proc
-        return False
-    signal_bit = 1 << (signum - 1)
-    return not blocked_mask & signal_bit
+        return default
+    return bool(mask & 1 << (signum - 1))
 
 
 def kill_descendants() -> None:

@@ -9,6 +9,7 @@ import asyncio
 import os
 import pickle
 import re
+import signal
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -25,7 +26,7 @@ from raftd.errors import InvalidRequest, NotRunning
 from raftd.executor import stack_dumps
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import Assignment
-from raftd.scheduler.state.model import StopReason
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.tasks import chunks
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.call_output import Decoder, plain_text
@@ -106,6 +107,30 @@ async def test_hung_call_is_located_while_running_and_after_cancel(tmp_path: Pat
 
     with pytest.raises(Exception, match=rf"(?s)\S+:\d+ {frame}.*\nin item 35 "):
         make_cancelled_future(report.reason).result()
+
+
+@pytest.mark.parametrize("has_handler", [False, True])
+async def test_stop_interrupts_a_blocking_system_call(tmp_path: Path, has_handler: bool) -> None:
+    """The kernel restarts a system call that a dump's signal interrupted, even if SIGTERM arrived during the dump."""
+
+    def block(depth: int = 90) -> None:
+        if depth:
+            return block(depth - 1)
+        if has_handler:
+            signal.signal(signal.SIGTERM, lambda *_: 1 / 0)
+        print("up", flush=True)
+        os.read(os.pipe()[0], 1)
+        return None
+
+    # faulthandler escapes and writes these characters one by one, so its dump outlasts the delivery of SIGTERM.
+    block.__code__ = block.__code__.replace(co_name="block" + "é" * 400)
+    task = make_assignment(1, "python", PYTHON_VERSION, payload=cloudpickle.dumps((block, (), {})))
+    async with ExecutorHarness(tmp_path, kinds=("python",), stop_grace_ms=600_000) as harness:
+        await start_task(harness, task)
+        harness.leader.stop(token(1), StopReason.TIMED_OUT)
+        report = await harness.leader.wait_for_report(token(1))
+    assert report.outcome is AttemptOutcome.TIMED_OUT
+    assert re.search(r"at \S+:\d+ in block", describe_reason(report.reason))
 
 
 @pytest.mark.parametrize("has_threads", [False, True])
