@@ -17,7 +17,7 @@ from _thread import allocate_lock
 from collections.abc import Iterator
 from pathlib import Path
 
-from raftd.base.paths import is_dir, is_symlink
+from raftd.base.paths import exists, is_dir, is_symlink
 from raftd.slot import shared_memory
 
 
@@ -40,10 +40,9 @@ def remove_tree(path: Path) -> None:
     import shutil  # lazy: slow to import, and rarely needed
 
     shutil.rmtree(path, ignore_errors=True)
-    # Lenient: this cleanup is best-effort.
-    if path.is_symlink():
+    if is_symlink(path):
         path.unlink()
-    elif path.exists():  # Lenient: as above.
+    elif exists(path):
         _make_writable(str(path))
         for parent, names, _ in os.walk(path):
             for name in names:  # before os.walk descends into them
