@@ -20,6 +20,7 @@ from raftctl.errors import CliError, UsageError
 from raftd.base.config import NODE_STOP_S
 
 COMMAND_TIMEOUT_S = 120
+KILL_TIMEOUT_S = 5
 _EXIT_NOT_FOUND = 127
 _PENDING_STATES = ("PENDING", "PD", "PEND", "Q", "QUEUED")
 """The Slurm, LSF and PBS states of a queued allocation."""
@@ -226,7 +227,9 @@ class EngineClient:
         except BaseException as error:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
+            # Unlike `wait`, this closes the pipes on every Python version. A daemon may have inherited them.
+            with suppress(TimeoutError):
+                await asyncio.wait_for(process.communicate(), KILL_TIMEOUT_S)
             if isinstance(error, TimeoutError):
                 raise CommandFailed(f"`{command}` timed out after {COMMAND_TIMEOUT_S} s") from None
             raise
