@@ -28,7 +28,9 @@ class _ForkMonitor:
     """Observes gRPC's threads. A list of open clients would miss other libraries, and RPCs that a traceback holds."""
 
     def __init__(self) -> None:
-        self._closing_thread = 0  # the native id of the last thread that closed channels since the last fork
+        self._closing_threads: list[
+            int
+        ] = []  # the native ids from the last `record_close` since the last fork
         self._was_running = False
         self._is_broken = False
         os.register_at_fork(before=self._before_fork, after_in_child=self._after_fork)
@@ -41,25 +43,25 @@ class _ForkMonitor:
             )
 
     def record_close(self) -> None:
-        """Record that channels were closed, so that the next fork lets gRPC shut down first."""
-        self._closing_thread = threading.get_native_id()
+        """Make the next fork let gRPC shut down first. Call this before dropping the closed channels."""
+        self._closing_threads = [threading.get_native_id(), *_find_pollers()]
 
     def _before_fork(self) -> None:
-        closing_thread, self._closing_thread = self._closing_thread, 0
-        if closing_thread:
-            _wait_for_shutdown(closing_thread)
+        closing_threads, self._closing_threads = self._closing_threads, []
+        if closing_threads:
+            _wait_for_shutdown(closing_threads)
         self._was_running = _is_polling()
 
     def _after_fork(self) -> None:
         self._is_broken |= self._was_running
 
 
-def _wait_for_shutdown(closing_thread: int) -> None:
+def _wait_for_shutdown(closing_threads: list[int]) -> None:
     """Wait for gRPC's threads and a closed client's thread to exit, unless gRPC is still in use."""
     if _is_polling():
         gc.collect()  # gRPC runs until its last RPC is freed, and a failed one is part of a reference cycle
     deadline_s = time.monotonic() + SHUTDOWN_TIMEOUT_S
-    while not _is_polling() and (_has_native_threads() or _is_exiting(closing_thread)):
+    while not _is_polling() and (_has_native_threads() or any(map(_is_exiting, closing_threads))):
         if time.monotonic() >= deadline_s:
             return
         time.sleep(SHUTDOWN_POLL_S)
@@ -67,7 +69,11 @@ def _wait_for_shutdown(closing_thread: int) -> None:
 
 def _is_polling() -> bool:
     """Return whether ``grpc.aio`` is in use, which has no public accessor."""
-    return any(thread.name.endswith("(_poll_wrapper)") for thread in threading.enumerate())
+    return bool(_find_pollers())
+
+
+def _find_pollers() -> list[int]:
+    return [t.native_id or 0 for t in threading.enumerate() if t.name.endswith("(_poll_wrapper)")]
 
 
 def _has_native_threads() -> bool:

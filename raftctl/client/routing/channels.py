@@ -181,8 +181,8 @@ class ChannelPool:
             self.endpoints.save_leader(self.nodes.last_leader)
         self._closed = True
         await asyncio.gather(*(stubs.close() for stubs in (*self._stubs.values(), *self._retired_stubs)))
-        self._stubs.clear()
         FORK_MONITOR.record_close()
+        self._stubs.clear()
 
     @contextlib.contextmanager
     def map_errors(self, address: str, token: str = "") -> Iterator[None]:
