@@ -3,6 +3,7 @@
 import gc
 import weakref
 from collections.abc import Callable, Iterator
+from importlib.metadata import version
 from itertools import product
 from pathlib import Path
 
@@ -76,4 +77,10 @@ def test_closed_client_keeps_no_connection_after_a_failed_rpc(
         assert count_connections(cluster)
         with pytest.raises(RaftdError) as caught:
             REQUESTS[method](client)
-    wait_until(lambda: not count_connections(cluster), TIMEOUT_S, f"disconnection after {caught.value!r}")
+
+    def is_disconnected() -> bool:
+        if method in ("BlobPut", "Run") and version("grpcio").startswith("1.76."):
+            gc.collect()  # the oldest supported gRPC never releases a stream's done callback, which forms a cycle
+        return not count_connections(cluster)
+
+    wait_until(is_disconnected, TIMEOUT_S, f"disconnection after {caught.value!r}")
