@@ -11,6 +11,7 @@ from raftctl.discovery.cluster_record import HOST, ClusterOptions, ClusterRecord
 from raftctl.discovery.process import find_by_marker
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cli_runner import CommandResult, Raftctl
+from tests.support.ports import free_ports
 
 
 @pytest.fixture
@@ -35,8 +36,12 @@ def stopped_cluster(directory: ClusterDirectory) -> ClusterRecord:
 
 
 @pytest.fixture
-def raftctl(directory: ClusterDirectory, capsys: pytest.CaptureFixture[str]) -> Iterator[Raftctl]:
+def raftctl(
+    directory: ClusterDirectory, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Raftctl]:
     """Yield a function that runs a command line and checks its exit code. Fail if a node outlives the test."""
+    # Concurrent tests do not see each other's cluster records, so they could take a stopped node's port.
+    monkeypatch.setattr(ports, "PORTS", free_ports(20))
 
     def run_line(line: str, code: ExitCode = ExitCode.OK) -> CommandResult:
         result = CommandResult(run(line.split()), *capsys.readouterr())
