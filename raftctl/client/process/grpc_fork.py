@@ -28,9 +28,7 @@ class _ForkMonitor:
     """Observes gRPC's threads. A list of open clients would miss other libraries, and RPCs that a traceback holds."""
 
     def __init__(self) -> None:
-        self._closing_threads: list[
-            int
-        ] = []  # the native ids from the last `record_close` since the last fork
+        self._closing_threads: list[int] = []  # native ids, from `record_close` until the next fork
         self._was_running = False
         self._is_broken = False
         os.register_at_fork(before=self._before_fork, after_in_child=self._after_fork)
