@@ -15,6 +15,7 @@ from _thread import allocate_lock, get_ident
 from collections.abc import Callable
 from pathlib import Path
 
+from raftd.slot import debugging
 from raftd.slot.frames import (
     AttemptReport,
     BlobResponse,
@@ -267,6 +268,7 @@ class AttemptLink:
                     self._interruptible = was_interruptible
                     raise OSError(f"{label}: {_FDS_CLOSED}")
                 if self.consume_stop():
+                    debugging.answer_request()  # SIGTERM may not have arrived yet
                     raise AttemptCancelled("the attempt was stopped")
                 connected = self.channel.receive()
         if was_interruptible:

@@ -4,7 +4,7 @@ Each interpreter shares an anonymous *dump file* with raftd. Its memory-mapped h
 item, and the stacks are appended to it. Both outlive the interpreter.
 
 Stacks are normally read with ``sys._current_frames()``, under the GIL. faulthandler needs no GIL, but can crash on a
-thread that is running Python code, so it reads only a main thread that does not respond or is being stopped.
+thread that is running Python code, so it reads only a main thread that does not respond or is about to be killed.
 """
 
 from __future__ import annotations

@@ -167,6 +167,7 @@ class Interpreter:
                 self._slot.send(request)
                 request = self._receive_from_slot()
                 continue
+            dump_header[debugging.REQUEST_OFFSET] = 0  # the last attempt may have finished as it was stopped
             debugging.HEADER.pack_into(dump_header, 0, request.task_id, request.attempt, NO_ITEM)
             result = self._run_attempt(request)
             self._link.finish_attempt()

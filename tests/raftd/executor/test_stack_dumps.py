@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from raftctl.client.calls.futures import Future, set_outcome
 from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import Reason
-from raftd.errors import InvalidRequest, NotRunning
+from raftd.errors import InvalidRequest, NotRunning, Unavailable
 from raftd.executor import stack_dumps
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import Assignment
@@ -31,6 +31,7 @@ from raftd.tasks import chunks
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.call_output import Decoder, plain_text
 from raftd.tasks.chunks import EachRow, run_chunk
+from raftd.tasks.context import current_context
 from raftd.tasks.locations import encode_item
 from tests.raftd.executor import buggy_calls
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
@@ -131,6 +132,23 @@ async def test_stop_interrupts_a_blocking_system_call(tmp_path: Path, has_handle
         report = await harness.leader.wait_for_report(token(1))
     assert report.outcome is AttemptOutcome.TIMED_OUT
     assert re.search(r"at \S+:\d+ in block", describe_reason(report.reason))
+
+
+async def test_call_that_sees_the_stop_request_before_sigterm_is_located(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def upload() -> None:
+        current_context().blobs.put(b"data")
+
+    task = make_assignment(1, "python", PYTHON_VERSION, payload=cloudpickle.dumps((upload, (), {})))
+    async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
+        harness.store.pending_errors = [Unavailable("no majority")] * 1000
+        monkeypatch.setattr(harness.executor._pool.control, "term", lambda _: None)
+        harness.leader.start(task)
+        await eventually(lambda: harness.store.puts, WAIT_S, "the upload")
+        harness.leader.stop(token(1), StopReason.TIMED_OUT)
+        report = await harness.leader.wait_for_report(token(1))
+    assert re.search(r"at \S+:\d+ in upload", describe_reason(report.reason))
 
 
 @pytest.mark.parametrize("has_threads", [False, True])
