@@ -45,6 +45,9 @@ settings.load_profile("project")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # Shells start background jobs with SIGINT ignored. Subprocesses would inherit that and break the Ctrl-C tests.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+for _number in (signal.SIGQUIT, signal.SIGHUP):  # likewise ignored in background jobs, and under nohup
+    if signal.getsignal(_number) is signal.SIG_IGN:
+        signal.signal(_number, lambda *_: None)  # unlike SIG_IGN, a handler is not inherited
 
 # At the default threshold of 700, the collector keeps rescanning large test data such as test_tidy.py's ASTs.
 gc.set_threshold(50_000)
