@@ -12,14 +12,14 @@ import pytest
 
 import raftctl
 from raftctl.client import pickling
-from raftd import errors
+from raftd import __version__, errors
 from raftd.base.formats import version_key
 from raftd.security import attempt_tokens
 from raftd.tasks import call_output, call_warnings, runtime_env
 from raftd.tasks.pickles import dump_result
 from tests.compatibility.calls import run_call, run_submitter
 from tests.compatibility.generate.samples import write_samples
-from tests.compatibility.releases import Release, release_fixture
+from tests.compatibility.releases import RELEASES, Release, release_fixture
 
 release = release_fixture(write_samples, level=pytest.mark.ci)
 
@@ -52,7 +52,8 @@ def test_released_failure_decodes_with_exception_and_warnings(
 
 def test_current_pickles_use_released_names(release: Release) -> None:
     # `run_submitter` pickles sample calls with the current SDK. "names" has each `module:name` of ours in them.
-    newer = {name for name, added in ADDED_NAMES.items() if version_key(added) > version_key(str(release))}
+    version = str(release) if release in RELEASES else __version__
+    newer = {name for name, added in ADDED_NAMES.items() if version_key(added) > version_key(version)}
     names = {name: facts for name, facts in run_submitter()["names"].items() if name not in newer}
     assert names == release.load("pickles")["names"]
 

@@ -20,7 +20,7 @@ EXTERNAL_NAMES = {
     "b3sum", "buffersize", "check_x", "dictConfig", "DisplayHandle", "excludeOnFailure", "F_SETSIG",
     "IN_PROJECT", "IS_ADDED", "memfd", "MetaPathFinder", "Origin", "PR_SET_PDEATHSIG", "rsync", "start_state",
     "tqdm", "unpackArchive", "validate_x", "wait_for_jobs", "WITH_SUSPEND", "withhold",
-    "_check_generic", "_collect_parameters", "tlz", "toolz",
+    "_check_generic", "_collect_parameters", "sigcatch", "tlz", "toolz",
 }  # fmt: skip
 
 
