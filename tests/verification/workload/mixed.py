@@ -84,7 +84,8 @@ class MixedRun:
         self._submitted_at_s: dict[str, float] = {}  # by task id
         # Task id -> the name and expected digest of its output file.
         self._outputs: dict[str, tuple[str, str]] = {}
-        self._to_reread: deque[tuple[float, Callable[[], None]]] = deque()
+        # By lane: a fault stalls reads, so a single thread would fall behind until its tasks had expired.
+        self._to_reread: list[deque[tuple[float, Callable[[], None]]]] = [deque() for _ in OWNERS * LANES]
 
     def run(self) -> MixedReport:
         """Run the workload under fault injection and return the report."""
@@ -113,10 +114,10 @@ class MixedRun:
             ("map", 20, self._run_named_map),
             ("pause", 40, partial(self._pause, second)),
             ("backup", 30, partial(self._backup, operator)),
-            ("rereads", 1, self._reread),
         ]
         for lane, client in enumerate((first, second) * LANES):
             steps.append((f"files {lane}", 6, partial(self._run_pipeline, client, lane)))
+            steps.append((f"rereads {lane}", 1, partial(self._reread, lane)))
 
         threads = [threading.Thread(target=self._repeat, args=step, daemon=True) for step in steps]
         self._started_s = time.monotonic()
@@ -162,7 +163,7 @@ class MixedRun:
             self._outputs[task_id] = name, digest_of(data)
             read = partial(self._read, client, task_id, name, data)
             read()
-            self._to_reread.append((self._now_s() + self._retention_s / 3, read))
+            self._to_reread[lane].append((self._now_s() + self._retention_s / 3, read))
 
     def _read(self, client: Client, task_id: str, name: str, expected: bytes) -> None:
         actual: bytes | Exception
@@ -175,9 +176,10 @@ class MixedRun:
         self._record(RESULT, f"{task_id}:{name}", correct=actual == expected, size_bytes=len(expected))
         self._checker.check_file(f"{task_id}:{name}", expected, actual)
 
-    def _reread(self, _: int) -> None:
-        while self._to_reread and self._to_reread[0][0] <= self._now_s():
-            _due_s, read = self._to_reread.popleft()
+    def _reread(self, lane: int, _: int) -> None:
+        queue = self._to_reread[lane]
+        while queue and queue[0][0] <= self._now_s():
+            _due_s, read = queue.popleft()
             read()
             self._checker.count("rereads")
 
