@@ -39,7 +39,8 @@ from tests.verification.workload.observer import Observer
 CONFIG = "snapshot_entries = 2000\nsnapshot_catchup_entries = 500\nsegment_bytes = 1048576\n"
 """Node configuration. With the defaults, the log would keep growing for much of an hour under this light load."""
 OWNERS = ("ada", "bob")
-SIZES_BYTES = (100, 20_000, 3_000, 200_000, 3_000_000, 0, 60_000)
+SIZES_BYTES = (100, 20_000, 3_000, 200_000, 1_100_000, 0, 60_000)
+"""The largest is just too large for a pack. It dominates a backup, which must fit between faults on a slow machine."""
 LANES = 3
 """Maximum number of concurrent two-task pipelines per owner."""
 WORKER_LANES = 2
@@ -113,7 +114,7 @@ class MixedRun:
             ("progress", 60, lambda _: self._log(f"{self._summary()}, {len(self._failures)} violations")),
             ("map", 20, self._run_named_map),
             ("pause", 40, partial(self._pause, second)),
-            ("backup", 30, partial(self._backup, operator)),
+            ("backup", 60, partial(self._backup, operator)),
         ]
         for lane, client in enumerate((first, second) * LANES):
             steps.append((f"files {lane}", 6, partial(self._run_pipeline, client, lane)))
