@@ -177,6 +177,8 @@ async def _abort(context: Context, error: Exception) -> Never:
         raise error
     if isinstance(error, grpc.aio.AioRpcError):
         error = wrap_rpc_error(error)
+    if isinstance(error, RpcFailed) and error.peer_rejected:
+        error = error.client_error("this node", "a peer")  # the rejection is not about the caller
     if isinstance(error, RpcFailed):
         await context.abort(error.code, error.details, error.trailing)
     if isinstance(error, errors.RaftdError):

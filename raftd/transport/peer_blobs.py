@@ -56,8 +56,8 @@ def decode_chunk(message: pb.Replicas) -> Chunk:
 class GrpcPeerBlobs:
     """Implements ``raftd.blobs.protocols.PeerBlobs`` over gRPC.
 
-    All methods raise ``PeerUnreachable`` if the peer is unreachable or disconnects, and propagate the peer's own
-    errors.
+    All methods raise ``PeerUnreachable`` if the peer is unreachable or disconnects, and ``Unavailable`` if it rejects
+    this node. They propagate the peer's other errors.
 
     Args:
         resolve_node: resolves a node name, or returns None if it is unknown.
@@ -92,7 +92,7 @@ class GrpcPeerBlobs:
                 rest = (encode_chunk(chunk) async for chunk in chunks)
                 await upload(call, encode_chunk(first, has_more=True), rest, progress)
         except grpc.aio.AioRpcError as error:
-            raise _typed_error(node, wrap_rpc_error(error)) from None
+            raise self._typed_error(node, wrap_rpc_error(error)) from None
         except grpc.aio.UsageError:
             raise PeerUnreachable(f"lost the connection to {node} during a blob transfer") from None
 
@@ -126,7 +126,7 @@ class GrpcPeerBlobs:
                 async for data in responses:
                     yield data
         except RpcFailed as failure:
-            raise _typed_error(node, failure) from None
+            raise self._typed_error(node, failure) from None
         except grpc.aio.UsageError:
             raise PeerUnreachable(f"the connection to {node} was closed") from None
 
@@ -153,7 +153,7 @@ class GrpcPeerBlobs:
         try:
             return await self._client.unary(self._resolve(node), method, request, timeout_s)
         except RpcFailed as failure:
-            raise failure.error() from None
+            raise failure.client_error(self._client.local.name, node) from None
 
     def _resolve(self, node: str) -> RemoteNode:
         remote = self._resolve_node(node)
@@ -161,10 +161,9 @@ class GrpcPeerBlobs:
             raise PeerUnreachable(f"peer {node} not found")
         return remote
 
-
-def _typed_error(node: str, failure: RpcFailed) -> RaftdError:
-    """Return the typed error, adding the peer's name to connection errors because gRPC's message omits it."""
-    error = failure.error()
-    if isinstance(error, PeerUnreachable):
-        return PeerUnreachable(f"{node} was lost: {error.message}")
-    return error
+    def _typed_error(self, node: str, failure: RpcFailed) -> RaftdError:
+        """Return the typed error, adding the peer's name to connection errors because gRPC's message omits it."""
+        error = failure.client_error(self._client.local.name, node)
+        if isinstance(error, PeerUnreachable):
+            return PeerUnreachable(f"{node} was lost: {error.message}")
+        return error
