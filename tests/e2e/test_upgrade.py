@@ -53,8 +53,8 @@ pytestmark = [
     pytest.mark.requires("git", files=[".git"]),
 ]
 
-RELEASED_VERSION = "1.0.0rc1"
-RELEASED_COMMIT = "73d5dbb741"
+RELEASED_VERSION = "1.0.0"
+RELEASED_COMMIT = "722b7fcd6b"
 RELEASED_FORMAT = 8
 LEGACY_VERSION = "0.5.0"
 LEGACY_COMMIT = "e7409643"

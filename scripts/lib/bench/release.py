@@ -11,8 +11,8 @@ from pathlib import Path
 
 from scripts.lib.bench import peers, report
 
-RELEASE = "73d5dbb741261e56d8c701a264e376f8c18787a2"
-VERSION = "1.0.0rc1"
+RELEASE = "722b7fcd6be325598ad4bd0f75f9f88c64a6d10f"
+VERSION = "1.0.0"
 ROUNDS = 5
 TOLERANCE = 0.8
 """Minimum acceptable speed, as a fraction of the release's."""
