@@ -6,7 +6,7 @@ SDK classes are imported lazily, so that a task does not load gRPC merely becaus
 import importlib
 from typing import TYPE_CHECKING
 
-__version__ = "1.0.0"
+__version__ = "1.1.0.dev0"
 
 __all__ = [
     "Accepted",

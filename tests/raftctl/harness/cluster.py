@@ -24,6 +24,7 @@ from raftd.app.bootstrap import create_bootstrap_dir, create_joining_dir, create
 from raftd.app.credentials import accept_invitation
 from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.base.config import ALLOW_ALL, NodeConfig
+from raftd.base.formats import FORMAT
 from raftd.base.reasons import Reason
 from raftd.codec.api import encode_task
 from raftd.pb import scheduler_pb2 as pb
@@ -236,6 +237,8 @@ class ThreadedCluster:
         for node in reversed(self.nodes.values()):
             await node.start(self._fatal_errors.append, self._is_up)
         await self._elect(self.nodes["n1"])
+        await _wait_until(lambda: self._leader_node.member.state.format == FORMAT, "the format switches")
+        await self._catch_up()
 
     async def _start_node(self, node: Node) -> None:
         await node.start(self._fatal_errors.append, self._is_up)
