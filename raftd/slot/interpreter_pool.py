@@ -30,6 +30,7 @@ from raftd.slot.stdio import task_fds
 from raftd.slot.syscalls import HASH_SEED
 from raftd.slot.work_dirs import remove_tree
 from raftd.spec.file_names import PROJECT
+from raftd.tasks.failure import AttemptFailed
 from raftd.tasks.runtime_env import MainProgram
 
 KEEP_ALIVE_MS = 60_000
@@ -151,6 +152,7 @@ class InterpreterPool:
             threads: the thread count for numeric libraries.
 
         Raises:
+            AttemptFailed: the submitter's interpreter no longer exists.
             BuildFailed: the project's dependencies could not be installed.
             OSError: out of processes, memory or descriptors.
         """
@@ -249,6 +251,11 @@ class InterpreterPool:
             () if program is None else tuple(flag for flag in program.options if flag not in _SKIP_FLAGS)
         )
         if program is not None and _needs_other_python(launch):
+            if not os.access(program.executable, os.X_OK):  # the node's Python has other packages
+                raise AttemptFailed(
+                    f"the submitter's interpreter {program.executable} is missing or not executable; "
+                    "try: restore its virtual environment and retry, or submit the call again"
+                )
             return program.executable, *options, "-c", _startup_code([], with_node_packages=False)
         if (
             syscalls.LINUX
@@ -367,7 +374,7 @@ def _needs_other_python(launch: Launch) -> bool:
     )
     # With an embedded Python, as in PyInstaller, `sys.executable` is the application itself.
     is_python = os.path.basename(program.executable).startswith("python")
-    return submitter_python != node_python and is_python and os.access(program.executable, os.X_OK)
+    return submitter_python != node_python and is_python
 
 
 def _encoding_differs(launch: Launch) -> bool:

@@ -44,6 +44,14 @@ _LEVEL_PROBE = logging.getLogger(f"{__name__}.probe")
 """Detects level changes without scanning all loggers: any ``setLevel`` clears every logger's private cache."""
 
 
+def _inherited_program() -> MainProgram | None:
+    """In a call, return the program that submitted it. Nested calls must not require a remote machine's interpreter."""
+    program = entered()[1]
+    if program is None or program.executable == sys.executable or os.access(program.executable, os.X_OK):
+        return program
+    return replace(program, executable="")
+
+
 class MainTracker:
     """Maintains a snapshot of the main program, picking up new definitions such as those from notebook cells."""
 
@@ -75,7 +83,7 @@ class MainTracker:
             _LEVEL_PROBE.isEnabledFor(logging.INFO)  # refills its cache
             key = (*key[:5], [*sys.argv])  # copied, because the program can mutate the list
             program = replace(
-                entered()[1] or self._describe(variables),
+                _inherited_program() or self._describe(variables),
                 authkey=key[2],
                 forwarding=Forwarding(_log_levels(), has_handler),
                 library_settings=settings,

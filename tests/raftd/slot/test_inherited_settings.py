@@ -241,6 +241,15 @@ async def test_function_runs_in_submitter_virtualenv(tmp_path: Path) -> None:
     }
 
 
+async def test_function_fails_if_submitter_virtualenv_is_gone(tmp_path: Path) -> None:
+    python = str(tmp_path / "old release/bin/python")
+    runtime_env = RuntimeEnv(path=tuple(sys.path), main=MainProgram(executable=python))
+    async with make_harness(tmp_path) as harness:
+        report = await harness.run(with_runtime_env(harness, python_task(1, os.getpid), runtime_env))
+    assert report.reason is not None
+    assert python in report.reason.text
+
+
 @pytest.mark.parametrize("start", ["fork", "spawn", "other environment"])
 async def test_interpreter_loads_raftd_and_raftctl_from_the_node(tmp_path: Path, start: str) -> None:
     """The submitter's path has empty modules of the same names. They are ignored however the interpreter starts."""
