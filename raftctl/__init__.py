@@ -11,6 +11,7 @@ __version__ = "1.1.0.dev0"
 __all__ = [
     "Accepted",
     "Affected",
+    "AsyncCaller",
     "AsyncClient",
     "Attempt",
     "AttemptOutcome",
@@ -18,6 +19,7 @@ __all__ = [
     "BackupReport",
     "BlobRef",
     "BlobStat",
+    "BlockingCaller",
     "Caller",
     "Client",
     "ClientClosed",
@@ -102,7 +104,7 @@ _MODULES = (
 
 if TYPE_CHECKING:
     from raftctl.client.async_client import AsyncClient
-    from raftctl.client.calls.caller import Caller
+    from raftctl.client.calls.caller import AsyncCaller, BlockingCaller, Caller
     from raftctl.client.calls.futures import Future
     from raftctl.client.executor import ExecutorOptions, RaftExecutor
     from raftctl.client.models import (

@@ -101,6 +101,7 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
         self._executor = raftctl.RaftExecutor(**self._options)
         self._pool = self._executor._pool  # noqa: SLF001  # nodes load this module, so it cannot import an accessor
         self._pool.submitter.survives_interrupt = False  # only this `Parallel` can collect its batches
+        self._pool.submitter.sends_chunks = True
 
     def submit(
         self, func: Any, callback: Callable[[concurrent.futures.Future[Any]], object] | None = None

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from enum import Enum, auto
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -28,7 +28,7 @@ class IdKind(Enum):
 
 
 async def resolve_ids(
-    client: AsyncClient, args: Iterable[str], kind: IdKind = IdKind.ALL, **flags: bool
+    client: AsyncClient, args: Iterable[str], kind: IdKind = IdKind.ALL, **flags: Any
 ) -> list[str]:
     """Resolve selectors to unique ids. `flags` are forwarded to the SDK's resolver, and its errors propagate."""
     resolutions = await selectors.resolve(client, args, prefer_jobs=kind is IdKind.JOBS, **flags)
@@ -39,7 +39,7 @@ async def resolve_ids(
 
 
 async def resolve_newest(
-    options: GlobalOptions, client: AsyncClient, args: Iterable[str], **flags: bool
+    options: GlobalOptions, client: AsyncClient, args: Iterable[str], **flags: Any
 ) -> list[str]:
     """Like `resolve_ids`, but keep only the newest match for each name and warn about the rest."""
     resolutions = await selectors.resolve(client, args, newest_only=True, **flags)

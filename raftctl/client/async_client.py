@@ -26,8 +26,8 @@ from raftctl.client import models as m
 from raftctl.client.administration import Administration
 from raftctl.client.blobs.api import Blobs
 from raftctl.client.blobs.files import FileTransfers, task_error_context
-from raftctl.client.calls import requests
-from raftctl.client.calls.caller import Caller
+from raftctl.client.calls import background, requests
+from raftctl.client.calls.caller import AsyncCaller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, iter_completed, wait_all
 from raftctl.client.calls.interrupts import current_interrupt
@@ -65,7 +65,7 @@ def _estimate_work_s(ids: Iterable[str]) -> float:
 
 
 @validate_methods(exclude="submit")  # the hot path, which validates its own arguments
-class AsyncClient(Caller, FileTransfers):
+class AsyncClient(AsyncCaller, FileTransfers):
     """An asyncio client for one cluster. It has the same methods as `Client`.
 
     Example::
@@ -94,7 +94,7 @@ class AsyncClient(Caller, FileTransfers):
         self._finalizer.atexit = False
         self._connection = connection
         self._router, self._sender = connection.router, connection.sender
-        Caller.__init__(self, connection.maps, connection.runtime_env)
+        AsyncCaller.__init__(self, connection.maps, connection.runtime_env)
         FileTransfers.__init__(self, connection.blobs, connection.keepalive)
         self.blobs = Blobs(self._sender, connection.blobs)
         self.admin = Administration(self._sender)
@@ -461,7 +461,7 @@ class AsyncClient(Caller, FileTransfers):
         return await self._sender.call(lambda s: s.scheduler.ResolveName, request)
 
     async def task(self, task: m.Selector, *, stale: bool = False) -> m.Task:
-        """Return a task with its attempts.
+        """Return a task with its attempts and, while it runs, its progress.
 
         Args:
             task: the task, as a `Selector`.
@@ -771,6 +771,28 @@ class AsyncClient(Caller, FileTransfers):
             raise
 
     # --- function calls -----------------------------------------------------------------------------------------------
+
+    async def future(self, task: m.Selector, *, owner: str = "") -> Future[Any]:
+        """Reattach to an enqueued or other single function call, from any process, and return its future.
+
+        The future gives the function's value or raises its exception, and is already done if the task has finished.
+        Abandoning it does not affect the task.
+
+        Args:
+            task: the task, as a `Selector`. A schedule's name selects its latest run.
+            owner: the owner that the task must have; by default, you. Unpickling a result can run its owner's code.
+
+        Raises:
+            NotFound: the task does not exist or was evicted.
+            PermissionDenied: the task has another owner.
+            InvalidRequest: the task is a program, a schedule, a chunk of calls, or part of a named map.
+            DataLost: see `result`.
+        """
+        task_id = await selectors.resolve_task(self, task, runs=True, will_wait=True, owner=owner)
+        record = await self.task(task_id)  # even for a `Task`, which may have been retried since
+        background.validate_collectable(record, owner or (await self.whoami()).owner)
+        with task_error_context(task_id):
+            return await self._connection.driver.attach(record)
 
     async def futures(self, name: str) -> list[Future[Any]]:
         """Reattach to your newest `map` with this name, from any process, and return its futures in order.

@@ -131,7 +131,7 @@ class Connection:
     ) -> CallSubmitter:
         """Return a submitter for an executor's calls. See `Caller.with_options` for the options."""
         runtime_env = self.runtime_env if setup is None else self.runtime_env.with_options(setup=setup)
-        return CallSubmitter(self.maps, runtime_env, client_id=client_id).with_options(**options)
+        return CallSubmitter(self.maps, runtime_env, client_id=client_id).with_options(dict(options))
 
     async def keep_alive(self, client_id: str) -> float:
         """Send a keepalive for an executor's client id, and return the seconds until the next one is due.

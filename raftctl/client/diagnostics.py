@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from raftctl.base.arguments import Duration, to_ms, to_s
 from raftctl.base.hints import prog
 from raftctl.client import nodes as n
@@ -59,6 +61,11 @@ async def executing_rows(
         await get_connection(client).sender.call(lambda s: s.scheduler.Status, request)
     )
     return {row.task_id: row for row in status.executing if (row.task_id, row.attempt) in attempts}
+
+
+def with_progress(task: Task, row: ExecutingRow | None) -> Task:
+    """Add the progress from a task's status row, which a task listing omits."""
+    return task if row is None else replace(task, progress=row.progress, progress_message=row.message)
 
 
 async def demand(

@@ -453,7 +453,7 @@ class _Pool:
         """Return a chunk driver for one ``map``, or None if its calls cannot be chunked."""
         if not self.allows_chunking:
             return None
-        function = self.submitter.prepare(fn, (), {})
+        function = self.submitter.prepare(fn, (), {}, is_chunk=True)
         if function.future.done():  # pickling failed; let each call report the error
             return None
         return ChunkDriver(self._connection.driver, function, self._max_in_flight)

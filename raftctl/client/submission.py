@@ -518,6 +518,15 @@ class CallOptions(TypedDict, total=False):
     delay: _Duration
 
 
+class EnqueueOptions(CallOptions, total=False):
+    """`CallOptions`, plus those that only ``enqueue`` supports."""
+
+    request_id: str
+    cron: str
+    timezone: str
+    replace: bool
+
+
 class Graph(Record):
     """A task graph (DAG), submitted atomically as one job.
 

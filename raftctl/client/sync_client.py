@@ -17,7 +17,7 @@ from raftctl.base.arguments import Duration, to_s, validate_call
 from raftctl.client.administration import Administration
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.api import Blobs
-from raftctl.client.calls.caller import Caller
+from raftctl.client.calls.caller import BlockingCaller
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, record_interrupted_wait, wait_all
 from raftctl.client.calls.interrupts import current_interrupt
@@ -119,7 +119,7 @@ class BlockingAdministration(_Namespace[Administration]):
     invitations = _blocking(Administration.invitations)
 
 
-class Client(Caller, _SyncWrapper[AsyncClient]):
+class Client(BlockingCaller, _SyncWrapper[AsyncClient]):
     """A blocking, thread-safe client for one cluster.
 
     Example::
@@ -129,9 +129,9 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
             accepted = client.submit(Submission("shell", ("echo", "hello")))
             output = client.result(accepted.task_id)
 
-    ``Client("test")`` selects a cluster by name. Use ``call`` and ``map`` to run Python functions, ``submit`` to run
-    tasks of any kind, and ``status``, ``task``, ``tasks``, ``job`` and ``watch`` to monitor them. Operator methods are
-    under ``admin``, and blob storage is under ``blobs``.
+    ``Client("test")`` selects a cluster by name. Use ``call``, ``map`` and ``enqueue`` to run Python functions,
+    ``submit`` to run tasks of any kind, and ``status``, ``task``, ``tasks``, ``job`` and ``watch`` to monitor them.
+    Operator methods are under ``admin``, and blob storage is under ``blobs``.
 
     The client discovers the leader automatically. It retries transient failures for up to `timeout` seconds, and then
     raises `RaftdError`.
@@ -258,6 +258,7 @@ class Client(Caller, _SyncWrapper[AsyncClient]):
     wait_job = _blocking(AsyncClient.wait_job)
     result = _blocking(AsyncClient.result)
     logs = _blocking_iter(AsyncClient.logs)
+    future = _blocking(AsyncClient.future)
     futures = _blocking(AsyncClient.futures)
     as_completed = _blocking_iter(AsyncClient.as_completed)
 

@@ -79,6 +79,7 @@ _SUBMISSION = ProtoMapper(
         "shell",
         "resources",
         "require_same_python",
+        "fingerprint",
         *(f"{name}_ms" for name in _DURATIONS),
     ],
 )
@@ -326,6 +327,21 @@ def decode_purged(message: pb.PurgeResponse) -> m.Purged:
 def decode_task(message: pb.Task, read: m.ReadInfo | None = None) -> m.Task:
     """Decode a task and its attempts. `read` describes the freshness of the response."""
     return _TASK.from_message(message, read=read)
+
+
+def encode_finished(task: m.Task) -> pb.TaskFinished:
+    """Convert a finished task to the report that completes a future, without its result."""
+    end = pb.TaskFinished(
+        task_id=task.task_id,
+        state=encode_state(task.state),
+        reason=task.reason,
+        reason_code=task.reason_code or "",
+        reason_fields=task.reason_fields,
+    )
+    if task.last_attempt is not None:
+        end.node = task.last_attempt.node
+        end.may_have_output = any(attempt.may_have_output for attempt in task.attempts)
+    return end
 
 
 def reject_redacted(*tasks: m.Task) -> None:

@@ -182,6 +182,7 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
         _render_command(task, wide=wide),
         ("env", " ".join(task.env_names) or None),
         ("state", style.colorize(str(task.state))),
+        ("progress", _render_progress(task)),
         ("paused", f"until `{prog()} resume {task.task_id}`" if is_paused else None),
         ("reason", Text(sanitize(task.reason), style="red") if task.reason else None),
         ("note", note if note and note != task.reason else None),
@@ -218,6 +219,13 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
     return _prepend_staleness(
         task.read, _render_fields(fields), Text(), render_attempts(task, now, wide=wide)
     )
+
+
+def _render_progress(task: Task) -> Text | None:
+    parts = [] if task.progress is None else [style.render_progress(task.progress)]
+    if task.progress_message:
+        parts.append(Text(sanitize(task.progress_message)))
+    return Text("  ").join(parts) if parts else None
 
 
 def render_attempts(task: Task, now: int, *, wide: bool) -> Table:

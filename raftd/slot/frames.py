@@ -24,7 +24,13 @@ from raftd.base.replacing import replacing
 from raftd.slot.stdio import ReservedFd
 from raftd.slot.syscalls import ProcessId
 from raftd.spec.arrays import SLURM_TASK_ID
-from raftd.spec.file_names import PROJECT, RELOADS_VARIABLE, RUNTIME_ENV_VARIABLE, input_files
+from raftd.spec.file_names import (
+    PROJECT,
+    RELOADS_VARIABLE,
+    RUNTIME_ENV_VARIABLE,
+    SINGLE_CALL_VARIABLE,
+    input_files,
+)
 
 MAGIC = bytes.fromhex("f5a37c0e91d84b26")
 _SIZE = struct.Struct("!I")
@@ -104,6 +110,7 @@ class RunRequest(Frame, tag=1):
         """
         variables = self.credentials | self.env
         env = {name: value for name, value in variables.items() if name.encode() not in submitter_env}
+        env.pop(SINGLE_CALL_VARIABLE, None)
         env.pop(RUNTIME_ENV_VARIABLE, None)  # holds a key, and programs may print their environment
         env["RAFTD_TASK_ID"] = f"t{self.task_id}"
         env["RAFTD_ATTEMPT"] = str(self.attempt)

@@ -38,6 +38,9 @@ the request digest.
 RELOADS_VARIABLE = "RAFTD_RELOADS"
 """Changes whenever the submitter reloads a module. Later values sort higher."""
 
+SINGLE_CALL_VARIABLE = "RAFTD_SINGLE_CALL"
+"""Marks a task whose result is one function call's, not a chunk's. Unlike a new field, it works in every format."""
+
 NOT_IN_BACKUP = "not-in-backup"
 """The value of ``RUNTIME_ENV_VARIABLE`` if the runtime environment was omitted from a backup."""
 

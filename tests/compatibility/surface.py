@@ -34,7 +34,9 @@ NAMESPACES = {
 
 PRIVATE_CONSTRUCTORS = {
     *NAMESPACES,
+    "raftctl:AsyncCaller",
     "raftctl:BackupReport",
+    "raftctl:BlockingCaller",
     "raftctl:Caller",
     "raftctl:Future",
     "raftd.tasks.context:Blobs",

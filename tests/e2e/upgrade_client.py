@@ -138,6 +138,28 @@ def collect() -> None:
         assert [future.result() for future in client.futures("queued-map")] == SQUARES
 
 
+def background_jobs() -> None:
+    """Enqueue and collect a job, which works in any format. Requires a 1.1 client."""
+    with Client() as client:
+        assert client.future(client.enqueue(_square, 3)).result() == 9
+
+
+def keyed_job() -> None:
+    """Repeat a job's request id, which requires format 9."""
+    with Client() as client:
+        keyed = client.with_options(request_id="key")
+        assert keyed.enqueue(_square, 3).task_id == keyed.enqueue(_square, 3).task_id
+
+
+def keyed_job_is_rejected() -> None:
+    """Check that `keyed_job` fails clearly before the format switch."""
+    try:
+        keyed_job()
+    except raftctl.IncompatibleVersion:
+        return
+    raise AssertionError("the request id was accepted")
+
+
 def load() -> None:
     """Keep calls and programs running through one connection until the file ``stop`` exists."""
     with Client() as client:

@@ -6,12 +6,21 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, overload
 
 from raftctl.base.arguments import attribute_error
+from raftctl.client.calls import background
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.named_map import MapRegistry
-from raftctl.client.calls.submitter import DEFAULT_TEMPLATE, CallSubmitter
+from raftctl.client.calls.submitter import (
+    DEFAULT_TEMPLATE,
+    ENQUEUE_OPTIONS,
+    CallSubmitter,
+    enqueue_only_error,
+)
+from raftctl.client.models import Accepted
+from raftctl.client.process.loop_thread import LoopThread
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
-from raftctl.client.submission import CallOptions, Submission
+from raftctl.client.submission import CallOptions, EnqueueOptions, Submission
 
+C = TypeVar("C", bound="Caller")
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -25,6 +34,7 @@ class Caller:
         self, maps: MapRegistry, packer: RuntimeEnvPacker, template: Submission = DEFAULT_TEMPLATE
     ) -> None:
         self._submitter = CallSubmitter(maps, packer, template)
+        self._enqueue_options = sorted(name for name in ENQUEUE_OPTIONS if getattr(template, name))
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._submitter.maps.driver}>"
@@ -59,6 +69,8 @@ class Caller:
 
         All errors, including pickling errors, are raised by the future.
         """
+        if self._enqueue_options:
+            raise enqueue_only_error(self._enqueue_options[0])
         return self._submitter.send(self._submitter.prepare(fn, args, kwargs))
 
     @overload
@@ -90,6 +102,8 @@ class Caller:
             ValueError: `chunksize` is not positive.
             InvalidArguments: a named map is empty, or has a future as an argument. Nothing is submitted.
         """
+        if self._enqueue_options:
+            raise enqueue_only_error(self._enqueue_options[0])
         return self._submitter.map(fn, zip(*iterables, strict=False), chunksize)
 
     def with_options(self, **options: Unpack[CallOptions]) -> Caller:
@@ -102,13 +116,71 @@ class Caller:
         Args:
             **options: `Submission` fields such as ``retries``. In addition, ``send_modules=False`` skips uploading this
                 program's modules to remote nodes that already have them installed, and ``forward_output=False``
-                keeps the calls' stdout, stderr and log records out of this program's.
+                keeps the calls' stdout, stderr and log records out of this program's. ``request_id``, ``cron``,
+                ``timezone`` and ``replace`` apply only to ``enqueue``.
 
         Raises:
             TypeError: an option is unknown, or is a field that `call` sets itself, such as ``args``.
             InvalidRequest: a directory does not exist, or an option value is invalid.
         """
-        submitter = self._submitter.with_options(**options)
-        caller = Caller(submitter.maps, submitter.runtime_env, submitter.template)
+        return self._derive(Caller, dict(options))
+
+    def _derive(self, cls: type[C], options: dict[str, Any]) -> C:
+        submitter = self._submitter.with_options(options, can_enqueue=True)
+        caller = cls(submitter.maps, submitter.runtime_env, submitter.template)
         caller._parent = self
         return caller
+
+
+class BlockingCaller(Caller):
+    """A `Caller` that can also enqueue background jobs, as returned by `Client.with_options`."""
+
+    _thread: LoopThread
+
+    def enqueue(self, fn: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Accepted:
+        """Submit ``fn(*args, **kwargs)`` as a background job, and return its id once the task is durable.
+
+        Example::
+
+            task_id = client.with_options(request_id="invoice-17").enqueue(send_invoice, 17).task_id
+            value = client.future(task_id).result()  # later, in any process
+
+        The function is pickled and run as in `call`, at least once. The task outlives this program: neither Ctrl-C nor
+        `close` cancels it. Its output stays on the node, where `logs` reads it.
+
+        Repeating a ``request_id`` returns the original task, even if that has failed. The function's qualified name and
+        the arguments' values must match; the other options are not compared. With ``cron``, the task is a schedule.
+
+        Raises:
+            InvalidArguments: an argument is a future; or there is a ``request_id``, and the callable or an argument
+                cannot be compared by value, such as a lambda.
+            InvalidRequest: ``request_id`` is combined with ``cron``, or ``replace`` has no ``name``.
+            RequestIdConflict: the ``request_id`` was used with another function or other arguments.
+            IncompatibleVersion: there is a ``request_id``, and the cluster has not finished upgrading from 1.0.
+            Unavailable: the request timed out, but may still be accepted. Repeat it with the same ``request_id``.
+            Exception: whatever pickling raised.
+        """
+        call = background.prepare(self._submitter, fn, args, kwargs)
+        return self._thread.run(background.submit(self._submitter.maps, call))
+
+    def with_options(self, **options: Unpack[EnqueueOptions]) -> BlockingCaller:
+        """Return a caller that applies these options to every call and background job. See `Caller.with_options`."""
+        caller = self._derive(BlockingCaller, dict(options))
+        caller._thread = self._thread  # noqa: SLF001  # an instance of this class
+        return caller
+
+
+class AsyncCaller(Caller):
+    """A `Caller` that can also enqueue background jobs, as returned by `AsyncClient.with_options`."""
+
+    async def enqueue(self, fn: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Accepted:
+        """Submit ``fn(*args, **kwargs)`` as a background job, and return its id once the task is durable.
+
+        See `Client.enqueue` for the options and errors.
+        """
+        call = background.prepare(self._submitter, fn, args, kwargs)
+        return await background.submit(self._submitter.maps, call)
+
+    def with_options(self, **options: Unpack[EnqueueOptions]) -> AsyncCaller:
+        """Return a caller that applies these options to every call and background job. See `Caller.with_options`."""
+        return self._derive(AsyncCaller, dict(options))

@@ -79,6 +79,7 @@ class Call(Struct, eq=False):
         stored_bytes: the cluster storage that this call adds, excluding data shared with earlier calls.
         refs: objects to keep alive until the call finishes.
         was_reuploaded: whether the call has used its one retry after a missing blob.
+        is_attached: whether it only awaits an existing task, and so does not count as in flight.
     """
 
     future: Future[Any]
@@ -91,11 +92,16 @@ class Call(Struct, eq=False):
     stored_bytes: int = 0
     refs: object = None
     was_reuploaded: bool = False
+    is_attached: bool = False
 
     def digests(self) -> Iterator[str]:
         """Yield the digests of all input blobs."""
         yield from self.blobs
         yield from self.pickled.parts
+
+    def input_blobs(self) -> dict[str, bytes]:
+        """Return the contents of all input blobs, by digest."""
+        return {**self.blobs, **{digest: part.data for digest, part in self.pickled.parts.items()}}
 
     def encode(self) -> pb.Submission:
         """Build the message to send or resend."""
@@ -269,6 +275,10 @@ class CallCore:
         """All unfinished requests."""
         return [op for op in self._operations.values() if isinstance(op, Request)]
 
+    def find(self, request_id: str) -> Call | None:
+        """Return the unfinished call that was sent or attached with this request id, if any."""
+        return self._sent.get(request_id)
+
     @property
     def is_idle(self) -> bool:
         """Whether all operations have finished."""
@@ -287,6 +297,16 @@ class CallCore:
         elif not op.arguments:
             op.stage = Stage.QUEUED
             self._calls.append(op)
+
+    def attach(self, future: Future[Any], request_id: str, *, is_running: bool) -> list[Action]:
+        """Await the existing task that `future` names. No unfinished call may have its request id."""
+        assert future.task_id is not None
+        call = Call(
+            future, pb.Submission(), NO_CALL, stage=Stage.ACCEPTED, request_id=request_id, is_attached=True
+        )
+        self._operations[future] = self._sent[request_id] = call
+        self._unwatched_ids.append(future.task_id)
+        return [ReportStatus(call, is_running)]
 
     def cancel(self, future: object) -> list[Action]:
         """Handle a cancelled future, cancelling its task if the cluster has accepted it."""
@@ -451,7 +471,7 @@ class CallCore:
 
     def _transition(self, op: Call | Request, stage: Stage) -> None:
         """Change an operation's stage and update the in-flight totals."""
-        if isinstance(op, Call):
+        if isinstance(op, Call) and not op.is_attached:
             was_in_flight, is_in_flight = op.stage in _IN_FLIGHT, stage in _IN_FLIGHT
             if is_in_flight != was_in_flight:
                 delta = 1 if is_in_flight else -1
@@ -516,6 +536,8 @@ class CallCore:
         """Handle a finished task, ignoring duplicate reports."""
         call = self._sent.get(end.request_id)
         if call is None or call.stage is Stage.FETCHING:
+            return
+        if call.is_attached and call.future.task_id != end.task_id:  # another owner's equal request id
             return
         call.future.task_id = end.task_id
         if end.HasField("blob") and not call.future.cancelled():

@@ -182,9 +182,9 @@ class _BatchDriver:
                     hook(task.call.key, *self._hook_args)
         submitter = self._pool.submitter
         if len(batch) == 1:
-            call = submitter.prepare(dask_task, batch[0].call.args, {})
+            call = submitter.prepare(dask_task, batch[0].call.args, {}, is_chunk=True)
         else:
-            call = submitter.prepare(dask_task, (), {})
+            call = submitter.prepare(dask_task, (), {}, is_chunk=True)
             call.pickled = call.pickled.passed_to(run_chunk, [task.call.pickled for task in batch])
         self.batches[call.future] = batch
         add_inline_callback(self._pool.track(call.future), self._done.put)

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftctl.base.text import pluralize
-from raftctl.client import pickling
+from raftctl.client import pickling, wire
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import futures
 from raftctl.client.calls.blob_store import CallBlobStore
@@ -30,7 +30,7 @@ from raftctl.client.calls.futures import Completer, Future
 from raftctl.client.calls.run_stream import RunStream
 from raftctl.client.calls.unretrieved import DroppedCalls
 from raftctl.client.calls.wait_monitor import WaitMonitor
-from raftctl.client.models import Accepted
+from raftctl.client.models import Accepted, Task, TaskState
 from raftctl.client.routing.retry import retry
 from raftctl.client.routing.rpc_errors import select_error
 from raftctl.client.routing.sender import Sender
@@ -162,6 +162,44 @@ class CallDriver:
         for future in map_futures:
             futures.bind_to_thread(future, self.thread_id)
         return threading.get_ident() == self.thread_id
+
+    async def attach(self, task: Task) -> Future[Any]:
+        """Return a future for an existing task outside any job. It is done if the task has finished."""
+        future = Future[Any](self)
+        future.task_id = task.task_id
+        futures.mark_named(future)
+        self.adopt([future])
+        if task.state.terminal:
+            data = await self._read_result(task)
+            self.check_open()
+            self._completer.run(partial(futures.set_outcome, future, wire.encode_finished(task), data))
+            await futures.wait_all([future], return_exceptions=True, timeout_s=None)
+            return future
+        self.check_open()
+        if (known := self._core.find(task.request_id)) is None:
+            self._execute(
+                self._core.attach(future, task.request_id, is_running=task.state is TaskState.RUNNING)
+            )
+            self.send()
+            return future
+        if known.future.task_id not in (None, task.task_id):  # the stream reports results by request id
+            raise errors.Rejected(
+                f"this client is already waiting for {known.future.task_id}, which has {task.task_id}'s request id",
+                "a separate client for each owner",
+            )
+        return known.future
+
+    async def _read_result(self, task: Task) -> bytes:
+        if task.result is None:
+            return b""
+        if (blob := task.result.blob) is not None:
+            return await self.blobs.fetch(blob.digest, blob.size_bytes)
+        return task.result.inline or b""
+
+    def check_open(self) -> None:
+        """Raise ClientClosed if `close` was called."""
+        if self._closed:
+            raise errors.ClientClosed("the client is closed")
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Schedule a callback on the event loop, if there is one. Thread-safe."""
@@ -349,10 +387,8 @@ class CallDriver:
 
     async def _upload(self, calls: Sequence[Call]) -> None:
         """Upload the input blobs that these calls share."""
-        first = calls[0]
-        blobs = {**first.blobs, **{digest: part.data for digest, part in first.pickled.parts.items()}}
         try:
-            await self._retry(partial(self.blobs.store, blobs))
+            await self._retry(partial(self.blobs.store, calls[0].input_blobs()))
         except Exception as error:  # any error must reach the futures, or they would hang
             for call in calls:
                 self._core.remove(call)
@@ -517,7 +553,8 @@ class CallDriver:
 
     def _finish_call(self, action: call_core.FinishCall) -> None:
         """Complete a call's future, first fetching the result if it is a blob."""
-        self._on_finished(action.call, action.end)
+        if not action.call.is_attached:
+            self._on_finished(action.call, action.end)
         if action.call.stage is Stage.FETCHING:
             self._spawn(self._fetch(action.call, action.end))
         else:

@@ -119,6 +119,15 @@ class MapRegistry:
         for future in own:
             futures.mark_cancel_requested(future)
 
+    async def submit_alone(self, message: pb.Submission) -> Accepted:
+        """Submit in a separate RPC. On the shared stream, a field that the node lacks would fail all other calls."""
+        response = await self.sender.call(
+            lambda s: s.scheduler.Submit,
+            pb.SubmitRequest(submissions=[message]),
+            before_send=lambda request: set_request_age(request.submissions[0]),
+        )
+        return wire.unwrap_reply(response.replies[0])
+
     async def find(self, name: str, owner: str) -> list[Future[Any]]:
         """See `AsyncClient.futures`."""
         async with contextlib.aclosing(self._iter_jobs(name, owner)) as job_ids:
@@ -345,13 +354,8 @@ class NamedMap:
         if not self._pending and not message.request_id:
             raise TaskCancelled(f"map {self._name} was cancelled")
         message.request_id = message.request_id or new_request_id()
-        response = await self._maps.sender.call(
-            lambda s: s.scheduler.Submit,
-            pb.SubmitRequest(submissions=[message]),
-            before_send=lambda request: set_request_age(request.submissions[0]),
-        )
         try:
-            return wire.unwrap_reply(response.replies[0])
+            return await self._maps.submit_alone(message)
         except errors.QueueFull:
             message.request_id = ""  # it could expire before the queue drains
             raise
@@ -415,16 +419,7 @@ class NamedMap:
             text = f"{unit} {index} of map {self._name} has no result: {reason}"
             self._driver.fail(future, errors.TaskNotFound(text, f"rerun the {unit} under a new name"))
             return
-        end = pb.TaskFinished(
-            task_id=task.task_id,
-            state=wire.encode_state(task.state),
-            reason=task.reason,
-            reason_code=task.reason_code or "",
-            reason_fields=task.reason_fields,
-        )
-        if task.last_attempt is not None:
-            end.node = task.last_attempt.node
-            end.may_have_output = any(attempt.may_have_output for attempt in task.attempts)
+        end = wire.encode_finished(task)
         if task.result is not None and task.result.blob is not None:
             self._fetching.add(future)
             self._group.create_task(self._fetch(future, end, task.result.blob))

@@ -25,11 +25,11 @@ from raftctl.client.map_input import MapInput
 from raftctl.client.parts import NO_CALL, pickle_call
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
 from raftctl.client.reads.dependencies import find_unresolved
-from raftctl.client.submission import OPTIONS, Submission, reject_unknown
+from raftctl.client.submission import OPTIONS, CallOptions, EnqueueOptions, Submission, reject_unknown
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.file_names import PROJECT
-from raftd.tasks.chunks import EachItem
+from raftd.spec.file_names import PROJECT, SINGLE_CALL_VARIABLE
+from raftd.tasks.chunks import EachItem, EachRow
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
@@ -46,6 +46,9 @@ _LARGE_CALL_WARNING = (
 
 _TASK_OPTIONS = frozenset(name for name, option in OPTIONS.items() if option.for_calls)
 
+ENQUEUE_OPTIONS = EnqueueOptions.__optional_keys__ - CallOptions.__optional_keys__
+"""The options that only ``enqueue`` supports."""
+
 _CHUNK_SAFE_OPTIONS = ("priority", "require", "owner", "files", "backoff", "grace")
 """Options whose meaning does not depend on how many calls share a task."""
 
@@ -53,12 +56,18 @@ DEFAULT_TEMPLATE = Submission("python", args=(f"{sys.version_info.major}.{sys.ve
 """A call without options. The argument is the Python version, because pickled code is not portable across versions."""
 
 
-def _validate_callable(fn: object) -> None:
+def validate_callable(fn: object) -> None:
+    """Raise TypeError unless `fn` is callable."""
     if not callable(fn):
         raise TypeError(
             f"{reprlib.repr(fn)} is not callable; for other task kinds, try: "
             "Client().submit(Submission('shell', ('echo', 'hello')))"
         )
+
+
+def enqueue_only_error(option: str) -> TypeError:
+    """Return the error for one of `ENQUEUE_OPTIONS` on an ordinary call."""
+    return TypeError(f"{option} applies only to enqueue; try: client.with_options({option}=...).enqueue(fn)")
 
 
 class CallSubmitter:
@@ -79,15 +88,16 @@ class CallSubmitter:
         self.template = template
         self._client_id = client_id  # if set, calls are cancelled when its keepalives stop
         self.survives_interrupt = bool(template.name) and not client_id
-        # Message templates, cached by function name. They embed the environment, so both are swapped in one atomic
-        # assignment.
-        self._messages: tuple[PackedEnv | None, dict[str, pb.Submission]] = (None, {})
+        self.sends_chunks = False  # whether every function is itself a batch of the user's calls
+        # Message templates, cached by function name and `is_chunk`. They embed the environment, so both are swapped in
+        # one atomic assignment.
+        self._messages: tuple[PackedEnv | None, dict[tuple[str, bool], pb.Submission]] = (None, {})
         self._batch_state = threading.local()  # empty outside `batch`
         self.muted_functions: set[str] = set()  # names that get no further large-call warning
 
     def map(self, fn: Callable[..., Any], rows: Iterator[Row], chunksize: int) -> list[Future[Any]]:
         """See `Caller.map`."""
-        _validate_callable(fn)
+        validate_callable(fn)
         validate_chunksize(chunksize)
         if chunksize > 1:
             fn = EachItem(fn, pickling.function_name(fn))
@@ -132,7 +142,7 @@ class CallSubmitter:
                 f"named map {name!r} has no items", "skip the map if its input is empty, or omit name="
             )
         named_map = NamedMap(self.maps, name, MapLayout(item_count, chunksize, self._forward_output))
-        named_map.prepare(self._get_message(name, env), env, pickled)
+        named_map.prepare(self._get_message(name, env, is_chunk=chunksize > 1), env, pickled)
         if "multiprocessing.managers" in sys.modules:
             named_map.refs = {index: (fn, row) for index, row in enumerate(consumed)}
         return named_map
@@ -158,12 +168,15 @@ class CallSubmitter:
         env: PackedEnv = batch["env"]
         return env
 
-    def with_options(self, **options: Any) -> CallSubmitter:
+    def with_options(self, options: dict[str, Any], *, can_enqueue: bool = False) -> CallSubmitter:
         """See `Caller.with_options`."""
-        for name in options.keys() & OPTIONS.keys() - _TASK_OPTIONS:
+        allowed = _TASK_OPTIONS | ENQUEUE_OPTIONS if can_enqueue else _TASK_OPTIONS
+        for name in options.keys() & OPTIONS.keys() - allowed:
+            if name in ENQUEUE_OPTIONS:
+                raise enqueue_only_error(name)
             raise TypeError(f"{name} does not apply to function calls; try: submit(Submission(...))")
-        reject_unknown(options, {*_TASK_OPTIONS, "send_modules", "forward_output"}, "call option")
-        parsed = Submission("python", **{name: options[name] for name in options.keys() & _TASK_OPTIONS})
+        reject_unknown(options, {*allowed, "send_modules", "forward_output"}, "call option")
+        parsed = Submission("python", **{name: options[name] for name in options.keys() & allowed})
         wire.encode_submission(parsed)  # validate once instead of failing every call
         if names := find_unresolved(parsed):
             if self.maps.resolve_dependencies is None:
@@ -185,10 +198,21 @@ class CallSubmitter:
         return replace(DEFAULT_TEMPLATE, **safe_options) == self.template and not self.runtime_env.is_private
 
     def prepare(
-        self, fn: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], items: Sequence[int] = ()
+        self,
+        fn: Callable[..., T],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        items: Sequence[int] = (),
+        *,
+        is_chunk: bool = False,
     ) -> Call:
-        """Pickle a call without sending it. Pickling errors are set on its future. `items` are its ``map`` indexes."""
-        _validate_callable(fn)
+        """Pickle a call without sending it. Pickling errors are set on its future.
+
+        Args:
+            items: its ``map`` indexes.
+            is_chunk: whether its result will wrap the user's values, so that ``Client.future`` must reject it.
+        """
+        validate_callable(fn)
         futures.interrupted_waits.clear()
         interrupt = interrupt_for_new_calls()  # first, so that the call is newer
         future = Future[T](self._driver, items, self._forward_output)
@@ -196,7 +220,10 @@ class CallSubmitter:
             futures.mark_named(future)
         try:
             env = self._pack_env()
-            message = self._get_message(self.template.name or pickling.function_name(fn), env)
+            is_chunk = is_chunk or self.sends_chunks or isinstance(fn, EachRow)
+            message = self._get_message(
+                self.template.name or pickling.function_name(fn), env, is_chunk=is_chunk
+            )
             args, kwargs, dependencies = futures.extract_futures(args, kwargs)
             pickled = pickle_call(fn, args, kwargs, by_name=env.by_name)
         except Exception as error:  # pickling runs user code, which can raise anything
@@ -211,22 +238,29 @@ class CallSubmitter:
         refs = (fn, args, kwargs) if "multiprocessing.managers" in sys.modules else None
         return Call(future, message, pickled, env.blobs, dependencies, refs=refs)
 
-    def _get_message(self, name: str, env: PackedEnv) -> pb.Submission:
+    def _get_message(self, name: str, env: PackedEnv, *, is_chunk: bool) -> pb.Submission:
         """Return the cached message template for this name. Raises InvalidRequest for an invalid option."""
         cached_env, messages = self._messages
         if env is not cached_env:
             messages = {}
             self._messages = (env, messages)
-        message = messages.get(name)
+        message = messages.get((name, is_chunk))
         if message is None:
             priority = self.template.priority + self._driver.notifier.priority
-            message = wire.encode_submission(replace(self.template, priority=priority))
-            message.name = name  # not validated: a function may be called `all` or `t1`
+            message = self.build_message(name, env, priority, is_chunk=is_chunk)
             message.client = self._client_id
             message.complete_output |= self._forward_output
-            env.add_to(message)
-            message.require_same_python = self.runtime_env.is_local
-            messages[name] = message
+            messages[name, is_chunk] = message
+        return message
+
+    def build_message(self, name: str, env: PackedEnv, priority: int, *, is_chunk: bool) -> pb.Submission:
+        """Return a new message template with this submitter's options."""
+        message = wire.encode_submission(replace(self.template, priority=priority))
+        message.name = name  # not validated: a function may be called `all` or `t1`
+        env.add_to(message)
+        if not is_chunk:
+            message.env[SINGLE_CALL_VARIABLE] = ""
+        message.require_same_python = self.runtime_env.is_local
         return message
 
     def send(self, call: Call) -> Future[Any]:

@@ -275,6 +275,10 @@ class RuntimeEnvPacker:
         variant._add_directory(RuntimeEnv())  # raises InvalidRequest if the directory does not exist
         return variant
 
+    def without_forwarding(self) -> RuntimeEnvPacker:
+        """Return the cached packer for calls whose output stays on the nodes."""
+        return self._get_variant(replace(self._options, forward_output=False))
+
     def add_to_all(
         self, messages: Mapping[int, pb.Submission], submissions: Sequence[Submission]
     ) -> tuple[Mapping[str, bytes], Mapping[int, InvalidRequest]]:

@@ -14,7 +14,7 @@ import re
 import shlex
 import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 from raftctl.base.durations import format_age
 from raftctl.base.hints import prog
@@ -123,6 +123,7 @@ async def resolve(
     will_wait: bool = False,
     prefer_jobs: bool = False,
     stale: bool = False,
+    owner: str = "",
 ) -> list[Resolution]:
     """Resolve selectors. Explicit ids are not checked for existence.
 
@@ -134,6 +135,7 @@ async def resolve(
         will_wait: reject a name that selects the calling task, which would deadlock.
         prefer_jobs: interpret bare numbers and ``last`` as jobs.
         stale: allow stale reads from any node.
+        owner: prefer this owner's names instead of the user's.
 
     Raises:
         InvalidRequest: a selector is empty, a range is invalid, a task would wait for itself, or ``last`` is too wide.
@@ -152,7 +154,7 @@ async def resolve(
             resolutions += map(Resolution, await resolve_last(client, own=own, stale=stale))
         elif match := re.fullmatch(ID_RANGE, selector):
             resolutions += map(Resolution, _expand_range(match, "j" if prefer_jobs else "t"))
-        elif found := await _find_name(client, selector, with_unfinished=not newest_only, stale=stale):
+        elif found := await _find_name(client, selector, owner, with_unfinished=not newest_only, stale=stale):
             _validate_name(selector, found, own=own, runs=runs, will_wait=will_wait)
             resolutions.append(_to_resolution(selector, found, runs=runs))
         elif "," in selector:
@@ -165,6 +167,7 @@ async def resolve(
                 will_wait=will_wait,
                 prefer_jobs=prefer_jobs,
                 stale=stale,
+                owner=owner,
             )
         else:
             raise unknown_name_error(selector)
@@ -172,7 +175,7 @@ async def resolve(
 
 
 async def resolve_unambiguous(
-    client: TaskReader, selectors: Iterable[Selector], **flags: bool
+    client: TaskReader, selectors: Iterable[Selector], **flags: Any
 ) -> list[Resolution]:
     """Resolve selectors for a wait or a dependency, where a name selects its newest submission. See `resolve`.
 
@@ -191,7 +194,7 @@ async def resolve_unambiguous(
     return resolutions
 
 
-async def resolve_one(client: TaskReader, selector: Selector, **flags: bool) -> str:
+async def resolve_one(client: TaskReader, selector: Selector, **flags: Any) -> str:
     """Resolve a selector to a single id, warning if a name is ambiguous. See `resolve`."""
     resolution = only(selector, await resolve(client, [selector], newest_only=True, **flags))
     if resolution.ambiguity_warning:
@@ -207,7 +210,7 @@ def only(selector: Selector, resolutions: Sequence[Resolution]) -> Resolution:
     return resolution
 
 
-async def resolve_task(client: TaskReader, selector: Selector, **flags: bool) -> str:
+async def resolve_task(client: TaskReader, selector: Selector, **flags: Any) -> str:
     """Resolve a selector to one task id. Raises InvalidRequest for a job."""
     if is_job(ident := await resolve_one(client, selector, **flags)):
         raise InvalidRequest(f"{ident} is a job, not a task", "one of its tasks")
@@ -275,7 +278,7 @@ def _no_run_error(schedule_id: str) -> NotFound:
 
 
 async def _find_name(
-    client: TaskReader, name: str, *, with_unfinished: bool, stale: bool
+    client: TaskReader, name: str, owner: str, *, with_unfinished: bool, stale: bool
 ) -> pb.ResolveNameResponse | None:
     """Look up a name, or return None if it is unknown. Only thousands of unfinished submissions need a second page."""
     read = client._read_name  # noqa: SLF001  # in the protocol above, but not in the public API
@@ -283,6 +286,9 @@ async def _find_name(
         name=name, with_unfinished=with_unfinished, options=pb.ReadOptions(stale=stale)
     )
     found = page = await read(request)
+    if owner and found.newest_id and found.owner != owner:
+        request.owner = owner  # only when it matters, because 1.0 nodes reject this field
+        found = page = await read(request)
     while page.next_page_token:
         request.page_token = page.next_page_token
         page = await read(request)

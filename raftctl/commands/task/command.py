@@ -92,6 +92,7 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Sta
     task_ids = await resolve_ids(client, ids, IdKind.TASKS, stale=stale)
     tasks = await read_tasks(client, task_ids, stale=stale)
     rows = await diagnostics.executing_rows(client, tasks, stale=stale)
+    tasks = [diagnostics.with_progress(task, rows.get(task.task_id)) for task in tasks]
     document = output.unwrap_single(
         [views.data.dump_task(task) | views.data.dump_current_usage(rows.get(task.task_id)) for task in tasks]
     )

@@ -83,6 +83,11 @@ def request_digest(
     return _digest("submit", normalize_spec(spec), array, tuple(after))
 
 
+def fingerprint_digest(fingerprint: bytes) -> bytes:
+    """Return the digest of a submission whose client has summarized its content (``Submission.fingerprint``)."""
+    return _digest("fingerprint", fingerprint)
+
+
 def graph_digest(name: str, tasks: Sequence[GraphTask], max_failures: int) -> bytes:
     """Return a graph submission's content digest."""
     tasks = [replace(task, spec=normalize_spec(task.spec)) for task in tasks]

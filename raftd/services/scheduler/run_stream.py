@@ -418,6 +418,8 @@ def _check_request(request: pb.RunRequest) -> None:
             raise InvalidRequest(
                 "Run requires a request id for each submission", hint="set one, or call Submit"
             )
+        if submission.fingerprint:
+            raise InvalidRequest("Run does not support fingerprints", hint="call Submit")
         if submission.HasField("array") and not request.correlation_id:
             raise InvalidRequest(
                 "Run cannot wait for job arrays",

@@ -40,7 +40,7 @@ from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, 
 from raftd.scheduler.rules.upstream_files import input_sources
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import RetryResult, Schedule, TaskSpec
-from raftd.scheduler.state.released_formats import check_compatible
+from raftd.scheduler.state.released_formats import check_compatible, upgrade_required
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection, Reply
 from raftd.scheduler.state.task_class import classify
@@ -223,6 +223,8 @@ class SubmissionHandler(MemberService):
         searched, now_ms = 0, self._member.cluster_clock.now_ms()
         for submission in request.submissions:
             try:
+                if submission.fingerprint:
+                    self._prepare_fingerprinted(submission)
                 command = decode_submission(submission, self._created_ms(submission, now_ms))
                 # The log encoder checks this too, but would reject the whole batch.
                 check_compatible((command,), self._member.state.format)
@@ -241,6 +243,16 @@ class SubmissionHandler(MemberService):
                 early_replies.append(None)
                 submits.append(command)
         return size, submits, early_replies
+
+    def _prepare_fingerprinted(self, submission: pb.Submission) -> None:
+        """Scope the request id to the owner, so that a service with the cluster token and its tasks share their ids.
+
+        Raises:
+            IncompatibleVersion: a 1.0 node may remain, which would reject the resend of an accepted request.
+        """
+        if (version := self._member.state.format) < 9:
+            raise upgrade_required("a function's request_id", version)
+        submission.request_id = ownership.prefix_owner(submission.owner, submission.request_id)
 
     async def _new_schedule(self, spec: TaskSpec) -> Schedule:
         """Create a schedule that starts now. Raises ``InvalidRequest`` or ``PermissionDenied``."""

@@ -10,7 +10,7 @@ import pytest
 PROGRAM = """
 from typing import assert_type
 
-from raftctl import Client, RaftExecutor, Submission
+from raftctl import Accepted, AsyncClient, Client, RaftExecutor, Submission
 
 executor = RaftExecutor(4, name="vec", retries=2, mem="8G", gpus=0.5, env={"A": "b"}, project=".")
 future = executor.submit(len, "abc")
@@ -27,6 +27,11 @@ assert_type(next(executor.map(fetch, "ab")), bytes)
 assert_type(Client().call(fetch, "a").result(), bytes)
 assert_type(Client().map(fetch, "ab")[0].result(), bytes)
 
+async def serve() -> None:
+    assert_type(await AsyncClient().with_options(request_id="a").enqueue(fetch, "a"), Accepted)
+    assert_type(Client().with_options(cron="@daily").with_options(name="a").enqueue(fetch, url="a"), Accepted)
+
+Client().enqueue(fetch, 3)  # type: ignore[arg-type]  # wrong on purpose
 Submission("noop", memory="8G")  # type: ignore[call-arg]  # wrong on purpose
 Client().with_options(memory="8G")  # type: ignore[call-arg]  # wrong on purpose
 RaftExecutor(retrys=2)  # type: ignore[call-arg]  # wrong on purpose

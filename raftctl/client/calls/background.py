@@ -1,0 +1,108 @@
+"""Background jobs: function calls that are submitted like programs, and that any process can collect later."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from raftctl.client import pickling, wire
+from raftctl.client.calls.core import Call
+from raftctl.client.calls.futures import Future, extract_futures
+from raftctl.client.calls.named_map import MapRegistry
+from raftctl.client.calls.requests import request_age_ms
+from raftctl.client.calls.submitter import CallSubmitter, validate_callable
+from raftctl.client.models import Accepted, Task
+from raftctl.client.parts import pickle_call
+from raftctl.client.routing.retry import retry
+from raftctl.client.submission import Submission
+from raftd import errors
+from raftd.spec.file_names import SINGLE_CALL_VARIABLE
+
+
+def prepare(
+    submitter: CallSubmitter, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Call:
+    """Validate and pickle a background job on the calling thread. See `BlockingCaller.enqueue` for the errors."""
+    submitter.maps.fork_guard.check()
+    validate_callable(fn)
+    options = submitter.template
+    _validate_options(options)
+    if extract_futures(args, kwargs)[2]:
+        raise errors.InvalidArguments(
+            "enqueue cannot take a future as an argument",
+            "pass future.result(), or use after= and pass its task id",
+        )
+    env = submitter.runtime_env.without_forwarding().pack()
+    name = options.name or pickling.function_name(fn)
+    message = submitter.build_message(name, env, options.priority, is_chunk=False)
+    if options.request_id:
+        from raftctl.client.calls.fingerprint import (
+            fingerprint,  # lazy: it imports every type that it supports
+        )
+
+        message.fingerprint = fingerprint(fn, args, kwargs)
+    pickled = pickle_call(fn, args, kwargs, by_name=env.by_name)
+    return Call(Future(), message, pickled, env.blobs, request_id=options.request_id)
+
+
+def _validate_options(options: Submission) -> None:
+    if options.request_id and options.cron:  # a repeat would keep the previous deployment's code
+        raise errors.InvalidRequest(
+            "a scheduled function cannot have one", "name= and replace=True", "request_id"
+        )
+    if options.replace and not options.name:  # it would replace any schedule of an equally named function
+        raise errors.InvalidRequest("the schedule has no name", "add name=", "replace")
+    if request_age_ms(options.request_id) is not None:  # the original had no fingerprint to compare with
+        raise errors.InvalidRequest(
+            "a generated id cannot be repeated", "your own id, from the start", "request_id"
+        )
+
+
+async def submit(maps: MapRegistry, call: Call) -> Accepted:
+    """Upload and submit a prepared job. The driver never sees it, so nothing in this process can cancel it."""
+    blobs = call.input_blobs()
+    deadline_s = time.monotonic() + maps.sender.timeout_s
+
+    async def send() -> Accepted:
+        maps.driver.check_open()
+        try:
+            await maps.driver.blobs.store(blobs)
+        except errors.Unavailable as failure:
+            raise await maps.sender.explain(failure) from failure
+        return await maps.submit_alone(call.encode())
+
+    def should_retry(error: errors.RaftdError) -> bool:
+        if isinstance(error, errors.BlobNotFound) and not call.was_reuploaded:  # a cached upload was lost
+            call.was_reuploaded = True
+            maps.driver.blobs.invalidate(blobs)
+            return True
+        return type(error) is errors.Overloaded and time.monotonic() < deadline_s
+
+    accepted = await retry(send, should_retry)
+    maps.on_accepted(accepted, call.template)
+    return accepted
+
+
+def validate_collectable(task: Task, owner: str) -> None:
+    """Raise unless a task's result is the pickled outcome of one call by `owner`. See `AsyncClient.future`."""
+    task_id = task.task_id
+    wire.reject_redacted(task)
+    wire.reject_schedule(task)
+    if task.kind != "python":
+        raise errors.InvalidRequest(
+            f"{task_id} is a {task.kind} task, not a function call", f"result({task_id!r})"
+        )
+    if task.owner != owner:
+        raise errors.PermissionDenied(
+            f"{task_id} belongs to {task.owner or 'another owner'}, and unpickling its result could run their code",
+            f"future({task_id!r}, owner={task.owner!r}) if you trust them",
+        )
+    if task.job_id:
+        raise errors.InvalidRequest(f"{task_id} is part of a map", f"futures({task.name!r})")
+    # A 1.0 node lists the mark like any other variable.
+    if not task._single_call and SINGLE_CALL_VARIABLE not in task.env_names:  # noqa: SLF001  # not in the public API
+        raise errors.InvalidRequest(
+            f"{task_id} is a chunk of calls, or was submitted by a client older than 1.1",
+            "enqueue each call, or use a named map and futures(name)",
+        )
