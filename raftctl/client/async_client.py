@@ -460,17 +460,18 @@ class AsyncClient(AsyncCaller, FileTransfers):
     async def _read_name(self, request: pb.ResolveNameRequest) -> pb.ResolveNameResponse:
         return await self._sender.call(lambda s: s.scheduler.ResolveName, request)
 
-    async def task(self, task: m.Selector, *, stale: bool = False) -> m.Task:
+    async def task(self, task: m.Selector, *, stale: bool = False, owner: str = "") -> m.Task:
         """Return a task with its attempts and, while it runs, its progress.
 
         Args:
             task: the task, as a `Selector`.
             stale: allow a stale read, which any node can serve without the leader.
+            owner: if several owners have used the name, select this one's task instead of yours.
 
         Raises:
             NotFound: the task does not exist or was evicted.
         """
-        task_id = await selectors.resolve_task(self, task, stale=stale)
+        task_id = await selectors.resolve_task(self, task, stale=stale, owner=owner)
         return (await read_task(self._sender, task_id, stale=stale))[0]
 
     async def _task_record(self, task: m.Selector) -> m.Task:
@@ -776,7 +777,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         """Reattach to an enqueued or other single function call, from any process, and return its future.
 
         The future gives the function's value or raises its exception, and is already done if the task has finished.
-        Abandoning it does not affect the task.
+        Abandoning it does not affect the task, and neither does its ``cancel()``: use the client's `cancel`.
 
         Args:
             task: the task, as a `Selector`. A schedule's name selects its latest run.

@@ -67,6 +67,8 @@ def test_guide_examples_repeats_and_progress(home: Path, tmp_path: Path) -> None
         Command("PYTHONHASHSEED=1 python repeat.py", "(False, 4) (True, 4)\n"),
         File("repeat.py", "\n" + REPEAT.replace("len(order.tags)", "0")),
         Command("PYTHONHASHSEED=2 python repeat.py", "(True, 4) (True, 4)\n"),
+        File("other.py", REPEAT),  # its functions only share their names
+        Command("python other.py 2>&1 | grep -c RequestIdConflict:", "1\n"),
         File("progress.py", PROGRESS),
         Command("python progress.py", ""),
     ]

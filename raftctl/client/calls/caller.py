@@ -174,12 +174,11 @@ class AsyncCaller(Caller):
     """A `Caller` that can also enqueue background jobs, as returned by `AsyncClient.with_options`."""
 
     async def enqueue(self, fn: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Accepted:
-        """Submit ``fn(*args, **kwargs)`` as a background job, and return its id once the task is durable.
-
-        See `Client.enqueue` for the options and errors.
-        """
+        """See `BlockingCaller.enqueue`."""
         call = background.prepare(self._submitter, fn, args, kwargs)
         return await background.submit(self._submitter.maps, call)
+
+    enqueue.__doc__ = BlockingCaller.enqueue.__doc__
 
     def with_options(self, **options: Unpack[EnqueueOptions]) -> AsyncCaller:
         """Return a caller that applies these options to every call and background job. See `Caller.with_options`."""

@@ -165,9 +165,8 @@ class CallDriver:
 
     async def attach(self, task: Task) -> Future[Any]:
         """Return a future for an existing task outside any job. It is done if the task has finished."""
-        future = Future[Any](self)
+        future = futures.AttachedFuture[Any](self)
         future.task_id = task.task_id
-        futures.mark_named(future)
         self.adopt([future])
         if task.state.terminal:
             data = await self._read_result(task)

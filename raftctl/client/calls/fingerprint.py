@@ -12,7 +12,7 @@ import dataclasses
 import hashlib
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum, Flag
 from fractions import Fraction
@@ -21,13 +21,15 @@ from pathlib import PosixPath, PurePosixPath
 from types import MethodType, NoneType
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from raftd.errors import InvalidArguments
+from raftd.tasks.main_program import entered
 
 _SCALARS: Mapping[type, Callable[[Any], str]] = {
     int: hex,  # `str` limits the number of digits
     **dict.fromkeys((NoneType, bool, float, complex, str, range, Decimal, Fraction, UUID), str),
-    **dict.fromkeys((date, datetime, time, timedelta, PosixPath, PurePosixPath), str),
+    **dict.fromkeys((date, timedelta, PosixPath, PurePosixPath), str),
 }
 """Converts each type's values to text without losing information."""
 
@@ -65,6 +67,12 @@ def _digest(value: Any) -> bytes:
 def _describe(value: Any) -> tuple[object, ...]:
     """Return a tag and the simpler values that identify an object."""
     cls: Any = type(value)
+    if cls in (datetime, time):
+        return "time", value.replace(tzinfo=None).isoformat(), value.fold, value.tzinfo
+    if isinstance(value, tzinfo) and (offset := value.utcoffset(None)) is not None:
+        return "fixed offset", offset
+    if cls is ZoneInfo and value.key:
+        return "zone", value.key
     if isinstance(value, Enum):
         return "enum", cls, value.value if isinstance(value, Flag) else value.name
     if cls is partial:
@@ -76,15 +84,8 @@ def _describe(value: Any) -> tuple[object, ...]:
     if "__dataclass_fields__" in vars(cls) and cls.__new__ is object.__new__:  # not derived from a list, say
         fields = {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
         return "dataclass", cls, fields | _attributes(value)
-    if "__pydantic_core_schema__" in vars(cls) and hasattr(cls, "model_fields_set"):
-        return (
-            "pydantic",
-            cls,
-            _attributes(value),
-            value.model_fields_set,
-            value.model_extra,
-            value.__pydantic_private__,
-        )
+    if "__pydantic_core_schema__" in vars(cls) and hasattr(cls, "model_extra"):
+        return "pydantic", cls, _attributes(value), value.model_extra, value.__pydantic_private__
     if callable(value) and hasattr(value, "__qualname__"):
         return "global", *_global_name(value)
     raise _incomparable_error(f"an object of type {cls.__module__}.{cls.__qualname__}")
@@ -109,7 +110,15 @@ def _global_name(value: Any) -> tuple[str, str]:
             f"the {type(value).__name__} {value.__qualname__}, which has no importable name"
         )
     # multiprocessing renames the main module in the processes that it spawns.
-    return "__main__" if module == "__mp_main__" else module, value.__qualname__
+    return _main_name() if module in ("__main__", "__mp_main__") else module, value.__qualname__
+
+
+def _main_name() -> str:
+    """Return the name that would import the main module, so that two scripts' functions differ."""
+    if (program := entered()[1]) is not None:  # inside a call
+        return program.module or PurePosixPath(program.file).stem
+    main = sys.modules["__main__"]
+    return main.__spec__.name if main.__spec__ else PurePosixPath(getattr(main, "__file__", "")).stem
 
 
 def _incomparable_error(subject: str) -> InvalidArguments:

@@ -134,6 +134,9 @@ class Future(concurrent.futures.Future[T]):
         try:
             await waiter
         except asyncio.CancelledError:
+            with self._condition:
+                if not self.done():  # or polling a long call would accumulate callbacks
+                    vars(self)["_done_callbacks"].remove(wake)
             if not self._is_named:
                 self.cancel()  # as with an asyncio task, cancelling the wait cancels the call
             raise
@@ -192,6 +195,16 @@ class Future(concurrent.futures.Future[T]):
     def _check_deadlock(self) -> None:
         if threading.get_ident() == self._loop_thread and not self.done():
             raise RuntimeError("this would deadlock the event loop; await the future or use its callback")
+
+
+class AttachedFuture(Future[T]):
+    """The future of an existing task, which several readers may share. None of them cancels the task by giving up."""
+
+    _is_named = True
+
+    def cancel(self) -> bool:
+        """Return False. ``asyncio.wrap_future`` calls this on a timeout, so only ``client.cancel`` stops the task."""
+        return False
 
 
 def extract_futures(

@@ -53,6 +53,8 @@ async def test_abandoned_await_does_not_cancel_the_job(cluster: ThreadedCluster)
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0):
                 await future
+        assert not vars(future)["_done_callbacks"], "long polling would leak"
+        assert not future.cancel()
         with FunctionRunner(cluster):
             assert await future == 1
     with pytest.raises(errors.ClientClosed):
@@ -104,7 +106,9 @@ def test_owners_have_separate_keys_and_names(cluster: ThreadedCluster, client: C
         with pytest.raises(errors.PermissionDenied):
             shop.future("t2", owner=client.whoami().owner)
 
-    assert client.future("report", owner="shop").task_id == "t1"
+    assert (
+        client.future("report", owner="shop").task_id == client.task("report", owner="shop").task_id == "t1"
+    )
     with pytest.raises(errors.Rejected):  # rather than receive t1's result
         client.future("t2")
 

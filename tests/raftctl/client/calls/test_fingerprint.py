@@ -12,6 +12,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import numpy as np
 import pydantic
@@ -67,9 +68,10 @@ DISTINCT: list[Any] = [
     None, True, 1, 1.0, 1j, "1", b"1", bytearray(b"1"), Decimal(1), Fraction(1), Path("1"), UUID(int=1), range(1),
     10**5000, "\udc80", [], (), {}, set(), frozenset(), [[]], ["a", "b"], ["b", "a"], ["ab"], {1: 2}, {2: 1}, (1,),
     date(2026, 1, 1), time(1), datetime(2026, 1, 1, tzinfo=UTC), datetime(2026, 1, 1, 0, 0, 0, 1, tzinfo=UTC),
+    time(1, fold=1), time(1, tzinfo=ZoneInfo("Asia/Tokyo")), time(1, tzinfo=ZoneInfo("Europe/Paris")),
     timedelta(1), timedelta(2), HTTPStatus.OK, HTTPStatus.GONE, 200, Mode(1), Mode(2), Mode(4), Point(1), Point(2),
     Order(1), Order(2), Order(1, secret=1), Order(1).ship, Order(2).ship, Order.ship, Order, Slotted(1), Slotted(2),
-    Form(), Form(number=0), Form(number=1), Form.model_validate({"a": 1}), Form.model_validate({"a": 2}),
+    Form(), Form(number=1), Form.model_validate({"a": 1}), Form.model_validate({"a": 2}),
     abs, ("global", "builtins", "abs"), str.upper, bytes.upper,
     functools.partial(pow, 1), functools.partial(pow, 2), functools.partial(pow, exp=2),
 ]  # fmt: skip
@@ -87,6 +89,7 @@ def test_different_values_never_match() -> None:
 def test_order_identity_and_caches_do_not_matter() -> None:
     assert digest(copy.deepcopy(DISTINCT)) == digest(DISTINCT)
     assert digest({"a": 1, "b": {0, 8}}) == digest({"b": {8, 0}, "a": 1})
+    assert digest(Form()) == digest(Form(number=0))
     used = Order(1)
     assert used.handle
     assert digest([used, used]) == digest([Order(1), Order(1)])
@@ -94,7 +97,7 @@ def test_order_identity_and_caches_do_not_matter() -> None:
 
 def test_encoding_is_frozen() -> None:
     """A change would turn repeats from a newer client into conflicts. The digest covers this module's name."""
-    assert digest(DISTINCT).hex()[:16] == "750862d4d94ccd1c"
+    assert digest(DISTINCT).hex()[:16] == "9c60440c9fec04b4"
 
 
 @pytest.mark.parametrize(

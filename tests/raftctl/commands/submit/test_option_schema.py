@@ -310,7 +310,7 @@ def test_executor_options_match_the_schema(client: Client) -> None:
             client.with_options(**options)
         else:
             with pytest.raises(TypeError, match=name):
-                client.with_options(**options)
+                client.with_options(**options).call(abs, 1)
 
 
 @pytest.mark.parametrize(
