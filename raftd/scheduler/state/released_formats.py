@@ -51,21 +51,23 @@ def canonical(values: tuple[object, ...]) -> tuple[object, ...]:
     its default. This does not depend on the active format either, because sizes are added to running totals before a
     format switch and subtracted after it.
     """
-    return tuple(map(_to_canonical, values)) if OLDER_SCHEMAS else values
+    needs_conversion = any(map(_canonical_converter, map(type, values)))
+    return tuple(map(_to_canonical, values)) if needs_conversion else values
 
 
 def _to_canonical(value: object) -> object:
     cls: type = type(value)
-    return _canonical_converter(cls)(value)
+    convert = _canonical_converter(cls)
+    return value if convert is None else convert(value)
 
 
 @cache
-def _canonical_converter(cls: type) -> Callable[[Any], object]:
-    """Return the function that converts a type's values. It is prepared once, because every task is measured."""
+def _canonical_converter(cls: type) -> Callable[[Any], object] | None:
+    """Return the function that converts a type's values, if they need one. Cached, because every task is measured."""
     if cls is tuple:
         return canonical
     if not issubclass(cls, Struct) or not _has_newer_parts(cls):
-        return lambda value: value
+        return None
     newer = _newer_fields(cls, min(OLDER_SCHEMAS))
     nested = [
         (position, field.name) for position, field in enumerate(fields(cls)) if _has_newer_parts(field.type)
@@ -166,8 +168,12 @@ def _newer_fields(cls: type[Struct], version: int) -> tuple[tuple[str, object], 
 
 
 def _has_newer_parts(annotation: object) -> bool:
-    """Return whether a type is or can contain a record with fields that postdate the base format."""
+    """Return whether a type is or can contain a record whose encoding has grown since the base format.
+
+    A sparse record omits its defaults, so its own new fields do not count.
+    """
     if isinstance(annotation, type) and issubclass(annotation, Struct):
-        is_extended = bool(_newer_fields(annotation, min(OLDER_SCHEMAS)))
+        is_array = annotation.__struct_config__.array_like
+        is_extended = is_array and bool(_newer_fields(annotation, min(OLDER_SCHEMAS)))
         return is_extended or any(_has_newer_parts(field.type) for field in fields(annotation))
     return any(map(_has_newer_parts, get_args(annotation)))
