@@ -24,24 +24,33 @@ SEEDS = [seed if seed < 2 else pytest.param(seed, marks=pytest.mark.ci) for seed
 pytestmark = pytest.mark.timeout(600)
 
 
+@pytest.fixture
+def format_8(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stay in the format in which a regression seed was found. The switch and newer features would change its run."""
+    monkeypatch.setattr("raftd.leader.leadership.FORMAT", 8)
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_invariants_hold(seed: int) -> None:
     run(generate_plan(seed)).check()
 
 
 @pytest.mark.ci
+@pytest.mark.usefixtures("format_8")
 def test_reordered_appends_do_not_cause_message_storm() -> None:
     """Regression seed: a reordering network with a large window of small appends."""
     run(replace(generate_plan(10227), job_control=False)).check()
 
 
 @pytest.mark.ci
+@pytest.mark.usefixtures("format_8")
 def test_setting_changed_twice_in_one_entry() -> None:
     """Regression seed: the checker must expect the value of the second command."""
     run(replace(generate_plan(510325), job_control=False)).check()
 
 
 @pytest.mark.ci
+@pytest.mark.usefixtures("format_8")
 def test_member_replacement_waits_for_blob_handoff() -> None:
     """Regression seed: the log is too full to record the new replicas."""
     run(replace(generate_plan(124879663), job_control=False)).check()
@@ -59,6 +68,7 @@ def test_member_replacement_waits_for_blob_handoff() -> None:
         pytest.param(20818681, id="a former sole voter loses a payload before it can be replicated"),
     ],
 )
+@pytest.mark.usefixtures("format_8")
 def test_checker_accepts_valid_history(seed: int) -> None:
     run(generate_plan(seed)).check()
 
