@@ -80,6 +80,8 @@ _SUBMISSION = ProtoMapper(
         "resources",
         "require_same_python",
         "fingerprint",
+        "parent_id",
+        "parent_attempt",
         *(f"{name}_ms" for name in _DURATIONS),
     ],
 )

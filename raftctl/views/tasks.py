@@ -191,6 +191,7 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
         ("last run", format_last_run(task) or None),
         ("submitted by", _format_submitter(task) or None),
         ("run of", origin),
+        ("parent", _format_parent(task)),
         ("priority", str(task.priority) if task.priority else None),
         ("retries", str(task.retries) if task.retries else None),
         ("run timeout", format_duration(task.run_timeout_ms) if task.run_timeout_ms else None),
@@ -254,6 +255,13 @@ def _format_active_state(attempt: Attempt) -> str:
 def _format_dependency(dependency: Dependency) -> str:
     suffix = "" if dependency.condition is Condition.OK else f":{dependency.condition}"
     return dependency.id + suffix
+
+
+def _format_parent(task: Task) -> str | None:
+    if task.parent_id is None:
+        return None
+    link = f"attempt {task.parent_attempt}" if task.parent_attempt else "detached"
+    return f"{task.parent_id} ({link})"
 
 
 def _format_job(task: Task) -> str | None:

@@ -15,6 +15,7 @@ COMMAND_NOT_FOUND_HINT = "install it or use its full path; for an alias or shell
 _CLAUSES: Mapping[str, list[str]] = {
     ReasonCode.CANCELLED: ["cancelled", " by {by}"],
     ReasonCode.CLIENT_LOST: ["no heartbeat from its client for {timeout}"],
+    ReasonCode.PARENT_FAILED: ["attempt {attempt} of its parent {parent} did not succeed"],
     ReasonCode.FAILURE_LIMIT: ["job {job} reached its limit of {limit} failed tasks"],
     ReasonCode.INVITATION_EXPIRED: ["the invitation for {name} expired"],
     ReasonCode.INVITATION_REVOKED: ["the invitation for {name} was revoked"],

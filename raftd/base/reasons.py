@@ -92,6 +92,9 @@ class ReasonCode(StrEnum):
     LEFTOVERS_KILLED = auto()
     UNEXPLAINED_OOM_KILL = auto()
 
+    # Since format 9
+    PARENT_FAILED = auto()
+
 
 PROCESS_CRASH_CODES = (ReasonCode.PROCESS_DIED, ReasonCode.OUT_OF_MEMORY)
 """An attempt's process died on a healthy node. Clients warn of these before the task reruns."""
@@ -107,6 +110,7 @@ class Location(TypedDict, total=False):
 class ReasonFields(Location, total=False):
     """The fields that this version produces (docs/reference/reasons.md). All are stored as strings."""
 
+    attempt: int
     attempts: int
     by: str
     cancelled: int
@@ -127,6 +131,7 @@ class ReasonFields(Location, total=False):
     nodes: str
     oom_killer: str
     other_nodes: str
+    parent: str
     pattern: str
     schedule: str
     signal: int

@@ -163,7 +163,7 @@ class TlsConfig:
     def __init__(self, trusted: bytes, identity: bytes = b"") -> None:
         _silence_handshakes()
         self.trusted = trusted
-        self.cluster_id = _cluster_id(trusted)
+        self.cluster_id = read_cluster_id(trusted)
         self.renew(identity)
 
     def renew(self, identity: bytes, trusted: bytes = b"") -> None:
@@ -250,7 +250,7 @@ def _silence_handshakes() -> None:
         os.unsetenv("GRPC_VERBOSITY")
 
 
-def _cluster_id(trusted: bytes) -> int:
+def read_cluster_id(trusted: bytes) -> int:
     """Extract the cluster id from a CA bundle. Raises ``ConfigError``."""
     # Parse with `ssl`: every raftctl command runs this, and `cryptography` is slow to import.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

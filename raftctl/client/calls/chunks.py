@@ -163,7 +163,7 @@ class ChunkDriver:
                 pickled = function.pickled.passed_to(run_single, *rows)
             else:
                 pickled = function.pickled.passed_to(run_chunk, rows)
-            self._driver.start(Call(task, function.template, pickled, function.blobs))
+            self._driver.start(Call(task, function.template, pickled, function.blobs, parent=function.parent))
 
     def _on_task_done(self, task: concurrent.futures.Future[Any], futures: list[ChunkedFuture]) -> None:
         assert isinstance(task, Future)

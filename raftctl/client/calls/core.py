@@ -80,6 +80,7 @@ class Call(Struct, eq=False):
         refs: objects to keep alive until the call finishes.
         was_reuploaded: whether the call has used its one retry after a missing blob.
         is_attached: whether it only awaits an existing task, and so does not count as in flight.
+        parent: the task id and attempt number whose failure cancels the call.
     """
 
     future: Future[Any]
@@ -93,6 +94,7 @@ class Call(Struct, eq=False):
     refs: object = None
     was_reuploaded: bool = False
     is_attached: bool = False
+    parent: tuple[str, int] | None = None
 
     def digests(self) -> Iterator[str]:
         """Yield the digests of all input blobs."""
@@ -115,6 +117,8 @@ class Call(Struct, eq=False):
             submission.request_id = self.request_id = new_request_id()
             submission.request_age_ms = 0
         submission.payload = self.pickled.payload()
+        if self.parent is not None:
+            submission.parent_id, submission.parent_attempt = self.parent
         for digest in self.pickled.parts:
             submission.files[PINNED_PREFIX + digest] = digest
         return submission

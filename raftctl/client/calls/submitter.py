@@ -219,6 +219,7 @@ class CallSubmitter:
         if self.survives_interrupt:
             futures.mark_named(future)
         try:
+            parent = None if self.template.name else self._driver.current_attempt()
             env = self._pack_env()
             is_chunk = is_chunk or self.sends_chunks or isinstance(fn, EachRow)
             message = self._get_message(
@@ -236,7 +237,7 @@ class CallSubmitter:
             log.warning(_LARGE_CALL_WARNING, message.name, pickled.size_bytes / 1_000_000)
         # A multiprocessing manager deletes an object along with its last proxy, which may be an argument.
         refs = (fn, args, kwargs) if "multiprocessing.managers" in sys.modules else None
-        return Call(future, message, pickled, env.blobs, dependencies, refs=refs)
+        return Call(future, message, pickled, env.blobs, dependencies, refs=refs, parent=parent)
 
     def _get_message(self, name: str, env: PackedEnv, *, is_chunk: bool) -> pb.Submission:
         """Return the cached message template for this name. Raises InvalidRequest for an invalid option."""

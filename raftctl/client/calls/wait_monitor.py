@@ -104,7 +104,7 @@ class WaitMonitor:
         return wire.EXPLANATION.from_message(await self._sender.call(lambda s: s.scheduler.Explain, request))
 
     async def _warn_of_parent_limit(self, reports: list[Explanation]) -> None:
-        """Warn if a nested call is queued for a limit that this task holds. The cluster does not record parents."""
+        """Warn if a nested call is queued for a limit that this task holds."""
         parent_id = os.environ.get("RAFTD_TASK_ID")
         queued = [report.task for report in reports if report.code == ExplanationCode.RESOURCES]
         limited = [task for task in queued if _limit_names(task)]

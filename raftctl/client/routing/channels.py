@@ -24,7 +24,8 @@ from raftd.pb.admin_pb2 import NodeInfoRequest, NodeInfoResponse
 from raftd.pb.admin_pb2_grpc import AdminStub
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.security.tls import TlsConfig, diagnose_tls_error, open_channel
+from raftd.security.tls import TlsConfig, diagnose_tls_error, open_channel, read_cluster_id
+from raftd.spec.attempt_ids import ATTEMPT_ID_VARIABLE, parse_attempt_id
 
 Req = TypeVar("Req")
 Res = TypeVar("Res")
@@ -153,6 +154,15 @@ class ChannelPool:
     def _tls(self) -> TlsConfig:
         """Created on first use, because it starts gRPC's threads, and the process may still fork."""
         return TlsConfig(self.endpoints.certificates.encode())
+
+    @cached_property
+    def _cluster_id(self) -> int:
+        return read_cluster_id(self.endpoints.certificates.encode())
+
+    def current_attempt(self) -> tuple[str, int] | None:
+        """Return the task id and attempt number that this process is running for this cluster, if any. Thread-safe."""
+        attempt_id = os.environ.get(ATTEMPT_ID_VARIABLE)
+        return parse_attempt_id(attempt_id, self._cluster_id) if attempt_id else None
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:

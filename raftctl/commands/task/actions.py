@@ -172,8 +172,7 @@ async def cancel(
     Running tasks get SIGTERM, then SIGKILL after the grace period. `all` means all that you own, except schedules.
     3 means t3, but j3 in `job cancel`.
 
-    A running Python function cancels its nested calls. Those of a parent that has failed keep running: cancel them too.
-    A rerun parent submits them again.
+    A task's nested Python calls are cancelled with it, unless they have a name.
 
     Examples:
       raftctl cancel last

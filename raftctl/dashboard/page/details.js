@@ -209,6 +209,7 @@ function renderTask(task) {
     ['Command', !task.redacted && (task.kind === 'python' ? `function call (Python ${task.args})` : task.command)],
     ['Values', Object.entries(task.values ?? {}).map(([name, value]) => `${name}=${value}`).join(' ')],
     ['Job', task.job_id && createLink(task.job_id)],
+    ['Parent', task.parent_id && createLink(task.parent_id)],
     ['Schedule', task.cron ? `${task.cron} (${task.timezone ?? 'UTC'})` : task.schedule_id && createLink(task.schedule_id)],
     ['Last run', task.schedule?.last_run && `${task.schedule.last_run} ${task.schedule.last_run_state ?? ''}`],
     ['Owner', task.owner],

@@ -40,6 +40,7 @@ from raftd.scheduler.state.replies import (
     StopRequested,
 )
 from raftd.security.attempt_tokens import new_token_verifier
+from raftd.spec.attempt_ids import format_attempt_id
 from raftd.spec.file_names import STDIN
 from raftd.spec.limits import MAX_DURATION_MS
 from raftd.spec.resources import MIB
@@ -284,8 +285,11 @@ class SessionManager:
         return node_assignments(self._member.state, session.hello.name, partial(self._assignment, session))
 
     def _assignment(self, session: Session, task: Task) -> Assignment:
-        assignment = session.assignment(task)
-        node = self._member.state.nodes.get(session.hello.name) if assignment.memory_bytes else None
+        state, assignment = self._member.state, session.assignment(task)
+        if state.format >= 9:
+            attempt_id = format_attempt_id(state.cluster_id, task.id, assignment.attempt)
+            assignment = replace(assignment, attempt_id=attempt_id)
+        node = state.nodes.get(session.hello.name) if assignment.memory_bytes else None
         if node is None:
             return assignment
         return replace(assignment, node_memory_bytes=total_capacity(node)[0] * MIB)

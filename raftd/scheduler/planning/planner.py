@@ -226,6 +226,8 @@ def plan(
     commands += _plan_timeouts(view, now_ms, budget - len(commands))
     commands += _plan_drains(view, now_ms, budget - len(commands))
     commands += _plan_client_timeouts(view, observations, budget - len(commands))
+    if view.state.failed_parents:
+        commands += islice(_plan_orphans(view), max(budget - len(commands), 0))
     view.memo.wasted_probes = 0
     indexes = view.state.indexes
     if not (indexes.queue or indexes.delayed) or len(view.in_flight.tasks) >= 2 * MAX_PLACEMENTS:
@@ -346,6 +348,16 @@ def _plan_client_timeouts(view: PlanningView, observations: Observations, limit:
     return list(islice(commands, max(limit, 0)))
 
 
+def _plan_orphans(view: PlanningView) -> Iterator[Command]:
+    """Cancel the nested calls of failed attempts (``rules.parents``)."""
+    state = view.state
+    for parent_id, attempt in sorted(state.failed_parents):
+        reason = Reason.of(ReasonCode.PARENT_FAILED, parent=f"t{parent_id}", attempt=attempt)
+        for task_id in state.indexes.children[parent_id, attempt]:
+            if task_id not in view.in_flight.stopping and not _is_being_cancelled(state.tasks[task_id]):
+                yield Cancel(task_id, reason=reason)
+
+
 def _is_being_cancelled(task: Task) -> bool:
     return task.current is not None and task.current.stopping is StopReason.CANCELLED
 
@@ -381,7 +393,9 @@ def _plan_placements(
     blocked = BlockedTasks(state, ranking)
     wasted, probes = dict.fromkeys(queue.slots.usage, 0), 0
     for task, task_class in queue:
-        if wasted[task_class.owner] > MAX_PROBES:
+        # An orphan's class waits for its cancellation, because thousands of other orphans may follow it.
+        is_orphan = state.failed_parents and task.spec.parent in state.failed_parents
+        if is_orphan or wasted[task_class.owner] > MAX_PROBES:
             continue
         # Each class adds nodes to avoid: exclusions, then full throttles, then the task's own history.
         shared, prefetchable = memo.exclusions.restrict(state, task, task_class, ranking.excluded, now_ms)

@@ -44,6 +44,8 @@ def guard_spec(spec: TaskSpec) -> Rejection | None:
         return Rejection("invalid_request", "schedule, pause and received-file fields are read-only")
     if spec.retries not in _UINT32 or spec.grace_ms not in _UINT32:
         return Rejection("invalid_request", "retries and the grace period must be unsigned 32-bit integers")
+    if spec.parent_attempt not in _UINT32:
+        return Rejection("invalid_request", "the parent's attempt number must be an unsigned 32-bit integer")
     durations_ms = [spec.run_timeout_ms, spec.queue_timeout_ms, spec.delay_ms]
     if spec.backoff is not None:
         durations_ms += spec.backoff.first_ms, spec.backoff.max_ms

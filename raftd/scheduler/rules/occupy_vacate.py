@@ -23,6 +23,7 @@ from raftd.base.attempt_stats import NO_STATS, AttemptStats, Usage
 from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.scheduler.rules.blob_records import is_valid_ref, record_locations
 from raftd.scheduler.rules.crashes import count_running, is_oom_victim, lower_oom_limit, repeated_crash_nodes
+from raftd.scheduler.rules.parents import record_if_failed
 from raftd.scheduler.state.capacity import free_capacity
 from raftd.scheduler.state.commands import Occupy, OccupyNew, Vacate
 from raftd.scheduler.state.model import (
@@ -497,6 +498,8 @@ def finish_attempt(
     if output_files and settled.state is TaskState.SUCCEEDED:
         settled = replace(settled, output_files=output_files)
     state.replace_task(task, settled)
+    if state.indexes.children:
+        record_if_failed(state, task.id, attempt.number)
     if task.spec.queue_timeout_ms and task.job_id is not None:
         _restart_queue_timeouts(ctx, state.jobs[task.job_id], task.spec.queue_timeout_ms)
     ctx.effects.append(
@@ -550,6 +553,8 @@ def _validate_task(state: State, task: Task) -> Rejection | None:
         return _retryable(f"task t{task.id} has {len(task.after)} unmet dependencies")
     if task.spec.paused:
         return _retryable(f"task t{task.id} is paused")
+    if state.failed_parents and task.spec.parent in state.failed_parents:
+        return _retryable(f"the parent of task t{task.id} has failed")
     if task.not_before_ms > state.cluster_time_ms:
         return _retryable(f"task t{task.id} must not start before cluster time {task.not_before_ms}")
     for limit in state.indexes.limits_of(task):

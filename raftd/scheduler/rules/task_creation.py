@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from raftd.base.reasons import Reason
 from raftd.scheduler.rules.cancellation import cancel_unmaterialized, finish_pending
 from raftd.scheduler.rules.dependencies import Resolution, update_template
+from raftd.scheduler.rules.parents import record_if_failed
 from raftd.scheduler.state.model import Dependency, Job, LargeArray, Schedule, Task, TaskSpec, TaskState
 from raftd.scheduler.state.released_formats import canonical_bytes
 from raftd.scheduler.state.replicated import ApplyContext
@@ -75,6 +76,8 @@ def add_task(
         schedule=schedule,
     )
     ctx.state.add_task(task)
+    if spec.parent_attempt:
+        record_if_failed(ctx.state, *spec.parent)
     ctx.created_count += 1
     ctx.task_changed(TaskChange.SUBMITTED, task)
     return task

@@ -16,6 +16,7 @@ from raftd.scheduler.state.model import (
     PendingRetry,
     Task,
 )
+from raftd.scheduler.state.model.tasks import AttemptKey
 from raftd.scheduler.state.tables import PackedTask
 from raftd.scheduler.state.wall_clock import WallClock
 from raftd.spec.encoding import Record
@@ -56,6 +57,7 @@ class Head(Record):
     revoked_owners: tuple[str, ...]
     under_replicated_output: tuple[tuple[str, int], ...]
     retries: tuple[PendingRetry, ...]
+    failed_parents: tuple[AttemptKey, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -109,6 +109,8 @@ def _validate_spec(spec: TaskSpec, *, in_graph: bool = False) -> Rejection | Non
             f"the output of {spec.kind} tasks cannot be redirected",
             parameter="stdout" if spec.stdout else "stderr",
         )
+    if spec.parent_attempt and not spec.parent_id:
+        return Rejection("invalid_request", "a parent attempt requires a parent task", "set parent_id")
     if not 0 <= spec.grace_ms <= MAX_GRACE_MS:
         return Rejection(
             "invalid_request", "the grace period must be 0 to 10 minutes", "a shorter one", parameter="grace"
@@ -154,6 +156,7 @@ def _validate_schedule(command: Submit) -> Rejection | None:
         (command.after or spec.inputs, "dependencies or upstream files", "one command: 'FIRST && SECOND'"),
         (spec.delay_ms, "a delay", "sleep in the command: 'sleep 10; PROGRAM'"),
         (spec.client or spec.complete_output, "a waiting client", "submit it without waiting"),
+        (spec.parent_attempt, "a parent attempt", "omit parent_attempt"),
     ):
         if conflict:
             return Rejection("invalid_request", f"a schedule cannot have {feature}", hint, parameter="cron")

@@ -69,7 +69,8 @@ async def test_task_env_has_identity_and_submitter_variables(tmp_path: Path) -> 
         env = {"COLOUR": "green", "RAFTD_TASK_ID": "forged"}
         report = await harness.run(program_task(17, PRINT_IDENTITY, env=env, payload=b"input", array_index=3))
         assert report.result == (
-            b"[('RAFTD_ARRAY_INDEX', '3'), ('RAFTD_ATTEMPT', '1'), ('RAFTD_FENCING_TOKEN', '1.17'),"
+            b"[('RAFTD_ARRAY_INDEX', '3'), ('RAFTD_ATTEMPT', '1'), ('RAFTD_ATTEMPT_ID', ''),"
+            b" ('RAFTD_FENCING_TOKEN', '1.17'),"
             b" ('RAFTD_NODE', 'n1'), ('RAFTD_SLOT', '0'), ('RAFTD_TASK_ID', 't17')] green input []\n"
         )
 

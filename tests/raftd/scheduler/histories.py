@@ -222,6 +222,7 @@ class HistoryGenerator:
         self._configuration = Configuration(tuple(member.store_id for member in BOOTSTRAP.members))
         self._rng = Random(seed)
         self._now_ms = START_MS
+        self._upgrades_early = seed % 5 < 2  # a random ``UseFormat`` is too rare to exercise the newest rules
         # In some histories, a few entries carry the minimum or maximum timestamp.
         self._extreme_clock = self._rng.random() < 0.1
 
@@ -237,6 +238,8 @@ class HistoryGenerator:
         if rng.random() < 0.4:
             view = PlanningView(state, InFlight())
             commands += plan(view, Observations(), max(self._now_ms, state.cluster_time_ms))
+        if self._upgrades_early and state.format < FORMAT:
+            commands += (UseFormat(FORMAT),)
         is_extreme = self._extreme_clock and rng.random() < 0.05
         now_ms = rng.choice((0, _U64)) if is_extreme else self._now_ms
         return Batch(Header(now_ms, rng.getrandbits(64)), commands)
@@ -351,6 +354,9 @@ class HistoryGenerator:
             resources=rng.choice(_RESOURCES) if self._is_multi_tenant and rng.random() < 0.7 else None,
             owner=rng.choice(("anna", "ben")) if self._is_multi_tenant else "",
         )
+        if state.format >= 9 and rng.random() < 0.4:
+            parent_id, attempt, _ = self._attempt(state)
+            spec = replace(spec, parent_id=parent_id, parent_attempt=attempt)
         array = None
         if rng.random() < 0.3:
             array = ArrayRange(

@@ -15,7 +15,15 @@ from itertools import pairwise
 from raftd.codec.snapshot import encode_snapshot
 from raftd.scheduler.state.indexes import Indexes, blob_key, referenced_blobs, task_key
 from raftd.scheduler.state.members import MemberStatus
-from raftd.scheduler.state.model import Eligibility, Health, Node, RequestRecord, Task, TaskState
+from raftd.scheduler.state.model import (
+    AttemptOutcome,
+    Eligibility,
+    Health,
+    Node,
+    RequestRecord,
+    Task,
+    TaskState,
+)
 from raftd.scheduler.state.name_index import NameIndex
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Assigned, NodeChanged, TaskChange, TaskChanged
@@ -50,6 +58,7 @@ def check(state: State) -> None:
     _check_requests(state)
     _check_dependencies(state, tasks)
     _check_retries(state)
+    _check_parents(state, tasks)
     _check_indexes(state, tasks)
     _check_expiry(state, tasks)
     _check_unique_members(state)
@@ -560,6 +569,20 @@ def _check_expiry(state: State, tasks: Tasks) -> None:
     _require(list(state.expiry.queue) == expected, "ExpiryDerived", "expected the times {}", times)
 
 
+def _check_parents(state: State, tasks: Tasks) -> None:
+    """OrphansRecorded: ``failed_parents`` holds exactly the unsuccessful attempts that have unfinished calls."""
+    parents = {task.spec.parent for task in tasks.values() if not task.state.terminal}
+    _require(
+        state.failed_parents <= parents, "OrphansRecorded", "some of {} have no calls", state.failed_parents
+    )
+    for task in tasks.values():
+        for attempt in task.attempts:
+            if (key := (task.id, attempt.number)) in parents:
+                has_failed = attempt.outcome not in (None, AttemptOutcome.SUCCEEDED)
+                is_recorded = key in state.failed_parents
+                _require(is_recorded == has_failed, "OrphansRecorded", "{} is {}", key, attempt.outcome)
+
+
 def _check_indexes(state: State, tasks: Tasks) -> None:
     """IndexesDerived: the indexes equal those rebuilt from the records."""
     expected = Indexes(state.settings.ageing_ms)
@@ -602,6 +625,7 @@ def _check_indexes(state: State, tasks: Tasks) -> None:
         _require_same_index(f"queue of {task_class}", keys, expected.queue[task_class])
     _require(actual.workload_queues == expected.workload_queues, "IndexesDerived", "workload queues differ")
     _require(actual.oom_limits == expected.oom_limits, "IndexesDerived", "OOM limits: {}", actual.oom_limits)
+    _require(actual.children == expected.children, "IndexesDerived", "children: {}", list(actual.children))
     _require(actual.classes == expected.classes, "IndexesDerived", "classes: {}", actual.classes)
     _require(sorted(actual.free) == sorted(expected.free), "IndexesDerived", "free: {}", sorted(actual.free))
     for kinds, ranked in actual.free.items():

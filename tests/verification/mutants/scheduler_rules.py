@@ -22,6 +22,7 @@ NODE_TESTS = (
     "tests/raftd/scheduler/rules/test_node_operations.py",
     "tests/raftd/scheduler/planning/test_placement.py",
 )
+PARENT_TESTS = ("tests/raftd/scheduler/rules/test_parents.py",)
 PURGE_TESTS = ("tests/raftd/scheduler/rules/test_purge.py",)
 QUEUE_TESTS = (
     "tests/raftd/scheduler/planning/test_queue.py",
@@ -588,6 +589,30 @@ CRASHES = (
     ),
 )
 
+PARENTS = (
+    Mutant(
+        "keep the calls of a failed parent",
+        "a nested call ends with its parent",
+        (Edit(ATTEMPTS, "if state.indexes.children:", "if False:"),),
+        checks=DEFAULT_CHECKS,
+        tests=PARENT_TESTS,
+    ),
+    Mutant(
+        "keep a call that arrives after its parent has failed",
+        "a call belongs to the attempt that made it",
+        (Edit(CREATION, "if spec.parent_attempt:", "if False:"),),
+        checks=DEFAULT_CHECKS,
+        tests=PARENT_TESTS,
+    ),
+    Mutant(
+        "cancel the calls of a successful parent",
+        "a successful attempt may leave calls running",
+        (Edit("raftd/scheduler/rules/parents.py", "(None, AttemptOutcome.SUCCEEDED)", "(None,)"),),
+        checks=DEFAULT_CHECKS,
+        tests=PARENT_TESTS,
+    ),
+)
+
 MUTANTS = (
     *DEPENDENCIES_AND_QUEUE,
     *PREFETCHING,
@@ -596,4 +621,5 @@ MUTANTS = (
     *JOB_CONTROL,
     *RETRIES,
     *CRASHES,
+    *PARENTS,
 )

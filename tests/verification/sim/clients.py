@@ -69,6 +69,7 @@ class Client:
         self._world = world
         self._client_id = client_id
         self._rng = Random(f"{world.plan.seed}/client/{client_id}")
+        self._parent_rng = Random(f"{world.plan.seed}/parents/{client_id}")  # keeps other choices stable
         self._request_count = 0
         self._created_s: dict[str, float] = {}
         """Request id -> creation time, for ids that are sent with their age."""
@@ -202,11 +203,22 @@ class Client:
     def _new_submission(self) -> Submit:
         rng = self._rng
         request_id = self._new_id()
-        spec = self._new_spec()
+        spec = self._with_parent(self._new_spec())
         array = self._new_array(rng.randrange(2, 7), rng.choice((0, 0, 1))) if rng.random() < 0.15 else None
         after = self._new_dependencies() if self._world.plan.constraints and rng.random() < 0.3 else ()
         digest = request_digest(spec, array, after)
         return Submit(request_id, digest, 0, spec, array, after)
+
+    def _with_parent(self, spec: TaskSpec) -> TaskSpec:
+        """Sometimes make a task the nested call of a running attempt, which may end before the call arrives."""
+        host = self._world.machines[self._target - 1].host
+        if host is None or host.state.format < 9 or self._parent_rng.random() < 0.6:
+            return spec
+        running = [task_id for node in host.state.nodes.values() for task_id in node.occupants]
+        if not running:
+            return spec
+        parent = host.state.tasks[self._parent_rng.choice(running)]
+        return replace(spec, parent_id=parent.id, parent_attempt=parent.attempts[-1].number)
 
     def _new_array(self, size: int, max_failures: int = 0, max_running: int = 0) -> ArrayRange:
         """Return an array of at most ``array_window`` tasks, because the reference model omits unmaterialized tasks."""

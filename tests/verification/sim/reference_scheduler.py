@@ -95,6 +95,8 @@ class _Task:
         costs: the expected values of ``Task.failures``, ``Task.crashes`` and ``Task.uncharged_attempts``.
         released_ms: when its latest dependency was met, or it was requeued.
         oom_limits: its concurrency limits by machine, when its latest attempt was assigned.
+        attempt_count, failed_attempts: how many attempts it was assigned, and which of them did not succeed.
+        is_detached: whether its parent no longer matters, because of a retry or because the parent was purged first.
     """
 
     id: int
@@ -110,6 +112,9 @@ class _Task:
     paused: bool = False
     released_ms: int = 0
     oom_limits: dict[str, int] = field(default_factory=dict)
+    attempt_count: int = 0
+    failed_attempts: set[int] = field(default_factory=set)
+    is_detached: bool = False
 
 
 @dataclass(slots=True)
@@ -169,7 +174,7 @@ class ReferenceScheduler:
         self._affected.clear()
         self._freed.clear()
         self._cancelled.clear()
-        self._apply_effects(results, effects)
+        self._apply_effects(results, effects, state)
         replies = [reply for _, reply in results]
         for command, reply in results:
             self._apply_command(command, reply, replies, state)
@@ -191,7 +196,7 @@ class ReferenceScheduler:
 
     # Effects.
 
-    def _apply_effects(self, results: CommandResults, effects: Iterable[object]) -> None:
+    def _apply_effects(self, results: CommandResults, effects: Iterable[object], state: State) -> None:
         vacated = {
             command.token: command
             for command, reply in results
@@ -207,6 +212,11 @@ class ReferenceScheduler:
             match effect:
                 case Assigned():
                     task = self._tasks[effect.task.id]
+                    task.attempt_count += 1
+                    if self._has_failed_parent(task) and not task.is_detached:
+                        raise ModelViolation(
+                            "CallsEndWithParent", f"t{task.id} was placed after its parent failed"
+                        )
                     task.oom_limits = {limit.machine: limit.max_tasks for limit in effect.task.oom_limits}
                     if effect.task.state is TaskState.PREFETCHED:
                         task.state = TaskState.PREFETCHED
@@ -222,8 +232,14 @@ class ReferenceScheduler:
                     self._charge_attempt(effect, vacated.get(effect.token))
                 case TaskChanged() if effect.change is not TaskChange.REQUEUED:
                     self._on_task_changed(effect, expired)
+                    if effect.change is TaskChange.SUBMITTED and (parent_id := effect.task.spec.parent_id):
+                        self._tasks[effect.task.id].is_detached = state.tasks.get(parent_id) is None
                 case _:
                     pass
+
+    def _has_failed_parent(self, task: _Task) -> bool:
+        parent = self._tasks.get(task.spec.parent_id or 0)
+        return parent is not None and task.spec.parent_attempt in parent.failed_attempts
 
     def _charge_attempt(self, effect: SlotFreed, command: Vacate | None) -> None:
         """Charge a finished attempt as a failure, a crash or a penalty-free requeue."""
@@ -236,6 +252,8 @@ class ReferenceScheduler:
             outcome = AttemptOutcome.NOT_STARTED
         else:
             outcome = AttemptOutcome.LOST
+        if outcome is not AttemptOutcome.SUCCEEDED:
+            task.failed_attempts.add(task.attempt_count)
         was_prefetched = task.state is TaskState.PREFETCHED
         if was_prefetched:
             task.state = TaskState.PENDING
@@ -293,6 +311,12 @@ class ReferenceScheduler:
             self._require_expired(task, expired)
         elif effect.change is TaskChange.CANCELLED and task.id not in self._freed:
             self._cancelled.append(task)
+        if code_of(actual.reason) == ReasonCode.PARENT_FAILED:
+            if not self._has_failed_parent(task):
+                raise ModelViolation(
+                    "CallsEndWithParent", f"t{task.id} was cancelled, but its parent has not failed"
+                )
+            self._trace.count("cancelled with its parent")
         task.state = actual.state
         if actual.state.terminal:
             self._finish(task)
@@ -427,6 +451,7 @@ class ReferenceScheduler:
             if dependency.condition is Condition.OK and not is_kept:
                 raise ModelViolation("DependenciesHold", f"t{task.id} was requeued without {dependency}")
         task.state, task.costs, task.started, task.finished_ms = TaskState.PENDING, (0, 0, 0), False, 0
+        task.is_detached = True
         task.after, task.paused, task.released_ms = actual.after, actual.spec.paused, self._now_ms
         if task.job_id is not None:
             self._jobs[task.job_id].unfinished_count += 1

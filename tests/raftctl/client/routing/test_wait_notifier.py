@@ -18,19 +18,11 @@ from raftctl.client.sync_client import Client
 from raftd import errors
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
+from tests.raftctl.harness.tasks import enter_task
 from tests.support.waiting import eventually, wait_until
 
 TIMEOUT_S = 20
 PARENT_PRIORITY = 5
-
-
-def enter_task(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, priority: int) -> None:
-    """Give this process the environment variables of a new task that runs on n1."""
-    cluster.submit()
-    new_task_id = f"t{len(cluster.tasks)}"
-    for name, value in cluster.start_task(new_task_id).credentials.items():
-        monkeypatch.setenv(name, value)
-    monkeypatch.setenv("RAFTD_PRIORITY", str(priority))
 
 
 @pytest.fixture

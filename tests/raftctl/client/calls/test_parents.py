@@ -1,0 +1,66 @@
+"""An unnamed call inside a task names the attempt during which it was made."""
+
+import concurrent.futures
+import os
+from typing import Any
+
+import pytest
+
+from raftctl import Client, Future, RaftExecutor, Submission
+from raftd.spec.attempt_ids import ATTEMPT_ID_VARIABLE, format_attempt_id
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.tasks import enter_task
+from tests.support.waiting import wait_until
+
+TIMEOUT_S = 20
+
+
+def parent_of(client: Client, future: Future[Any]) -> tuple[str | None, int | None]:
+    task = client.task(wait_until(lambda: future.task_id or "", TIMEOUT_S, "the call is accepted"))
+    return task.parent_id, task.parent_attempt
+
+
+def test_only_unnamed_calls_have_a_parent(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    enter_task(cluster, monkeypatch)
+    with Client() as client:
+        assert parent_of(client, client.call(abs, 1)) == ("t1", 1)
+        assert parent_of(client, client.with_options(name="kept").call(abs, 1)) == (None, None)
+        assert client.task(client.submit(Submission("noop")).task_id).parent_id is None
+
+
+def test_delayed_call_keeps_its_attempt(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    enter_task(cluster, monkeypatch)
+    with Client() as client:
+        argument = concurrent.futures.Future[int]()
+        delayed = client.call(repr, argument)
+        enter_task(cluster, monkeypatch)
+        argument.set_result(1)
+        assert parent_of(client, delayed) == ("t1", 1)
+        assert parent_of(client, client.call(repr, 1)) == ("t2", 1)
+
+
+def test_chunks_have_a_parent(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    enter_task(cluster, monkeypatch)
+    with RaftExecutor() as executor:
+        executor.map(abs, [1])
+        wait_until(lambda: "t2" in cluster.tasks, TIMEOUT_S, "the chunk is accepted")
+        executor.shutdown(cancel_futures=True)
+    assert cluster.spec("t2").parent == (1, 1)
+
+
+def test_task_of_another_cluster_is_no_parent(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(ATTEMPT_ID_VARIABLE, format_attempt_id(cluster_id=0, task_id=1, attempt=1))
+    with Client(cluster.endpoints) as client:
+        assert parent_of(client, client.call(abs, 1)) == (None, None)
+
+
+def test_call_has_no_parent_under_format_8(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftd.leader.leadership.FORMAT", 8)
+    monkeypatch.setattr("tests.raftctl.harness.cluster.FORMAT", 8)
+    with ThreadedCluster() as cluster:
+        enter_task(cluster, monkeypatch)
+        assert not os.environ[ATTEMPT_ID_VARIABLE]
+        with Client() as client:
+            assert parent_of(client, client.call(abs, 1)) == (None, None)
