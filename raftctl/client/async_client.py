@@ -43,7 +43,7 @@ from raftctl.client.reads.watch import WatchFilter, wait_timeout
 from raftctl.client.reasons import failure_error
 from raftctl.client.requeue import requeue, requeued_ids
 from raftctl.client.routing import timeouts
-from raftctl.client.routing.channels import UnaryRpc
+from raftctl.client.routing.channels import UnaryRpc, attempt_token
 from raftctl.client.submission import Graph, Submission
 from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
@@ -121,6 +121,8 @@ class AsyncClient(AsyncCaller, FileTransfers):
                 await connection.canceller.cancel_uncollected_async(interrupt)
             if interrupt is not None or not is_failure(error):
                 await connection.flush(interrupt)
+            elif attempt_token():
+                await connection.flush(named_only=True)
         except asyncio.CancelledError:
             await connection.canceller.cancel_uncollected_async(None)
             raise

@@ -18,16 +18,20 @@ from raftctl.client.process.exit import (
     register_last_exit_hook,
     uncaught_exception,
 )
+from raftctl.client.routing.channels import attempt_token
 from raftd.tasks.context import FINISH_CALLBACKS
+
+log = logging.getLogger(__name__)  # warnings go to stderr by default
 
 
 def _flush(interrupt: BaseException | None) -> None:
+    has_failed = interrupt is None and uncaught_exception() is not None
     if interrupt is not None:
         interrupts.cancel_all_uncollected(interrupt=interrupt)
-    elif uncaught_exception() is not None:
+    elif has_failed and not attempt_token():
         return
     for connection in open_connections():
-        connection.flush_from_thread(interrupt)
+        connection.flush_from_thread(interrupt, named_only=has_failed)
 
 
 def _flush_and_report() -> None:
@@ -56,18 +60,21 @@ def _before_joining_threads() -> None:
 
 
 def _after_task(has_returned: bool) -> None:
-    """Treat a task's return like an exit. Its clients may stay open for later tasks, but this one's token expires."""
-    for connection in open_connections() if has_returned else ():
+    """Treat a task's end like an exit. Its clients may stay open for later tasks, but this one's token expires."""
+    for connection in open_connections():
         loop = connection.driver.loop
         if loop is None or loop.is_running():
-            connection.flush_from_thread()
+            connection.flush_from_thread(named_only=not has_returned)
         elif loop.is_closed():
             connection.drop_unacknowledged(unretrieved.loop_stopped_error())
         elif connection.list_unacknowledged():
-            loop.run_until_complete(connection.flush())
+            loop.run_until_complete(connection.flush(named_only=not has_returned))
+        connection.canceller.spare_existing_calls()
     errors = unretrieved.take_all_errors()  # also after a failure, or they would fail the next task
     if errors and has_returned:
         raise errors[0]
+    for error in errors:
+        log.warning("%s", unretrieved.format_error(error))
 
 
 FINISH_CALLBACKS.append(_after_task)

@@ -42,7 +42,7 @@ from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.calls.blob_store import CallBlobStore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
-from raftctl.client.calls.futures import Future, count_calls, is_cleanup, is_unacknowledged
+from raftctl.client.calls.futures import Future, count_calls, is_cleanup, is_named, is_unacknowledged
 from raftctl.client.calls.interrupts import Canceller
 from raftctl.client.calls.named_map import MapRegistry
 from raftctl.client.calls.submitter import CallSubmitter
@@ -170,17 +170,23 @@ class Connection:
         """Return the calls that closing would drop."""
         return list(filter(is_unacknowledged, (*self.driver.unfinished, *self.maps.unfinished)))
 
-    async def flush(self, interrupt: BaseException | None = None) -> None:
-        """Wait until the calls made so far are acknowledged or done. After an interrupt, wait only for its cleanup."""
+    async def flush(self, interrupt: BaseException | None = None, *, named_only: bool = False) -> None:
+        """Wait until the calls made so far are acknowledged or done. After an interrupt, wait only for its cleanup.
+
+        Args:
+            named_only: wait only for named calls, which must outlive a task that is failing.
+        """
         self.maps.is_closing = True
         futures = [
             future
             for future in self.list_unacknowledged()
             if interrupt is None or is_cleanup(future, interrupt)
         ]
+        if named_only:
+            futures = list(filter(is_named, futures))
         await self.driver.wait_until_acknowledged(futures)
 
-    def flush_from_thread(self, interrupt: BaseException | None = None) -> None:
+    def flush_from_thread(self, interrupt: BaseException | None = None, *, named_only: bool = False) -> None:
         """Run `flush`, if another thread is running the event loop, and wait until it returns or the loop stops."""
         loop = self.driver.loop
         if not self.fork_guard.is_owner or loop is None or threading.get_ident() == self.driver.thread_id:
@@ -188,7 +194,7 @@ class Connection:
         flushed = concurrent.futures.Future[None]()
 
         def start() -> None:
-            task = loop.create_task(self.flush(interrupt))
+            task = loop.create_task(self.flush(interrupt, named_only=named_only))
             task.add_done_callback(lambda _: flushed.set_result(None))
 
         self.driver.call_soon(start)

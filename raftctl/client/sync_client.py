@@ -25,6 +25,7 @@ from raftctl.client.calls.progress import CallProgress, show_progress
 from raftctl.client.connection import get_connection, is_failure
 from raftctl.client.process.loop_thread import LoopThread, guard_callback
 from raftctl.client.reads.dependencies import resolve_dependencies
+from raftctl.client.routing.channels import attempt_token
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 
@@ -207,7 +208,8 @@ class Client(BlockingCaller, _SyncWrapper[AsyncClient]):
         This includes calls that are waiting for a future argument or for `max_in_flight`. Their tasks continue, but
         unfinished futures, and requests in progress on other threads, fail with `ClientClosed`.
 
-        A ``with`` block that raises does not wait, and only warns. Ctrl-C also cancels the unnamed calls.
+        A ``with`` block that raises only warns, but inside a task it waits for named calls.
+        Ctrl-C also cancels the unnamed calls.
         Does nothing if the client is already closed, or in a forked child.
         It does not repeat an error that a future has already delivered.
 
@@ -225,6 +227,8 @@ class Client(BlockingCaller, _SyncWrapper[AsyncClient]):
                 connection.canceller.cancel_uncollected(interrupt=interrupt)
             if interrupt is not None or not is_failure(error):
                 connection.flush_from_thread(interrupt)
+            elif attempt_token():
+                connection.flush_from_thread(named_only=True)
         except BaseException:
             if current_interrupt() is not interrupt:
                 connection.canceller.cancel_uncollected()

@@ -6,6 +6,7 @@ slot, so the node has to add a temporary slot to avoid a deadlock.
 
 import concurrent.futures
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -116,6 +117,58 @@ def test_function_returns_once_its_nested_calls_are_acknowledged(cluster: Proces
         client.call(fan_out).result(60)
         client.call(fan_out_async).result(60)
         assert len(list(client.tasks(name="unawaited"))) == 2
+
+
+@pytest.mark.parametrize("style", ["open client", "with block", "async with block", "program"])
+def test_named_call_is_sent_although_its_parent_raises(cluster: ProcessCluster, style: str) -> None:
+    name = style.replace(" ", "-")
+    call = f"client.with_options(name={name!r}).call(abs, 0); raise KeyError"
+    source = "import asyncio; from raftctl import AsyncClient, Client\n"
+    if style == "with block":
+        source += f"with Client() as client: {call}"
+    elif style == "async with block":
+        source += f"async def main():\n  async with AsyncClient() as client: {call}\nasyncio.run(main())"
+    else:
+        source += f"client = Client(); {call}"
+
+    with Client(cluster.endpoints()) as client:
+        if style == "program":
+            client.wait(cluster.submit("shell", "--", sys.executable, "-c", source), timeout=60)
+        else:
+            assert isinstance(client.call(exec, source, {}).exception(60), KeyError)
+        [alert] = client.wait(name, timeout=60)
+        assert alert.state == "succeeded"
+
+
+def test_timeout_spares_nested_calls_of_earlier_call(cluster: ProcessCluster) -> None:
+    def leave_call_behind() -> str:
+        vars(sys)["client"] = Client()
+        future = vars(sys)["client"].with_options(require={"at": "nowhere"}).call(abs, 1)
+        while not future.task_id:
+            concurrent.futures.wait([future], timeout=0.01)
+        return str(future.task_id)
+
+    def hang() -> None:
+        assert "client" in vars(sys), "the interpreter was not reused"
+        signal.pause()
+
+    with Client(cluster.endpoints()) as client:
+        caller = client.with_options(require={"at": "n1"})
+        task_id = caller.call(leave_call_behind).result(60)
+        assert "timeout" in str(caller.with_options(run_timeout=1).call(hang).exception(60))
+        assert client.task(task_id).state == "pending"
+        client.cancel(task_id)
+
+
+def test_cancelling_a_program_cancels_its_calls(cluster: ProcessCluster) -> None:
+    source = "import raftctl, signal; raftctl.Client().call(signal.pause).result()"
+    parent_id = cluster.submit("shell", "--", sys.executable, "-c", source)
+    with Client(cluster.endpoints()) as client:
+        [child] = wait_until(lambda: list(client.tasks(name="pause")), 60, "the call is accepted")
+        assert f"{parent_id} (attempt 1)" in cluster.run("task", "info", child.task_id).stdout
+        client.cancel(parent_id)
+        [child] = client.wait(child.task_id, timeout=60)
+        assert child.reason_code == "parent_failed"
 
 
 def test_rejected_nested_call_fails_only_its_parent(cluster: ProcessCluster) -> None:

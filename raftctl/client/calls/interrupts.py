@@ -10,9 +10,11 @@ import asyncio
 import concurrent.futures
 import contextlib
 import logging
+import math
 import signal
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from functools import partial
@@ -29,6 +31,7 @@ from raftctl.client.calls.futures import (
     is_cleanup,
     is_named,
     mark_cleanup,
+    submit_time_s,
 )
 from raftctl.client.pickling import RemoteTraceback
 from raftctl.client.process import weak_sets
@@ -109,7 +112,12 @@ class Canceller:
         self.endpoints = endpoints
         self._fork_guard = fork_guard
         self._reported: list[str | None] = []
+        self._spared_before_s = -math.inf
         _cancellers.add(self)
+
+    def spare_existing_calls(self) -> None:
+        """Protect a finished task's calls from the interrupts of later tasks in this process."""
+        self._spared_before_s = time.monotonic()
 
     def record_cleanup(
         self, interrupt: BaseException, futures: Iterable[Future[Any]], arguments: Iterable[object] = ()
@@ -155,9 +163,11 @@ class Canceller:
     def _select(
         self, futures: Collection[Future[Any]] | None, interrupt: BaseException | None
     ) -> list[Future[Any]]:
-        candidates = self._driver.unfinished if futures is None else futures
+        if futures is None:
+            unfinished = self._driver.unfinished
+            futures = [future for future in unfinished if submit_time_s(future) >= self._spared_before_s]
         uncollected = [
-            future for future in candidates if not is_named(future) and not is_cleanup(future, interrupt)
+            future for future in futures if not is_named(future) and not is_cleanup(future, interrupt)
         ]
         if uncollected:
             interrupted_clusters.add(self.endpoints.cluster)
