@@ -84,7 +84,8 @@ def _task_commands(state: State, command: ControlCommand, limit: int) -> Iterato
         if job.unmaterialized_pending:
             limit = state.settings.array_window
         if not job.kind:
-            task_ids.sort(key=rank_graph(state, job).__getitem__)
+            ranks = rank_graph(state, job)  # omits cycles, which only an unvalidated command can create
+            task_ids.sort(key=lambda task_id: ranks.get(task_id, task_id))
         # These come last: the job's own command marks it as stopping only if an unfinished task is left.
         if state.indexes.upstream_failed:
             task_ids += state.tasks.unsuccessful(job.task_ids)
