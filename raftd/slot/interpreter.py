@@ -73,6 +73,7 @@ from raftd.slot.stdio import (
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.undeclared_files import UndeclaredFiles
 from raftd.slot.work_dirs import WorkDir
+from raftd.spec.file_names import SCHEDULED_AT_VARIABLE
 from raftd.tasks import call_output, call_warnings, registry, runtime_env
 from raftd.tasks.context import (
     FINISH_CALLBACKS,
@@ -252,7 +253,7 @@ class Interpreter:
             return AttemptReport(request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED)), True
         if kind.program is not None:
             try:
-                check_env(kind, request.env)
+                check_env(kind, request.env.keys() - {SCHEDULED_AT_VARIABLE})
                 return CommandLine(tuple(kind.program(request.args)))
             except Exception as error:  # third-party code can raise anything
                 reason = Reason.of(ReasonCode.LAUNCH_FAILED, describe_error(error))
@@ -270,7 +271,7 @@ class Interpreter:
         leftovers = context._leftovers = LeftoverTracker()
         try:
             try:
-                check_env(kind, request.env)
+                check_env(kind, request.env.keys() - {SCHEDULED_AT_VARIABLE})
                 if kind.isolated:
                     self._isolate(request, context)
                 self._enter_runtime_env(

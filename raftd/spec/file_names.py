@@ -23,6 +23,9 @@ RUNTIME_ENV = "blob:runtime_env"
 RUNTIME_ENV_VARIABLE = "RAFTD_RUNTIME_ENV"
 """Holds the key that decrypts ``RUNTIME_ENV``, followed by ``:POSITION`` if several tasks share the blob."""
 
+SCHEDULED_AT_VARIABLE = "RAFTD_SCHEDULED_AT"
+"""Holds a cron run's scheduled time. The leader adds it to the submitted variables."""
+
 PRIVATE_CWD = "private"
 """The ``cwd`` value that runs a task in a private temporary directory."""
 

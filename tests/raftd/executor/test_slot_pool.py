@@ -114,6 +114,14 @@ async def test_environment_variables_cannot_inject_code(tmp_path: Path) -> None:
     assert not (tmp_path / "ran").exists()
 
 
+async def test_scheduled_run_starts_although_its_kind_forbids_variables(tmp_path: Path) -> None:
+    """The invalid tile number shows that the kind's function ran, without the cost of rendering."""
+    env = {"RAFTD_SCHEDULED_AT": "2027-01-04T12:30:00Z"}
+    async with ExecutorHarness(tmp_path, kinds=("render-tile",)) as harness:
+        report = await harness.run(make_assignment(1, "render-tile", "no-such-tile", env=env))
+        assert "no-such-tile" in describe_reason(report.reason)
+
+
 async def test_invalid_arguments_fail_with_a_traceback_in_the_log(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         report = await harness.run(make_assignment(1, "sleep", "soon"))
