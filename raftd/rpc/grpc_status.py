@@ -107,8 +107,9 @@ async def abort_with(context: Context, error: errors.RaftdError, *, extra: Metad
 def rpc_handler(handler: Handler) -> Handler:
     """Decorate a unary or streaming handler so that every exception becomes a gRPC status.
 
-    A ``RaftdError`` maps to its status, and a forwarded RPC's failure propagates unchanged. Any other exception is a
-    bug: it is logged with its traceback, and the client receives a generic error.
+    A ``RaftdError`` maps to its status, and a forwarded RPC's failure propagates unchanged, unless the peer rejected
+    this node. That rejection is not about the caller, so ``RpcFailed.client_error`` translates it. Any other exception
+    is a bug: it is logged with its traceback, and the client receives a generic error.
 
     Another version's requests with unknown fields are rejected before the handler runs (``check_unknown_fields``).
     """
