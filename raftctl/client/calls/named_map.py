@@ -68,7 +68,8 @@ class MapLayout(Record):
         return [items[start : start + self.chunksize] for start in items[:: self.chunksize]]
 
 
-def _find_marker(task: Task) -> str:
+def find_map_marker(task: Task) -> str:
+    """Return the input name that marks a task as part of a named map, or "" for any other task."""
     return next((file for file in task.files if file.startswith(MAP_INPUT)), "")
 
 
@@ -133,7 +134,7 @@ class MapRegistry:
         async with contextlib.aclosing(self._iter_jobs(name, owner)) as job_ids:
             async for job_id in job_ids:
                 if tasks := await self._list_map_tasks(job_id):
-                    layout = MapLayout.from_marker(_find_marker(tasks[0]))
+                    layout = MapLayout.from_marker(find_map_marker(tasks[0]))
                     return await NamedMap(self, name, layout).resume(job_id, tasks)
         raise errors.JobNotFound(
             f"you have no map named {name!r}; only Client.map creates named maps, not RaftExecutor.map",
@@ -163,7 +164,7 @@ class MapRegistry:
         tasks = []
         async with contextlib.aclosing(list_tasks(self.sender, pb.ListTasksRequest(job_id=job_id))) as listed:
             async for task in listed:
-                if not _find_marker(task):
+                if not find_map_marker(task):
                     break
                 tasks.append(task)
         return tasks

@@ -15,8 +15,9 @@ from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.cli import interrupts, output
-from raftctl.cli.options import GlobalOptions
+from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.calls.named_map import find_map_marker
 from raftctl.client.models import Task, TaskResult, TaskState
 from raftctl.client.pickling import load_plain
 from raftctl.commands.render import image
@@ -43,7 +44,14 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
 
     Raises:
         TaskFailed: a task did not succeed. The other results are printed first.
+        UsageError: several results would be written to one file, or a map's pickles to one pipe.
     """
+    if len(tasks) > 1 and all(map(find_map_marker, tasks)):
+        problem, hint = "a map's results are pickled Python objects", _suggest_sdk_call(tasks[0])
+        if options.format is OutputFormat.JSON:
+            output.notify(options, f"note: {problem}; read them {hint}")
+        elif not options.for_scripts and (options.output_file or not sys.stdout.isatty()):
+            raise UsageError(problem, hint)
     if (file := options.output_file) is not None and len(tasks) > 1:
         hint = f"{prog()} result {tasks[0].task_id} -o {shlex.quote(str(file))}"
         raise UsageError(f"-o {file} requires a single task, got {len(tasks)}", hint)
@@ -74,6 +82,13 @@ async def print_results(options: GlobalOptions, client: AsyncClient, tasks: Sequ
         with interrupts.interruptible():
             output.emit(options, output.unwrap_single(values), results, lambda: "")
     _raise_if_failed(tasks, "no result, because only successful tasks have one")
+
+
+def _suggest_sdk_call(task: Task) -> str:
+    """Return a hint for loading a pickled result."""
+    if find_map_marker(task):
+        return f"in Python: [f.result() for f in raftctl.Client().futures({task.name!r})]"
+    return f"in Python: pickle.loads(raftctl.Client().result({task.task_id!r}))"
 
 
 def _format_caption(task: Task, tile: image.Tile) -> str:
@@ -123,7 +138,7 @@ def _print_result(task: Task, content: bytes) -> None:
         except Exception as error:
             raise CliError(
                 f"the result of {task.task_id} is a pickled Python object",
-                f"in Python: pickle.loads(raftctl.Client().result({task.task_id!r}))",
+                _suggest_sdk_call(task),
             ) from error
         return
     if sys.stdout.isatty() and b"\0" in content:
