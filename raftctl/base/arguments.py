@@ -30,6 +30,7 @@ from typing import (
 
 from msgspec.structs import force_setattr
 
+from raftctl.base.dask_names import DASK_EQUIVALENTS, reject_dask_keywords
 from raftctl.base.record import Record
 
 T = TypeVar("T")
@@ -80,6 +81,7 @@ def attribute_error(owner: object, name: str, default_hint: str) -> AttributeErr
     """Return the error for an unknown attribute, suggesting related ones: ``jobs`` for ``list_jobs``."""
     related = [other for other in dir(type(owner)) if other in name.split("_") or other.endswith(f"_{name}")]
     hint = ", or ".join(other for other in related if not other.startswith("_")) or default_hint
+    hint = DASK_EQUIVALENTS.get(name, hint)
     return AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}; try: {hint}")
 
 
@@ -178,6 +180,8 @@ def validate_call(method: Method) -> Method:
 
     def wrapper(self: object, /, *args: Any, **kwargs: Any) -> Any:
         types = _get_type_hints(method)
+        if kwargs and not code.co_flags & inspect.CO_VARKEYWORDS:
+            reject_dask_keywords(kwargs.keys() - types.keys())
         positional = [
             coerce_argument(label, name, value, types[name]) for name, value in zip(names, args, strict=False)
         ]

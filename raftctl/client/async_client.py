@@ -152,7 +152,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
                 a duplicate.
         """
         if extra_args or extra_kwargs:  # mistaken for `RaftExecutor.submit(fn, *args, **kwargs)`
-            raise wire.submission_type_error(submission, *extra_args)
+            raise wire.submission_type_error(submission, *extra_args, **extra_kwargs)
         if not isinstance(submission, Submission):
             if isinstance(submission, Graph):
                 return await self._submit_graph(submission)

@@ -26,7 +26,7 @@ from raftctl.client.placeholders import (
     validate_separators,
     validate_templates,
 )
-from raftctl.client.submission import Graph, Submission, get_array
+from raftctl.client.submission import OPTIONS, Graph, Submission, get_array
 from raftd.base import cron
 from raftd.errors import InvalidRequest, PermissionDenied, RaftdError, from_code
 from raftd.pb import admin_pb2
@@ -209,11 +209,24 @@ def _to_message(submission: Submission) -> pb.Submission:
     return message
 
 
-def submission_type_error(value: object, *args: object) -> TypeError:
+def _format_call(fn: object, args: Iterable[object], kwargs: dict[str, object]) -> str:
+    """Rewrite Dask's ``submit(fn, *args, **kwargs)``, whose keywords mix task options with function arguments."""
+    arguments = [getattr(fn, "__name__", reprlib.repr(fn)), *map(reprlib.repr, args)]
+    options = []
+    for name, value in kwargs.items():
+        text = repr(value) if isinstance(value, int | float) else "..."  # other values may be secrets
+        if name in OPTIONS and OPTIONS[name].for_calls:
+            options.append(f"{name}={text}")
+        else:
+            arguments.append(f"{name}={text}")
+    prefix = f"with_options({', '.join(options)})." if options else ""
+    return f"{prefix}call({', '.join(arguments)})"
+
+
+def submission_type_error(value: object, /, *args: object, **kwargs: object) -> TypeError:
     """Return the error for ``submit(value, *args)`` with anything but one `Submission`, suggesting the right call."""
     if callable(value):
-        arguments = (getattr(value, "__name__", reprlib.repr(value)), *map(reprlib.repr, args))
-        return TypeError(f"submit does not call functions; try: call({', '.join(arguments)})")
+        return TypeError(f"submit does not call functions; try: {_format_call(value, args, kwargs)}")
     if isinstance(value, str) and " " in value:
         value = ["sh", "-c", value]
     if isinstance(value, list | tuple) and all(isinstance(item, str) for item in value):

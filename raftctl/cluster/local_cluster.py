@@ -6,9 +6,9 @@ import asyncio
 import atexit
 import secrets
 from collections.abc import Coroutine, Iterable
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from raftctl.base.arguments import Duration, to_s, validate_call
+from raftctl.base.arguments import Duration, attribute_error, to_s, validate_call
 from raftctl.base.text import pluralize
 from raftctl.client.calls import interrupts
 from raftctl.client.connection import fail_calls_on
@@ -95,6 +95,11 @@ class LocalCluster:
         size = f"{pluralize(self._node_count, 'node')}, {pluralize(self._slot_count, 'slot')}"
         state = size if self in _open_clusters else "deleted"
         return f"<LocalCluster {self.name!r}: {state}>"
+
+    if not TYPE_CHECKING:  # type checkers would accept misspelled names
+
+        def __getattr__(self, name: str) -> object:
+            raise attribute_error(self, name, "client() or executor()")
 
     def __enter__(self) -> Self:
         return self
