@@ -35,6 +35,7 @@ from raftctl.client.reads.explanations import format_next_step, format_summary
 from raftctl.views import data, failures, resources, style
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
 from raftd.base.cron import format_timestamp
+from raftd.base.explanation_codes import ExplanationCode
 from raftd.base.reason_messages import COMMAND_NOT_FOUND_HINT
 from raftd.base.reasons import ReasonCode
 from raftd.errors import EVICTED
@@ -213,13 +214,12 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
         *_format_usage(usage),
         ("stdout", task.stdout or None),
         ("stderr", task.stderr or None),
-        ("result", _format_result(task)),
+        ("result", _format_result(task) or None),
         ("input files", _render_lines(_list_inputs(task))),
         ("output files", _render_lines(outputs)),
     ]
-    return _prepend_staleness(
-        task.read, _render_fields(fields), Text(), render_attempts(task, now, wide=wide)
-    )
+    attempts = (Text(), render_attempts(task, now, wide=wide)) if task.attempts else ()
+    return _prepend_staleness(task.read, _render_fields(fields), *attempts)
 
 
 def _render_progress(task: Task) -> Text | None:
@@ -232,7 +232,7 @@ def _render_progress(task: Task) -> Text | None:
 def render_attempts(task: Task, now: int, *, wide: bool) -> Table:
     """Render a task's attempts as a table."""
     columns = (">#", "NODE", ">SLOT", *(["TOKEN"] if wide else []), "OUTCOME", ">TOOK", "REASON")
-    table = style.make_table("Attempts", *columns, note="" if task.attempts else "none yet")
+    table = style.make_table("Attempts", *columns)
     for attempt in task.attempts:
         running = attempt.outcome is AttemptOutcome.RUNNING
         table.add_row(
@@ -326,12 +326,14 @@ def format_eviction(job: Job) -> str:
     return f"{job.evicted_count} of {job.total} task results were {EVICTED}"
 
 
-def _format_usage(usage: Usage | None, peak_suffix: str = "", cpu_suffix: str = "") -> list[tuple[str, str]]:
+def _format_usage(
+    usage: Usage | None, peak_suffix: str = "", cpu_suffix: str = ""
+) -> list[tuple[str, str | None]]:
     if usage is None:
         return []
     peak = format_memory(usage.peak_memory_bytes / MIB) + peak_suffix
     return [
-        ("peak memory", peak if usage.peak_memory_bytes else "too low to measure"),
+        ("peak memory", peak if usage.peak_memory_bytes else None),
         ("CPU time", format_duration(usage.cpu_ms) + cpu_suffix),
     ]
 
@@ -404,11 +406,12 @@ def render_explanation(explanation: Explanation) -> RenderableType:
     """Render a scheduling explanation: the summary, wait conditions and per-node verdicts."""
     task = explanation.task
     header = Text(f"{task.task_id} ", style="bold")
-    header.append_text(style.colorize(str(task.state))).append(f"  {format_summary(explanation)}")
-    parts: list[RenderableType] = [header, Text(), style.render_heading("Task", sanitize(task.title))]
-    if explanation.waits:
-        parts += [Text(), style.render_heading("Waiting for")]
-        parts += [Text(f"  {number}. {wait}") for number, wait in enumerate(explanation.waits, start=1)]
+    header.append_text(style.colorize(str(task.state))).append(f"  {sanitize(task.title)}")
+    summary = format_summary(explanation).removeprefix(f"{task.task_id} ")
+    parts: list[RenderableType] = [header, Text(f"It {summary}")]
+    if waits := _list_other_waits(explanation):
+        parts += [Text(), style.render_heading("Also waiting for")]
+        parts += [Text(f"  {wait}") for wait in waits]
     if explanation.nodes:
         table = style.make_table("Nodes", "NODE", "FITS", "NOW", "REASON")
         for node in explanation.nodes:
@@ -416,6 +419,14 @@ def render_explanation(explanation: Explanation) -> RenderableType:
             table.add_row(node.node, _render_bool(node.fits), _render_bool(node.available), reasons)
         parts += [Text(), table]
     return _prepend_staleness(explanation.read, *parts)
+
+
+def _list_other_waits(explanation: Explanation) -> list[str]:
+    """Return the wait conditions that the summary does not state."""
+    waits = explanation.waits
+    if explanation.ahead_count or explanation.code == ExplanationCode.PYTHON_MISMATCH:
+        waits = waits[:-1]  # the summary rephrases the queue position or the missing node
+    return [wait for wait in waits if wait not in explanation.summary]
 
 
 def render_reasons(explanations: Sequence[Explanation]) -> Group:

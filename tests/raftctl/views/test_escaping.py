@@ -67,7 +67,7 @@ MEMBERS = n.Membership((n.Member("n1", "aa", "127.0.0.1:4001", voter=True),), re
 EXPLANATION = Explanation(
     TASK,
     "t1 waits",
-    ("a slot",),
+    ("a slot", "2 tasks before it in the queue"),
     ahead_count=2,
     nodes=(NodeVerdict("n1", fits=True, available=False, reasons=("busy",)),),
     read=READ,

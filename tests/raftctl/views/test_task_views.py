@@ -61,7 +61,31 @@ def test_unknown_times_are_dashes() -> None:
     pending = make_task(19, m.TaskState.PENDING)
     cells = tasks.render_row(pending, NOW, width=80).plain.split()
     assert cells == ["t19", "pending", "-", "-", "-", "1m01s", "ago", "render-tile", "42"]
-    assert "none yet" in render_text(tasks.render_task(pending, NOW))
+
+
+def test_details_omit_what_is_empty() -> None:
+    assert "Attempts" not in render_text(tasks.render_task(make_task(19, m.TaskState.PENDING), NOW))
+
+    attempt = replace(make_attempt(), usage=m.Usage(peak_memory_bytes=0, cpu_ms=1))
+    task = replace(make_task(17, m.TaskState.SUCCEEDED, attempt), result=m.TaskResult(b"", blob=None))
+    text = render_text(tasks.render_task(task, NOW))
+    assert "CPU time" in text
+    assert "peak memory" not in text
+    assert "result" not in text
+
+
+def test_explanation_states_each_fact_once() -> None:
+    explanation = m.Explanation(
+        make_task(19, m.TaskState.PENDING),
+        "t19 is waiting for a slot to become free; 2 tasks are before it in the queue",
+        ("a slot to become free", "its fair share", "2 tasks before it in the queue"),
+        ahead_count=2,
+        nodes=(),
+        read=m.ReadInfo(stale=False, applied_index=7, served_by="n1", leader="n1", term=2),
+    )
+    text = render_text(tasks.render_explanation(explanation))
+    for fact in ("t19", "a slot", "fair share", "2 tasks"):
+        assert text.count(fact) == 1, fact
 
 
 def test_truncated_title_keeps_array_values() -> None:
