@@ -21,7 +21,7 @@ from raftctl.base.failures import hint_for_message
 from raftctl.base.hints import prog
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
-from raftctl.cluster import join_files, ports, resource_split, start_errors
+from raftctl.cluster import join_files, ports, start_errors
 from raftctl.cluster.backend import STATE_BY_SIGNAL, STOP_GRACE_S, Backend, LocalBackend
 from raftctl.cluster.join_files import Backup
 from raftctl.cluster.membership import LEADER, AddRejected
@@ -488,10 +488,6 @@ class Launcher:
             if not (node := record.node(name)).worker:
                 remove_file(directory.join_file(node))
             partitions.update_blocked_links(directory)
-            if resource_split.has_share(directory, name):
-                self.notify(
-                    f"the next node that starts gets the resources of {name}: {prog()} node restart NODE"
-                )
         if keep_data and node.ssh:
             directory.remove(name)  # the local files are only copies
             return Path(f"{node.ssh}:.local/state/raftd/{record.name}-{record.cluster_id}/{name}")

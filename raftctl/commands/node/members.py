@@ -30,6 +30,7 @@ from raftctl.client.nodes import Membership
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import join_files, membership
 from raftctl.cluster.launcher import Launcher
+from raftctl.cluster.resource_split import has_share
 from raftctl.cluster.start_errors import HostsFailed
 from raftctl.commands.cluster.join_files import find_join_file, format_members, report_node_schedules
 from raftctl.commands.cluster.local import local_directory, open_launcher
@@ -199,6 +200,9 @@ async def remove(
     }
     suffix = "" if local or is_worker else "; stop it now, and never start it again"
     output.emit(options, payload, [name], lambda: f"removed {name}{suffix}; {_format_voters(members)}")
+    if launcher and local and has_share(launcher.directory, name):
+        hint = f"{prog()} node restart NODE"
+        notify(options, f"note: the next node that starts gets the resources of {name}: {hint}")
     _warn_kept_files(options, name, kept_dir, deficit.blob_count)
     _warn_missing_output(options, "" if is_worker else name, deficit.output_count)
     _warn_even_voters(options, members)
@@ -304,6 +308,9 @@ async def _add_member(
     suffix = f" in place of {old}" if old else ""
     text = f"added {name}{suffix} as a {role} in {elapsed_s:.1f} s; {_format_voters(result.members)}"
     output.emit(options, payload, [name], lambda: text)
+    if launcher and old in local_nodes and has_share(launcher.directory, old):
+        # The old node still held them when the new one started.
+        notify(options, f"note: {name} gets the memory and GPUs of {old} when it next starts")
     _warn_kept_files(options, old, kept_dir, deficit.blob_count)
     _warn_missing_output(options, old, deficit.output_count)
     _warn_stale_secrets(options, old)
