@@ -85,6 +85,7 @@ class Launcher:
                 spawned over ssh: its host may be unreachable.
             Rejected: the existing cluster conflicts with `overrides`.
         """
+        self.progress("starting the cluster")
         async with self._lock():
             record = self.directory.read()
             if record is not None and record.is_legacy:

@@ -18,6 +18,7 @@ PROBE_TIMEOUT_S = 2.0
 REPAIR_TIMEOUT_S = 5.0
 UNREACHABLE = "is not responding"
 NO_LEADER = "knows no leader"
+STARTING_SLOTS = "is still starting slots"
 NOT_STARTED = "is not started yet"
 
 
@@ -84,7 +85,7 @@ def explain_unready(info: NodeInfo | None, leader: NodeInfo | None, index: int) 
     if info.raft_role != WORKER and info.last_applied < index:
         return f"has applied {info.last_applied} of {index} log entries"
     # A node that requires a restart cannot replace a dead slot, so waiting would block that very restart.
-    return "" if info.slots_ready or info.restart_required else "is still starting slots"
+    return "" if info.slots_ready or info.restart_required else STARTING_SLOTS
 
 
 def format_reasons(reasons: Mapping[str, str]) -> str:

@@ -160,9 +160,10 @@ class Startup:
                 reasons = await self._find_unready(client, active, skip_partitioned=grace_expired)
             ready = f"{len(active) - len(reasons)} of {len(active)} nodes ready"
             # These reasons are normal until the timeout.
-            normal = (readiness.UNREACHABLE, readiness.NO_LEADER)
-            starting = {name: "is starting" for name in reasons if reasons[name] in normal}
-            return f"{ready}; {readiness.format_reasons(reasons | starting)}" if reasons else ""
+            normal = (readiness.UNREACHABLE, readiness.NO_LEADER, readiness.STARTING_SLOTS)
+            if notable := {name: reason for name, reason in reasons.items() if reason not in normal}:
+                return f"{ready}; {readiness.format_reasons(notable)}"
+            return ready if reasons else ""
 
         try:
             await self._poller.until(poll)
