@@ -6,6 +6,9 @@ semantics differ between tools, so a translated command could look right but beh
 
 from collections.abc import Sequence
 
+UNSUPPORTED_OPTIONS = "There is no --pipe (split the input into files, and use --each) and no --nodes (MPI)."
+"""The help text for options that have no equivalent. Their errors point to ``--help``."""
+
 _TOOLS = ("docker", "podman", "kubectl", "hq", "slurm")
 """Tool names to skip at the start of a command, as in ``raftctl docker ps``."""
 
@@ -74,14 +77,3 @@ def find_equivalent(argv: Sequence[str]) -> str:
         example = find_equivalent(["run", *args[1:]])
         return example if " -d " in example else example.replace("run ", "run -d ", 1)
     return example
-
-
-def format_cheat_sheet() -> str:
-    """Return the help section that translates other tools' options."""
-    lines = ["\b", "Coming from Slurm, GNU parallel or Docker:"]  # \b stops click from rewrapping
-    for row, example in _EQUIVALENTS.items():
-        flags = [prefix.removeprefix("run ") for prefix in row.split(", ") if prefix.startswith("run -")]
-        if flags:
-            lines.append(f"  {' '.join(flags):<28}  {example.replace(' PROGRAM', ' ...')}")
-    lines += ["", "There is no --pipe (split the input into files, and use --each) and no --nodes (MPI)."]
-    return "\n".join(lines)

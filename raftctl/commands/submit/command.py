@@ -11,7 +11,7 @@ from raftctl.base.hints import prog
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions, resolve_options
-from raftctl.cli.other_tools import find_equivalent, format_cheat_sheet
+from raftctl.cli.other_tools import UNSUPPORTED_OPTIONS, find_equivalent
 from raftctl.cli.output import is_interactive, notify
 from raftctl.cli.parse_errors import Mistake, from_typer
 from raftctl.cli.selectors import create_resolver
@@ -110,7 +110,7 @@ def _raise_if_corrected(
         raise UsageError(message, (kind == "shell" and suggest_run(argv)) or format_command(argv)) from None
 
 
-@app.command(cls=SubmitCommand, epilog=format_cheat_sheet())
+@app.command(cls=SubmitCommand, epilog=UNSUPPORTED_OPTIONS)
 @with_task_options
 async def submit(
     options: GlobalOptions,

@@ -12,7 +12,7 @@ from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.other_tools import format_cheat_sheet
+from raftctl.cli.other_tools import UNSUPPORTED_OPTIONS
 from raftctl.cli.output import emit, notify
 from raftctl.cli.programs import guess_argv, looks_unsplit
 from raftctl.cli.suggestions import suggest_run
@@ -95,7 +95,7 @@ class RunCommand(TaskCommand):
         return extra_args
 
 
-@app.command(cls=RunCommand, epilog=format_cheat_sheet())
+@app.command(cls=RunCommand, epilog=UNSUPPORTED_OPTIONS)
 @with_task_options
 async def run(
     options: GlobalOptions,

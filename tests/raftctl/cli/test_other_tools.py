@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from pathlib import Path
 
 import pytest
 
 from raftctl.cli import dispatch
+from raftctl.cli.other_tools import _BY_PREFIX
 
 EXAMPLES = {
     "sbatch job.sh": "run -d PROGRAM",
@@ -111,7 +113,13 @@ def test_unknown_option_gets_only_a_relevant_hint(
     assert expected in hint
 
 
-def test_run_help_translates_options_of_other_tools(capsys: pytest.CaptureFixture[str]) -> None:
-    assert dispatch.run(["run", "--help"]) == 0
-    [row] = [line for line in capsys.readouterr().out.splitlines() if "--colsep" in line]
-    assert "--each-row" in row
+@pytest.mark.parametrize("prefix", [prefix for prefix in _BY_PREFIX if prefix.startswith("run -")])
+def test_option_is_translated_by_error_and_cheat_sheet(
+    prefix: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command, flag = prefix.split()
+    assert dispatch.run([command, flag, "wc"]) != 0
+    assert _BY_PREFIX[prefix] in capsys.readouterr().err
+
+    cheat_sheet = Path(__file__).parents[3] / "docs/getting-started/cheat-sheet.md"
+    assert flag in re.split("[ `=]", cheat_sheet.read_text())
