@@ -17,17 +17,20 @@ from raftd.wire.proto_mapper import ProtoMapper
 _REQUEUED = ProtoMapper(m.Requeued, pb.RetryResult, only_record=["id", "error"], only_message=["skip_error"])
 
 
-async def requeue(sender: Sender, request_ids: Mapping[str, str], mem: str) -> list[m.Requeued]:
+async def requeue(
+    sender: Sender, request_ids: Mapping[str, str], mem: str, files: Mapping[str, str]
+) -> list[m.Requeued]:
     """Retry tasks and jobs, and return each one's result.
 
     Args:
         request_ids: the idempotency key for each task or job id.
         mem: the new memory request; empty to keep it.
+        files: the digests of the uploads to replace, by name.
 
     Raises:
         OutcomeUnknown: a request was sent, but no response arrived.
     """
-    items = [_encode_item(ident, request_id, mem) for ident, request_id in request_ids.items()]
+    items = [_encode_item(ident, request_id, mem, files) for ident, request_id in request_ids.items()]
     replies: list[pb.RetryReply] = []
     sent_count = 0
 
@@ -78,9 +81,10 @@ def _interrupted_retry_error(cause: Unavailable, ids: Sequence[str], sent_count:
     return OutcomeUnknown(message, f"{cause.hint}; {hint}" if cause.hint else hint)
 
 
-def _encode_item(ident: str, request_id: str, mem: str) -> pb.RetryItem:
+def _encode_item(ident: str, request_id: str, mem: str, files: Mapping[str, str]) -> pb.RetryItem:
     item = pb.RetryItem(job_id=ident) if is_job(ident) else pb.RetryItem(task_id=ident)
     item.request_id, item.memory_mib = request_id, new_resources(mem, 0, {}).memory_mib
+    item.files.update(files)
     return item
 
 

@@ -39,9 +39,10 @@ from raftd.base.explanation_codes import ExplanationCode
 from raftd.base.reason_messages import COMMAND_NOT_FOUND_HINT
 from raftd.base.reasons import ReasonCode
 from raftd.errors import EVICTED
-from raftd.spec.file_names import from_utf8
+from raftd.spec.file_names import PINNED_PREFIX, STDIN, from_utf8
 from raftd.spec.resources import MIB, format_memory
 
+_MAX_JOB_FILES = 8
 _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), ("SUBMITTED", 14))
 
 
@@ -215,7 +216,7 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
         ("stdout", task.stdout or None),
         ("stderr", task.stderr or None),
         ("result", _format_result(task) or None),
-        ("input files", _render_lines(_list_inputs(task))),
+        *_render_files([task]),
         ("output files", _render_lines(outputs)),
     ]
     attempts = (Text(), render_attempts(task, now, wide=wide)) if task.attempts else ()
@@ -291,8 +292,10 @@ def render_jobs(jobs: Sequence[Job], now: int) -> Table:
     return table
 
 
-def render_job(job: Job, now: int, groups: Sequence[FailureGroup] = ()) -> RenderableType:
-    """Render a job's details and grouped failures."""
+def render_job(
+    job: Job, now: int, groups: Sequence[FailureGroup] = (), tasks: Sequence[Task] = ()
+) -> RenderableType:
+    """Render a job's details, its grouped failures, and the files of `tasks`."""
     counts = Text()
     for state in ("pending", "running", "succeeded", "failed", "cancelled"):
         count = getattr(job, state)
@@ -317,6 +320,7 @@ def render_job(job: Job, now: int, groups: Sequence[FailureGroup] = ()) -> Rende
             ("submitted", _format_time(job.submitted_at_ms, now)),
             ("finished", _format_time(job.finished_at_ms, now) if job.finished_at_ms else None),
             *_format_usage(job.usage, " (largest task)", " (total)"),
+            *_render_job_files(job, tasks),
         ]
     )
 
@@ -377,10 +381,31 @@ def _format_time(ms: int | None, now: int) -> str:
     return f"{format_age(ms, now)}  ({format_iso(ms)})" if ms is not None else "-"
 
 
-def _list_inputs(task: Task) -> list[str]:
-    # `files` also lists blobs that arguments refer to, as "blob:...". Those are not staged as files.
-    names = [name for name in sorted(task.files) if not name.startswith("blob:")]
-    return [*("standard input" if name == "-" else name for name in names), *task.inputs]
+def _render_files(tasks: Sequence[Task], limit: int | None = None) -> list[tuple[str, Group | None]]:
+    """Return the fields for the tasks' distinct inputs and output patterns, each with up to `limit` values."""
+    uploads = [
+        f"{'standard input' if name == STDIN else name}  {digest[:12]}"
+        for name, digest in sorted({file for task in tasks for file in task.files.items()})
+        if not name.startswith(PINNED_PREFIX)  # those blobs are not staged as files
+    ]
+    fields = []
+    for label, values in (
+        ("input files", uploads),
+        ("upstream", [text for task in tasks for text in task.inputs]),
+        ("outputs", [pattern for task in tasks for pattern in task.outputs]),
+    ):
+        lines = list(dict.fromkeys(values))
+        if limit is not None and len(lines) > limit:
+            lines[limit:] = [f"and {len(lines) - limit} more"]
+        fields.append((label, _render_lines(lines)))
+    return fields
+
+
+def _render_job_files(job: Job, tasks: Sequence[Task]) -> list[tuple[str, Group | None]]:
+    fields = _render_files(tasks, _MAX_JOB_FILES)
+    if len(tasks) < job.total and any(lines for _, lines in fields):
+        fields.append(("", _render_lines([f"(the files of {len(tasks)} of {job.total} tasks)"])))
+    return fields
 
 
 def _render_lines(texts: Iterable[str]) -> Group | None:

@@ -78,6 +78,11 @@ def input_files(files: Mapping[str, str]) -> dict[str, str]:
     }
 
 
+def is_upload(name: str) -> bool:
+    """Return whether a name in ``TaskSpec.files`` is a user's file or directory, rather than a reserved name."""
+    return name not in (STDIN, PROJECT) and not name.startswith(PINNED_PREFIX)
+
+
 def files_for(files: Iterable[tuple[str, str]], array_index: int | None) -> dict[str, str]:
     """Return a task's file digests by name: the shared files, plus those scoped to its array index.
 

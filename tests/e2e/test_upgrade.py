@@ -259,7 +259,7 @@ def test_rolling_upgrade(
     old.start_cluster(members=3)
     assert_versions(cluster, upgraded=set())
     old.run_steps("enqueue", *WORKLOAD)
-    new.run_steps(*WORKLOAD, "background_jobs", "keyed_job_is_rejected")
+    new.run_steps(*WORKLOAD, "background_jobs", "keyed_job_is_rejected", "retry_with_file_is_rejected")
 
     with under_load(cluster, old), under_load(cluster, new):
         # In a mixed cluster, both clients work with either version as leader or executor.
@@ -270,7 +270,9 @@ def test_rolling_upgrade(
             cluster.run("raft", "transfer-leader", leader)
             with only_on(cluster, node):
                 old.run_steps(*WORKLOAD)
-                new.run_steps(*WORKLOAD, "background_jobs", "keyed_job_is_rejected")
+                new.run_steps(
+                    *WORKLOAD, "background_jobs", "keyed_job_is_rejected", "retry_with_file_is_rejected"
+                )
 
         old.raftctl("node", "restart", "n1")  # a rollback is possible until the last node is upgraded
         assert_versions(cluster, upgraded={"n2"})
@@ -286,7 +288,7 @@ def test_rolling_upgrade(
     cluster.run("node", "label", "w1", "gate=open")
     for client in (old, new):
         client.run_steps("collect", *WORKLOAD)
-    new.run_steps("background_jobs", "keyed_job")
+    new.run_steps("background_jobs", "keyed_job", "retry_with_file")
     assert_no_task_failed(cluster)
 
     # A rollback is now rejected.

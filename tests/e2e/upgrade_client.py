@@ -160,6 +160,40 @@ def keyed_job_is_rejected() -> None:
     raise AssertionError("the request id was accepted")
 
 
+def _retry_with_file(*, is_supported: bool) -> None:
+    with tempfile.TemporaryDirectory() as directory, Client() as client:
+        path = Path(directory, "input")
+        path.write_text("old")
+        # The dependency keeps the task pending until it is cancelled.
+        gate = client.submit(raftctl.Submission("noop", delay=3600)).task_id
+        files = client.upload_files(path)
+        task_id = client.submit(
+            raftctl.Submission("shell", ("cat", "input"), files=files, after=f"{gate}:any")
+        ).task_id
+        client.cancel(task_id)
+        client.cancel(gate)
+        path.write_text("new")
+        try:
+            client.retry(task_id, files=client.upload_files(path))
+        except raftctl.IncompatibleVersion:
+            assert not is_supported
+            client.retry(task_id)
+        else:
+            assert is_supported
+        assert client.result(task_id) == (b"new" if is_supported else b"old")
+        client.purge(gate)
+
+
+def retry_with_file() -> None:
+    """Replace an upload in a retry, which requires format 9."""
+    _retry_with_file(is_supported=True)
+
+
+def retry_with_file_is_rejected() -> None:
+    """Check that `retry_with_file` fails clearly before the format switch, and that a plain retry works."""
+    _retry_with_file(is_supported=False)
+
+
 def load() -> None:
     """Keep calls and programs running through one connection until the file ``stop`` exists."""
     with Client() as client:

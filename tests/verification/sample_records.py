@@ -157,6 +157,7 @@ ALTERNATIVE_VALUES: dict[tuple[type, str], Any] = {
     (Task, "pinned_blobs"): ("ef" * 32,),
     (Task, "spec"): TaskSpec("noop", name="other"),
     (TaskSpec, "files"): (("scene.xml", "cd" * 32),),
+    (model.PendingRetry, "files"): (("scene.xml", "cd" * 32),),
     (model.Node, "executing"): (None, None, None),
     (model.Node, "prefetched"): ((), (7,)),
 }

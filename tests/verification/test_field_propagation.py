@@ -147,7 +147,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         ],
     },
     model.PendingRetry: {
-        Step.STORAGE: ["request_id", "job_id", "owner", "memory_mib", "worklist"],
+        Step.STORAGE: ["request_id", "job_id", "owner", "memory_mib", "worklist", "files"],
     },
     model.Node: {
         Step.STORAGE: [
@@ -217,7 +217,7 @@ def make_state_with(record: Any) -> State:
         case model.BlobName():
             state.put_blob_name(record)
         case model.PendingRetry():
-            state.retries[record.request_id] = record
+            state.add_retry(record)
         case model.LargeArray():
             state.put_job(replace(JOB, id=record.job_id))
             state.add_large_array(record)

@@ -19,6 +19,8 @@ from typing import IO
 from msgspec.structs import replace
 
 from raftctl.base.failures import attach_filename
+from raftctl.base.hints import prog
+from raftctl.base.identifiers import is_job
 from raftctl.base.temp_files import temp_dir_errors
 from raftctl.base.text import sanitize
 from raftctl.cli import interrupts
@@ -29,16 +31,18 @@ from raftctl.cli.selectors import create_resolver
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import resolve_inputs
 from raftctl.client.connection import get_connection
+from raftctl.client.models import Condition
 from raftctl.client.placeholders import find_placeholders, reject_path_traversal
 from raftctl.client.reads.dependencies import DependencyResolver
 from raftctl.client.submission import Submission, get_array
+from raftctl.commands.submit.retry_hints import find_retry_target
 from raftctl.commands.submit.task_options import LocalFiles
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError
 from raftd.base.paths import exists, is_dir, is_file, lexists
-from raftd.errors import UnknownName
+from raftd.errors import NotFound, UnknownName
 from raftd.spec.file_names import PROJECT, STDIN
-from raftd.spec.limits import MAX_PAYLOAD_BYTES
+from raftd.spec.limits import MAX_FILES, MAX_PAYLOAD_BYTES
 from raftd.spec.placeholders import fill
 from raftd.tasks.files import check_pattern, list_special_files
 
@@ -52,6 +56,7 @@ _REDIRECTION = rf"{_QUOTED}|[<>]>|>\|?[ \t]*((?:{_QUOTED}|\{{[^{{}}]*\}}|[^\s;&|
 _STREAMS = ("-", "/dev/stdout", "/dev/stderr")
 _STDIN_NOTICE_DELAY_S = 2.0
 _MAX_LISTED_FILES = 5
+_MAX_LISTED_SOURCES = 10
 
 
 async def attach_files(
@@ -78,6 +83,7 @@ async def attach_files(
             patterns = [text.partition(":")[2] or "*" for text in upstream]
             _check_program(options, submission.args, [*names, *patterns])
     _warn_special_files(options, names)
+    await _warn_failed_sources(options, client, submission)
     if not local.upload:
         return submission
     files = {}
@@ -93,6 +99,34 @@ async def attach_files(
     if local_paths:
         files |= await client.upload_files(*local_paths, array=submission.array, each=submission.each)
     return replace(submission, files=files)
+
+
+async def _warn_failed_sources(options: GlobalOptions, client: AsyncClient, submission: Submission) -> None:
+    """Explain how to continue if ``--in JOB:FILES`` names a job with failed or cancelled tasks."""
+    paired = {dependency.id for dependency in submission.after if dependency.condition is Condition.EACH}
+    for text in submission.inputs:
+        source = text.partition(":")[0]
+        if not is_job(source) or source in paired:
+            continue
+        try:
+            job = await client.job(source)
+        except NotFound:
+            continue  # the submission fails with a more specific error
+        if not job.failed and not job.cancelled:
+            continue
+        target = await find_retry_target(client, source)
+        notify(options, f"note: --in needs all tasks of {source} to succeed; try: {prog()} retry {target}")
+        pattern = text.removeprefix(source)
+        if job.succeeded > MAX_FILES:
+            continue  # more than a task can select
+        if job.succeeded > _MAX_LISTED_SOURCES:
+            command = f"{prog()} task list {source} --state succeeded --limit {MAX_FILES} -q | paste -sd, -"
+            selector = f'"$({command})"{shlex.quote(pattern)}'
+        elif ids := [task.task_id async for task in client.tasks(job=source, states="succeeded")]:
+            selector = shlex.quote(",".join(ids) + pattern)
+        else:
+            continue
+        notify(options, f"to use only its successful tasks: --in {selector}")
 
 
 def _check_file_options(submission: Submission, local: LocalFiles) -> None:

@@ -17,6 +17,7 @@ from raftctl.cli.runner import background_task, capture_signals, stop_when_stdou
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import AttemptOutcome, Task, TaskState
 from raftctl.client.submission import Submission
+from raftctl.commands.submit.retry_hints import find_retry_target
 from raftctl.commands.submit.send import prepare_for_wait, send
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.follow import TaskWatch, follow_task, open_transcript, watch_task
@@ -60,14 +61,16 @@ class AttachedProgram:
             await downloader.fetch(self._finished_task)
             await downloader.finish()
             if status and submission.outputs:
-                self._suggest_retry(self._finished_task, downloader)
+                await self._suggest_retry(self._finished_task, downloader)
         return status
 
-    def _suggest_retry(self, task: Task, downloader: Downloader) -> None:
+    async def _suggest_retry(self, task: Task, downloader: Downloader) -> None:
         """Suggest retrying the task, or the dependency that cancelled it, which requeues both."""
         if task.reason_code == ReasonCode.DEPENDENCY_SUCCEEDED:
             return  # success is final, so the task can never run
-        target = task.reason_fields.get("dependency", task.task_id)
+        target = task.task_id
+        if dependency := task.reason_fields.get("dependency"):
+            target = await find_retry_target(self._client, dependency)
         output.notify(self._options, f"to retry it: {prog()} retry {target}")
         downloader.suggest_download(task.task_id)
 

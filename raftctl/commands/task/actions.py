@@ -1,6 +1,7 @@
 """The top-level commands for submitted tasks and jobs, such as ``raftctl wait``, ``logs`` and ``cancel``."""
 
 import os
+import re
 from typing import Annotated
 
 import typer
@@ -13,6 +14,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import stop_when_stdout_closes
 from raftctl.cli.selectors import IdKind, Ids, OptionalIds, resolve_ids, resolve_newest
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.files import glob_paths
 from raftctl.client.reads import selectors
 from raftctl.client.wire import reject_redacted, reject_schedule
 from raftctl.commands.task.bulk import cancel_all, show_cancelled, show_paused, show_requeued
@@ -23,6 +25,7 @@ from raftctl.commands.waiting.job_logs import LiveLogs, print_outputs
 from raftctl.commands.waiting.task_output import print_output, resolve_last_runs
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for_selectors
 from raftctl.errors import CliError, UsageError
+from raftd.base.paths import exists
 from raftd.errors import TaskFailed
 
 app = CommandGroup()
@@ -102,22 +105,44 @@ async def retry(
     client: AsyncClient,
     ids: Ids,
     mem: Annotated[str, typer.Option("--mem", metavar="8G", help="Override the memory request.")] = "",
+    paths: Annotated[
+        list[str] | None,
+        typer.Option("--in", metavar="PATH", help="Replace the uploaded file or directory of this name."),
+    ] = None,
 ) -> None:
     """Requeue failed and cancelled tasks.
 
     For a job, requeue all its tasks that failed or were cancelled. Dependents that their failure cancelled are requeued
     too. Fails if some tasks were evicted or cannot run, after requeuing the rest.
 
-    Tasks keep their ids, input files and environment. To use a changed --in file, or to rerun a successful task, submit
-    it again instead.
+    Tasks keep their ids, environment and uploaded files. After fixing a file, upload it again with --in. Both --in and
+    --mem change only the requeued tasks of the given IDs. To rerun a successful task, submit it again.
 
     Retrying a schedule triggers a run immediately.
 
     Examples:
       raftctl retry j1 && raftctl wait last
+      raftctl retry j2 --in total.py
     """
     targets = await resolve_newest(options, client, ids, own=True)
-    show_requeued(options, await client.retry(*targets, mem=mem, missing_ok=True))
+    for path in paths or ():
+        _check_replacement(path)
+    files = await client.upload_files(*paths) if paths else {}
+    replies = await client.retry(*targets, mem=mem, files=files, missing_ok=True)
+    show_requeued(options, replies, has_files=bool(files))
+
+
+def _check_replacement(path: str) -> None:
+    """Reject the forms of ``--in`` that only a submission accepts."""
+    if exists(path) or glob_paths(path):
+        return
+    if re.search(r"\{.*\}", path):
+        raise UsageError(f"--in {path}: a retry does not expand placeholders", "the path of the changed file")
+    if ":" in path or re.fullmatch(r"[tj]\d+", path):
+        raise UsageError(
+            f"--in {path}: no such local file, and a retry cannot change upstream inputs",
+            "submit the task again",
+        )
 
 
 @app.command()

@@ -96,7 +96,7 @@ def _format_cancelled(reply: Affected) -> str:
     return f"{reply.id} {verb} already {reply.state}"
 
 
-def show_requeued(options: GlobalOptions, replies: Sequence[Requeued]) -> None:
+def show_requeued(options: GlobalOptions, replies: Sequence[Requeued], *, has_files: bool) -> None:
     """Print each retry's outcome, then raise the first error."""
     ids = dict.fromkeys(ident for reply in replies for ident in reply.ids)
     if ids or options.for_scripts:
@@ -109,6 +109,7 @@ def show_requeued(options: GlobalOptions, replies: Sequence[Requeued]) -> None:
             options,
             f"note: {pluralize(count, 'dependent')} not requeued, because of another dependency or owner",
         )
+    _warn_unchanged(options, replies, has_files=has_files)
     if count := sum(reply.paused_count for reply in replies):
         output.notify(
             options, f"note: {pluralize(count, 'task')} paused; to continue: {prog()} resume {' '.join(ids)}"
@@ -117,6 +118,22 @@ def show_requeued(options: GlobalOptions, replies: Sequence[Requeued]) -> None:
         for error in errors[1:]:
             output.print_error(error.message, title="error:")
         raise errors[0]
+
+
+def _warn_unchanged(options: GlobalOptions, replies: Sequence[Requeued], *, has_files: bool) -> None:
+    """Report the tasks that keep their old files or memory request."""
+    if any(reply.reused_upload_count for reply in replies):
+        output.notify(
+            options, "note: reusing the files uploaded earlier; to replace one, retry with --in PATH"
+        )
+    counts = {
+        "succeeded task": sum(reply.unchanged_succeeded_count for reply in replies) if has_files else 0,
+        "unfinished task": sum(reply.unchanged_unfinished_count for reply in replies),
+        "requeued dependent": sum(reply.unchanged_dependent_count for reply in replies),
+    }
+    if parts := [pluralize(count, noun) for noun, count in counts.items() if count]:
+        subject = "version" if has_files else "memory request"
+        output.notify(options, f"note: the old {subject} stays in {', '.join(parts)}")
 
 
 def _format_requeued(reply: Requeued) -> str:

@@ -17,6 +17,9 @@ from raftctl.commands.waiting.wait import fetch_failures
 
 app = CommandGroup("List and inspect job arrays and task graphs.")
 
+_SAMPLE_SIZE = 200
+"""How many tasks ``job info`` reads to list their files."""
+
 Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Jobs: j3, j3-j5, j1,j4, a name, or last.")]
 
 
@@ -69,5 +72,8 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
             groups = [views.data.dump_failures(group) for group in failures]
             extra = {"args": list(item.args), "evicted_count": item.evicted_count, "failures": groups}
             documents.append(views.data.dump_job(item) | extra)
-            details.append(views.tasks.render_job(item, now_ms(item.read), failures))
+            sample = [
+                task async for task in client.tasks(job=item.job_id, limit=_SAMPLE_SIZE, missing_ok=True)
+            ]
+            details.append(views.tasks.render_job(item, now_ms(item.read), failures, sample))
     output.emit(options, output.unwrap_single(documents), targets, lambda: views.tasks.stack(details))

@@ -94,9 +94,14 @@ def graph_digest(name: str, tasks: Sequence[GraphTask], max_failures: int) -> by
     return _digest("graph", name, tuple(tasks), max_failures)
 
 
-def retry_digest(task_id: int | None, job_id: int | None = None, memory_mib: int = 0) -> bytes:
-    """Return the content digest of a ``Retry`` command."""
-    return _digest("retry", task_id, job_id, memory_mib)
+def retry_digest(
+    task_id: int | None,
+    job_id: int | None = None,
+    memory_mib: int = 0,
+    files: tuple[tuple[str, str], ...] = (),
+) -> bytes:
+    """Return the content digest of a ``Retry`` command. Without files, it is the same as in format 8."""
+    return _digest("retry", task_id, job_id, memory_mib, *files)
 
 
 def _digest(*parts: object) -> bytes:

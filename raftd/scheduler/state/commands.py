@@ -207,6 +207,7 @@ class Retry(Record, tag=11):
         request_id, digest, created_ms: as in ``Submit``; the digest is ``request_ids.retry_digest``.
         job_id: None when retrying a task.
         memory_mib: overrides the target's memory request unless 0. Requeued dependents keep their own.
+        files: (name, digest) pairs that replace the target's uploads of the same names. Since format 9.
     """
 
     task_id: int | None
@@ -215,6 +216,12 @@ class Retry(Record, tag=11):
     created_ms: int
     job_id: int | None = None
     memory_mib: int = 0
+    files: tuple[tuple[str, str], ...] = ()
+
+    @property
+    def has_overrides(self) -> bool:
+        """Whether the retry changes the tasks that it requeues."""
+        return bool(self.memory_mib or self.files)
 
 
 class ContinueRetries(Record, tag=41):

@@ -14,6 +14,7 @@ import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import groupby
 from operator import attrgetter
 from typing import Generic, TypeVar
 
@@ -173,6 +174,7 @@ class TaskSummary(Struct, frozen=True, gc=False, array_like=True):
 
 
 _decode_summary = Decoder(TaskSummary).decode
+_decode_summary_spec = Decoder(TaskSpec).decode
 
 
 class SharedSpecTask(Struct, frozen=True, gc=False):
@@ -330,6 +332,22 @@ class TaskTable:
                 yield record
             else:
                 yield _decode_summary(record if isinstance(record, bytes) else record.data)
+
+    def group_by_spec(self, task_ids: range) -> Iterator[tuple[TaskSpec, list[Task | TaskSummary]]]:
+        """Like ``summaries``, but yield each run of tasks with equal specs, and decode its spec only once."""
+        decode_spec = lru_cache(maxsize=1)(_decode_summary_spec)
+
+        def read_specs() -> Iterator[tuple[TaskSpec, Task | TaskSummary]]:
+            records = self._table.items_from(task_ids.start)
+            for task, (_, record) in zip(self.summaries(task_ids), records, strict=False):
+                if isinstance(record, bytes):
+                    assert isinstance(task, TaskSummary)
+                    yield decode_spec(bytes(task.spec)), task
+                else:
+                    yield record.spec, task
+
+        for spec, run in groupby(read_specs(), lambda pair: pair[0]):
+            yield spec, [task for _, task in run]
 
     def unfinished(self, task_ids: range) -> list[int]:
         """Return the ids of the unfinished tasks in a range."""

@@ -26,6 +26,7 @@ from raftd.scheduler.rules.upstream_files import (
 from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.model import Condition, Dependency, TaskSpec
 from raftd.scheduler.state.replies import Rejection
+from raftd.spec.file_names import is_upload, without_index
 from raftd.spec.limits import MAX_FILES, MAX_GRACE_MS, MAX_KIND_CHARS, MAX_LABELS
 from raftd.spec.resources import Resources, check_resources
 
@@ -63,6 +64,8 @@ def validate_graph(command: SubmitGraph) -> Rejection | None:
                 [Dependency(edge.position, False, edge.condition) for edge in task.after]
             )
             or _validate_dependencies((*task.external_after, *input_sources(task.spec.inputs)))
+            or _validate_source_conditions(task.external_after, input_sources(task.spec.inputs))
+            or _validate_edge_conditions(task)
             or _validate_graph_sources(task.spec, tasks)
         )
         if rejection is not None:
@@ -73,7 +76,16 @@ def validate_graph(command: SubmitGraph) -> Rejection | None:
 
 
 def validate_retry(command: Retry) -> Rejection | None:
-    """Validate a retry's request id and memory request."""
+    """Validate a retry's request id, memory request and file names."""
+    if len(command.files) > MAX_FILES:
+        return Rejection("invalid_request", f"the retry has {len(command.files)} files (limit: {MAX_FILES})")
+    for name, _ in command.files:
+        if not is_upload(name):
+            message = f"a retry cannot replace {name[:80]!r}: the name is reserved"
+            return Rejection("invalid_request", message, "submit the task again")
+        if name != without_index(name):
+            message = f"a retry cannot replace {name[:80]!r}: the name includes an array index"
+            return Rejection("invalid_request", message, "upload the file without placeholders")
     return _validate_request_ids((command,)) or validate_with(check_resources, Resources(command.memory_mib))
 
 
@@ -170,7 +182,26 @@ def _validate_after(command: Submit) -> Rejection | None:
         paired = {dep for dep in after if dep.job and dep.condition is Condition.EACH}
         after = tuple(dep for dep in after if dep not in paired)
         sources = tuple(dep for dep in sources if replace(dep, condition=Condition.EACH) not in paired)
-    return _validate_dependencies((*after, *sources))
+    return _validate_dependencies((*after, *sources)) or _validate_source_conditions(after, sources)
+
+
+def _validate_edge_conditions(task: GraphTask) -> Rejection | None:
+    after = [Dependency(edge.position, False, edge.condition) for edge in task.after]
+    matches = filter(None, map(GRAPH_INPUT.fullmatch, task.spec.inputs))
+    return _validate_source_conditions(after, [Dependency(int(match[1])) for match in matches])
+
+
+def _validate_source_conditions(
+    after: Sequence[Dependency], sources: Sequence[Dependency]
+) -> Rejection | None:
+    """Reject ``:any`` on an input source. It would have no effect, because a source must succeed."""
+    if not sources or set(after).isdisjoint(replace(source, condition=Condition.ANY) for source in sources):
+        return None
+    return Rejection(
+        "invalid_request",
+        "conflicting dependencies: :any allows a task or job to fail, but using its files requires success",
+        "omit :any; for partial results, select the successful tasks by id, as ID,ID:FILES",
+    )
 
 
 def _validate_dependencies(deps: Sequence[Dependency]) -> Rejection | None:

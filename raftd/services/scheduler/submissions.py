@@ -152,10 +152,13 @@ class SubmissionHandler(MemberService):
     async def _retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
         now_ms = self._member.cluster_clock.now_ms()
         requests = [decode_retry(item, self._created_ms(item, now_ms)) for item in request.items]
+        if (version := self._member.state.format) < 9 and any(retry.files for retry in requests):
+            raise upgrade_required("replacing files in a retry", version)
         # Upstream work goes first, because a task cannot be requeued while its dependency is still failed.
         ordered = sorted(dict.fromkeys(requests), key=lambda retry: _first_task_id(self._member.state, retry))
         rejected = await self._check_state(ordered)
-        replies = await self._propose(ordered, rejected, 128 * len(ordered), remaining_s(context))
+        size = request.ByteSize() + 128 * len(ordered)
+        replies = await self._propose(ordered, rejected, size, remaining_s(context))
         messages = {}
         for command, reply in zip(ordered, replies, strict=True):
             while not isinstance(reply, Rejection) and command.request_id in self._member.state.retries:
@@ -453,11 +456,13 @@ def _split_by_reads(state: State, requests: Sequence[Request]) -> Iterator[tuple
     """Yield (group, read count) pairs, where each group reads at most roughly ``MAX_TASKS`` records.
 
     The caller proposes each group after the previous one is applied, so other clients' requests can interleave.
+    A retry with overrides starts no group, or an earlier retry could requeue its tasks as dependents, unchanged.
     """
     start = total = 0
     for position, request in enumerate(requests):
         count = _estimate_reads(state, request)
-        if total and total + count > MAX_TASKS:
+        has_overrides = isinstance(request, commands.Retry) and request.has_overrides
+        if total and total + count > MAX_TASKS and not has_overrides:
             yield requests[start:position], total
             start, total = position, 0
         total += count

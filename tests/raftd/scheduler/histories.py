@@ -357,6 +357,8 @@ class HistoryGenerator:
         if state.format >= 9 and rng.random() < 0.4:
             parent_id, attempt, _ = self._attempt(state)
             spec = replace(spec, parent_id=parent_id, parent_attempt=attempt)
+        if state.format >= 9 and rng.random() < 0.4:
+            spec = replace(spec, files=self._uploads(state))
         array = None
         if rng.random() < 0.3:
             array = ArrayRange(
@@ -453,9 +455,19 @@ class HistoryGenerator:
             dependencies.append(Dependency(target, job, condition))
         return tuple(dependencies)
 
+    def _uploads(self, state: State) -> tuple[tuple[str, str], ...]:
+        digests = sorted(record.ref.digest for record in state.blobs.values())
+        return (("script", self._rng.choice(digests)),) if digests else ()
+
     def _retry(self, state: State) -> Command:
         rng = self._rng
         request_id = f"r{rng.randrange(20)}"
+        fixable = [task for task in state.tasks.values() if task.spec.files and task.state.unsuccessful]
+        if state.format >= 9 and fixable and rng.random() < 0.7:
+            task, files = rng.choice(fixable), self._uploads(state)
+            if task.job_id is None:
+                return task_retry(request_id, task.id, files=files)
+            return job_retry(request_id, task.job_id, files=files)
         if rng.random() < 0.6:
             return task_retry(request_id, self._task_id(state))
         job_id = rng.choice((1, 2, 3, max(state.next_job_id - 1, 0), _U64))

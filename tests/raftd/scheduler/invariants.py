@@ -664,6 +664,7 @@ def _check_blob_refcounts(state: State, tasks: Tasks) -> None:
     refcounts.update(_unmaterialized_payloads(state))
     templates = [template for template in state.arrays.values() if state.jobs[template.job_id].unmaterialized]
     refcounts.update(blob_key(digest) for template in templates for _, digest in template.spec.files)
+    refcounts.update(blob_key(digest) for retry in state.retries.values() for _, digest in retry.files)
     actual = state.indexes.blob_refcounts
     _require(actual == dict(refcounts), "IndexesDerived", "blob refcounts: {}", actual)
 

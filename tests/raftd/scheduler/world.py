@@ -119,13 +119,16 @@ def graph(request_id: str, *tasks: GraphTask, max_failures: int = 0) -> SubmitGr
     return SubmitGraph(request_id, digest, request_time_ms(request_id), "graph", tasks, max_failures)
 
 
-def task_retry(request_id: str, task_id: int) -> Retry:
-    return Retry(task_id, request_id, request_ids.retry_digest(task_id), request_time_ms(request_id))
+def task_retry(request_id: str, task_id: int, *, files: tuple[tuple[str, str], ...] = ()) -> Retry:
+    digest = request_ids.retry_digest(task_id, files=files)
+    return Retry(task_id, request_id, digest, request_time_ms(request_id), files=files)
 
 
-def job_retry(request_id: str, job_id: int, *, memory_mib: int = 0) -> Retry:
-    digest = request_ids.retry_digest(None, job_id, memory_mib)
-    return Retry(None, request_id, digest, request_time_ms(request_id), job_id, memory_mib)
+def job_retry(
+    request_id: str, job_id: int, *, memory_mib: int = 0, files: tuple[tuple[str, str], ...] = ()
+) -> Retry:
+    digest = request_ids.retry_digest(None, job_id, memory_mib, files)
+    return Retry(None, request_id, digest, request_time_ms(request_id), job_id, memory_mib, files)
 
 
 class SchedulerWorld:

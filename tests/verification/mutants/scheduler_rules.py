@@ -473,6 +473,20 @@ RETRIES = (
         tests=RETRY_TESTS,
     ),
     Mutant(
+        "requeue a dependent without its overrides",
+        "overrides apply whichever retry requeues the task",
+        (Edit(RETRY, "find_overrides(task_id, job)", "find_overrides(task_id, job) if is_target else ()"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/rules/test_retry_overrides.py",),
+    ),
+    Mutant(
+        "keep a completed retry's files pinned",
+        "a retry pins its files only until it is complete",
+        (Edit(RETRY, "state.delete_retry(self._pending)", "del state.retries[request_id]"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/scheduler/rules/test_retry_overrides.py",),
+    ),
+    Mutant(
         "requeue without a budget",
         "one entry requeues at most array_window tasks",
         (Edit(RETRY, "self._batch.task_budget -= 1", "pass"),),

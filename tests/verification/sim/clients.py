@@ -161,6 +161,26 @@ class Client:
         await self._propose(Cancel(job_id=job_id), retry_rejections=False)
         await self._submit_new(self._new_array(3), Dependency(job_id, True, Condition.OK))
         await self._retry_job(job_id)
+        await self._replace_upload()
+
+    async def _replace_upload(self) -> None:
+        """Submit a job with one stored blob as its input, cancel it, and retry it with another."""
+        host = self._world.machines[self._target - 1].host
+        if host is None or host.state.format < 9:
+            return
+        digests = sorted(record.ref.digest for record in host.state.blobs.values())
+        if len(digests) < 2:
+            return
+        old, new = [(("script", digest),) for digest in self._rng.sample(digests, 2)]
+        spec, array = replace(self._new_spec(), files=old, delay_ms=1_500), self._new_array(3)
+        command = Submit(self._new_id(), request_digest(spec, array), 0, spec, array)
+        reply = await self._propose(command, retry_rejections=False)
+        self._record_reply(command, reply)
+        if isinstance(reply, Accepted):
+            await self._propose(Cancel(job_id=reply.job_id), retry_rejections=False)
+            digest = retry_digest(None, reply.job_id, files=new)
+            retry = Retry(None, self._new_id(), digest, 0, reply.job_id, files=new)
+            await self._submit(retry, retry_rejections=False)
 
     async def _submit_new(self, array: ArrayRange | None, *after: Dependency) -> None:
         spec = self._new_spec()

@@ -150,6 +150,8 @@ class ReferenceScheduler:
         self._stopped_incarnations: set[tuple[str, int]] = set()
         self._dependents: dict[tuple[bool, int], list[_Task]] = {}
         self._stops: dict[FencingToken, StopReason] = {}
+        self._new_files: dict[int, tuple[tuple[str, str], ...]] = {}
+        """The files that a retry in progress gives to each task."""
         self._allowed_requeues: Counter[int] = Counter()
         """Task -> pending retries of the task or its job, minus its requeues. Empty if no retry is pending."""
         # Per-entry state, cleared before each entry.
@@ -188,6 +190,7 @@ class ReferenceScheduler:
             self._require_cause(task, results)
         self._apply_requeues(effects)
         if not state.retries:
+            self._new_files.clear()
             self._allowed_requeues.clear()
 
     def is_purged(self, task_id: int) -> bool:
@@ -429,6 +432,8 @@ class ReferenceScheduler:
     def _record_retry(self, command: Retry, reply: Accepted) -> None:
         """Allow one requeue of each task in a retry's target."""
         self._allowed_requeues.update(reply.task_ids)
+        if command.files:
+            self._new_files.update(dict.fromkeys(reply.task_ids, command.files))
         self._trace.count("task retried" if command.job_id is None else "job retried")
 
     def _apply_requeues(self, effects: Sequence[object]) -> None:
@@ -451,6 +456,11 @@ class ReferenceScheduler:
             if dependency.condition is Condition.OK and not is_kept:
                 raise ModelViolation("DependenciesHold", f"t{task.id} was requeued without {dependency}")
         task.state, task.costs, task.started, task.finished_ms = TaskState.PENDING, (0, 0, 0), False, 0
+        if task.id in self._new_files:
+            task.spec = structs.replace(task.spec, files=self._new_files[task.id])
+            self._trace.count("upload replaced")
+        if actual.spec.files != task.spec.files:
+            raise ModelViolation("AckedDurable", f"t{task.id} was requeued without {task.spec.files}")
         task.is_detached = True
         task.after, task.paused, task.released_ms = actual.after, actual.spec.paused, self._now_ms
         if task.job_id is not None:

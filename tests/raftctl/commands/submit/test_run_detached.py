@@ -77,14 +77,16 @@ def test_after_and_in_accept_all_selectors(cli: CliRunner, submissions: list[Sub
     cli("run", "-d", "--name", "a:b", "--out", "*", "true")
     after = ("map", "t1,t2:any", "a:b:any,last")  # SELECTOR[:CONDITION], where the default is ok
     inputs = ("map:*.csv", "a:b:c", "t1,last")  # SELECTOR[:FILES]
-    options = [f"--after={selector}" for selector in after] + [f"--in={selector}" for selector in inputs]
 
-    result = cli("run", "-d", *options, "true")
+    result = cli("run", "-d", *[f"--after={selector}" for selector in after], "--out=*", "true")  # t4
     assert result.code == 0, result.err
 
     dependencies = [f"{dependency.id}:{dependency.condition}" for dependency in submissions[-1].after]
     assert dependencies == ["j1:ok", "t1:any", "t2:any", "t3:any", "t3:ok"]
-    assert submissions[-1].inputs == ("j1:*.csv", "t3:c", "t1", "t3")
+
+    result = cli("run", "-d", *[f"--in={selector}" for selector in inputs], "true")
+    assert result.code == 0, result.err
+    assert submissions[-1].inputs == ("j1:*.csv", "t3:c", "t1", "t4")
 
 
 def test_after_and_in_reject_misspelled_name(cli: CliRunner) -> None:
@@ -97,9 +99,10 @@ def test_after_and_in_reject_misspelled_name(cli: CliRunner) -> None:
 
 def test_submission_file_accepts_selectors(cli: CliRunner, submissions: list[Submission]) -> None:
     cli("run", "-d", "--name", "map", "--out", "*", "true")
+    cli("submit", "noop")
     Path("one.json").write_text('{"kind": "noop", "after": ["last:any"], "inputs": ["map:out"]}')
     assert cli("submit", "--file", "one.json").code == 0
-    assert submissions[-1].after == (Dependency("t1", Condition.ANY),)
+    assert submissions[-1].after == (Dependency("t2", Condition.ANY),)
     assert submissions[-1].inputs == ("t1:out",)
 
 

@@ -376,3 +376,35 @@ async def test_retry_without_a_response_has_an_unknown_outcome(cluster: Threaded
     async with make_client(cluster, timeout_s=2) as client:
         with pytest.raises(OutcomeUnknown, match="continues"):
             await client.retry("t1")
+
+
+def test_retry_replaces_uploaded_directory(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    Path("my code").mkdir()
+    Path("my code/run").write_text("old")
+    cli("submit", "noop", "--array", "1-3", "--in", "my code", "--out", "tot/*")
+    cluster.finish_task("t1")
+    cluster.finish_task("t2", pb.TASK_STATE_FAILED)
+    assert "retry with --in PATH" in cli("retry", "j1").err
+    cluster.finish_task("t2", pb.TASK_STATE_FAILED)
+    assert "placeholders" in cli("retry", "j1", "--in", "{}.csv").err
+    assert "upstream" in cli("retry", "j1", "--in", "t1:out").err
+
+    Path("my code/run").write_text("new")
+    assert "1 succeeded task, 1 unfinished task" in cli("retry", "j1", "--in", "my code").err
+    details = cli("job", "info", "j1").out
+    assert len(set(re.findall(r"my code/  (\w{12})", details))) == 2
+    assert "tot/*" in details
+
+    cli("submit", "noop", "--cron", "0 0 1 1 *", "--in", "my code")
+    assert "files of schedule t4" in cli("retry", "t4", "--in", "my code").err
+
+
+def test_hints_name_the_stage_that_failed(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "1-3")
+    cluster.finish_task("t2", pb.TASK_STATE_FAILED)
+    for task_id in ("t1", "t3"):
+        cluster.finish_task(task_id)
+    notes = cli("submit", "noop", "--array", "1-2", "--in", "j1:tot/*").err
+    assert "retry j1" in notes
+    assert "--in 't1,t3:tot/*'" in notes
+    assert "retry j1" in cli("submit", "noop", "--array", "1-2", "--in", "j2:out").err

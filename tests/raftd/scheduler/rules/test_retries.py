@@ -171,7 +171,7 @@ def test_cancelled_job_retains_input_files_for_retry(pipeline: Pipeline) -> None
     # Garbage collection must spare the file, which the five cancelled tasks still need.
     pipeline.advance(DAY_MS)
     pipeline.propose(DeleteBlobs((ref.digest,)))
-    assert pipeline.retry_job(job_id=1) == RetryResult(requeued_count=5, job_ids=(1,))
+    assert pipeline.retry_job(job_id=1) == RetryResult(requeued_count=5, job_ids=(1,), reused_upload_count=5)
     # Requeued tasks no longer depend on the client that submitted them.
     assert not pipeline.state.indexes.clients
 
@@ -426,6 +426,12 @@ def test_task_evicted_during_retry_is_counted_once(mid_retry: Pipeline) -> None:
     )
 
 
+def upload_script(world: Pipeline, version: int) -> tuple[tuple[str, str], ...]:
+    digest = f"f{version:03}" * 16
+    world.propose(RecordBlob(BlobRef(digest, 1), ("n1",)))
+    return (("script", digest),)
+
+
 def observe_random_pipeline(seed: int, array_window: int) -> list[object]:
     """Fail, cancel and retry parts of a pipeline, then complete it. Return everything that a user sees."""
     rng = Random(seed)
@@ -438,16 +444,19 @@ def observe_random_pipeline(seed: int, array_window: int) -> list[object]:
         array = ArrayRange(
             0, rng.randint(1, 5), max_failures=rng.choice((0, 0, 2)), max_running=rng.choice((0, 1))
         )
-        world.add(*after, array=array)
+        world.add(*after, array=array, files=upload_script(world, version=0))
 
     # Take random actions. One that is not possible falls through to the next.
     observations: list[object] = []
-    for _ in range(25):
+    for step in range(1, 26):
         job = world.state.jobs[rng.choice(job_ids)]
         roll = rng.random()
         failed_ids = [task.id for task in world.state.tasks.values() if task.state is TaskState.FAILED]
         if roll < 0.07:
             world.cancel_job(job.id)
+        elif roll < 0.2 and job.unsuccessful_count:
+            fix = job_retry(world.new_request_id(), job.id, files=upload_script(world, version=step))
+            observations.append(world.complete_retry(fix))
         elif roll < 0.3 and job.unsuccessful_count:
             observations.append(world.retry_job(job.id))
         elif roll < 0.4 and failed_ids:
@@ -464,7 +473,7 @@ def observe_random_pipeline(seed: int, array_window: int) -> list[object]:
             observations.append(world.retry_job(job_id))
     run_all(world)
     assert all(job.succeeded == job.total for job in world.state.jobs.values())
-    return observations
+    return [*observations, *(task.spec.files for task in world.state.tasks.values())]
 
 
 @pytest.mark.ci

@@ -56,20 +56,21 @@ def test_task_receives_file_of_finished_upstream() -> None:
 
 
 def test_task_is_cancelled_if_upstream_fails() -> None:
-    """An input requires success, even if an explicit dependency accepts any outcome."""
+    """An input requires success, even with the ``:any`` dependency that a 1.0 leader accepts."""
     world = SchedulerWorld(["n1"])
     first = world.submit()
-    second = submit(world, f"t{first}:a", after=(Dependency(first, condition=Condition.ANY),)).first_task_id
+    after = (Dependency(first, condition=Condition.ANY),)
+    world.apply(submission("any", TaskSpec("noop", inputs=(f"t{first}:a",)), None, after))
+    second = first + 1
     world.run(first, AttemptOutcome.FAILED)
     assert world.task(second).state is TaskState.CANCELLED
     assert f"t{first}, which failed" in describe_reason(world.task(second).reason)
 
 
 def test_task_is_cancelled_if_upstream_is_cancelled() -> None:
-    """An input requires success, even if an explicit dependency accepts any outcome."""
     world = SchedulerWorld(["n1"])
     first = world.submit()
-    second = submit(world, f"t{first}:a", after=(Dependency(first, condition=Condition.ANY),)).first_task_id
+    second = submit(world, f"t{first}:a").first_task_id
     world.cancel(first)
     assert world.task(second).state is TaskState.CANCELLED
     assert f"t{first}, which was cancelled" in describe_reason(world.task(second).reason)
