@@ -12,15 +12,22 @@ class Kind(StrEnum):
     NODE = "node"
     TASK = "task"
     JOB = "job"
+    SUMMARY = "summary"  # of failed or pending tasks
 
 
 class Row(Record):
-    """A selectable row. Its identity is `kind` and `id`, because a node may be named like a task."""
+    """A selectable row. Its identity is `panel` and `id`, because a node may be named like a task."""
 
     kind: Kind
     id: str
     title: str = ""
     owner: str = ""
+    shown_among: Kind | None = None  # for example, a finished task is shown among the jobs
+
+    @property
+    def panel(self) -> Kind:
+        """The panel that shows the row."""
+        return self.shown_among or self.kind
 
 
 class Permission(StrEnum):
@@ -43,6 +50,7 @@ class Intent(Enum):
     QUIT = auto()
     OUTPUT = auto()
     STACK = auto()
+    LIST = auto()
     RUN = auto()  # the binding's command
 
 
@@ -53,6 +61,7 @@ class Binding(Record):
         kind: the kind of row that must be selected, if any.
         command: the equivalent ``raftctl`` arguments. ``{}`` stands for the row's id.
         is_destructive: whether to ask for confirmation.
+        shows_transcript: whether to show the command and its output in a pane even after a one-line success.
     """
 
     keys: tuple[str, ...]
@@ -62,6 +71,7 @@ class Binding(Record):
     permission: Permission = Permission.NONE
     command: str = ""
     is_destructive: bool = False
+    shows_transcript: bool = False
 
     @property
     def usage(self) -> str:
@@ -69,12 +79,29 @@ class Binding(Record):
         return self.command.format(self.kind.name if self.kind else "")
 
 
+def _bind_retry(kind: Kind) -> Binding:
+    return Binding(
+        ("R",),
+        "retry",
+        Intent.RUN,
+        kind,
+        Permission.MODIFY,
+        "retry {}",
+        is_destructive=True,
+        shows_transcript=True,
+    )
+
+
 BINDINGS = (
     Binding(("Up", "Down"), "select or scroll", Intent.MOVE),
     Binding(("PgUp", "PgDn", "Home", "End"), "jump", Intent.MOVE),
-    Binding(("l", "Enter"), "logs", Intent.OUTPUT, Kind.TASK, Permission.READ, "logs -f {}"),
+    Binding(("Enter", "l"), "logs", Intent.OUTPUT, Kind.TASK, Permission.READ, "logs -f {}"),
     Binding(("s",), "stack", Intent.STACK, Kind.TASK, Permission.MODIFY, "task stack {}"),
     Binding(("c",), "cancel", Intent.RUN, Kind.TASK, Permission.MODIFY, "cancel {}", is_destructive=True),
+    _bind_retry(Kind.TASK),
+    Binding(("Enter",), "tasks", Intent.LIST, Kind.SUMMARY),
+    Binding(("Enter",), "tasks", Intent.LIST, Kind.JOB),
+    _bind_retry(Kind.JOB),
     Binding(("p",), "pause", Intent.RUN, Kind.JOB, Permission.MODIFY, "pause {}"),
     Binding(("r",), "resume", Intent.RUN, Kind.JOB, Permission.MODIFY, "resume {}"),
     Binding(("c",), "cancel", Intent.RUN, Kind.JOB, Permission.MODIFY, "cancel {}", is_destructive=True),
@@ -135,8 +162,13 @@ class Access(Record):
 
 
 def format_help(access: Access) -> str:
-    """List the keys that the user may use, each beside its equivalent command."""
-    lines = []
+    """Explain the marks, and list the keys that the user may use, each beside its equivalent command."""
+    lines = [
+        "Node lanes, one mark per second",
+        "  ▁ idle   ▂▃▄▅▆ busy slots   █ an attempt failed   · down or unhealthy",
+        "Job bars",
+        "  █ failed   ━ succeeded or cancelled   ─ unfinished",
+    ]
     for kind in (None, *Kind):
         bindings = [
             binding for binding in BINDINGS if binding.kind is kind and access.allows(binding.permission)

@@ -10,7 +10,7 @@ from raftctl.views.status import Section
 
 BORDER_COLUMNS = 4
 _MIN_WIDTHS = {"STATE": len("partitioned 59 s"), ">TIME": len("1m00s")}
-_SHRINKABLE = ("TASK", "NOTE", "PROGRESS", "OWNER")
+_SHRINKABLE = ("TASK", "NOTE", "PROGRESS", "OWNER", "REASON")
 
 
 def fit(text: str | Text, width: int | None = None, *, right: bool = False) -> Text:

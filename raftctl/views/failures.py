@@ -46,6 +46,8 @@ def truncate_title(task: Task, width: int) -> str:
     label = "" if task.array_index is None else f" {_format_label(task)}"
     if title.startswith(f"{label[1:]}: "):
         label = ""
+    if cell_len(label) >= width:  # mark the cut, or depth=12 would read as depth=1
+        return set_cell_size(f"…{label}", width - 1) + "…"
     title_width = max(width - cell_len(label) - 1, 0)
     return set_cell_size(f"{set_cell_size(title, title_width)}…{label}", width)
 

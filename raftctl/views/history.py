@@ -71,6 +71,7 @@ class History:
     Attributes:
         healthy_at_ms: when each node was last seen healthy.
         leader_seen_ms: when a leader last responded; initially the time of the first status.
+        newest_job_ms: when the newest job was submitted, on the cluster's clock.
         widths: the maximum width so far per table and column, which prevents jitter.
         scroll_offsets: the first visible row per panel.
     """
@@ -78,6 +79,7 @@ class History:
     def __init__(self) -> None:
         self.healthy_at_ms: dict[str, int] = {}
         self.leader_seen_ms = 0
+        self.newest_job_ms = 0
         self.widths: dict[str, Counter[str]] = defaultdict(Counter)
         self.scroll_offsets = Counter[str]()
         self._buckets: dict[int, _Bucket] = defaultdict(_Bucket)
@@ -169,6 +171,7 @@ class History:
         for item in work:
             if isinstance(item, Job):
                 self._work[item.job_id] = item
+                self.newest_job_ms = max(self.newest_job_ms, item.submitted_at_ms or 0)
             elif not item.job_id:
                 self._work[item.task_id] = item
 
@@ -202,6 +205,10 @@ class History:
             return rank, number in latest_by_label.values(), number
 
         selected = sorted(lines, key=get_priority, reverse=True)[:rows]
+        # A series of failures, or a job's last Vacates, must not displace every Occupy.
+        occupies = [number for number, line in lines.items() if line.label == "Occupy"]
+        if rows > 1 and occupies and set(occupies).isdisjoint(selected):
+            selected[-1] = max(occupies)
         last_second = self._buckets.get(now // 1000 - 1, _Bucket())
         return [lines[number] for number in sorted(selected, reverse=True)], last_second.line_count
 

@@ -23,8 +23,12 @@ from raftctl.views.headline import STALE_NOTICE, build_headline
 from raftctl.views.history import History, LogLine
 from raftctl.views.occupancy import classify_nodes, find_busy_nodes, find_unhealthy, list_node_codes
 from raftctl.views.status import Details, Section
+from raftctl.views.task_list import FAILURES, PENDING
 from raftctl.views.tasks import format_next_run
 from raftd.errors import Unavailable
+
+RECENT_MS = 600_000
+"""How long *Jobs* shows finished work. Older failures remain in the list of failures."""
 
 
 @dataclass(frozen=True)
@@ -69,6 +73,9 @@ class Frame:
             ),
             *(Row(Kind.TASK, row.task_id, row.task, row.owner) for row in tasks.values()),
             *(Row(Kind.JOB, row.job_id, row.task, row.owner) for row in state.jobs),
+            *self.job_notes,
+            *self._finished,
+            *self.earlier_failures,
         ]
 
     @cached_property
@@ -157,32 +164,68 @@ class Frame:
         section = status.render_jobs(
             self.view, self.details, self._cluster_now, bar_width=bar_width, title_width=title_width
         )
-        note = f"{state.pending} pending, {state.succeeded} succeeded, {state.failed} failed"
+        note = f"{pluralize(state.running, 'task')} running, {state.pending} pending"
         return replace(section, note=self._mark_stale(note))
 
-    def render_job_notes(self, title_width: int) -> list[Text]:
-        """Render pending standalone tasks, the next schedule and the latest failure."""
-        state, notes = self.view.status, []
+    @cached_property
+    def _latest_failure(self) -> Task | None:
+        """The latest failed task, unless it is old or a job was submitted since."""
+        since_ms = max(self._cluster_now - RECENT_MS, self.history.newest_job_ms)
+        return next(
+            (task for task in self.view.status.failures if (task.finished_at_ms or 0) >= since_ms), None
+        )
+
+    @cached_property
+    def job_notes(self) -> dict[Row, Text]:
+        """The rows for the latest failure, pending standalone tasks and the next schedule."""
+        state, notes = self.view.status, {}
+        if failure := self._latest_failure:
+            title = f"{failure.task_id} {truncate_title(failure, status.TITLE_WIDTH)}  "
+            notes[FAILURES] = Text.assemble(
+                ("Latest failure: ", "dim"), title, (shorten_reason(failure), "red")
+            )
         if standalone := status.render_standalone(self.view, self.details, self._cluster_now):
-            notes.append(standalone)
+            notes[PENDING] = standalone
         for task in state.schedules[:1]:
             label = f"Scheduled (and {state.scheduled - 1} more): " if state.scheduled > 1 else "Scheduled: "
             due = "paused" if task.paused else f"next {format_next_run(task)}"
-            notes.append(Text.assemble((label, "dim"), f"{task.task_id}, {due}: {task.title}"))
-        for task in status.list_recent_failures(self.view, self._cluster_now)[:1]:
-            title = f"{task.task_id} {truncate_title(task, title_width)}  "
-            notes.append(Text.assemble(("Latest failure: ", "dim"), title, (shorten_reason(task), "red")))
+            notes[_make_row(task)] = Text.assemble((label, "dim"), f"{task.task_id}, {due}: {task.title}")
         return notes
 
-    def render_finished(self) -> Section:
-        """Render finished jobs and standalone tasks, skipping those that already have a row."""
-        now = self._cluster_now
+    @property
+    def earlier_failures(self) -> dict[Row, Text]:
+        """The last row of *Jobs*, which keeps failures reachable when none is recent."""
+        if self._latest_failure or not self.view.status.failed:
+            return {}
+        return {FAILURES: Text("Earlier failures", "dim")}
+
+    @cached_property
+    def _finished(self) -> dict[Row, Task | Job]:
+        """Recently finished work that has no other row. The job with the latest failure comes first."""
         shown = {row.job_id for row in self.view.status.jobs}
-        shown |= {task.task_id for task in status.list_recent_failures(self.view, now)[:1]}
+        if self.view.status.job_count > len(shown):  # unfinished jobs are hidden, so no row is spare
+            return {}
+        if failure := self._latest_failure:
+            shown.add(failure.task_id)
+        failed_job_id = failure.job_id if failure else None
+        finished = sorted(self.history.select_finished().items(), key=lambda item: item[0] != failed_job_id)
+        return {
+            _make_row(work): work
+            for id_, work in finished
+            if id_ not in shown and (work.finished_at_ms or 0) > self._cluster_now - RECENT_MS
+        }
+
+    def count_failed_rows(self) -> int:
+        """Count the rows below `job_notes` that lead to failures. *Jobs* includes them in its overflow count."""
+        failed_jobs = [work for work in self._finished.values() if isinstance(work, Job) and work.failed]
+        return len(failed_jobs) + len(self.earlier_failures)
+
+    def render_finished(self) -> Section:
+        """Render recently finished jobs and standalone tasks."""
+        now = self._cluster_now
         rows = [
-            (id_, work.title, _render_outcome(work), Text(format_age(work.finished_at_ms, now), "dim"))
-            for id_, work in self.history.select_finished().items()
-            if id_ not in shown
+            (row.id, work.title, _render_outcome(work), Text(format_age(work.finished_at_ms, now), "dim"))
+            for row, work in self._finished.items()
         ]
         return Section("Finished", dict.fromkeys(("ID", "TASK", "OUTCOME", ">AGE"), True), rows)
 
@@ -197,6 +240,12 @@ class Frame:
         rows = [(Text(line.log_index, "dim"), Text(line.label, line.style), describe(line)) for line in lines]
         note = f"sampled from {rate} events/s" if rate > count else ""
         return Section("Log", dict.fromkeys((">INDEX", "WHAT", "NOTE"), True), rows, note)
+
+
+def _make_row(work: Task | Job) -> Row:
+    if isinstance(work, Job):
+        return Row(Kind.JOB, work.job_id, work.title, work.owner)
+    return Row(Kind.TASK, work.task_id, work.title, work.owner, shown_among=Kind.JOB)
 
 
 def _render_outcome(work: Task | Job) -> Text:

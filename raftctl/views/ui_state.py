@@ -1,5 +1,7 @@
 """What the user of ``raftctl status --watch`` has selected and opened, and the bottom border that reflects it."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from enum import StrEnum
 
@@ -38,8 +40,10 @@ class UiState(Record):
     Attributes:
         selected: stays selected after its row disappears, so that a key never hits the row that took its place.
         position: its index within its panel when it was selected. If the row is gone, movement resumes there.
+            In a task list without a selection, -1 asks for the last row.
         unconfirmed: the command that awaits confirmation.
         notice: a command's progress or result.
+        parent: if a task list is open, the state that Esc restores. Its selected row opened the list.
     """
 
     selected: Row | None = None
@@ -48,11 +52,17 @@ class UiState(Record):
     unconfirmed: Command | None = None
     notice: str = ""
     has_keyboard: bool = True
+    parent: UiState | None = None
+
+    @property
+    def list_source(self) -> Row | None:
+        """The job or summary whose task list is open, possibly behind a pane."""
+        return self.parent.selected if self.parent else None
 
     def find_selected(self, rows: Sequence[Row]) -> int | None:
         """Return the selected row's index, or None if it is not among `rows`."""
-        identity = self.selected and (self.selected.kind, self.selected.id)
-        return next((index for index, row in enumerate(rows) if (row.kind, row.id) == identity), None)
+        identity = self.selected and (self.selected.panel, self.selected.id)
+        return next((index for index, row in enumerate(rows) if (row.panel, row.id) == identity), None)
 
 
 def draw_footer(state: UiState, access: Access, width: int) -> Text:
@@ -68,7 +78,7 @@ def draw_footer(state: UiState, access: Access, width: int) -> Text:
     keys = [Text(f"{state.selected.id}:", "bold")] if state.selected else []
     if not state.selected:
         keys.append(_render_key("/".join(bindings[0].keys), bindings[0].label))
-    navigation = Intent.BACK if state.pane else Intent.NEXT_PANEL
+    navigation = Intent.BACK if state.pane or state.parent else Intent.NEXT_PANEL
     keys += [
         _render_key(binding.keys[0], binding.label)
         for binding in bindings

@@ -13,7 +13,7 @@ from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster
 from tests.support.terminal import Terminal
 from tests.support.waiting import wait_until
 
-DOWN, TAB, ESC = "\x1b[B", "\t", "\x1b"
+DOWN, ENTER, TAB, ESC = "\x1b[B", "\r", "\t", "\x1b"
 
 _HOME = "\x1b[H"
 _ERASE_LINE = "\x1b[K"

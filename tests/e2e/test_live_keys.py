@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from raftctl import Client
-from tests.e2e.live_screen import DOWN, ESC, TAB, LiveScreen, watch_status
+from tests.e2e.live_screen import DOWN, ENTER, ESC, TAB, LiveScreen, watch_status
 from tests.support.process_cluster import ClusterFactory
 from tests.support.waiting import wait_until
 
@@ -61,6 +61,31 @@ def test_keys_inspect_and_control_tasks_and_jobs(
     # The task's escape sequence never reached the terminal.
     assert screen.terminal.text().isascii()
     assert "\x1b]" not in screen.terminal.text()
+
+
+def test_keys_open_and_retry_an_earlier_failure(
+    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
+) -> None:
+    cluster = make_cluster(1, "--slots", "1", *stable_leader)
+    cluster.run("run", "-d", "--each", "x=1,2", "sh", "-c", "echo checked; test {x} = 1 || test -e fixed")
+    cluster.submit("noop", "--require", "a=b")
+    with Client(cluster.endpoints()) as client:
+        client.wait_job("j1")
+
+    with watch_status(cluster, columns=80, rows=24) as screen:
+        screen.expect("(?s)Latest failure: t2 .*and 1 more")
+        screen.press(TAB + TAB + DOWN, ">1 task pending outside jobs")
+        screen.press(ENTER, ">t3 +pending")
+        screen.press(ENTER, "label a=b is missing")
+        screen.press(ESC, ">t3 +pending")
+        screen.press(ESC, ">1 task pending")
+
+        screen.press(DOWN + ENTER, ">t2 +failed .*exit status 1")
+        screen.press(ENTER, "(?s)│ checked .*t2 failed")
+        (cluster.home / "fixed").touch()
+        press_and_confirm(screen, "R", "t2")
+        screen.expect(r"\$ raftctl retry t2")
+        screen.press(ESC, ">t2 +succeeded")
 
 
 def test_keys_kill_restart_partition_and_heal_node(make_cluster: ClusterFactory) -> None:

@@ -20,7 +20,7 @@ class Quit(Record):
 
 
 class LoadPane(Record):
-    """Discard the previous pane's text, and load that of the new state's pane, if it has one."""
+    """Discard the previous pane's text, and load that of the new state's pane or task list, if it has one."""
 
 
 class Scroll(Record):
@@ -38,7 +38,8 @@ def handle_key(
     """Apply a key. While a question is shown, ``y`` confirms it and any other key only dismisses it.
 
     Args:
-        rows: all selectable rows in screen order, including those that are scrolled out of view.
+        rows: all selectable rows in screen order, including those that are scrolled out of view. If a task list
+            is open, its loaded rows.
     """
     unconfirmed = state.unconfirmed
     state = replace(state, unconfirmed=None, notice="")
@@ -53,16 +54,10 @@ def handle_key(
     match binding.intent:
         case Intent.QUIT:
             action = Quit()
-        case Intent.MOVE if state.pane:
-            action = Scroll(_STEPS[key])
-        case Intent.MOVE:
-            state = _move(state, rows, _STEPS[key])
-        case Intent.NEXT_PANEL:
-            state, action = _select_next_panel(replace(state, pane=None), rows), LoadPane()
-        case Intent.BACK if state.pane:
-            state, action = replace(state, pane=None), LoadPane()
-        case Intent.BACK:
-            state = replace(state, selected=None)
+        case Intent.MOVE | Intent.NEXT_PANEL | Intent.BACK:
+            state, action = _navigate(state, binding.intent, key, rows)
+        case Intent.LIST:
+            state, action = UiState(parent=replace(state, pane=None)), LoadPane()
         case Intent.RUN if state.selected and binding.is_destructive:
             state = replace(state, unconfirmed=Command(binding, state.selected))
         case Intent.RUN if state.selected:
@@ -72,9 +67,37 @@ def handle_key(
     return state, action
 
 
+def handle_loaded_list(state: UiState, rows: Sequence[Row], anchor_index: int) -> UiState:
+    """Adapt the state to a task list's new rows. An existing selection never moves to another task."""
+    if state.selected is None:
+        return _select(state, rows, rows[anchor_index]) if rows else state
+    index = state.find_selected(rows)
+    return replace(state, position=anchor_index if index is None else index)
+
+
+def _navigate(state: UiState, intent: Intent, key: str, rows: Sequence[Row]) -> tuple[UiState, Action | None]:
+    action: Action | None = LoadPane()
+    match intent:
+        case Intent.MOVE if state.pane:
+            action = Scroll(_STEPS[key])
+        case Intent.MOVE if state.parent and key in ("Home", "End"):  # that row may not be loaded
+            state = replace(state, selected=None, position=0 if key == "Home" else -1)
+        case Intent.MOVE:
+            state, action = _move(state, rows, _STEPS[key]), None
+        case Intent.NEXT_PANEL if not state.parent:
+            state = _select_next_panel(replace(state, pane=None), rows)
+        case _ if state.pane:
+            state = replace(state, pane=None)
+        case _ if state.parent:
+            state = state.parent
+        case _:
+            state, action = replace(state, selected=None), None
+    return state, action
+
+
 def _move(state: UiState, rows: Sequence[Row], step: int) -> UiState:
     """Move the selection, starting at the running tasks. Only single steps cross into another panel."""
-    panel = _list_panel(rows, state.selected.kind if state.selected else Kind.TASK)
+    panel = _list_panel(rows, state.selected.panel if state.selected else Kind.TASK)
     index = state.find_selected(rows)
     if state.selected is None or not panel:
         candidates, index = panel or rows, 0
@@ -89,7 +112,7 @@ def _move(state: UiState, rows: Sequence[Row], step: int) -> UiState:
 
 def _select_next_panel(state: UiState, rows: Sequence[Row]) -> UiState:
     kinds = list(Kind)
-    start = kinds.index(state.selected.kind) + 1 if state.selected else 0
+    start = kinds.index(state.selected.panel) + 1 if state.selected else 0
     for kind in kinds[start:] + kinds[:start]:
         if panel := _list_panel(rows, kind):
             return _select(state, rows, panel[0])
@@ -97,8 +120,8 @@ def _select_next_panel(state: UiState, rows: Sequence[Row]) -> UiState:
 
 
 def _select(state: UiState, rows: Sequence[Row], row: Row) -> UiState:
-    return replace(state, selected=row, position=_list_panel(rows, row.kind).index(row))
+    return replace(state, selected=row, position=_list_panel(rows, row.panel).index(row))
 
 
 def _list_panel(rows: Sequence[Row], kind: Kind) -> Sequence[Row]:
-    return [row for row in rows if row.kind is kind]
+    return [row for row in rows if row.panel is kind]

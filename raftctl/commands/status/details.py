@@ -13,7 +13,7 @@ from raftd.errors import NotFound, Unavailable
 TIMEOUT_S = 2.0
 EXPLANATION_TTL_MS = 2_000
 MAX_SCANNED = 20
-MAX_EXPLAINED = 3
+MAX_EXPLAINED = 10
 MAX_RUNNING = 1_000
 
 
@@ -62,11 +62,13 @@ async def read_recent_jobs(client: AsyncClient, status: Status) -> dict[str, Job
 async def _sample_pending(client: AsyncClient, status: Status, job_id: str) -> list[str]:
     """Return one pending task id from a job or, if `job_id` is empty, a few standalone ones."""
     task_ids = [task.task_id for task in status.next_pending if (task.job_id or "") == job_id]
+    count = 1 if job_id else min(count_standalone(status) or 1, MAX_EXPLAINED)
     for newest_first in (False, True):
-        if not task_ids:
+        if len(task_ids) < count:
             limit = 1 if job_id else MAX_SCANNED
             tasks = client.tasks(
                 states="pending", job=job_id, limit=limit, newest_first=newest_first, missing_ok=True
             )
-            task_ids = [task.task_id async for task in tasks if job_id or not task.job_id]
+            found = [task.task_id async for task in tasks if job_id or not task.job_id]
+            task_ids = list(dict.fromkeys(task_ids + found))
     return task_ids[: 1 if job_id else MAX_EXPLAINED]

@@ -3,29 +3,37 @@
 import asyncio
 import shlex
 from collections.abc import Callable
+from contextlib import suppress
 
 from msgspec.structs import replace
 
 from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.client.async_client import AsyncClient
-from raftctl.commands.status.controller import LoadPane, Quit, Scroll, handle_key
+from raftctl.client.models import Task
+from raftctl.commands.status.controller import LoadPane, Quit, Scroll, handle_key, handle_loaded_list
+from raftctl.commands.status.list_reader import WINDOW_ROWS, ListReader
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.discovery.target import Target, resolve_cluster
-from raftctl.views.bindings import Access, format_help
+from raftctl.views.bindings import Access, Row, format_help
 from raftctl.views.pager import Pager
 from raftctl.views.panels import Frame
 from raftctl.views.status import Details
+from raftctl.views.task_list import LOADING, TaskList
 from raftctl.views.ui_state import Command, Pane, UiState
 from raftd.errors import ExitCode, RaftdError
 
 NOTICE_S = 4.0
 """How long a command's result replaces the keys in the bottom border."""
+LIST_REFRESH_S = 1.0
+MAX_LIST_REFRESH_S = 10.0
+LIST_IDLE_RATIO = 10
+"""After a slow read, a task list waits this many times as long, which bounds its load on the leader."""
 
 
 class Interaction:
-    """The UI state, the open pane's text and the running commands.
+    """The UI state, the open pane's text, the open task lists and the running commands.
 
     Args:
         group: runs the background tasks. Call `finish` before leaving it.
@@ -47,13 +55,26 @@ class Interaction:
         self._loader: asyncio.Task[None] | None = None
         self._commands: dict[tuple[str, ...], asyncio.Task[tuple[bool, str]]] = {}
         self._transcript = Pager(follow=True)
+        self._lists: dict[str, TaskList] = {}  # by source id, including those that Esc returns to
+        self._needs_rows = asyncio.Event()
+        self._stale = False
+
+    @property
+    def task_list(self) -> TaskList:
+        """The loaded part of the open task list."""
+        source = self.state.list_source
+        return self._lists.get(source.id, LOADING) if source else LOADING
 
     def press(self, key: str, frame: Frame | None) -> bool:
         """Handle a key, and return whether it quits. If no `frame` is visible, other keys are ignored."""
         if frame is None:
             return isinstance(handle_key(UiState(), key, (), self.access)[1], Quit)
         self.access = self._read_access(frame.details)
-        self.state, action = handle_key(self.state, key, frame.rows, self.access)
+        self._stale = frame.view.stale
+        selectable = self.task_list.rows if self.state.parent else frame.rows
+        self.state, action = handle_key(self.state, key, selectable, self.access)
+        if abs(self.state.position - self.task_list.anchor_index) > WINDOW_ROWS // 3:
+            self._needs_rows.set()
         match action:
             case Scroll(rows):
                 self.pager.scroll(rows)
@@ -64,7 +85,7 @@ class Interaction:
             case Command(args=args):
                 self.state = replace(self.state, notice=f"running: {_format_command(args)}")
                 if args not in self._commands:
-                    self._commands[args] = self._group.create_task(self._run(args))
+                    self._commands[args] = self._group.create_task(self._run(action))
         return isinstance(action, Quit)
 
     def report_running(self) -> None:
@@ -111,6 +132,36 @@ class Interaction:
             self.pager.write(format_help(self.access))
         elif pane and row:
             self._loader = self._group.create_task(self._inspect(pane, row.id, self.pager))
+        elif source := self.state.list_source:
+            if row is None:
+                self._lists[source.id] = LOADING
+            self._loader = self._group.create_task(self._follow_list(source))
+        else:
+            self._lists.clear()
+
+    async def _follow_list(self, source: Row) -> None:
+        """Reload the rows around the selection periodically, and when it nears their edge."""
+        loop = asyncio.get_running_loop()
+        while True:
+            started_at = loop.time()
+            self._needs_rows.clear()
+            reader = ListReader(self._client, source, stale=self._stale)
+            try:
+                loaded = await reader.read(self._find_anchor(), from_end=self.state.position < 0)
+            except RaftdError as error:
+                self._lists[source.id] = replace(self.task_list, notice=f"error: {error.message}")
+            else:
+                self._lists[source.id] = loaded
+                self.state = handle_loaded_list(self.state, loaded.rows, loaded.anchor_index)
+            self._on_change()
+            delay_s = max(LIST_IDLE_RATIO * (loop.time() - started_at), LIST_REFRESH_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(delay_s, MAX_LIST_REFRESH_S)):
+                    await self._needs_rows.wait()
+
+    def _find_anchor(self) -> Task | None:
+        tasks = self.task_list.tasks
+        return tasks[min(self.state.position, len(tasks) - 1)] if tasks else None
 
     async def _inspect(self, pane: Pane, task_id: str, pager: Pager) -> None:
         from raftctl.commands.status.actions import follow_output
@@ -126,15 +177,16 @@ class Interaction:
                 pager.write_line(f"try: {error.hint}")
         self._on_change()
 
-    async def _run(self, args: tuple[str, ...]) -> tuple[bool, str]:
-        """Run a command. A one-line success becomes a notice; anything else opens a pane."""
+    async def _run(self, command: Command) -> tuple[bool, str]:
+        """Run a command. A one-line success usually becomes a notice; anything else opens a pane."""
         from raftctl.commands.status.actions import run_command
 
+        args = command.args
         _, *target_flags = shlex.split(self._target.command_prefix)
         succeeded, text = await run_command([*target_flags, *args])
         del self._commands[args]
         self._transcript.write_line(f"$ {_format_command(args)}\n{text}")
-        if succeeded and "\n" not in text:
+        if succeeded and "\n" not in text and not command.binding.shows_transcript:
             self.state = replace(self.state, notice=text)
             asyncio.get_running_loop().call_later(NOTICE_S, self._expire_notice, text)
         else:

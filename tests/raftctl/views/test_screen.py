@@ -22,10 +22,11 @@ from raftctl.views.bindings import BINDINGS, Kind, Row
 from raftctl.views.headline import build_headline
 from raftctl.views.history import PIN_MS, History
 from raftctl.views.pager import Pager
-from raftctl.views.panels import Frame
+from raftctl.views.panels import RECENT_MS, Frame
 from raftctl.views.screen import MIN_LINES, allocate_rows, render_screen
 from raftctl.views.status import Details, render_warnings
 from raftctl.views.style import to_ascii
+from raftctl.views.task_list import FAILURES, TaskList, make_row
 from raftctl.views.ui_state import Command, Pane, UiState
 from raftd.base.reasons import ReasonCode
 from raftd.errors import NoLeader
@@ -53,7 +54,8 @@ def render_lines(
 
 def view_with(**changes: object) -> ClusterView:
     """Return the sample view with these status fields replaced."""
-    return replace(make_view(), status=replace(make_view().status, **changes))
+    read = replace(make_view().status.read, wall_ms=NOW)
+    return replace(make_view(), status=replace(make_view().status, read=read, **changes))
 
 
 def make_event(index: int, state: str, reason: str = "") -> m.Event:
@@ -116,14 +118,14 @@ def test_node_whose_task_waits_for_others_is_not_idle() -> None:
     waiting = replace(status.executing[0], node=workers[-1].name)
     cluster = view_with(nodes=(*workers, *status.nodes), executing=(waiting,))
     infos = {**cluster.infos, **{worker.name: make_node_info(worker.name) for worker in workers}}
-    assert any("1 busy, 57 idle" in line for line in render_lines(replace(cluster, infos=infos)))
+    assert any("1 busy, 58 idle" in line for line in render_lines(replace(cluster, infos=infos)))
 
 
 @pytest.mark.parametrize(
-    ("lost_count", "summary"), [(1, "and 58 more: 58 idle"), (9, "and 58 more: 7 lost, 51 idle")]
+    ("lost_count", "summary"), [(1, "and 59 more: 59 idle"), (9, "and 59 more: 8 lost, 51 idle")]
 )
 def test_members_and_unhealthy_nodes_come_first(lost_count: int, summary: str) -> None:
-    """The panel has room for 7 of the 65 nodes: the five members and two workers."""
+    """The panel has room for 6 of the 65 nodes: the five members and one worker."""
     healths = ["up"] * (60 - lost_count) + ["lost"] * lost_count
     workers = [
         make_node_row(f"a{number}", role="worker", health=health) for number, health in enumerate(healths)
@@ -135,7 +137,7 @@ def test_members_and_unhealthy_nodes_come_first(lost_count: int, summary: str) -
     )
     lines = render_lines(cluster)
 
-    *node_rows, summary_row = lines[2:10]  # the Nodes panel
+    *node_rows, summary_row = lines[2:9]  # the Nodes panel
     names = [row.split()[1] for row in node_rows]
     assert names[:5] == ["n1", "n2", "n3", "n4", "n5"]
     assert first_lost.name in names
@@ -145,8 +147,8 @@ def test_members_and_unhealthy_nodes_come_first(lost_count: int, summary: str) -
 def test_hidden_rows_are_counted() -> None:
     running = tuple(replace(make_view().status.executing[0], task_id=f"t{number}") for number in range(17))
     text = "".join(render_lines(view_with(executing=running)))
-    assert "and 12 more" in text  # five of the 17 tasks fit
-    assert "and 5 more" in text  # the status lists two of seven jobs
+    assert "and 13 more" in text  # four of the 17 tasks fit
+    assert "and 5 more" in text  # seven jobs and the latest failure share three rows
 
 
 def test_hidden_panels_are_named() -> None:
@@ -296,7 +298,7 @@ def test_finished_tasks_fill_only_the_spare_job_rows() -> None:
 
     def list_finished(job_count: int) -> list[str]:
         jobs = make_view().status.jobs[:job_count]
-        cluster = view_with(jobs=jobs, job_count=job_count, pending=0, failures=(), schedules=())
+        cluster = view_with(jobs=jobs, job_count=job_count, pending=0, failed=0, failures=(), schedules=())
         return re.findall(r"(t10\d) .* cancelled", "\n".join(render_lines(cluster, history=history)))
 
     assert list_finished(job_count=0) == ["t103", "t102"]
@@ -359,9 +361,10 @@ def test_selected_row_scrolls_into_view(size: tuple[int, int]) -> None:
     tasks = [row for row in frame.rows if row.kind is Kind.TASK]
     assert tasks[0].id == "t299", "the longest-running task comes first"
 
+    last_job = [row for row in frame.rows if row.kind is Kind.JOB][-1]
     middle_task = tasks[150]
     last_node = frame.rows[len(crowded.status.nodes) - 1]
-    for row in (last_node, tasks[-1], middle_task, frame.rows[-1]):
+    for row in (last_node, tasks[-1], middle_task, last_job):
         lines = [line.plain for line in render_screen(frame, size, UiState(row))]
         [selected] = [line for line in lines if line.startswith("│>")]
         assert row.id in selected.removeprefix("│>").split()
@@ -384,3 +387,42 @@ def test_panes_and_prompts_fit_and_are_escaped(size: tuple[int, int], pane: Pane
     assert [cell_len(line) for line in lines] == [width] * height
     assert all(line.isprintable() for line in lines)
     assert "t17? y/n" in lines[-1]
+
+
+@pytest.mark.parametrize("job_count", [1, 3, 10])
+def test_log_keeps_an_occupy_and_a_vacate_among_failures(job_count: int) -> None:
+    history = History()
+    for index, state in enumerate(("running", "failed", "failed", "failed")):
+        history.record_event(make_event(index, state), NOW)
+    cluster = view_with(jobs=make_view().status.jobs[:1] * job_count, job_count=job_count, pending=1_000)
+    assert re.findall("Occupy|Vacate", "".join(render_lines(cluster, history=history))) == [
+        "Vacate",
+        "Occupy",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("age_ms", "newest_job_ms", "label"),
+    [(0, 0, "Latest failure: t15"), (RECENT_MS, 0, "Earlier failures"), (0, NOW, "Earlier failures")],
+)
+def test_old_failure_is_hidden_but_selectable(age_ms: int, newest_job_ms: int, label: str) -> None:
+    history = History()
+    history.newest_job_ms = newest_job_ms
+    frame = Frame(view_with(), DETAILS, history, cluster="", now=NOW, age_ms=age_ms)
+    assert any(f"│>{label}" in line for line in render_screen(frame, (80, 24), UiState(FAILURES)))
+
+
+@pytest.mark.parametrize("size", [(50, 8), (80, 24)])
+def test_task_list_fits_and_shows_its_selection(size: tuple[int, int]) -> None:
+    hostile = "漢\x1b[2J\t" * 30
+    tasks = tuple(
+        make_task(number, m.TaskState.FAILED, args=(hostile,), reason=hostile) for number in range(99)
+    )
+    task_list = TaskList(tuple(make_row(FAILURES, task) for task in tasks), tasks)
+    state = UiState(task_list.rows[70], position=70, parent=UiState(FAILURES))
+    frame = Frame(make_view(), DETAILS, History(), cluster="", now=NOW)
+    lines = [line.plain for line in render_screen(frame, size, state, task_list=task_list)]
+
+    assert [cell_len(line) for line in lines] == [size[0]] * size[1]
+    assert all(line.isprintable() for line in lines)
+    assert any(line.startswith("│>t70 ") for line in lines)

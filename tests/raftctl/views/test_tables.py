@@ -16,6 +16,7 @@ from raftctl.base.text import format_size
 from raftctl.client import models as m
 from raftctl.views import nodes as node_views
 from raftctl.views import status
+from raftctl.views.failures import truncate_title
 from raftd.errors import NoQuorum
 from tests.raftctl.views.samples import (
     NOW,
@@ -56,7 +57,7 @@ n4        1
 Jobs  and 5 more
 ID      TASK              DONE      FINISHED    FAILED  NOTE
 ────────────────────────────────────────────────────────────────────────
-j3      train             ━━━━────    52/100  5 failed  about 4 min left
+j3      train             █━━━────    52/100  5 failed  about 4 min left
 j4      shell convert {{}}  ────────       0/9
 
 Failed
@@ -101,7 +102,7 @@ def test_stale_status_shows_reason_and_index() -> None:
 
 def test_pending_table_distinguishes_delay_from_backoff() -> None:
     delayed = replace(make_task(19, m.TaskState.PENDING), not_before_ms=NOW + 60_000)
-    failed = replace(delayed, attempts=(make_attempt(outcome=m.AttemptOutcome.FAILED),))
+    failed = replace(delayed, task_id="t20", attempts=(make_attempt(outcome=m.AttemptOutcome.FAILED),))
     cluster = replace(make_view(), status=replace(make_view().status, next_pending=(delayed, failed)))
 
     text = render_text(status.render_status(cluster, "default", NOW))
@@ -207,3 +208,16 @@ def test_last_seen_is_shown_only_when_overdue() -> None:
     assert "last seen" not in unknown
     assert "last seen" not in recent
     assert "last seen" in overdue
+
+
+@pytest.mark.parametrize(("pending", "count"), [(10, "10"), (500, "10+")])
+def test_pending_calls_of_a_map_share_a_row(pending: int, count: str) -> None:
+    calls = tuple(replace(make_task(number, m.TaskState.PENDING), kind="python") for number in range(1, 11))
+    state = replace(make_view().status, next_pending=calls, pending=pending, jobs=(), job_count=0)
+    [row] = status.render_pending(replace(make_view(), status=state), status.Details(), NOW).rows
+    assert row[:2] == ("t1", count)
+
+
+def test_truncated_index_ends_with_an_ellipsis() -> None:
+    task = replace(make_task(1, m.TaskState.FAILED), array_index=123_456)
+    assert truncate_title(task, 6) == "… 123…"

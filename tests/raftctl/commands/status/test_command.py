@@ -192,13 +192,15 @@ def test_status_explains_why_jobs_are_pending(cli: CliRunner) -> None:
     cli(*submit_job, "--after", "j2")  # j4
     cli(*submit_job)  # j5
     cli("pause", "j5")
+    for _ in range(2):
+        cli("submit", "noop", "--require", "a=b")
     cli("submit", "noop", "--after", "j3")
     lines = cli("status").out.splitlines()
 
     # A job's line ends with its progress, 0/12, and the reason.
     reasons = [line.split("0/12")[1].strip() for line in lines if "0/12" in line]
     assert reasons == ["nodes are cordoned", "no node fits", "delayed for 5 h", "after j2", "paused"]
-    assert "1 standalone task pending: after j3" in lines
+    assert "3 tasks pending outside jobs: after j3 (1), no node fits (2)" in lines
 
 
 def test_required_restart_degrades_the_cluster(cli: CliRunner, cluster: ThreadedCluster) -> None:

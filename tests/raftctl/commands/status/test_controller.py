@@ -4,8 +4,8 @@ The screen has three panels: the node n1, the tasks t1 to t300, and the job j1. 
 selects t1, and Tab selects n1. The action keys depend on the selected row:
 
 - node: k (kill), r (restart), p (partition), h (heal)
-- task: l (logs pane), s (stack pane), c (cancel)
-- job: c (cancel), r (resume), p (pause)
+- task: l (logs pane), s (stack pane), c (cancel), R (retry)
+- job: c (cancel), r (resume), p (pause), R (retry), Enter (task list)
 
 A destructive action opens a prompt, which y confirms.
 """
@@ -14,7 +14,14 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from raftctl.commands.status.controller import PAGE_ROWS, Action, LoadPane, Scroll, handle_key
+from raftctl.commands.status.controller import (
+    PAGE_ROWS,
+    Action,
+    LoadPane,
+    Scroll,
+    handle_key,
+    handle_loaded_list,
+)
 from raftctl.views.bindings import BINDINGS, Access, Kind, Row, format_help
 from raftctl.views.ui_state import Command, UiState
 from tests.support import ROOT
@@ -32,6 +39,11 @@ class Driver:
     state: UiState = field(default_factory=UiState)
     access: Access = LOCAL
     rows: list[Row] = field(default_factory=lambda: [NODE, *TASKS, JOB])
+
+    def load(self, rows: list[Row], anchor_index: int = 0) -> None:
+        """Deliver the rows of a task list."""
+        self.rows = rows
+        self.state = handle_loaded_list(self.state, rows, anchor_index)
 
     def press(self, keys: str) -> list[Action | str]:
         """Press space-separated keys, and return their actions. Commands become their command lines."""
@@ -90,6 +102,8 @@ def test_action_targets_selected_row_after_it_disappears(before: str, after: str
     [
         pytest.param("Down", "c", id="cancel-task"),
         pytest.param("Down Tab", "c", id="cancel-job"),
+        pytest.param("Down", "R", id="retry-task"),
+        pytest.param("Down Tab", "R", id="retry-job"),
         pytest.param("Tab", "k", id="kill-node"),
         pytest.param("Tab", "r", id="restart-node"),
         pytest.param("Tab", "p", id="partition-node"),
@@ -103,6 +117,23 @@ def test_only_y_confirms_a_destructive_key(navigation: str, key: str) -> None:
     for response in ("n", "Enter", "Esc", "Down", key):
         assert driver.press(f"{key} {response} y") == []
     assert len(driver.press(f"{key} y y")) == 1
+
+
+def test_escape_closes_one_level_and_restores_its_selection() -> None:
+    driver = Driver()
+    driver.press("Down Tab Enter")
+    driver.load(TASKS)
+    assert driver.press("Down Enter Esc R y")[-1] == "retry t2"
+    assert driver.press("Esc R y")[-1] == "retry j1"
+
+
+def test_reloaded_list_never_moves_the_selection() -> None:
+    driver = Driver()
+    driver.press("Down Tab Enter")
+    assert driver.press("R y") == []  # nothing is loaded yet
+    driver.load(TASKS)
+    driver.load(TASKS[1:])
+    assert driver.press("R y Down R y") == ["retry t1", "retry t2"]
 
 
 def test_arrows_scroll_an_open_pane_and_keep_its_task() -> None:
