@@ -14,7 +14,7 @@ from rich.style import Style
 from rich.terminal_theme import TerminalTheme
 from rich.text import Text
 
-from tests.e2e.live_screen import DOWN, ESC, TAB, LiveScreen, watch_status
+from tests.e2e.live_screen import DOWN, ENTER, ESC, TAB, LiveScreen, watch_status
 from tests.support import ROOT
 from tests.support.process_cluster import ProcessCluster, new_home
 from tests.support.waiting import wait_until
@@ -22,7 +22,7 @@ from tests.support.waiting import wait_until
 COLUMNS, ROWS = 92, 27
 FRAME_S = 0.5
 
-_KEY_NAMES = {DOWN: "↓", ESC: "Esc", TAB: "Tab"}
+_KEY_NAMES = {DOWN: "↓", ESC: "Esc", TAB: "Tab", ENTER: "Enter"}
 _TRAIN_SCRIPT = """\
 import threading
 
@@ -31,6 +31,18 @@ for epoch in range(1, 1000):
     sum(weights)  # gives the CPU and MEM columns something to show
     print(f"epoch {epoch:3}  loss {2 / epoch**0.5:.4f}  accuracy {epoch / (epoch + 9):.1%}", flush=True)
     threading.Event().wait(0.5)
+"""
+_FIT_SCRIPT = """\
+import sys
+import threading
+
+depth, rate = int(sys.argv[1]), float(sys.argv[2])
+print(f"fitting {depth} layers", flush=True)
+if depth * rate > 0.75:
+    for epoch in range(1, 6):
+        print(f"epoch {epoch}  loss {depth**epoch * rate:.1f}", flush=True)
+    sys.exit("error: the loss diverged")
+threading.Event().wait(depth)
 """
 
 THEME = TerminalTheme(
@@ -141,9 +153,13 @@ def _play_demo(screen: LiveScreen, captions: list[Text]) -> None:
 
     _pause(2)
     press(DOWN, "select a task", expect=r">n\d +t1 ")
-    press("l", "follow its output", expect="epoch", pause_s=3)
+    press(ENTER, "follow its output", expect="epoch", pause_s=3)
     press(ESC, "go back", expect="Jobs", pause_s=1)
-    press(TAB, "next panel", expect=">j1 ", pause_s=FRAME_S)
+    press(TAB, "next panel", expect=">j1 ", pause_s=1)
+    press(ENTER, "list the job's tasks, failures first", expect=r">t\d+ +failed", pause_s=2.5)
+    press(ENTER, "open the failure", expect="fitting", pause_s=2.5)
+    press(ESC, "go back", expect="REASON", pause_s=FRAME_S)
+    press(ESC, "go back", expect=">j1 ", pause_s=FRAME_S)
     press(TAB, "next panel", expect=">n1 ", pause_s=FRAME_S)
     press(DOWN, "select the leader", expect=">n2 +leader")
     press("k", "kill the leader", expect="y/n")
@@ -158,6 +174,7 @@ def record() -> list[list[Text]]:
     captions = [Text.assemble(("$ ", "green"), ("raftctl status --watch", "bold"))]
     with new_home() as home:
         (home / "train.py").write_text(_TRAIN_SCRIPT, encoding="utf-8")
+        (home / "fit.py").write_text(_FIT_SCRIPT, encoding="utf-8")
         cluster = ProcessCluster("default", home)
         cluster.run("cluster", "up", "-n", "5", "--slots", "2")
         cluster.run("raft", "transfer-leader", "n2")
@@ -165,10 +182,11 @@ def record() -> list[list[Text]]:
             watch_status(cluster, COLUMNS, ROWS, COLORTERM="truecolor") as screen,
             ThreadPoolExecutor() as threads,
         ):
+            grid = "--each lr=0.1,0.03,0.01,0.003 --each depth=3..12"
             # The limits leave some slots free, so that both tables have rows.
             for arguments in (
                 "--name train python3 train.py",
-                "--name sweep --each lr=0.1,0.03,0.01,0.003 --each depth=3..12 --max-running 2 sleep {depth} {lr}",
+                f"--name sweep {grid} --max-running 2 python3 fit.py {{depth}} {{lr}}",
                 "--name convert --array 1-120 --max-running 3 sleep 2.{}",
             ):
                 cluster.run("run", "-d", *arguments.split())
