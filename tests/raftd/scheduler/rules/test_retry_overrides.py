@@ -159,3 +159,16 @@ def test_input_source_cannot_be_allowed_to_fail(condition: Condition) -> None:
         graph("internal", GraphTask(TaskSpec("noop")), internal),
     ):
         assert (validate_command(command) is None) == (condition is Condition.OK)
+
+
+@pytest.mark.parametrize(("files", "reused_count"), [((), 3), (FIXED, 0)])
+def test_reused_uploads_are_counted_whichever_retry_requeues_them(
+    files: tuple[tuple[str, str], ...], reused_count: int
+) -> None:
+    world = make_world()
+    world.add()
+    world.add(Dependency(1), array=SAMPLES, files=BUGGY)
+    world.fail(1)
+    commands = task_retry("first", 1), job_retry("second", 1, files=files)
+    world.apply(*commands)
+    assert sum(world.complete_retry(command).reused_upload_count for command in commands) == reused_count
