@@ -70,7 +70,7 @@ class TaskList(Record):
         notes = [self.notice] if self.notice else []
         if self.job and self.job.evicted_count:
             notes.append(format_eviction(self.job))
-        if self.lacks_last_task:
+        elif self.lacks_last_task:  # nothing was evicted, so it never existed
             notes.append("Tasks that the job has not created yet are counted, but not listed.")
         return notes or ([] if self.rows else ["none"])
 

@@ -72,3 +72,15 @@ async def test_summary_skips_over_jobs(cluster: ThreadedCluster, source: Row, id
     async with AsyncClient(cluster.endpoints) as client:
         assert format_ids(await ListReader(client, source).read()) == ids
     assert cluster.rpc_count("ListTasks") == 2
+
+
+async def test_evicted_last_task_is_not_reported_as_uncreated(cluster: ThreadedCluster) -> None:
+    cluster.submit(array=ArrayRange(1, 3))
+    cluster.finish_task("t3")
+    async with AsyncClient(cluster.endpoints) as client:
+        await client.cancel("j1")
+        await client.purge("t3")
+        task_list = await ListReader(client, JOB).read()
+    assert format_ids(task_list) == ">t1 t2"
+    [note] = task_list.list_notes()
+    assert "evicted" in note
