@@ -4,6 +4,7 @@ from enum import Enum, StrEnum, auto
 
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
+from raftctl.client.models import TaskState
 
 
 class Kind(StrEnum):
@@ -62,6 +63,7 @@ class Binding(Record):
         command: the equivalent ``raftctl`` arguments. ``{}`` stands for the row's id.
         is_destructive: whether to ask for confirmation.
         shows_transcript: whether to show the command and its output in a pane even after a one-line success.
+        states: the task states in which the key has an effect.
     """
 
     keys: tuple[str, ...]
@@ -72,11 +74,28 @@ class Binding(Record):
     command: str = ""
     is_destructive: bool = False
     shows_transcript: bool = False
+    states: tuple[TaskState, ...] = tuple(TaskState)
 
     @property
     def usage(self) -> str:
         """The command with a placeholder, such as ``cancel TASK``."""
         return self.command.format(self.kind.name if self.kind else "")
+
+
+_UNFINISHED = (TaskState.PENDING, TaskState.RUNNING, TaskState.SCHEDULED)
+
+
+def _bind_cancel(kind: Kind) -> Binding:
+    return Binding(
+        ("c",),
+        "cancel",
+        Intent.RUN,
+        kind,
+        Permission.MODIFY,
+        "cancel {}",
+        is_destructive=True,
+        states=_UNFINISHED,
+    )
 
 
 def _bind_retry(kind: Kind) -> Binding:
@@ -89,6 +108,7 @@ def _bind_retry(kind: Kind) -> Binding:
         "retry {}",
         is_destructive=True,
         shows_transcript=True,
+        states=(TaskState.FAILED, TaskState.CANCELLED),
     )
 
 
@@ -96,15 +116,23 @@ BINDINGS = (
     Binding(("Up", "Down"), "select or scroll", Intent.MOVE),
     Binding(("PgUp", "PgDn", "Home", "End"), "jump", Intent.MOVE),
     Binding(("Enter", "l"), "logs", Intent.OUTPUT, Kind.TASK, Permission.READ, "logs -f {}"),
-    Binding(("s",), "stack", Intent.STACK, Kind.TASK, Permission.MODIFY, "task stack {}"),
-    Binding(("c",), "cancel", Intent.RUN, Kind.TASK, Permission.MODIFY, "cancel {}", is_destructive=True),
+    Binding(
+        ("s",),
+        "stack",
+        Intent.STACK,
+        Kind.TASK,
+        Permission.MODIFY,
+        "task stack {}",
+        states=(TaskState.RUNNING,),
+    ),
+    _bind_cancel(Kind.TASK),
     _bind_retry(Kind.TASK),
     Binding(("Enter",), "tasks", Intent.LIST, Kind.SUMMARY),
     Binding(("Enter",), "tasks", Intent.LIST, Kind.JOB),
     _bind_retry(Kind.JOB),
-    Binding(("p",), "pause", Intent.RUN, Kind.JOB, Permission.MODIFY, "pause {}"),
-    Binding(("r",), "resume", Intent.RUN, Kind.JOB, Permission.MODIFY, "resume {}"),
-    Binding(("c",), "cancel", Intent.RUN, Kind.JOB, Permission.MODIFY, "cancel {}", is_destructive=True),
+    Binding(("p",), "pause", Intent.RUN, Kind.JOB, Permission.MODIFY, "pause {}", states=_UNFINISHED),
+    Binding(("r",), "resume", Intent.RUN, Kind.JOB, Permission.MODIFY, "resume {}", states=_UNFINISHED),
+    _bind_cancel(Kind.JOB),
     Binding(("k",), "kill", Intent.RUN, Kind.NODE, Permission.PROCESSES, "kill {}", is_destructive=True),
     Binding(
         ("r",), "restart", Intent.RUN, Kind.NODE, Permission.PROCESSES, "node restart {}", is_destructive=True

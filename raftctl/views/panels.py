@@ -12,7 +12,7 @@ from rich.text import Text
 
 from raftctl.base.durations import format_age, format_elapsed
 from raftctl.base.text import pluralize, sanitize
-from raftctl.client.models import Job, NodeRow, Task, now_ms
+from raftctl.client.models import Job, NodeRow, Task, TaskState, now_ms
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import has_leader
 from raftctl.views import status, style
@@ -23,7 +23,7 @@ from raftctl.views.headline import STALE_NOTICE, build_headline
 from raftctl.views.history import History, LogLine
 from raftctl.views.occupancy import classify_nodes, find_busy_nodes, find_unhealthy, list_node_codes
 from raftctl.views.status import Details, Section
-from raftctl.views.task_list import FAILURES, PENDING
+from raftctl.views.task_list import FAILURES, PENDING, count_states
 from raftctl.views.tasks import format_next_run
 from raftd.errors import Unavailable
 
@@ -214,6 +214,17 @@ class Frame:
             for id_, work in finished
             if id_ not in shown and (work.finished_at_ms or 0) > self._cluster_now - RECENT_MS
         }
+
+    def find_states(self, row: Row) -> set[TaskState]:
+        """Return the states of a row's task or job. The result is empty for other rows, and if the row is gone."""
+        state = self.view.status
+        if row.panel is Kind.TASK:
+            return {TaskState.RUNNING for task in state.executing if task.task_id == row.id}
+        if job := next((job for job in state.jobs if job.job_id == row.id), None):
+            return set(count_states(job))
+        if work := self._finished.get(row):
+            return {work.state} if isinstance(work, Task) else set(count_states(work))
+        return {task.state for task in state.schedules if task.task_id == row.id}
 
     def count_failed_rows(self) -> int:
         """Count the rows below `job_notes` that lead to failures. *Jobs* includes them in its overflow count."""

@@ -3,7 +3,7 @@
 from rich.text import Text
 
 from raftctl.base.record import Record
-from raftctl.client.models import Job, Task, TaskState
+from raftctl.client.models import Job, JobRow, Task, TaskState
 from raftctl.views import style
 from raftctl.views.bindings import Kind, Row
 from raftctl.views.failure_groups import shorten_reason
@@ -17,7 +17,7 @@ PENDING = Row(Kind.SUMMARY, "pending", "outside jobs", shown_among=Kind.JOB)
 _ORDER = (TaskState.FAILED, TaskState.RUNNING, TaskState.PENDING, TaskState.CANCELLED, TaskState.SUCCEEDED)
 
 
-def count_states(job: Job) -> dict[TaskState, int]:
+def count_states(job: Job | JobRow) -> dict[TaskState, int]:
     """Return a job's non-zero task counts, failures first."""
     return {state: count for state in _ORDER if (count := getattr(job, state))}
 
@@ -64,6 +64,10 @@ class TaskList(Record):
         note = ", ".join(f"{count} {state}" for state, count in counts.items())
         columns = dict.fromkeys(("ID", "STATUS", "NODE", "TASK", "REASON"), True)
         return Section("Tasks", columns, cells, note, placeholder="none")
+
+    def find_states(self, row: Row) -> set[TaskState]:
+        """Return the state of a row's task. The result is empty for a job, or if the row is not loaded."""
+        return {task.state for task in self.tasks if task.task_id == row.id}
 
     def list_notes(self) -> list[str]:
         """Explain why tasks may be missing from the list."""

@@ -8,6 +8,7 @@ from enum import StrEnum
 from rich.text import Text
 
 from raftctl.base.record import Record
+from raftctl.client.models import TaskState
 from raftctl.views.bindings import Access, Binding, Intent, Row
 from raftctl.views.boxes import draw_border
 from raftctl.views.style import BUSY_COLOUR
@@ -65,8 +66,13 @@ class UiState(Record):
         return next((index for index, row in enumerate(rows) if (row.panel, row.id) == identity), None)
 
 
-def draw_footer(state: UiState, access: Access, width: int) -> Text:
-    """Draw the bottom border: a question, a notice, or the keys for the selected row."""
+def draw_footer(state: UiState, access: Access, width: int, task_states: set[TaskState]) -> Text:
+    """Draw the bottom border: a question, a notice, or the keys for the selected row.
+
+    Args:
+        task_states: the states of the row's tasks; empty if unknown. Keys that apply to none of them are omitted, but
+            still work, because the screen may be stale.
+    """
     if not state.has_keyboard:
         return draw_border("╰╯", Text(), width, "Ctrl-C quits")
     if command := state.unconfirmed:
@@ -75,6 +81,8 @@ def draw_footer(state: UiState, access: Access, width: int) -> Text:
     if state.notice:
         return draw_border("╰╯", Text(state.notice, "bold"), width)
     bindings = access.list_bindings(state.selected)
+    if task_states:
+        bindings = [binding for binding in bindings if task_states.intersection(binding.states)]
     keys = [Text(f"{state.selected.id}:", "bold")] if state.selected else []
     if not state.selected:
         keys.append(_render_key("/".join(bindings[0].keys), bindings[0].label))

@@ -18,7 +18,7 @@ from rich.cells import cell_len
 
 from raftctl.client import models as m
 from raftctl.client.reads.cluster_view import ClusterView
-from raftctl.views.bindings import BINDINGS, Kind, Row
+from raftctl.views.bindings import BINDINGS, Access, Kind, Row
 from raftctl.views.headline import build_headline
 from raftctl.views.history import PIN_MS, History
 from raftctl.views.pager import Pager
@@ -426,3 +426,29 @@ def test_task_list_fits_and_shows_its_selection(size: tuple[int, int]) -> None:
     assert [cell_len(line) for line in lines] == [size[0]] * size[1]
     assert all(line.isprintable() for line in lines)
     assert any(line.startswith("│>t70 ") for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("task_state", "labels"),
+    [
+        (m.TaskState.PENDING, ["cancel"]),
+        (m.TaskState.RUNNING, ["stack", "cancel"]),
+        (m.TaskState.FAILED, ["retry"]),
+        (m.TaskState.SUCCEEDED, []),
+    ],
+)
+def test_footer_offers_only_keys_that_apply(task_state: m.TaskState, labels: list[str]) -> None:
+    task = make_task(1, task_state)
+    row = make_row(FAILURES, task)
+    frame = Frame(make_view(), DETAILS, History(), cluster="", now=NOW)
+    state, task_list = UiState(row, parent=UiState(FAILURES)), TaskList((row,), (task,))
+    *_, footer = render_screen(frame, (80, 24), state, Access("operator"), task_list=task_list)
+    assert re.findall("stack|cancel|retry", footer.plain) == labels
+
+
+def test_footer_offers_retry_once_selected_task_stops_running() -> None:
+    state = UiState(Row(Kind.TASK, "t17"))
+    for view, is_offered in ((view_with(), False), (view_with(executing=()), True)):
+        frame = Frame(view, DETAILS, History(), cluster="", now=NOW)
+        *_, footer = render_screen(frame, (80, 24), state, Access("operator"))
+        assert ("retry" in footer.plain) == is_offered
