@@ -126,7 +126,8 @@ async def _warn_failed_sources(options: GlobalOptions, client: AsyncClient, subm
             selector = shlex.quote(",".join(ids) + pattern)
         else:
             continue
-        notify(options, f"to use only its successful tasks: --in {selector}")
+        qualifier = " so far (it has not finished)" if job.finished < job.total else ""
+        notify(options, f"to use only its successful tasks{qualifier}: --in {selector}")
 
 
 def _check_file_options(submission: Submission, local: LocalFiles) -> None:

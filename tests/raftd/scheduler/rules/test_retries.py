@@ -285,6 +285,7 @@ def test_dependent_needs_all_its_failed_dependencies_retried(world: Pipeline) ->
     assert world.retry(1).blocked_count == 1
     assert world.retry(dependent).skipped_count == 1
     assert "t2" in explain_skip(world.state, dependent).message
+    assert "retry t2" in explain_skip(world.state, dependent).hint
 
     assert world.retry(2).task_ids == (dependent,)
     assert world.task(dependent).after == (Dependency(1), Dependency(2))
