@@ -64,6 +64,7 @@ from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
 from raftd.errors.futures import ClusterLost
 from raftd.pb import scheduler_pb2 as pb
+from raftd.pb.admin_pb2 import NodeInfoRequest
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
@@ -141,6 +142,11 @@ class Connection:
         request = pb.KeepAliveRequest(client=client_id)
         response = await self.sender.call(lambda s: s.scheduler.KeepAlive, request)
         return response.timeout_ms / 4000  # four per timeout, since some may be lost
+
+    async def active_format(self) -> int:
+        """Return the cluster's format, which all its nodes support. A lagging member may report an older one."""
+        response = await self.sender.call(lambda s: s.admin.NodeInfo, NodeInfoRequest())
+        return response.format
 
     def record_last(self, accepted: Accepted) -> Accepted:
         """Record and return the latest submission."""

@@ -35,12 +35,14 @@ from raftctl.client.sync_client import Client
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 from raftd.base.reasons import ReasonCode
-from raftd.errors import ClientClosed, RaftdError
+from raftd.errors import ClientClosed, RaftdError, Unavailable
 from raftd.errors.futures import ClusterLost
 from raftd.tasks.chunks import EachRow
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext
+
+    from raftctl.client.calls.dask_references import GraphReferences
 else:
     BaseContext = Any  # for `validate_call`; multiprocessing is slow to import
 
@@ -284,10 +286,13 @@ class RaftExecutor(concurrent.futures.Executor):
         from raftctl.client.calls import dask_scheduler  # lazy: most programs do not need it
 
         pool = self._pool
-        may_batch = pool.allows_chunking and type(self).submit is RaftExecutor.submit
-        if may_batch and not dask_scheduler.has_chunksize(options):
+        if type(self).submit is not RaftExecutor.submit:  # the subclass must see every call, with real values
+            return dask_scheduler.compute_with_submit(
+                pool, self.submit, self._max_workers, graph, keys, options
+            )
+        if pool.allows_chunking and not dask_scheduler.has_chunksize(options):
             return dask_scheduler.compute_in_batches(pool, lambda: self._max_workers, graph, keys, options)
-        return dask_scheduler.compute_with_submit(pool, self.submit, self._max_workers, graph, keys, options)
+        return dask_scheduler.compute_unbatched(pool, self.submit, self._max_workers, graph, keys, options)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Stop accepting calls.
@@ -443,6 +448,16 @@ class _Pool:
         """Return the total slots on healthy nodes, or 0 after `shut_down`."""
         nodes = () if self._is_shut_down else self._client.status().nodes
         return sum(node.slots for node in nodes if node.health == "up")
+
+    def create_references(self, output_keys: set[object]) -> GraphReferences | None:
+        """Return a tracker for one Dask graph's stored values, or None unless all nodes are known to load them."""
+        from raftctl.client.calls.dask_references import GraphReferences  # lazy: most programs do not need it
+
+        connection = self._connection
+        with contextlib.suppress(Unavailable, ClientClosed):  # the calls wait through an outage, or report it
+            if self._error is None and connection.thread.run(connection.active_format()) >= 9:
+                return GraphReferences(connection.keepalive, connection.thread, output_keys)
+        return None
 
     @property
     def allows_chunking(self) -> bool:

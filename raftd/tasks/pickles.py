@@ -173,6 +173,7 @@ def _is_importable_hint(hint: Any) -> bool:
     return module is not None and is_attribute and not cloudpickle._is_registered_pickle_by_value(module)
 
 
+BufferCallback: TypeAlias = Callable[[pickle.PickleBuffer], bool]
 Reducers: TypeAlias = Mapping[type, Callable[[Any], Any]]
 _extra_reducers: ContextVar[Reducers | None] = ContextVar("reducers", default=None)
 
@@ -209,10 +210,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is unt
         copyreg.dispatch_table,
     )
 
-    def __init__(self, file: Any) -> None:
+    def __init__(self, file: Any, buffer_callback: BufferCallback | None = None) -> None:
         if reducers := _extra_reducers.get():
             self.__dict__["dispatch_table"] = {**self.dispatch_table, **reducers}
-        super().__init__(file)
+        super().__init__(file, buffer_callback=buffer_callback)
         cloudpickle._PICKLE_BY_VALUE_MODULES = by_value_modules()
 
     def reducer_override(self, value: Any) -> Any:
@@ -580,15 +581,15 @@ class WithReducers(NamedTuple):
     reducers: Reducers
 
 
-def dump_result(value: object) -> bytes:
-    """Pickle a call's result."""
+def dump_result(value: object, buffer_callback: BufferCallback | None = None) -> bytes:
+    """Pickle a call's result. See ``pickle.Pickler`` for `buffer_callback`."""
     if type(value) in SCALAR_TYPES:
         return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)  # ten times faster than creating a pickler
     if type(value) is WithReducers:
         with using(value.reducers):
-            return dump_result(value.value)
+            return dump_result(value.value, buffer_callback)
     buffer = io.BytesIO()
-    _ResultPickler(buffer).dump(value)
+    _ResultPickler(buffer, buffer_callback).dump(value)
     return buffer.getvalue()
 
 

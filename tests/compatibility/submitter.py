@@ -27,6 +27,7 @@ from raftd.tasks import (
     call_warnings,
     chunks,
     coroutines,
+    dask_values,
     library_settings,
     locations,
     main_program,
@@ -114,7 +115,8 @@ def other_pickles() -> list[bytes]:
     """Return pickles that depend on a local file, a library version or an interpreter's state."""
     definition = pickles.dump_definition([compute, Box, Client])
     assert definition.data
-    payloads = [definition.data]
+    stored = dask_values.StoredValue("digest", (1,))
+    payloads = [definition.data, pickling.dump_call(dask_values.dask_tasks, (list, [], [stored]), {})]
     with tempfile.NamedTemporaryFile() as file:
         array = np.memmap(file.name, mode="w+", shape=1)
         array.flags.writeable = False

@@ -23,7 +23,11 @@ from tests.compatibility.releases import RELEASES, Release, release_fixture
 
 release = release_fixture(write_samples, level=pytest.mark.ci)
 
-ADDED_NAMES = {"raftd.tasks.main_program:set_max_tasks_per_child": "1.0.0"}
+ADDED_NAMES = {
+    "raftd.tasks.main_program:set_max_tasks_per_child": "1.0.0",
+    "raftd.tasks.dask_values:StoredValue": "1.1.0.dev0",
+    "raftd.tasks.dask_values:dask_tasks": "1.1.0.dev0",
+}
 """The version that added each pickled name. Older nodes cannot load it, so only a new feature may send it."""
 
 

@@ -3,7 +3,6 @@
 import errno
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,18 +12,9 @@ import pytest
 from raftctl import Client
 from raftd.errors import ExitCode
 from tests.support.data_directories import adopt_copy
+from tests.support.faulty_worker import mounted, run_worker
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, shell
 from tests.support.waiting import wait_until
-
-
-@contextmanager
-def mounted(path: Path, *source: str | Path) -> Iterator[Path]:
-    path.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["mount", *source, path], check=True)
-    try:
-        yield path
-    finally:
-        subprocess.run(["umount", "--lazy", path], check=True)
 
 
 @contextmanager
@@ -35,21 +25,6 @@ def frozen(mount: Path) -> Iterator[None]:
         yield
     finally:
         subprocess.run(["fsfreeze", "--unfreeze", mount], check=True)
-
-
-@contextmanager
-def run_worker(cluster: ProcessCluster, tmp_dir: Path) -> Iterator["subprocess.Popen[str]"]:
-    """Run the worker ``faulty`` with its default directory in `tmp_dir`."""
-    cluster.run("cluster", "invite", "workers", "--role", "worker")
-    command = [sys.executable, "-m", "raftd", "run", "--join-file", "workers.join", "--name", "faulty"]
-    env = cluster.environment | {"TMPDIR": str(tmp_dir)}
-    with subprocess.Popen(command, cwd=cluster.home, env=env, stderr=subprocess.PIPE, text=True) as process:
-        try:
-            wait_until(lambda: "faulty" in cluster.nodes(), timeout_s=60, what="the worker joins")
-            yield process
-        finally:
-            process.terminate()
-            print(process.communicate()[1])
 
 
 def submit_job(cluster: ProcessCluster, count: int) -> str:

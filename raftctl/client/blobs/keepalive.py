@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -27,6 +28,7 @@ class BlobKeepalive:
         self._sender = sender
         self.unsubmitted: dict[str, BlobRef] = {}
         self._pinned: dict[object, Sequence[BlobRef]] = {}
+        self._retained: Counter[BlobRef] = Counter()
         self._renewal_task: asyncio.Task[None] | None = None
 
     def keep_until_submitted(self, ref: BlobRef) -> None:
@@ -43,6 +45,17 @@ class BlobKeepalive:
         """Keep a blob alive until `close`."""
         self._pinned[ref.digest] = [ref]
         self._start()
+
+    def retain(self, ref: BlobRef) -> None:
+        """Keep a blob alive until `release` has been called as often as this method."""
+        self._retained[ref] += 1
+        self._start()
+
+    def release(self, ref: BlobRef) -> None:
+        """Undo one `retain`."""
+        self._retained[ref] -= 1
+        if self._retained[ref] <= 0:
+            del self._retained[ref]
 
     @contextmanager
     def keep(self, refs: Sequence[BlobRef]) -> Iterator[None]:
@@ -71,9 +84,9 @@ class BlobKeepalive:
             self._renewal_task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
-        while self.unsubmitted or self._pinned:
+        while self.unsubmitted or self._pinned or self._retained:
             await asyncio.sleep(RENEW_INTERVAL_S)
-            refs = iter(set(self.unsubmitted.values()).union(*self._pinned.values()))
+            refs = iter(set(self.unsubmitted.values()).union(self._retained, *self._pinned.values()))
             await asyncio.gather(*(self._renew_each(refs) for _ in range(MAX_CONCURRENT_RENEWALS)))
 
     async def _renew_each(self, refs: Iterator[BlobRef]) -> None:

@@ -1,7 +1,8 @@
 """Computes Dask graphs on an executor. Dask is optional, so it is imported lazily.
 
-Dask's local scheduler tracks the dependencies and holds the results. This module sends its ready tasks in the batches
-that `dask_core` plans. Everything runs on the thread that called ``compute``, so errors and Ctrl-C simply propagate.
+Dask's local scheduler tracks the dependencies and holds the results, or references to large ones (`dask_references`).
+This module sends its ready tasks in the batches that `dask_core` plans. Everything runs on the thread that called
+``compute``, so errors and Ctrl-C simply propagate.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Any, Protocol, Self
 from raftctl.client import pickling
 from raftctl.client.calls.chunks import announce_exceeded_limit, iter_outcomes, may_succeed_individually
 from raftctl.client.calls.dask_core import BatchCore, ReadyTask
+from raftctl.client.calls.dask_references import DaskTask, GraphReferences, pin_inputs
 from raftctl.client.calls.futures import Future, add_inline_callback, set_outcome
 from raftctl.client.calls.submitter import CallSubmitter
 from raftd.errors import RaftdError
@@ -38,6 +40,9 @@ class Pool(Protocol):
 
     def cancel_uncollected(self, futures: Collection[Future[Any]]) -> None:
         """Cancel unnamed calls, including running ones."""
+
+    def create_references(self, output_keys: set[object]) -> GraphReferences | None:
+        """Return a tracker for one graph's stored values, or None if the cluster does not support them."""
 
 
 def has_chunksize(options: dict[str, Any]) -> bool:
@@ -65,21 +70,73 @@ def compute_with_submit(
         return get_async(submit_and_record, slot_count, graph, keys, **options)
 
 
+def compute_unbatched(
+    pool: Pool, submit: Callable[..., Any], slot_count: int, graph: Any, keys: Any, options: dict[str, Any]
+) -> Any:
+    """Like `compute_with_submit`, but pass large values by reference if possible."""
+    with _use_references(pool, keys, options) as (references, callbacks):
+
+        def submit_tasks(execute: Callable[..., Any], tasks: Sequence[DaskTask]) -> Any:
+            if references is None:
+                return submit(execute, tasks)
+            call = pool.submitter.prepare(references.wrap(execute, tasks), (tasks,), {}, is_chunk=True)
+            pin_inputs(call, tasks)
+            pool.track(call.future)
+            return pool.submitter.send(call)
+
+        options = {**options, "callbacks": callbacks}
+        return compute_with_submit(pool, submit_tasks, slot_count, graph, keys, options)
+
+
 def compute_in_batches(
     pool: Pool, count_slots: Callable[[], int], graph: Any, keys: Any, options: dict[str, Any]
 ) -> Any:
     """Compute `keys`, batching short tasks."""
-    from dask.callbacks import local_callbacks
     from dask.local import get_async
 
-    with local_callbacks(options.get("callbacks")) as callbacks:
-        driver = _BatchDriver(pool, count_slots, [pretask for _, _, pretask, _, _ in callbacks if pretask])
+    with _use_references(pool, keys, options) as (references, callbacks):
+        pretask_hooks = [pretask for _, _, pretask, _, _ in callbacks if pretask]
+        driver = _BatchDriver(pool, count_slots, pretask_hooks, references)
         # Dask hands over every ready task immediately. Profilers must not see it start until it is sent.
         hooks = [(start, state, None, posttask, finish) for start, state, _, posttask, finish in callbacks]
         hooks.append((None, driver.on_start, None, None, None))
         options = {**options, "callbacks": hooks, "chunksize": 1}
         with _cancel_on_exit(pool, driver.batches):
             return get_async(driver.submit, sys.maxsize, graph, keys, **options)
+
+
+@contextmanager
+def _use_references(
+    pool: Pool, keys: Any, options: dict[str, Any]
+) -> Iterator[tuple[GraphReferences | None, Collection[Any]]]:
+    """Yield a computation's reference tracker, or None if it must pass values, and the callbacks to give to Dask."""
+    from dask.callbacks import local_callbacks
+    from dask.core import flatten
+
+    with local_callbacks(options.get("callbacks")) as callbacks:
+        references = None
+        if not _exposes_values(options, callbacks):
+            references = pool.create_references(set(flatten([keys])))
+        if references is None:
+            yield None, callbacks
+        else:
+            with references:
+                yield references, [*callbacks, (None, None, None, references.on_task_finished, None)]
+
+
+def _exposes_values(options: dict[str, Any], callbacks: Collection[Any]) -> bool:
+    """Return whether user code other than the graph's tasks can see intermediate values."""
+    from dask import config
+    from dask.diagnostics import ProgressBar
+
+    if options.get("cache") is not None or config.get("cache", None) is not None:
+        return True
+    # Dask applies ``rerun_exceptions_locally`` only with a custom ``pack_exception``.
+    if options.keys() & {"dumps", "loads", "pack_exception"}:
+        return True
+    # All hooks except the first receive Dask's state, which includes the values.
+    hooks = [hook for callback in callbacks for hook in callback[1:] if hook]
+    return any(type(getattr(hook, "__self__", None)) is not ProgressBar for hook in hooks)
 
 
 @contextmanager
@@ -96,9 +153,15 @@ class _GraphCall:
     """The `dask_task` arguments for one graph key."""
 
     key: object
-    args: tuple[Any, ...]
+    args: tuple[Callable[..., Any], Sequence[DaskTask]]
     pickled: bytes = b""
     was_sent: bool = False
+
+    @property
+    def dask_task(self) -> DaskTask:
+        """The task as Dask submitted it."""
+        _, [task] = self.args
+        return task
 
     def pickle(self, by_name: bool) -> bytes:
         """Return the pickled arguments, which are cached because a batch may return the call unstarted."""
@@ -121,13 +184,18 @@ class _BatchDriver:
     """
 
     def __init__(
-        self, pool: Pool, count_slots: Callable[[], int], pretask_hooks: Sequence[Callable[..., object]]
+        self,
+        pool: Pool,
+        count_slots: Callable[[], int],
+        pretask_hooks: Sequence[Callable[..., object]],
+        references: GraphReferences | None,
     ) -> None:
         self.batches: dict[Future[Any], _Batch] = {}
         self._pool = pool
         self._count_slots = count_slots
         self._recount_at_s = time.monotonic() + SLOT_POLL_S
         self._pretask_hooks = pretask_hooks
+        self._references = references
         self._hook_args: tuple[object, ...] = ()
         self._indexes: dict[object, int] = {}  # each key's position in the graph
         by_name = pool.submitter.runtime_env.pack().by_name
@@ -141,11 +209,13 @@ class _BatchDriver:
         self._indexes = {key: index for index, key in enumerate(graph)}
         self._hook_args = graph, state
 
-    def submit(self, execute: Callable[..., Any], tasks: Sequence[tuple[Any, ...]]) -> Self:
+    def submit(self, execute: Callable[..., Any], tasks: Sequence[DaskTask]) -> Self:
         """Queue a ready task."""
         from dask.utils import key_split
 
         [(key, *_)] = tasks
+        if self._references is not None:
+            execute = self._references.wrap(execute, tasks)
         self._submitted.append((self._indexes[key], key_split(key), _GraphCall(key, (execute, tasks))))
         return self
 
@@ -186,6 +256,8 @@ class _BatchDriver:
         else:
             call = submitter.prepare(dask_task, (), {}, is_chunk=True)
             call.pickled = call.pickled.passed_to(run_chunk, [task.call.pickled for task in batch])
+        if self._references is not None:
+            pin_inputs(call, [task.call.dask_task for task in batch])
         self.batches[call.future] = batch
         add_inline_callback(self._pool.track(call.future), self._done.put)
         submitter.send(call)

@@ -11,10 +11,12 @@ The executor batches short Dask tasks into one cluster task, so counting distinc
 
 import textwrap
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.e2e.differential.process_pool import POOL, with_main_guard
+from tests.support.faulty_worker import mounted, run_worker
 from tests.support.process_cluster import ProcessCluster, new_home
 
 pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["dask"])]
@@ -37,6 +39,13 @@ def after_short_tasks(function, count):
     short = [dask.delayed(abs)(n, dask_key_name=("step", 0, n)) for n in range(30)]
     step = dask.delayed(lambda number, _: function(number))
     return [step(n, short, dask_key_name=("step", 1, n)) for n in range(count)]
+
+def large(number):
+    return bytes([number % 256, number // 256]) * 60_000
+
+def count_pins(*values):
+    # Returns how many blobs the running task lists, apart from its runtime environment.
+    return sum(name.endswith(digest) for name, digest in current_context()._digests.items())
 
 def barrier(number):
     # Returns only if barrier(0), barrier(1) and barrier(2) run concurrently.
@@ -332,3 +341,171 @@ def test_write_error_fails_a_batch_without_rerunning_it(cluster: ProcessCluster)
         print(error, file=sys.__stdout__)
     """
     assert run_program(cluster, program) == "UnsupportedOperation"
+
+
+@pytest.mark.requires(modules=["dask", "pandas", "pyarrow"])
+def test_large_collections_match_synchronous_scheduler(cluster: ProcessCluster) -> None:
+    program = """
+        import dask.array, dask.dataframe, numpy as np, pandas as pd
+        array = dask.array.random.default_rng(0).random((600, 600), chunks=(200, 600))
+        array = (array + array.T).rechunk((600, 200)).map_blocks(np.sort, axis=0)
+        frame = pd.DataFrame({"key": np.arange(120_000) % 97, "value": np.arange(120_000)})
+        frame = dask.dataframe.from_pandas(frame.assign(text=frame.value.astype(str)), npartitions=3)
+        frame = frame.shuffle("key", shuffle_method="tasks")
+        with Executor() as executor:
+            persisted = array.persist(scheduler=executor)
+            np.testing.assert_array_equal(persisted.compute(scheduler="sync"), array.compute(scheduler="sync"))
+            pd.testing.assert_frame_equal(frame.compute(scheduler=executor), frame.compute(scheduler="sync"))
+    """
+    run_program(cluster, program)
+
+
+@pytest.mark.parametrize(("executor", "chunksize"), [("", None), ("retries=1", None), ("", 2)])
+def test_only_intermediate_values_are_references(
+    cluster: ProcessCluster, executor: str, chunksize: int | None
+) -> None:
+    program = f"""
+        import io
+        from dask.diagnostics import ProgressBar
+        graph = dict(a=(large, 1), b=(large, 2), alias="a", output="alias", pins=(count_pins, ["a", "b"]))
+        bar = io.StringIO()
+        with Executor({executor}) as executor, ProgressBar(out=bar):
+            values, pins = executor(graph, [["output", ["b"]], "pins"], chunksize={chunksize})
+            assert values == (large(1), (large(2),))
+            assert executor({{("a", 0): (large, 1)}}, ("a", 0)) == large(1)
+        print(pins, "100%" in bar.getvalue())
+    """
+    assert run_program(cluster, program) == "1 True"
+
+
+def test_values_that_user_code_can_see_are_not_references(cluster: ProcessCluster) -> None:
+    program = """
+        from dask.callbacks import Callback
+        graph = dict(a=(large, 1), pins=(count_pins, "a"))
+
+        class Subclass(raftctl.RaftExecutor):
+            def submit(self, *args):
+                return super().submit(*args)
+
+        def fail(value):
+            raise ValueError(type(value).__name__)
+
+        with Executor() as executor:
+            assert executor(graph, "pins") == 1
+            assert Subclass()(graph, "pins") == 0
+            assert executor(graph, "pins", cache={}) == 0
+            with dask.config.set(cache={}):
+                assert executor(graph, "pins") == 0
+            for hook in "start_state", "pretask", "posttask", "finish":
+                with Callback(**{hook: lambda *_: None}):
+                    assert executor(graph, "pins") == 0
+            for options in {}, {"pack_exception": lambda error, dumps: (error, None)}:
+                try:
+                    executor({**graph, "b": (fail, "a")}, "b", rerun_exceptions_locally=True, **options)
+                except ValueError as error:
+                    print(error)
+    """
+    assert run_program(cluster, program).split() == ["bytes", "bytes"]
+
+
+def test_main_program_instance_brings_its_globals_to_another_interpreter(cluster: ProcessCluster) -> None:
+    program = """
+        TABLE = large(1)  # too large to be sent unless a call uses it
+
+        class Block:
+            def __init__(self):
+                self.data = large(2)
+
+            def measure(self):
+                return len(self.data + TABLE)
+
+        def consume(block, number):
+            barrier(number)
+            return block.measure()
+
+        block = dask.delayed(Block)()
+        print(set(dask.compute(*[dask.delayed(consume)(block, n) for n in range(3)], scheduler=Executor())))
+    """
+    assert run_program(cluster, program) == "{240000}"
+
+
+def test_fan_in_can_exceed_the_file_limit(cluster: ProcessCluster) -> None:
+    program = """
+        count = dask.delayed(lambda values: (len(set(values)), count_pins() > 0))
+        print(count(independent_tasks(large, 510)).compute(scheduler=Executor()))
+    """
+    assert run_program(cluster, program) == "(510, True)"
+
+
+def test_graph_runs_inside_a_task(cluster: ProcessCluster) -> None:
+    program = """
+        def compute():
+            with raftctl.RaftExecutor() as executor:
+                return executor(dict(a=(large, 1), pins=(count_pins, "a")), "pins")
+        print(Executor().submit(compute).result())
+    """
+    assert run_program(cluster, program) == "1"
+
+
+def test_stored_values_survive_leader_failure() -> None:
+    program = """
+        def pause(*values):
+            Path("stored").touch()
+            until("killed")
+
+        values = independent_tasks(large, 6)
+        check = dask.delayed(lambda values, _: (values == list(map(large, range(6))), count_pins()))
+        with Executor() as executor, ThreadPoolExecutor() as threads:
+            result = threads.submit(check(values, dask.delayed(pause)(values)).compute, scheduler=executor)
+            until("stored")
+            run_raftctl("node", "kill", "leader")
+            Path("killed").touch()
+            print(result.result())
+    """
+    with new_home() as home:
+        cluster = ProcessCluster("test", home)
+        cluster.up(3, "--slots", "1")
+        assert run_program(cluster, program) == "(True, 6)"
+
+
+@pytest.mark.parametrize("executor", ["", "retries=1"])
+def test_expired_value_names_the_setting(cluster: ProcessCluster, executor: str) -> None:
+    program = f"""
+        def find_digest(value):
+            return next(digest for name, digest in current_context()._digests.items() if name.endswith(digest))
+
+        def pause(digest):
+            os.symlink(digest, "digest")
+            until("removed")
+
+        graph = dict(a=(os.urandom, 200_000), digest=(find_digest, "a"), pause=(pause, "digest"))
+        graph.update({{key: (count_pins, "a", "pause") for key in "xyz"}})
+        with Executor({executor}) as executor, ThreadPoolExecutor() as threads:
+            result = threads.submit(executor, graph, list("xyz"))
+            until("digest", os.path.islink)
+            run_raftctl("blob", "remove", os.readlink("digest"))  # as expiry does, but without the wait
+            Path("removed").touch()
+            print(type(result.exception()).__name__, result.exception())
+    """
+    output = run_program(cluster, program)
+    assert output.startswith("BlobNotFound the value of Dask key 'a' has expired")
+    assert "blob_retention_ms" in output
+
+
+@pytest.mark.root
+def test_full_worker_disk_does_not_fail_the_graph(tmp_path: Path) -> None:
+    program = """
+        def produce(number):
+            if os.environ["RAFTD_NODE"] == "faulty":
+                Path("reached").touch()
+            until("reached")
+            return large(number) * 150  # exceeds the worker's disk
+
+        sizes = map(dask.delayed(len), independent_tasks(produce, 3))
+        print(set(dask.compute(*sizes, scheduler=Executor())))
+    """
+    with new_home() as home, mounted(tmp_path / "disk", "-t", "tmpfs", "-o", "size=16m", "tmpfs") as disk:
+        cluster = ProcessCluster("test", home)
+        cluster.up(1, "--slots", "1")
+        with run_worker(cluster, disk):
+            assert run_program(cluster, program) == "{18000000}"
