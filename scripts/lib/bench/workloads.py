@@ -108,23 +108,47 @@ def _search(trial: Trial, estimator: Any, grid: dict[str, Any], samples: Any, la
     return list(search.cv_results_["mean_test_score"])
 
 
-def _sum_dask_array(trial: Trial, **options: int) -> None:
-    import dask.array
-
+def _compute(trial: Trial, array: Any, **options: int) -> Any:
+    """Time the computation of a Dask array and return its value."""
     system = trial.system
-    chunk_length = 10_000
     sized_workloads.warm_up(
         lambda function, values: system.call_each(
             partial(functions.call_with_imports, ["dask.array"], function), values
         )
     )
+    with trial.meter:
+        return (
+            array.compute() if trial.name == "dask" else array.compute(scheduler=system.executor, **options)
+        )
+
+
+def _sum_dask_array(trial: Trial, **options: int) -> None:
+    import dask.array
+
+    chunk_length = 10_000
     length = trial.scaled(400) * chunk_length
     total = dask.array.arange(length, chunks=chunk_length).sum()
-    with trial.meter:
-        result = (
-            total.compute() if trial.name == "dask" else total.compute(scheduler=system.executor, **options)
-        )
-    _verify(result, length * (length - 1) // 2)
+    _verify(_compute(trial, total, **options), length * (length - 1) // 2)
+
+
+def _add_transpose(trial: Trial) -> list[float]:
+    import dask.array
+
+    side = 4 * trial.scaled(1000)
+    array = dask.array.random.default_rng(1).random((side, side), chunks=side // 4)
+    return [float(_compute(trial, (array + array.T).mean())) / 2]
+
+
+def _sort_columns(trial: Trial) -> list[float]:
+    """Rechunk 16 row blocks into 16 column blocks, and return the mean of the columns' lower quartiles."""
+    import dask.array
+    import numpy as np
+
+    width = trial.scaled(250)
+    side = 16 * width
+    rows = dask.array.random.default_rng(2).random((side, side), chunks=(width, side))
+    columns = rows.rechunk((side, width), method="tasks").map_blocks(np.sort, axis=0, dtype=float)
+    return [float(_compute(trial, columns[side // 4].mean()))]
 
 
 # --- calls -----------------------------------------------------------------------------------------------------------
@@ -257,6 +281,8 @@ WORKLOADS = {
         (BEFORE, "pool"),
         "calls",
     ),
+    "dask-transpose": Workload("Dask `(x + x.T).mean()`, 128 MB", _add_transpose, _DASK, "graphs"),
+    "dask-sort": Workload("Dask `rechunk` and sort, 128 MB", _sort_columns, _DASK, "graphs"),
     "short-calls": Workload(
         "400 short calls", partial(_submit_short_calls, max_workers=None), (BEFORE,), "calls"
     ),
