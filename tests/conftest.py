@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from raftctl.cluster.backend import STREAM_BLOBS_VARIABLE
 from tests.support import EFFORT
 from tests.support.steady_loop import SteadyLoop
 
@@ -120,12 +121,19 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(params=[True, False], ids=["files", "streams"])
+def passes_files(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+    """Run a test twice: the nodes that it starts pass large blobs as files, and then as streams."""
+    monkeypatch.setenv(STREAM_BLOBS_VARIABLE, "" if request.param else "1")
+    return bool(request.param)
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _isolate_user_state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     home = tmp_path_factory.mktemp("home")
     with pytest.MonkeyPatch.context() as patch:
         for name in list(os.environ):
-            if name.startswith(("RAFTD_", "RAFTCTL_")):
+            if name.startswith(("RAFTD_", "RAFTCTL_")) and name != STREAM_BLOBS_VARIABLE:
                 patch.delenv(name)
         # Tests must not depend on terminal size or colour support.
         for name in ("COLUMNS", "LINES", "NO_COLOR", "FORCE_COLOR"):

@@ -1,5 +1,6 @@
 """The launcher's process control interface, and its implementation for the local machine."""
 
+import os
 import signal
 import subprocess
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -24,7 +25,7 @@ from raftctl.discovery.process import (
     send_signal,
     wait_for_exit,
 )
-from raftd.base.config import NODE_STOP_S
+from raftd.base.config import CLUSTER_DIR_VARIABLE, NODE_STOP_S
 from raftd.errors import WaitTimedOut
 
 STOP_GRACE_S = 15.0
@@ -33,6 +34,9 @@ SIGNAL_TIMEOUT_S = 10.0
 
 MAX_STARTING_WORKERS = 4
 """Limits concurrent worker startups: dozens of Python processes loading together would delay leader election."""
+
+STREAM_BLOBS_VARIABLE = "RAFTCTL_STREAM_BLOBS"
+"""For tests: nodes started with this variable set stream all blobs, as if they were on separate machines."""
 
 STATE_BY_SIGNAL: dict[int, ProcessState] = {
     signal.SIGKILL: ProcessState.GONE,
@@ -134,6 +138,8 @@ class LocalBackend:
             raise start_errors.lost_store_error(directory, record, name)
         args = ["run", *spawn.build_run_args(directory, record, node, self._resources[name])]
         environment = spawn.build_environment(directory.marker(record, name))
+        if not os.environ.get(STREAM_BLOBS_VARIABLE):
+            environment[CLUSTER_DIR_VARIABLE] = str(directory.path.absolute())
         try:
             process = spawn.spawn(
                 spawn.raftd()[args], directory.join_file(node), directory.node(name), environment

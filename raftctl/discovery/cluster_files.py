@@ -543,6 +543,7 @@ class ClusterDirectory:
             runs_elsewhere=lambda: ProcessState.ELSEWHERE in map(self.state, record.names),
             min_timeout_s=slow_elections.TIMEOUT_S if record.options.slow else 0.0,
             reload=lambda: self.endpoints(self.require()),
+            owns_state=not record.uses_ssh,
         )
 
 

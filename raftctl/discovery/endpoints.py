@@ -64,6 +64,7 @@ class Endpoints(Record):
         min_timeout_s: a lower bound on the default timeout, in seconds, for clusters with slow elections.
         join_file: the join file that supplied the addresses and token, if any.
         reload: reloads the token and certificates, which ``cluster rotate-key`` rotates.
+        owns_state: whether the token comes from `state`. Only such a client accesses the nodes' blob files.
     """
 
     addresses: tuple[tuple[str, str], ...]
@@ -82,6 +83,7 @@ class Endpoints(Record):
     last_leader: str = ""
     save_leader: Callable[[str], None] = _noop
     reload: "Callable[[], Endpoints] | None" = None
+    owns_state: bool = False
 
     @property
     def title(self) -> str:

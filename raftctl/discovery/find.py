@@ -47,7 +47,9 @@ def find_endpoints(
 
 def _with_token(endpoints: Endpoints, token: str) -> Endpoints:
     reload = endpoints.reload
-    return replace(endpoints, token=token, reload=reload and (lambda: _with_token(reload(), token)))
+    return replace(
+        endpoints, token=token, owns_state=False, reload=reload and (lambda: _with_token(reload(), token))
+    )
 
 
 def locate(target: Target) -> Endpoints:

@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING
 
 from raftd.app.credentials import build_client_env, load_member, load_worker
 from raftd.base.background import BackgroundTasks
+from raftd.base.blob_files import HEADROOM_BYTES
 from raftd.base.cancellation import cancel_and_wait
 from raftd.base.capacity import gpu_variable, machine_id
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.filesystem import RealFileSystem
 from raftd.base.paths import exists
 from raftd.blobs.cluster import ClusterBlobs
-from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
+from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import PackStore
 from raftd.errors import DiskFull, DuplicateStore, StaleStore, StorageError
@@ -83,7 +84,7 @@ class NodeComponents:
         blobs = config.data_dir / BLOBS_DIRECTORY
         # Workers have no log to reserve space for.
         files = DiskBlobs(blobs, headroom_bytes=0 if identity.worker else HEADROOM_BYTES)
-        self.blobs = LocalBlobs(files, PackStore(RealFileSystem(), str(blobs / "packs")))
+        self.blobs = LocalBlobs(files, PackStore(RealFileSystem(), str(blobs / "packs")), config.cluster_dir)
         self._blob_directories = (*files.directories, blobs / "packs")
 
     def create_executor(self, role: str, leaders: LeaderWatcher, blobs: ClusterBlobs) -> Executor:

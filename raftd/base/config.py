@@ -24,6 +24,9 @@ from raftd.errors import ConfigError
 
 ENVIRONMENT_PREFIX = "RAFTD_"
 
+CLUSTER_DIR_VARIABLE = "RAFTD_CLUSTER_DIR"
+"""How the launcher passes ``NodeConfig.cluster_dir``. Older versions ignore it, whereas they would reject an option."""
+
 MAX_LABELS = 64
 """The label limit of ``raftd.scheduler.rules.guards``. Like ``MAX_TEXT_CHARS``, it is also enforced at startup."""
 
@@ -78,6 +81,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         any_port: set for a worker with neither ``--listen`` nor ``--advertise``. It may fall back to other ports.
         shutdown_at_ms: the worker's shutdown deadline (``raftd.slot.syscalls.boottime_ms``), or 0 for none.
         error_file: where to record a fatal error (``raftd.base.last_error``).
+        cluster_dir: set for a node of a local cluster, which passes large blobs as files (``raftd.base.blob_files``).
     """
 
     data_dir: Annotated[Path, Meta(description="Directory for the Raft log, blobs and task output.")]
@@ -115,6 +119,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     any_port: bool = False
     shutdown_at_ms: int = 0
     error_file: Path | None = None
+    cluster_dir: Path | None = None
     peers: Annotated[
         tuple[str, ...],
         Meta(
@@ -401,6 +406,8 @@ def load(
     for key, value in flags.items():
         if value not in (None, (), []):
             override(key, value, SETTINGS[key].option)
+    if cluster_dir := environment.get(CLUSTER_DIR_VARIABLE):
+        values["cluster_dir"] = Path(cluster_dir)
     if "data_dir" in values:
         values["temporary"] = False
     if "listen" in values:

@@ -7,6 +7,7 @@ This module blocks on disk I/O; ``local`` is the async interface.
     BLOBS/pinned/DIGEST      replicas that the cluster relies on; never evicted
     BLOBS/cache/DIGEST       copies for local use; evicted in LRU order
     BLOBS/temp/N             uploads in progress; deleted at startup
+    BLOBS/temp/spool-ID      likewise, but written by a client on this machine
     BLOBS/quarantine/DIGEST  corrupt files, kept for inspection until the next startup or until the disk is full
 
 A file's directory encodes whether it is pinned, so pins survive restarts. An upload is verified and synced, renamed
@@ -34,6 +35,14 @@ from io import FileIO
 from pathlib import Path
 from typing import BinaryIO
 
+from raftd.base.blob_files import (
+    COPY_BYTES,
+    HEADROOM_BYTES,
+    SYNC_INTERVAL_BYTES,
+    OwnedFile,
+    open_regular,
+    spool_name,
+)
 from raftd.base.digests import Hash
 from raftd.base.durability import sync_directory, sync_fd
 from raftd.base.expendable import remove_or_warn, skip_on_error
@@ -59,10 +68,6 @@ DEFAULT_CACHE_BYTES = 1024**3
 MIN_FREE_BYTES = 16 * 1024 * 1024
 """A disk with less space counts as full. It rarely stays at zero, because a failed attempt's files are deleted."""
 
-HEADROOM_BYTES = 64 * 1024 * 1024
-"""Disk space reserved for the log, without which the node cannot make progress."""
-SYNC_INTERVAL_BYTES = 16 * 1024 * 1024
-"""Uploads are synced incrementally, because a single fsync of gigabytes would look like a stall for minutes."""
 EVICTION_GRACE_MS = 60_000
 """How long a cached file is exempt from eviction after use, because a task may be about to open it."""
 
@@ -274,12 +279,9 @@ class DiskBlobs:
         Raises ``BadDigest``, ``PayloadTooLarge``, ``DiskFull``, ``StorageError``.
         """
         self.check_upload(digest, size_bytes, urgent=urgent)
-        with self._lock:
-            self._upload_count += 1
-            path = self._temp_dir / str(self._upload_count)
         try:
             return Upload(
-                path,
+                self._next_temp_path(),
                 self._publish,
                 self._sync,
                 partial(self._check_space, size_bytes, urgent=urgent),
@@ -289,6 +291,11 @@ class DiskBlobs:
             )
         except OSError as error:
             raise write_error("storing a blob", error) from error
+
+    def _next_temp_path(self) -> Path:
+        with self._lock:
+            self._upload_count += 1
+            return self._temp_dir / str(self._upload_count)
 
     def check_upload(self, digest: str | None, size_bytes: int | None, *, urgent: bool = False) -> None:
         """Run the admission checks of ``begin`` without starting an upload."""
@@ -338,6 +345,63 @@ class DiskBlobs:
             return upload.commit(pinned=pinned)
         finally:
             upload.abort()
+
+    def copy(self, file: BinaryIO, digest: str | None, size_bytes: int, *, pinned: bool = True) -> BlobRef:
+        """Durably store the first ``size_bytes`` of a file. Closing it from another thread aborts the copy.
+
+        Raises like ``Upload``, or ``OSError`` if the file is unreadable.
+        """
+        upload = self.begin(digest=digest, size_bytes=size_bytes)
+        try:
+            file.seek(0)
+            while frame := file.read(min(COPY_BYTES, size_bytes - upload.received_bytes)):
+                upload.write(frame)
+            return upload.commit(pinned=pinned)
+        finally:
+            upload.abort()
+
+    def adopt(self, source: OwnedFile) -> BlobRef:
+        """Durably turn a file into a replica, by renaming it if possible. Safe to retry. Raises like ``Upload``."""
+        check_size(source.size_bytes, self.max_blob_bytes)
+        self._check_space(source.size_bytes, 0, urgent=False)
+        temp = self._next_temp_path()
+        try:
+            if _claim(source.path, temp):
+                return self._commit_claimed(temp, source)
+            if source.digest is not None:
+                with suppress(BlobNotFound, ReplicaUnreadable):  # the previous try's replica is gone
+                    return self.pin(source.digest)
+            return self.copy(source.file, source.digest, source.size_bytes)
+        except OSError as error:
+            raise write_error("storing a blob", error) from error
+        finally:
+            remove_or_warn(temp)
+
+    def _commit_claimed(self, temp: Path, source: OwnedFile) -> BlobRef:
+        with open(temp, "rb", opener=open_regular) as file:
+            if os.fstat(file.fileno()).st_nlink != 1:  # a write through another link would change the replica
+                return self.copy(file, source.digest, source.size_bytes)
+            hasher = Hash()
+            while frame := file.read(COPY_BYTES):
+                hasher.update(frame)
+                record_progress()
+            ref = BlobRef(hasher.digest(), file.tell())
+            check_content(ref, source.digest, source.size_bytes)
+            source.digest = ref.digest
+            os.fchmod(file.fileno(), 0o600)
+            self._sync(file.fileno())
+        self._publish(temp, ref, pinned=True)
+        return ref
+
+    def create_spool(self, spool_id: int, ref: BlobRef) -> OwnedFile | None:
+        """Create an empty file for a client to write a blob into. Return None on failure."""
+        path = self._temp_dir / spool_name(spool_id)
+        try:
+            file = open(path, "x+b", opener=partial(os.open, mode=0o600))  # noqa: SIM115  # see `discard`
+        except OSError as error:
+            log.warning("cannot create %s; the upload will be streamed: %s", path, error.strerror)
+            return None
+        return OwnedFile(path, file, ref.size_bytes, ref.digest)
 
     # Reading blobs.
 
@@ -622,6 +686,17 @@ class DiskBlobs:
 
     def _path_for(self, digest: str, pinned: bool) -> Path:
         return (self._pinned_dir if pinned else self._cache_dir) / digest
+
+
+def _claim(source: Path, target: Path) -> bool:
+    """Rename a file. Return False if it has already been claimed, or is on another file system."""
+    try:
+        os.rename(source, target)
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.EXDEV):
+            raise
+        return False
+    return True
 
 
 def _link(source: Path, target: Path) -> bool:

@@ -151,13 +151,27 @@ class BlobFetcher:
                 raise error_type(error.message) from error
 
         async def receive() -> list[Blob]:
+            ref, pinned = group[0].ref, self._node in group[0].locations
+            may_copy = self._local.passes_as_file(ref) and await self._confirm_replica(node, ref, timeout_s)
+            if may_copy and await self._local.copy_from(node, ref, pinned=pinned):
+                return [Blob(ref, None)]  # a large blob is alone in its group
             async with aclosing(pull_chunks()) as chunks:
-                return await self._local.receive_group(chunks, pinned=self._node in group[0].locations)
+                return await self._local.receive_group(chunks, pinned=pinned)
 
         try:
             return await with_stall_timeout(receive(), timeout_s)
         except TimeoutError:
             raise PeerUnreachable(f"{node} sent nothing for {timeout_s:.3g} s") from None
+
+    async def _confirm_replica(self, node: str, ref: BlobRef, timeout_s: float) -> bool:
+        """Ask a node whether it has a replica. Raises ``PeerUnreachable``."""
+        try:
+            await self._peers.renew(node, [ref], timeout_s)
+        except RaftdError as error:
+            if error.retryable:
+                raise PeerUnreachable(error.message) from error
+            return False  # the stream finds a cached copy, or reports the precise error
+        return True
 
     def has_replica(self, record: BlobRecord) -> bool:
         """Return whether this node has a blob, readable or not. A replica may be in a pack that failed to load."""

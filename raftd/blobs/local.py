@@ -11,6 +11,7 @@ than reading or writing a small blob, so each group of small blobs shares one.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import (
     AsyncGenerator,
@@ -21,11 +22,12 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple, Self, TypeAlias, TypeVar
 
+from raftd.base.blob_files import OwnedFile, open_replica
 from raftd.base.frame_size import AdaptiveFrameSize
 from raftd.base.stall_detection import record_progress
 from raftd.blobs.disk import BlobStat, DiskBlobs, Upload
@@ -44,6 +46,8 @@ from raftd.blobs.ref import (
 from raftd.errors import BlobNotFound
 from raftd.scheduler.state.model import BlobRecord
 from raftd.spec.records import BlobRef
+
+log = logging.getLogger(__name__)
 
 GROUP_BYTES = 1024 * 1024
 GROUP_COUNT = 500
@@ -139,9 +143,13 @@ class LocalBlobs:
     """This node's blob store. Methods raise the same errors as ``DiskBlobs``.
 
     A *pinned* blob is a replica that the cluster relies on. Unpinned blobs are always files, and may be evicted.
+
+    Args:
+        cluster_dir: the directory of this node's local cluster, which passes large blobs as files.
     """
 
-    def __init__(self, disk: DiskBlobs, packs: PackStore) -> None:
+    def __init__(self, disk: DiskBlobs, packs: PackStore, cluster_dir: Path | None = None) -> None:
+        self.cluster_dir = cluster_dir
         self.disk = disk
         self.packs = packs
         self._scrub_cursor = ""
@@ -273,6 +281,45 @@ class LocalBlobs:
         """Make a blob's file, if it has one, evictable."""
         if blob.data is None:
             await asyncio.to_thread(self.disk.unpin, blob.ref.digest)
+
+    # --- receiving files from this machine -------------------------------------------------------------------------
+
+    async def adopt(self, source: OwnedFile) -> Blob:
+        """Receive a file that is too large for a pack. See ``DiskBlobs.adopt``."""
+        ref = await asyncio.to_thread(self.disk.adopt, source)
+        log.debug("adopted %s as blob %s", source.path.name, ref.digest[:12])
+        return Blob(ref, None)
+
+    def passes_as_file(self, ref: BlobRef) -> bool:
+        """Return whether to try a blob's file before the stream."""
+        return self.cluster_dir is not None and not is_packable(ref)
+
+    async def copy_from(self, node: str, ref: BlobRef, *, pinned: bool = True) -> bool:
+        """Copy and verify a peer's file. Return False if the blob must be streamed instead.
+
+        The peer must have just offered or confirmed this blob in an RPC, or the copy would bypass a crash or partition.
+        If its file is bad, the stream makes the peer detect that.
+        """
+        if self.cluster_dir is None or is_packable(ref):
+            return False
+        try:
+            with await asyncio.to_thread(open_replica, self.cluster_dir, node, ref.digest) as file:
+                await asyncio.to_thread(self.disk.copy, file, ref.digest, ref.size_bytes, pinned=pinned)
+        except (OSError, ContentMismatch) as error:
+            log.debug("cannot copy the file of blob %s from %s: %s", ref.digest[:12], node, error)
+            return False
+        log.debug("copied the file of blob %s from %s", ref.digest[:12], node)
+        return True
+
+    @asynccontextmanager
+    async def spool(self, spool_id: int, ref: BlobRef) -> AsyncIterator[OwnedFile | None]:
+        """Yield a client's spool file, or None on failure. Unless it is adopted, it is removed after the block."""
+        # Awaited below.
+        creation = asyncio.ensure_future(asyncio.to_thread(self.disk.create_spool, spool_id, ref))
+        try:
+            yield await asyncio.shield(creation)
+        finally:
+            await asyncio.shield(_discard_spool(creation))
 
     # --- reading --------------------------------------------------------------------------------------------------
 
@@ -422,6 +469,11 @@ async def _chain_frames(first: bytes, chunks: AsyncIterator[Chunk]) -> AsyncIter
     async for chunk in chunks:
         for frame in chunk.values():
             yield frame
+
+
+async def _discard_spool(creation: asyncio.Future[OwnedFile | None]) -> None:
+    if (spool := await creation) is not None:
+        await asyncio.to_thread(spool.discard)
 
 
 def _abort_upload(future: asyncio.Future[Upload]) -> None:

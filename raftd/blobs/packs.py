@@ -32,10 +32,11 @@ from zlib import crc32
 from msgspec import Struct
 from msgspec.structs import replace
 
+from raftd.base.blob_files import HEADROOM_BYTES
 from raftd.base.digests import digest_of
 from raftd.base.expendable import skip_on_error
 from raftd.base.filesystem import File, FileSystem
-from raftd.blobs.disk import DISK_FULL_HINT, HEADROOM_BYTES, open_error, write_error
+from raftd.blobs.disk import DISK_FULL_HINT, open_error, write_error
 from raftd.blobs.ref import PACKED_BLOB_BYTES
 from raftd.errors import DiskFull, StorageError
 

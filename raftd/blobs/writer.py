@@ -26,6 +26,7 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
+from raftd.base.blob_files import OwnedFile
 from raftd.base.frame_size import MAX_FRAME_BYTES
 from raftd.base.stall_detection import MonitoredTask, record_progress
 from raftd.blobs.disk import DISK_FULL_HINT
@@ -33,9 +34,9 @@ from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Blob, Chunk, LocalBlobs,
 from raftd.blobs.peer_health import PeerHealth
 from raftd.blobs.protocols import BlobDirectory, PeerBlobs, RecordLocations
 from raftd.blobs.quorum_write import QuorumWrite, TransferTimeouts, has_majority
-from raftd.blobs.ref import NotEnoughReplicas
+from raftd.blobs.ref import ContentMismatch, NotEnoughReplicas
 from raftd.blobs.repairer import ReplicaRepairer
-from raftd.errors import BlobNotFound, DiskFull, StorageError
+from raftd.errors import CHECK_DISK, BlobNotFound, DiskFull, StorageError
 from raftd.scheduler.reads.blob_replication import quorum_size
 from raftd.scheduler.state.model import BlobRecord
 from raftd.spec.records import BlobRef
@@ -121,6 +122,13 @@ class BlobWriter:
             size_bytes = os.fstat(file.fileno()).st_size
             frames = _read_frames(file, size_bytes)
             return await self._publish(self._local.receive(frames, None, size_bytes), task_id)
+
+    async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:
+        """Like ``put``, but a file that is too large for a pack becomes the local replica."""
+        try:
+            return await self._publish(self._local.adopt(source), task_id)
+        except ContentMismatch as error:
+            raise StorageError(f"{source.path.name} is corrupt: {error.message}", CHECK_DISK) from error
 
     async def _publish(self, ingestion: Awaitable[Blob], task_id: int) -> BlobRef:
         """Ingest a blob, log the intent, replicate the blob and log its locations."""
@@ -246,7 +254,9 @@ class BlobWriter:
         )
 
     async def _push(self, blobs: Sequence[Blob], sent_bytes: Counter[str], node: str) -> None:
-        async def tally(parts: AsyncIterator[Chunk]) -> AsyncGenerator[Chunk, None]:
+        async def tally(first: BlobRef, parts: AsyncIterator[Chunk]) -> AsyncGenerator[Chunk, None]:
+            if self._local.passes_as_file(first):
+                yield {first: b""}  # a receiver that can copy the file requests no further chunk
             async for chunk in parts:
                 yield chunk
                 sent_bytes[node] += sum(map(len, chunk.values()))
@@ -255,7 +265,10 @@ class BlobWriter:
             if node == self._node:
                 await self._local.pin(group)
             else:
-                async with aclosing(self._local.send(group, node)) as parts, aclosing(tally(parts)) as sent:
+                async with (
+                    aclosing(self._local.send(group, node)) as parts,
+                    aclosing(tally(group[0].ref, parts)) as sent,
+                ):
                     await self._peers.push(node, [blob.ref for blob in group], sent)
             record_progress()
         sent_bytes[node] = sum(blob.ref.size_bytes for blob in blobs)

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, TypeAlias
 
+from raftd.base.blob_files import OwnedFile
 from raftd.base.capacity import NVIDIA
 from raftd.base.config import NodeConfig
 from raftd.scheduler.state.attach import AttachDown, AttachUp
@@ -117,6 +118,10 @@ class BlobSink(Protocol):
             RaftdError: retryable errors are retried until the lease is lost or the attempt is stopped. Any other error
                 fails the attempt.
         """
+        ...
+
+    async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:
+        """Like ``put``, but a file that is too large for a pack becomes the local replica."""
         ...
 
     def upload_progress(self, task_id: int) -> tuple[int, int]:

@@ -14,7 +14,7 @@ import select
 import socket
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -22,8 +22,10 @@ from msgspec import DecodeError
 
 from raftd.base.background import BackgroundTasks
 from raftd.base.backoff import ExponentialBackoff
+from raftd.base.blob_files import OwnedFile, open_regular
 from raftd.base.expendable import remove_or_warn
 from raftd.base.fd_limits import is_exhausted
+from raftd.blobs.ref import PACKED_BLOB_BYTES
 from raftd.errors import BlobUnreadable, DiskFull, RaftdError, StorageError, Unavailable
 from raftd.executor.config import BlobSink, BlobSource
 from raftd.executor.slot_states import AttemptState
@@ -31,7 +33,7 @@ from raftd.executor.stack_dumps import DumpFile
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.store import STDERR, STDOUT, AttemptOutput
 from raftd.slot import syscalls
-from raftd.slot.frames import BlobResponse, Decoder, Frame, OutputPipes, QueueWriter, encode
+from raftd.slot.frames import BlobResponse, Decoder, Frame, OutputPipes, QueueWriter, StoreBlob, encode
 from raftd.spec.records import BlobRef
 
 log = logging.getLogger(__name__)
@@ -342,39 +344,47 @@ class BlobTransfers:
             The blob reference, or a one-line message on a permanent error.
         """
         try:
-            file = Path(os.fsdecode(path))
-            data = await _retry(lambda: asyncio.to_thread(_read_and_remove, file), "reading a result")
+            source = await _take(Path(os.fsdecode(path)))
         except OSError as error:
             attempt.disk_error = True
             return f"cannot read the result: {error}"
-        return await self._put(data, attempt)
+        return await self._put(source, attempt)
 
     def remove_file(self, path: bytes) -> None:
         """Delete an unneeded result file. No-op for an empty path."""
         if path:
             remove_or_warn(Path(os.fsdecode(path)))
 
-    async def _put(self, data: bytes, attempt: AttemptState) -> BlobRef | str:
+    async def _put(self, source: bytes | OwnedFile, attempt: AttemptState) -> BlobRef | str:
         try:
-            return await _retry(
-                lambda: self._sink.put(data, attempt.assignment.task_id),
-                f"storing a result of {len(data)} bytes",
-            )
+            return await self._put_owned(source, attempt.assignment.task_id, "a result")
         except RaftdError as error:
             attempt.disk_error |= isinstance(error, StorageError)
             return f"cannot store the result: {error.message}"
         except Exception as error:  # a bug in the blob store fails only this attempt
-            log.exception("cannot store a result of %d bytes", len(data))
+            log.exception("cannot store the result of t%d", attempt.assignment.task_id)
             return f"cannot store the result: {type(error).__name__}: {error}"
+
+    async def _put_owned(self, source: bytes | OwnedFile, task_id: int, label: str) -> BlobRef:
+        if isinstance(source, bytes):
+            return await _retry(
+                lambda: self._sink.put(source, task_id), f"storing {label} of {len(source)} bytes"
+            )
+        try:
+            return await _retry(
+                lambda: self._sink.adopt(source, task_id), f"storing {label} of {source.size_bytes} bytes"
+            )
+        finally:
+            await asyncio.shield(asyncio.to_thread(source.discard))
 
     def fetch_blob(self, link: SlotLink, request_id: str, digest: str, attempt: AttemptState | None) -> None:
         """Fetch a blob in the background and reply with its path. Retries for ``fetch_timeout_ms``."""
         self._serve(link, request_id, attempt, lambda: self._fetch(digest))
 
-    def store_blob(self, link: SlotLink, request_id: str, path: bytes, attempt: AttemptState | None) -> None:
+    def store_blob(self, link: SlotLink, request: StoreBlob, attempt: AttemptState | None) -> None:
         """Upload a file in the background and reply with its digest. Retries transient errors indefinitely."""
         task_id = 0 if attempt is None else attempt.assignment.task_id
-        self._serve(link, request_id, attempt, lambda: self._put_file(Path(os.fsdecode(path)), task_id))
+        self._serve(link, request.request_id, attempt, lambda: self._put_file(request, task_id))
 
     def cancel_transfers(self, link: SlotLink) -> None:
         """Cancel a slot's transfers when its attempt finishes."""
@@ -415,8 +425,12 @@ class BlobTransfers:
         )
         return BlobResponse("", path=bytes(path.absolute()))
 
-    async def _put_file(self, path: Path, task_id: int) -> BlobResponse:
-        ref = await _retry(lambda: self._sink.put_file(path, task_id), f"storing blob {path}")
+    async def _put_file(self, request: StoreBlob, task_id: int) -> BlobResponse:
+        path = Path(os.fsdecode(request.path))
+        if request.is_temporary:
+            ref = await self._put_owned(await _take(path), task_id, "a blob")
+        else:
+            ref = await _retry(lambda: self._sink.put_file(path, task_id), f"storing blob {path}")
         return BlobResponse("", digest=ref.digest)
 
 
@@ -439,9 +453,23 @@ async def _retry(func: Callable[[], Awaitable[T]], action: str, timeout_s: float
         await asyncio.sleep(delay_s)
 
 
-def _read_and_remove(path: Path) -> bytes:
+async def _take(path: Path) -> bytes | OwnedFile:
+    """Take over a slot's temporary file: read and delete a packable one, or open a larger one. Raises ``OSError``."""
     try:
-        data = path.read_bytes()
+        return await _retry(lambda: asyncio.to_thread(_read_or_open, path), f"reading {path.name}")
+    except asyncio.CancelledError:
+        remove_or_warn(path)
+        raise
+
+
+def _read_or_open(path: Path) -> bytes | OwnedFile:
+    try:
+        with ExitStack() as stack:
+            file = stack.enter_context(open(path, "rb", opener=open_regular))
+            if (size_bytes := os.fstat(file.fileno()).st_size) > PACKED_BLOB_BYTES:
+                stack.pop_all()
+                return OwnedFile(path, file, size_bytes)
+            data = file.read()
     except OSError as error:
         if is_exhausted(error):
             raise Unavailable(str(error)) from error

@@ -27,19 +27,25 @@ class PutHeader(_message.Message):
 
     DIGEST_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    SPOOL_ID_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
     """may be empty if size_bytes is given; the node then computes it"""
     size_bytes: _builtins.int
     """0 = unknown"""
+    spool_id: _builtins.int
+    """A random number, from a client that shares a local cluster's directory. Before `accepted`, the node may create an
+    empty spool file with this id, which exists until the RPC finishes. The client may fill it instead of sending data.
+    """
     def __init__(
         self,
         *,
         digest: _builtins.str = ...,
         size_bytes: _builtins.int = ...,
+        spool_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "size_bytes", b"size_bytes", "spool_id", b"spool_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -51,7 +57,10 @@ class PutRequest(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    SPOOLED_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
+    spooled: _builtins.bool
+    """second and last message only: the spool file is complete and closed"""
     @_builtins.property
     def header(self) -> Global___PutHeader:
         """first message only"""
@@ -61,10 +70,11 @@ class PutRequest(_message.Message):
         *,
         header: Global___PutHeader | None = ...,
         data: _builtins.bytes = ...,
+        spooled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "header", b"header", "spooled", b"spooled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -105,15 +115,19 @@ class GetBlobRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DIGEST_FIELD_NUMBER: _builtins.int
+    ACCEPTS_FILE_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
+    accepts_file: _builtins.bool
+    """the client can read the files of a local cluster's nodes"""
     def __init__(
         self,
         *,
         digest: _builtins.str = ...,
+        accepts_file: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_file", b"accepts_file", "digest", b"digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -125,18 +139,22 @@ class GetBlobResponse(_message.Message):
 
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    AS_FILE_FIELD_NUMBER: _builtins.int
     size_bytes: _builtins.int
     """first data message only"""
     data: _builtins.bytes
+    as_file: _builtins.bool
+    """no data follows: copy and verify this node's file, or else retry without `accepts_file`"""
     def __init__(
         self,
         *,
         size_bytes: _builtins.int = ...,
         data: _builtins.bytes = ...,
+        as_file: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_file", b"as_file", "data", b"data", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -516,7 +534,7 @@ class PutReplicasResponse(_message.Message):
 
     ACCEPTED_FIELD_NUMBER: _builtins.int
     accepted: _builtins.bool
-    """send the remaining messages; a node with an intact replica completes the RPC instead"""
+    """send the remaining messages; a node that has or can copy the file completes the RPC instead"""
     def __init__(
         self,
         *,

@@ -17,11 +17,12 @@ from typing import cast
 
 from google.protobuf.message import Message
 
+from raftd.base.blob_files import OwnedFile
 from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES
 from raftd.base.stall_detection import with_keepalives
-from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Chunk, is_packable, is_small, split_groups
+from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Blob, Chunk, is_packable, is_small, split_groups
 from raftd.blobs.protocols import ReplicaReport
-from raftd.blobs.ref import UNREADABLE_HINT, check_blob_name, check_digest
+from raftd.blobs.ref import UNREADABLE_HINT, ContentMismatch, check_blob_name, check_digest
 from raftd.codec.api import task_name
 from raftd.errors import (
     BlobNotFound,
@@ -30,6 +31,7 @@ from raftd.errors import (
     NotInBackup,
     PayloadTooLarge,
     Rejected,
+    StorageError,
     Unavailable,
 )
 from raftd.pb import blobs_pb2 as pb
@@ -114,18 +116,32 @@ class BlobsService(MemberService, BlobsServicer):
         ref = BlobRef(first.header.digest, first.header.size_bytes)
         locations = await blobs.writer.replicate_existing(ref) if ref.digest and not first.data else ()
         if not locations:
+            blob = None
             if not first.data:
                 await self._check_upload(ref)
-                yield pb.PutResponse(accepted=True)
-            blob = await blobs.local.receive(
-                _read_frames(first, requests), ref.digest or None, ref.size_bytes or None
-            )
+                if first.header.spool_id and ref.digest and blobs.local.passes_as_file(ref):
+                    async with blobs.local.spool(first.header.spool_id, ref) as spool:
+                        yield pb.PutResponse(accepted=True)
+                        first = await anext(requests, pb.PutRequest())
+                        if first.spooled and spool is not None:
+                            blob = await self._adopt(spool)
+                else:
+                    yield pb.PutResponse(accepted=True)
+            if blob is None:
+                frames = _read_frames(first, requests)
+                blob = await blobs.local.receive(frames, ref.digest or None, ref.size_bytes or None)
             ref, locations = blob.ref, await blobs.writer.replicate([blob])
         # Nodes keep an unrecorded blob only for a grace period (``raftd.node.blob_gc``), so do not wait for a leader
         # until the client's deadline.
         request = pb.RecordBlobRequest(blob=encode_ref(ref), locations=locations)
         record = await self._record(request, local_context())
         yield pb.PutResponse(blob=request.blob, locations=record.locations)
+
+    async def _adopt(self, spool: OwnedFile) -> Blob:
+        try:
+            return await self._member.blobs.local.adopt(spool)
+        except (ContentMismatch, StorageError) as error:  # the client retries with the stream
+            raise Unavailable(f"cannot use the spool file: {error.message}") from error
 
     async def _check_upload(self, ref: BlobRef) -> None:
         """Reject a blob that will not fit before the client uploads it."""
@@ -155,9 +171,12 @@ class BlobsService(MemberService, BlobsServicer):
     ) -> AsyncGenerator[pb.PutReplicasResponse, None]:
         local = self._member.blobs.local
         if rest is not None:
-            # An earlier put may have succeeded here but failed on another node.
-            if len(first) == 1 and not is_small(*first) and await local.pin_intact(list(first)):
-                return
+            if len(first) == 1 and not is_small(ref := next(iter(first))):
+                # An earlier put may have succeeded here but failed on another node.
+                if await local.pin_intact([ref]):
+                    return
+                if await local.copy_from(current_principal().node, ref):
+                    return
             yield pb.PutReplicasResponse(accepted=True)
         await local.write(await local.receive_group(_read_chunks(first, rest)))
         if rest is None:
@@ -238,9 +257,12 @@ class BlobsService(MemberService, BlobsServicer):
         """Stream a blob from this node or from a location; see blobs.proto."""
         digest = check_digest(request.digest)
         if not await self._is_known(digest, context):
-            async with aclosing(self._proxy_download(request)) as responses:
+            async with aclosing(self._proxy_download(pb.GetBlobRequest(digest=digest))) as responses:
                 async for response in responses:
                     yield response
+            return
+        if request.accepts_file and await self._prepare_file(digest):
+            yield pb.GetBlobResponse(as_file=True)
             return
         sizer = self._member.blobs.local.frame_size_for(context.peer())
         now_s = asyncio.get_running_loop().time
@@ -259,6 +281,13 @@ class BlobsService(MemberService, BlobsServicer):
                     sizer.record(len(frame), now_s())
         finally:
             self._download_count -= 1
+
+    async def _prepare_file(self, digest: str) -> bool:
+        """Fetch a blob if necessary, and return whether a client on this machine can copy its file."""
+        blobs = self._member.blobs
+        await blobs.fetcher.ensure_local(digest)
+        stat = blobs.local.stat(digest)
+        return stat is not None and blobs.local.passes_as_file(stat.ref)
 
     def _is_local(self, digest: str) -> bool:
         return self._member.blobs.local.stat(digest) is not None

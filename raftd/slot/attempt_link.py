@@ -240,14 +240,21 @@ class AttemptLink:
         """Block until raftd has stored a blob, and return its digest."""
         self._require_main_thread()
         if isinstance(source, Path):
-            file = bytes(source.absolute())
-            return self._request_blob(lambda request_id: StoreBlob(request_id, file), f"blob {source}").digest
-        path = self.run_dir / f"{self._token}.blob"
+            return self._store_file(source, is_temporary=False)
+        # The name is unique, because raftd may still claim the file of an interrupted request.
+        path = self.run_dir / f"{self._token}.{self._blob_request_count}.blob"
         try:
             path.write_bytes(source)
-            return self.store_blob(path)
+            return self._store_file(path, is_temporary=True)
         finally:
             path.unlink(missing_ok=True)
+
+    def _store_file(self, path: Path, *, is_temporary: bool) -> str:
+        file = bytes(path.absolute())
+        response = self._request_blob(
+            lambda request_id: StoreBlob(request_id, file, is_temporary), f"blob {path}"
+        )
+        return response.digest
 
     def _require_main_thread(self) -> None:
         if get_ident() != self._main_thread:

@@ -244,10 +244,11 @@ class FetchBlob(Frame, tag=18):
 
 
 class StoreBlob(Frame, tag=19):
-    """Store a file as a blob."""
+    """Store a file as a blob. raftd may rename or delete a temporary file, and copies any other."""
 
     request_id: str
     path: bytes
+    is_temporary: bool = False
 
 
 class FetchRequest(Frame, tag=20):

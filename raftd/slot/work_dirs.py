@@ -78,8 +78,8 @@ def remove_slot_files(run_dir: Path, token: str) -> None:
             if is_dir(entry) and not is_symlink(entry):
                 remove_tree(entry)
         if token:
-            for suffix in (".blob", ".result"):
-                (run_dir / f"{token}{suffix}").unlink(missing_ok=True)
+            for file in (*run_dir.glob(f"{token}.*.blob"), run_dir / f"{token}.result"):
+                file.unlink(missing_ok=True)
         if not any(run_dir.iterdir()):
             run_dir.rmdir()
     except OSError as error:

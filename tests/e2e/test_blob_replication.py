@@ -71,6 +71,37 @@ def test_membership_changes_under_load_keep_blobs_replicated(
     assert all(find_replicas(cluster, digest) for digest in digests)
 
 
+def test_large_values_survive_corruption_partition_and_leader_crash(
+    make_cluster: ClusterFactory, passes_files: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (config := tmp_path / "raftd.toml").write_text('log_level = "debug"')
+    cluster = make_cluster(3, "--config", str(config))
+    monkeypatch.setenv("XDG_STATE_HOME", str(cluster.home))
+    with Client(cluster.name, timeout=60) as client:
+        ref = client.blobs.put(data := os.urandom(SIZE_BYTES))
+        min(find_replicas(cluster, ref.digest).values()).write_bytes(bytes(SIZE_BYTES))
+        for node in cluster.nodes().values():
+            with Client(cluster.name, address=node["address"], timeout=60) as reader:
+                assert reader.blobs.get(ref.digest) == data
+
+        (source := tmp_path / "in").write_bytes(data := os.urandom(SIZE_BYTES))
+        cluster.run("run", "--in", str(source), "--out", "out", "--into", str(tmp_path), "cp in out")
+        assert (tmp_path / "out").read_bytes() == source.read_bytes() == data
+
+        for fault in (("partition", "--add"), ("node", "kill")):
+            leader = cluster.leader()
+            values = [os.urandom(SIZE_BYTES) for _ in range(12)]
+            futures = [client.call(bytes.upper, value) for value in values[:9]]
+            cluster.run(*fault, leader)
+            futures += [client.call(bytes.upper, value) for value in values[9:]]
+            assert client.gather(futures, timeout=120) == [value.upper() for value in values]
+            cluster.run("heal")
+
+    logs = "".join(path.read_text() for path in cluster.directory.glob("*/raftd.log"))
+    assert ".result as blob" in logs
+    assert ("adopted spool-" in logs) == ("copied the file" in logs) == passes_files
+
+
 def test_member_with_only_intact_replica_cannot_be_removed(
     make_cluster: ClusterFactory, stable_leader: tuple[str, str]
 ) -> None:

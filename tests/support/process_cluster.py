@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from raftctl.cluster.backend import STREAM_BLOBS_VARIABLE
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.process import ProcessIdentity, find_by_marker, send_signal, wait_for_exit
 from raftd.security import join_file
@@ -76,6 +77,7 @@ class ProcessCluster:
             "XDG_CONFIG_HOME": str(self.home),
             "RAFTCTL_CLUSTER": self.name,
             "PYTHONPATH": os.pathsep.join(map(str, (ROOT, *self.extra_path))),
+            STREAM_BLOBS_VARIABLE: os.environ.get(STREAM_BLOBS_VARIABLE, ""),
             "NO_COLOR": "1",
             "RAFTD_SLOTS": "1",  # manually started nodes would default to one slot per core
         }

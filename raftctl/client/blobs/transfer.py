@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from itertools import count
 from math import inf
 from typing import BinaryIO
 
+from raftctl.client.blobs import node_files
 from raftctl.client.models import BlobRef
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
@@ -19,7 +21,7 @@ from raftd.base.frame_size import MIN_FRAME_BYTES, AdaptiveFrameSize
 from raftd.pb import blobs_pb2 as pb
 from raftd.wire.stream import upload
 
-_Frames = AsyncGenerator[pb.GetBlobResponse, None]
+_Frames = AsyncGenerator[bytes, None]
 
 DIRECT_READ_BYTES = 256 * 1024
 """Above this size, it pays to look up the replicas: any other node would have to fetch and store the blob first."""
@@ -32,6 +34,8 @@ STALL_GRACE_S = 7.0
 class Transfers:
     """Uploads and downloads blobs. Timeouts measure the time without progress, so they do not limit the blob size.
 
+    The owner of a local cluster first tries to pass a large blob as a file, within the same RPCs.
+
     Args:
         on_progress: called for each frame sent or received, as evidence that the node is responsive.
     """
@@ -39,6 +43,7 @@ class Transfers:
     def __init__(self, router: Router, on_progress: Callable[[], None]) -> None:
         self._router = router
         self._on_progress = on_progress
+        self._cluster_dir = router.endpoints.state if router.endpoints.owns_state else None
         self._frame_sizes: defaultdict[str, AdaptiveFrameSize] = defaultdict(AdaptiveFrameSize)
 
     async def get(
@@ -61,18 +66,18 @@ class Transfers:
         """
         avoid = await self._find_other_nodes(digest, timeout_s) if size_bytes > DIRECT_READ_BYTES else None
         failover = Failover(self._router, timeout_s, avoid=avoid)
-        request = pb.GetBlobRequest(digest=digest)
         other_nodes: set[str] = set()
         not_found: errors.BlobNotFound | None = None
         reporter = ""  # the node that returned `not_found`
         while True:
             try:
                 address = await self._next_member(failover)
-                frames = self._router.download(
-                    address, lambda s: s.blobs.Get, request, timeout_s, failover.remaining_s
-                )
-                if await self._write(frames, file, failover, max_bytes) == digest:
-                    return
+                # If the node's file is bad, the stream makes the node detect and repair that.
+                for accepts_file in (True, False) if self._cluster_dir else (False,):
+                    request = pb.GetBlobRequest(digest=digest, accepts_file=accepts_file)
+                    frames = self._read(address, request, timeout_s, failover.remaining_s)
+                    if await self._write(frames, file, failover, max_bytes) == digest:
+                        return
                 name = self._router.nodes.name_of(address)
                 raise errors.BlobCorrupt(f"{name} sent corrupt blob {digest[:12]} ({file.tell()} bytes)")
             except (errors.Unavailable, errors.BlobNotFound, errors.BlobCorrupt) as error:
@@ -98,14 +103,30 @@ class Transfers:
             return {}
         return dict.fromkeys(set(nodes.addresses).difference(map(nodes.address_of, stat.locations)), 1)
 
+    async def _read(
+        self, address: str, request: pb.GetBlobRequest, idle_s: float, initial_s: float
+    ) -> _Frames:
+        """Yield a blob's unverified contents from a node's stream or file. Empty frames are keepalives."""
+        as_file = False
+        responses = self._router.download(address, lambda s: s.blobs.Get, request, idle_s, initial_s)
+        async with contextlib.aclosing(responses):
+            async for response in responses:
+                as_file |= response.as_file
+                yield response.data
+        if as_file and self._cluster_dir:
+            node = self._router.nodes.name_of(address)
+            for data in node_files.read_replica(self._cluster_dir, node, request.digest):
+                yield data
+                await asyncio.sleep(0)
+
     async def _write(self, frames: _Frames, file: BinaryIO, failover: Failover, max_bytes: float) -> str:
         """Overwrite the file with the frames. Return their digest, or an empty string if they exceed `max_bytes`."""
         file.seek(0)
         file.truncate()
         hasher, keepalive_count = Hash(), 0
         async with contextlib.aclosing(frames):
-            async for frame in frames:
-                file.write(data := frame.data)  # each field access copies the bytes
+            async for data in frames:
+                file.write(data)
                 if file.tell() > max_bytes:
                     return ""
                 hasher.update(data)
@@ -124,6 +145,8 @@ class Transfers:
             DiskFull: no node has enough disk space.
         """
         header = pb.PutHeader(digest=ref.digest, size_bytes=ref.size_bytes)
+        if self._cluster_dir:
+            header.spool_id = int.from_bytes(os.urandom(8))
         failover = Failover(self._router, timeout_s)
         full_nodes: set[str] = set()
         while True:
@@ -144,6 +167,13 @@ class Transfers:
         frame_size, now_s, ack_counter = self._frame_sizes[address], asyncio.get_running_loop().time, count()
 
         async def frames() -> AsyncIterator[pb.PutRequest]:
+            if self._cluster_dir and (spool_id := header.spool_id):
+                header.spool_id = 0  # a retry uses the stream
+                node = self._router.nodes.name_of(address)
+                if await node_files.write_spool(self._cluster_dir, node, spool_id, file, on_ack):
+                    yield pb.PutRequest(spooled=True)
+                    return
+                file.seek(0)
             while data := file.read(frame_size.frame_bytes(now_s())):
                 yield pb.PutRequest(data=data)
                 frame_size.record(len(data), now_s())

@@ -62,12 +62,14 @@ class ThreadedCluster:
     Tasks stay pending until the test calls `start_task`, `finish_task` or `resume_scheduling`.
 
     Args:
+        passes_files: whether the nodes pass large blobs as files, like a local cluster in ``path``.
         settings: ``NodeConfig`` fields for all nodes. By default, a node has two slots and allows all task kinds.
     """
 
     token = TOKEN
 
-    def __init__(self, size: int = 1, **settings: Any) -> None:
+    def __init__(self, size: int = 1, *, passes_files: bool = False, **settings: Any) -> None:
+        self._passes_files = passes_files
         self.nodes: dict[str, Node] = {}
         self._addresses = {f"n{number}": f"127.0.0.1:{free_port()}" for number in range(1, size + 1)}
         self._initial_members = [
@@ -216,7 +218,8 @@ class ThreadedCluster:
 
     def _config(self, name: str, address: str) -> NodeConfig:
         return NodeConfig(
-            self.path / name,
+            self.path / name / "data" if self._passes_files else self.path / name,
+            cluster_dir=self.path if self._passes_files else None,
             name=name,
             listen=address,
             join_file=self.path / f"{name}.join",

@@ -19,9 +19,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
+from raftd.base.blob_files import HEADROOM_BYTES
 from raftd.base.filesystem import RealFileSystem
 from raftd.blobs.cluster import ClusterBlobs
-from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
+from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.fetcher import BlobFetcher
 from raftd.blobs.local import Chunk, LocalBlobs
 from raftd.blobs.packs import PackStore
@@ -73,11 +74,12 @@ def open_local_blobs(
     path: Path,
     is_full: Callable[[], bool] = lambda: False,
     is_unreadable: Callable[[], bool] = lambda: False,
+    cluster_dir: Path | None = None,
     **options: Any,
 ) -> LocalBlobs:
     """Return a blob store in this directory. ``options`` go to ``DiskBlobs``."""
     disk = DiskBlobs(path, open_file=partial(FlakyFile, is_unreadable), **options)
-    return LocalBlobs(disk, PackStore(FaultyFileSystem(is_full, is_unreadable), f"{path}/packs"))
+    return LocalBlobs(disk, PackStore(FaultyFileSystem(is_full, is_unreadable), f"{path}/packs"), cluster_dir)
 
 
 async def store_replica(local: LocalBlobs, data: bytes) -> BlobRef:

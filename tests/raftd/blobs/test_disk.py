@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
+from raftd.base.blob_files import HEADROOM_BYTES
 from raftd.base.durability import sync_fd
 from raftd.blobs import disk
 from raftd.blobs.disk import (
     DISK_FULL_HINT,
-    HEADROOM_BYTES,
     BlobStat,
     Upload,
 )

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.blobs.disk import HEADROOM_BYTES
+from raftd.base.blob_files import HEADROOM_BYTES
 from raftd.blobs.packs import SECTOR_BYTES, PackStore
 from raftd.blobs.ref import compute_ref
 from raftd.errors import DiskFull, RaftdError, StorageError

@@ -11,6 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+from raftd.base.blob_files import OwnedFile
 from raftd.base.config import SETTINGS, NodeConfig
 from raftd.base.digests import digest_of
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
@@ -218,6 +219,9 @@ class FakeStore:
 
     def upload_progress(self, task_id: int) -> tuple[int, int]:
         return 0, 0
+
+    async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:
+        return await self.put_file(source.path, task_id)
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
         return await self.put(await asyncio.to_thread(path.read_bytes), task_id)

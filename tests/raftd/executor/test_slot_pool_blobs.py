@@ -33,13 +33,14 @@ async def test_small_result_is_sent_inline(tmp_path: Path) -> None:
         assert harness.store.puts == 0
 
 
-async def test_storing_a_large_result_is_retried(tmp_path: Path) -> None:
+@pytest.mark.parametrize("size_bytes", [100_000, 1_100_000], ids=["packed", "adopted"])
+async def test_storing_a_large_result_is_retried(tmp_path: Path, size_bytes: int) -> None:
     async with ExecutorHarness(tmp_path, kinds=("test-bytes",), task_env=plugin_env()) as harness:
         harness.store.pending_errors = [Unavailable("no majority"), QueueFull("not now")]
-        report = await harness.run(make_assignment(1, "test-bytes", "100000"))
+        report = await harness.run(make_assignment(1, "test-bytes", str(size_bytes)))
         assert report.outcome is AttemptOutcome.SUCCEEDED
         assert isinstance(report.result, BlobRef)
-        assert harness.store.blobs[report.result.digest] == b"x" * 100_000
+        assert harness.store.blobs[report.result.digest] == b"x" * size_bytes
         assert harness.store.puts == 3  # two failures, then success
         assert not list((tmp_path / "work").rglob("*.result"))
 

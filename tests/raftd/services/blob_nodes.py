@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -12,6 +13,7 @@ from typing import cast
 
 import grpc
 
+from raftctl.cluster.backend import STREAM_BLOBS_VARIABLE
 from raftd import errors
 from raftd.base.digests import digest_of
 from raftd.base.frame_size import MAX_FRAME_BYTES
@@ -130,7 +132,8 @@ class BlobNode:
 
 def make_blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) -> BlobNode:
     log = FakeLog(committed)
-    store = path / f"blobs-{number}"
+    store = path / f"n{number}/data/blobs"
+    cluster_dir = None if os.environ.get(STREAM_BLOBS_VARIABLE) else path
     # `make_host` calls `service` once the transport exists; this list receives what the callback builds.
     parts: list[tuple[ClusterBlobs, GrpcPeerBlobs]] = []
 
@@ -144,7 +147,7 @@ def make_blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) ->
         service = BlobsService(cast("ServingMember", member))
         member.blobs = ClusterBlobs.create(
             local.name,
-            open_local_blobs(store),
+            open_local_blobs(store, cluster_dir=cluster_dir),
             peers,
             log,
             service.record_locations,
@@ -160,7 +163,7 @@ def make_blob_node(path: Path, number: int, committed: dict[str, BlobRecord]) ->
 
 @asynccontextmanager
 async def blob_cluster(path: Path) -> AsyncIterator[tuple[BlobNode, BlobNode, BlobNode]]:
-    """Run three nodes; n1 is the leader."""
+    """Run three nodes; n1 is the leader. They pass files unless the ``passes_files`` fixture turns that off."""
     committed: dict[str, BlobRecord] = {}
     n1, n2, n3 = (make_blob_node(path, number, committed) for number in (1, 2, 3))
     async with serving(n1.host, n2.host, n3.host):

@@ -34,6 +34,8 @@ from tests.raftd.services.blob_nodes import (
 )
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.usefixtures("passes_files")
+
 
 @pytest.mark.parametrize("group", [[DATA], [b"small", bytes(FRAME_BYTES), b""]], ids=["large", "small"])
 async def test_push_and_pull_do_not_record_locations(tmp_path: Path, group: list[bytes]) -> None:
@@ -160,10 +162,14 @@ async def test_transfers_free_buffers_without_cyclic_gc(
 ) -> None:
     """The collector counts objects, so a node can move gigabytes between two collections."""
 
+    def is_buffer(obj: object) -> bool:
+        if type(obj) is pb.Replicas:  # gRPC retains the empty chunk that offers a file
+            return any(replica.data for replica in obj.replicas)
+        return type(obj) in (Blob, pb.GetBlobResponse, pb.PutRequest)
+
     def live_buffers() -> set[int]:
-        kinds = (Blob, pb.Replicas, pb.GetBlobResponse, pb.PutRequest)
         # `get_objects` omits objects that the collector does not track, so find them through their referrers.
-        return {id(obj) for obj in gc.get_referents(*gc.get_objects()) if type(obj) in kinds}
+        return {id(obj) for obj in gc.get_referents(*gc.get_objects()) if is_buffer(obj)}
 
     async with blob_cluster(tmp_path) as nodes:
         gc.disable()

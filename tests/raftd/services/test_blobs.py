@@ -47,6 +47,8 @@ pytestmark = pytest.mark.ci
 
 Code = grpc.StatusCode
 
+pytestmark = pytest.mark.usefixtures("passes_files")
+
 
 @pytest.mark.parametrize("node_index", [0, 1], ids=["leader", "follower"])
 async def test_put_replicates_to_majority_and_records_locations(tmp_path: Path, node_index: int) -> None:

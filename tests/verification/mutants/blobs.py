@@ -6,6 +6,7 @@ from tests.verification.mutants.mutant import SIMULATOR, TESTS, Edit, Mutant
 
 BLOB_GC = "raftd/node/blob_gc.py"
 DECOMMISSION = "raftd/leader/decommission.py"
+DISK = "raftd/blobs/disk.py"
 QUORUM_WRITE = "raftd/blobs/quorum_write.py"
 REPAIRER = "raftd/blobs/repairer.py"
 WRITER = "raftd/blobs/writer.py"
@@ -31,9 +32,37 @@ MUTANTS = (
     Mutant(
         "delete a file that was rewritten during garbage collection",
         "a node deletes only the replica that it has checked",
-        (Edit("raftd/blobs/disk.py", " is not None and info.used_ms == used_ms:", " is not None:"),),
+        (Edit(DISK, " is not None and info.used_ms == used_ms:", " is not None:"),),
         checks=(TESTS,),
         tests=("tests/raftd/node/test_blob_gc.py",),
+    ),
+    Mutant(
+        "adopt a file without syncing it",
+        "an acknowledged replica is durable",
+        (Edit(DISK, "self._sync(file.fileno())", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/blobs/test_adoption.py",),
+    ),
+    Mutant(
+        "adopt a file without verifying it",
+        "a replica matches its digest",
+        (Edit(DISK, "check_content(ref, source.digest, source.size_bytes)", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/blobs/test_adoption.py",),
+    ),
+    Mutant(
+        "copy a peer's file without verifying it",
+        "a replica matches its digest",
+        (Edit("raftd/blobs/local.py", "self.disk.copy, file, ref.digest,", "self.disk.copy, file, None,"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/services/test_blob_files.py",),
+    ),
+    Mutant(
+        "copy an unreachable peer's file",
+        "files do not bypass crashes and partitions",
+        (Edit("raftd/blobs/fetcher.py", "await self._peers.renew(node, [ref], timeout_s)", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/services/test_blob_files.py",),
     ),
     Mutant(
         "store blobs on half of the voters",

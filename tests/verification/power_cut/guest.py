@@ -18,7 +18,14 @@ from raftctl import Client
 from tests.support.process_cluster import COMMAND_TIMEOUT_S, STABLE_LEADER_CONFIG, ProcessCluster, show_logs
 from tests.verification.power_cut.ledger import LedgerFile, Promise
 from tests.verification.power_cut.machine import Machine
-from tests.verification.power_cut.workloads import WORKER_LABEL, WORKLOADS, Workload, audit, run_workload
+from tests.verification.power_cut.workloads import (
+    DATA_SIZES,
+    WORKER_LABEL,
+    WORKLOADS,
+    Workload,
+    audit,
+    run_workload,
+)
 
 CONFIG = STABLE_LEADER_CONFIG + "segment_bytes = 65536\nsnapshot_entries = 25\nsnapshot_catchup_entries = 3\n"
 """Makes segment rotation, snapshots and compaction frequent enough for cuts to hit them."""
@@ -67,6 +74,8 @@ class Guest:
         Path("raftd.toml").write_text(CONFIG)
         self._cluster.up(len(self._members), "--workers", "1", "--config=raftd.toml", TIMEOUT)
         self._cluster.run("node", "label", WORKER, WORKER_LABEL, TIMEOUT)
+        with _connect(self._cluster) as client:
+            _check_passes_files(client)
 
     def load(self) -> None:
         """Cut while all workloads are running."""
@@ -171,6 +180,18 @@ class Guest:
 
 def _connect(cluster: ProcessCluster) -> Client:
     return Client(cluster.name, timeout=COMMAND_TIMEOUT_S)
+
+
+def _check_passes_files(client: Client) -> None:
+    """Check that the workloads' largest blobs bypass the network, so that the cuts test the file transfers."""
+    data = os.urandom(max(DATA_SIZES))
+    before_bytes = _loopback_bytes()
+    assert client.blobs.get(client.blobs.put(data)) == data
+    assert _loopback_bytes() - before_bytes < len(data), "the cluster streams large blobs"
+
+
+def _loopback_bytes() -> int:
+    return int(Path("/proc/net/dev").read_text().partition(" lo:")[2].split()[0])
 
 
 def _audit_cluster(cluster: ProcessCluster, promises: list[Promise]) -> None:

@@ -12,9 +12,10 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
 
+from raftd.base.blob_files import HEADROOM_BYTES, OwnedFile
 from raftd.base.digests import digest_of
 from raftd.blobs.cluster import ClusterBlobs
-from raftd.blobs.disk import HEADROOM_BYTES, DiskBlobs
+from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import Chunk, LocalBlobs
 from raftd.blobs.packs import PackEntry, PackStore
 from raftd.blobs.protocols import ReplicaReport
@@ -152,6 +153,9 @@ class NodeBlobs:
 
     def upload_progress(self, task_id: int) -> tuple[int, int]:
         return self.cluster.writer.upload_progress(task_id)
+
+    async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:
+        return await self.cluster.writer.adopt(source, task_id)
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
         return await self.put(file_content(bytes(path)), task_id)

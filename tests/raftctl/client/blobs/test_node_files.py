@@ -1,0 +1,99 @@
+"""A local cluster's owner passes large blobs as files, and falls back to the stream."""
+
+import io
+import logging
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from raftctl import AsyncClient, Client
+from raftctl.client.blobs import node_files
+from raftctl.client.models import BlobRef
+from raftctl.discovery.endpoints import Endpoints
+from raftctl.discovery.find import find_endpoints
+from raftd.base.digests import digest_of
+from tests.raftctl.harness.cluster import TIMEOUT_S, ThreadedCluster
+
+DATA = bytes(range(256)) * 4_500
+REF = BlobRef(digest_of(DATA), len(DATA))
+ADOPTED = "adopted spool-"
+
+
+@pytest.fixture
+def cluster(passes_files: bool, caplog: pytest.LogCaptureFixture) -> Iterator[ThreadedCluster]:
+    caplog.set_level(logging.DEBUG, "raftd.blobs")
+    with ThreadedCluster(2, passes_files=passes_files) as cluster:
+        yield cluster
+        assert not list(cluster.path.rglob("spool-*"))
+
+
+def owner_endpoints(cluster: ThreadedCluster) -> Endpoints:
+    return replace(cluster.endpoints, state=cluster.path, owns_state=True)
+
+
+def test_users_file_is_copied_once(
+    cluster: ThreadedCluster, passes_files: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (source := tmp_path / "in").write_bytes(DATA)
+    with Client(owner_endpoints(cluster)) as client:
+        assert client.blobs.put(source) == client.blobs.put(source) == REF
+        client.blobs.download(REF, target := tmp_path / "out")
+    files = [source, target, *cluster.path.rglob(REF.digest)]
+    assert len({file.stat().st_ino for file in files if file.read_bytes() == DATA}) == 4
+    assert caplog.text.count(ADOPTED) == int(passes_files)
+    assert cluster.rpc_count("BlobGet") == 1
+
+
+def test_reading_corrupt_replica_repairs_it(cluster: ThreadedCluster, passes_files: bool) -> None:
+    with Client(owner_endpoints(cluster)) as client:
+        client.blobs.put(DATA)
+        (replica,) = (cluster.path / cluster.leader).rglob(REF.digest)
+        replica.write_bytes(DATA[::-1])
+        assert client.blobs.get(REF) == DATA
+    assert replica.read_bytes() == DATA
+    assert cluster.rpc_count("BlobGet") == (2 if passes_files else 1)
+
+
+def test_inaccessible_files_are_streamed(cluster: ThreadedCluster, tmp_path: Path) -> None:
+    with Client(replace(owner_endpoints(cluster), state=tmp_path)) as client:
+        assert client.blobs.get(client.blobs.put(DATA)) == DATA
+
+
+def test_spooling_leaves_headroom_for_the_log(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(node_files, "HEADROOM_BYTES", 1 << 62)
+    with Client(owner_endpoints(cluster)) as client:
+        assert client.blobs.get(client.blobs.put(DATA)) == DATA
+    assert ADOPTED not in caplog.text
+
+
+@pytest.mark.parametrize("passes_files", [True])
+async def test_corrupt_spool_file_is_replaced_by_the_stream(
+    cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    class CorruptingFile(io.BytesIO):
+        def read(self, size: int | None = -1, /) -> bytes:
+            for spool in cluster.path.rglob("spool-*"):
+                spool.write_bytes(b"rot")
+            return super().read(size)
+
+    async with AsyncClient(owner_endpoints(cluster)) as client:
+        await client._connection.blobs._transfers.put(REF, CorruptingFile(DATA), TIMEOUT_S)
+        assert await client.blobs.get(REF) == DATA
+    assert ADOPTED not in caplog.text
+
+
+@pytest.mark.parametrize("passes_files", [True])
+def test_client_with_another_token_uses_no_files(
+    cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.register("files")
+    assert find_endpoints("files").owns_state
+    endpoints = find_endpoints("files", token=cluster.invite("ada", "submitter").token)
+    with Client(replace(endpoints, state=cluster.path)) as client:
+        assert client.blobs.get(client.blobs.put(DATA)) == DATA
+    assert ADOPTED not in caplog.text
+    assert [request.accepts_file for request in cluster.requests("BlobGet")] == [False]
