@@ -6,9 +6,7 @@ Nodes have this module since format 9. The client side is ``raftctl.client.calls
 from __future__ import annotations
 
 import pickle
-import tempfile
 from collections.abc import Callable, Collection, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from raftd.tasks.context import current_context
@@ -76,16 +74,10 @@ def _store_if_large(value: object) -> object:
     # Only the client can send its main program's definitions with the globals that they use. A false match is harmless.
     if any(name.encode() in pickled for name in MAIN_NAMES):
         return value
+    parts = [memoryview(pickled), *buffers]
     try:
-        return _store([memoryview(pickled), *buffers])
+        digest = current_context().blobs.put(b"".join(parts))
     except OSError:
         # Raising would blame the user's code. If a result cannot be stored either, the node reports its disk error.
         return value
-
-
-def _store(parts: Sequence[memoryview]) -> StoredValue:
-    context = current_context()
-    with tempfile.NamedTemporaryFile(dir=context.workdir) as file:
-        file.writelines(parts)
-        file.flush()
-        return StoredValue(context.blobs.put(Path(file.name)), tuple(map(len, parts)))
+    return StoredValue(digest, tuple(map(len, parts)))
