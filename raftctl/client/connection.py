@@ -188,6 +188,8 @@ class Connection:
             for future in self.list_unacknowledged()
             if interrupt is None or is_cleanup(future, interrupt)
         ]
+        # A failed task may have left a call whose arguments will never be ready.
+        futures = [future for future in futures if not self.canceller.is_from_earlier_task(future)]
         if named_only:
             futures = list(filter(is_named, futures))
         await self.driver.wait_until_acknowledged(futures)

@@ -119,6 +119,10 @@ class Canceller:
         """Protect a finished task's calls from the interrupts of later tasks in this process."""
         self._spared_before_s = time.monotonic()
 
+    def is_from_earlier_task(self, future: Future[Any]) -> bool:
+        """Return whether a call was made before the previous task in this process finished."""
+        return submit_time_s(future) < self._spared_before_s
+
     def record_cleanup(
         self, interrupt: BaseException, futures: Iterable[Future[Any]], arguments: Iterable[object] = ()
     ) -> None:
@@ -165,7 +169,7 @@ class Canceller:
     ) -> list[Future[Any]]:
         if futures is None:
             unfinished = self._driver.unfinished
-            futures = [future for future in unfinished if submit_time_s(future) >= self._spared_before_s]
+            futures = [future for future in unfinished if not self.is_from_earlier_task(future)]
         uncollected = [
             future for future in futures if not is_named(future) and not is_cleanup(future, interrupt)
         ]

@@ -2,12 +2,14 @@
 
 import concurrent.futures
 import os
+import threading
 from typing import Any
 
 import pytest
 
 from raftctl import Client, Future, RaftExecutor, Submission
 from raftd.spec.attempt_ids import ATTEMPT_ID_VARIABLE, format_attempt_id
+from raftd.tasks.context import FINISH_CALLBACKS
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.tasks import enter_task
 from tests.support.waiting import wait_until
@@ -18,6 +20,15 @@ TIMEOUT_S = 20
 def parent_of(client: Client, future: Future[Any]) -> tuple[str | None, int | None]:
     task = client.task(wait_until(lambda: future.task_id or "", TIMEOUT_S, "the call is accepted"))
     return task.parent_id, task.parent_attempt
+
+
+def finish_task(*, has_returned: bool) -> None:
+    """Run the interpreter's callbacks, and fail if they block."""
+    for callback in FINISH_CALLBACKS:
+        thread = threading.Thread(target=callback, args=(has_returned,), daemon=True)
+        thread.start()
+        thread.join(TIMEOUT_S)
+        assert not thread.is_alive(), "the task cannot finish"
 
 
 def test_only_unnamed_calls_have_a_parent(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -37,6 +48,19 @@ def test_delayed_call_keeps_its_attempt(cluster: ThreadedCluster, monkeypatch: p
         argument.set_result(1)
         assert parent_of(client, delayed) == ("t1", 1)
         assert parent_of(client, client.call(repr, 1)) == ("t2", 1)
+
+
+def test_unsent_call_of_failed_task_does_not_block_next_task(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    enter_task(cluster, monkeypatch)
+    with Client() as client:
+        client.call(repr, concurrent.futures.Future[int]())
+        finish_task(has_returned=False)
+        enter_task(cluster, monkeypatch)
+        own = client.call(abs, 1)
+        finish_task(has_returned=True)
+        assert own.task_id
 
 
 def test_chunks_have_a_parent(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
