@@ -251,6 +251,7 @@ class CallCore:
         self._sent: dict[str, Call] = {}  # calls sent at least once, by request id
         self._calls: deque[Call] = deque()
         self._uploaded: deque[Call] = deque()  # sent ahead of `_calls`
+        self._expedited: dict[Call, None] = {}  # an ordered set; they also stay in their queues
         self._requests: deque[Request] = deque()
         self._sent_requests: list[Request] = []  # the one unacknowledged batch
         self._in_flight_count = 0
@@ -312,6 +313,12 @@ class CallCore:
         self._unwatched_ids.append(future.task_id)
         return [ReportStatus(call, is_running)]
 
+    def expedite(self, futures: Iterable[object]) -> None:
+        """Send these calls ahead of all others, regardless of the in-flight limits."""
+        for future in futures:
+            if isinstance(call := self._operations.get(future), Call):
+                self._expedited[call] = None
+
     def cancel(self, future: object) -> list[Action]:
         """Handle a cancelled future, cancelling its task if the cluster has accepted it."""
         op = self._operations.get(future)
@@ -329,6 +336,7 @@ class CallCore:
             self._transition(op, Stage.FINISHED)
             if isinstance(op, Call):
                 self._sent.pop(op.request_id, None)
+                self._expedited.pop(op, None)
 
     def remove_all(self) -> Sequence[Call | Request]:
         """Remove and return all operations."""
@@ -422,7 +430,7 @@ class CallCore:
         return True
 
     def _send_calls(self, now_s: float) -> None:
-        if calls := self._send(0, self._uploaded, self._calls):
+        if calls := self._send(0, deque(self._expedited), self._uploaded, self._calls):
             self._sent.update((call.request_id, call) for call in calls)
             has_more = (self._calls or self._uploaded) and not self._is_full
             self._linger_from_s = -math.inf if has_more else now_s
@@ -441,7 +449,7 @@ class CallCore:
         while (queue := next(filter(None, queues), None)) is not None:
             op = queue[0]
             if op.stage is Stage.QUEUED:
-                if isinstance(op, Call) and self._is_full:
+                if isinstance(op, Call) and self._is_full and op not in self._expedited:
                     break
                 if isinstance(op, Request) or self._are_stored(op.digests()):
                     submission = op.encode()

@@ -289,6 +289,12 @@ class CallDriver:
         """Wait for the callback thread to drain. Call this after `close`, and never on the event loop."""
         self._completer.join(timeout_s)
 
+    def expedite(self, call_futures: list[Future[Any]]) -> None:
+        """Send these calls, and those that they take as arguments, without waiting for ``max_in_flight``."""
+        self._drain_inbox()
+        self._core.expedite(reversed(self.find_ancestors(call_futures)))
+        self.send()
+
     async def wait_until_acknowledged(self, call_futures: list[Future[Any]]) -> None:
         """Wait until each call has become a task or is done, as it is after the unreachable timeout."""
         while call_futures:

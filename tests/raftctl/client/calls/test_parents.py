@@ -63,6 +63,22 @@ def test_unsent_call_of_failed_task_does_not_block_next_task(
         assert own.task_id
 
 
+def test_named_call_of_failing_task_overtakes_unnamed_calls(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    enter_task(cluster, monkeypatch)
+    with Client(max_in_flight=1) as client:
+        sent, queued = client.map(abs, [1, 2])
+        parent_of(client, sent)
+        alert = client.with_options(name="alert").call(len, bytes(2_000_000))  # needs an upload
+        try:
+            finish_task(has_returned=False)
+            assert alert.task_id
+            assert queued.task_id is None
+        finally:
+            alert.cancel()  # or a failing test would hang in `close`
+
+
 def test_chunks_have_a_parent(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     enter_task(cluster, monkeypatch)
     with RaftExecutor() as executor:
