@@ -31,7 +31,13 @@ def read_replica(cluster_dir: Path, node: str, digest: str) -> Iterator[bytes]:
 
 
 async def write_spool(
-    cluster_dir: Path, node: str, spool_id: int, source: BinaryIO, on_progress: Callable[[], None]
+    cluster_dir: Path,
+    node: str,
+    spool_id: int,
+    source: BinaryIO,
+    *,
+    size_bytes: int,
+    on_progress: Callable[[], None],
 ) -> bool:
     """Copy `source` into a spool file, if the node has created one. Return whether that succeeded."""
     try:
@@ -39,6 +45,8 @@ async def write_spool(
         with _open_spool(path) as spool:
             synced_bytes = 0
             while data := source.read(COPY_BYTES):
+                if source.tell() > size_bytes:
+                    raise OSError(errno.EFBIG, "the source has grown since it was hashed")
                 # The node has checked the whole size, but concurrent uploads may have used up the space.
                 if shutil.disk_usage(path).free < len(data) + HEADROOM_BYTES:
                     raise OSError(errno.ENOSPC, "the remaining space is reserved for the log")

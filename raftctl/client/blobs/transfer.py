@@ -170,7 +170,9 @@ class Transfers:
             if self._cluster_dir and (spool_id := header.spool_id):
                 header.spool_id = 0  # a retry uses the stream
                 node = self._router.nodes.name_of(address)
-                if await node_files.write_spool(self._cluster_dir, node, spool_id, file, on_ack):
+                if await node_files.write_spool(
+                    self._cluster_dir, node, spool_id, file, size_bytes=header.size_bytes, on_progress=on_ack
+                ):
                     yield pb.PutRequest(spooled=True)
                     return
                 file.seek(0)

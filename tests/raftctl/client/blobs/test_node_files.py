@@ -3,6 +3,7 @@
 import io
 import logging
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from raftctl.client.models import BlobRef
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 from raftd.base.digests import digest_of
+from raftd.errors import RaftdError
 from tests.raftctl.harness.cluster import TIMEOUT_S, ThreadedCluster
 
 DATA = bytes(range(256)) * 4_500
@@ -97,3 +99,18 @@ def test_client_with_another_token_uses_no_files(
         assert client.blobs.get(client.blobs.put(DATA)) == DATA
     assert ADOPTED not in caplog.text
     assert [request.accepts_file for request in cluster.requests("BlobGet")] == [False]
+
+
+async def test_growing_file_is_rejected_before_it_fills_the_disk(cluster: ThreadedCluster) -> None:
+    spool_sizes = [0]
+
+    class GrownFile(io.BytesIO):
+        def read(self, size: int | None = -1, /) -> bytes:
+            with suppress(FileNotFoundError):  # the node removes it when the stream starts
+                spool_sizes.extend(spool.stat().st_size for spool in cluster.path.rglob("spool-*"))
+            return super().read(size)
+
+    async with AsyncClient(owner_endpoints(cluster)) as client:
+        with pytest.raises(RaftdError, match="more than the announced"):
+            await client._connection.blobs._transfers.put(REF, GrownFile(DATA * 3), TIMEOUT_S)
+    assert max(spool_sizes) <= REF.size_bytes
