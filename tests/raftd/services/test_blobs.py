@@ -43,11 +43,9 @@ from tests.raftd.services.servers import (
 )
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("passes_files")]
 
 Code = grpc.StatusCode
-
-pytestmark = pytest.mark.usefixtures("passes_files")
 
 
 @pytest.mark.parametrize("node_index", [0, 1], ids=["leader", "follower"])
