@@ -346,7 +346,7 @@ class DiskBlobs:
         finally:
             upload.abort()
 
-    def copy(self, file: BinaryIO, digest: str | None, size_bytes: int, *, pinned: bool = True) -> BlobRef:
+    def _copy(self, file: BinaryIO, digest: str | None, size_bytes: int) -> BlobRef:
         """Durably store the first ``size_bytes`` of a file. Closing it from another thread aborts the copy.
 
         Raises like ``Upload``, or ``OSError`` if the file is unreadable.
@@ -356,7 +356,7 @@ class DiskBlobs:
             file.seek(0)
             while frame := file.read(min(COPY_BYTES, size_bytes - upload.received_bytes)):
                 upload.write(frame)
-            return upload.commit(pinned=pinned)
+            return upload.commit(pinned=True)
         finally:
             upload.abort()
 
@@ -371,7 +371,7 @@ class DiskBlobs:
             if source.digest is not None:
                 with suppress(BlobNotFound, ReplicaUnreadable):  # the previous try's replica is gone
                     return self.pin(source.digest)
-            return self.copy(source.file, source.digest, source.size_bytes)
+            return self._copy(source.file, source.digest, source.size_bytes)
         except OSError as error:
             raise write_error("storing a blob", error) from error
         finally:
@@ -380,7 +380,7 @@ class DiskBlobs:
     def _commit_claimed(self, temp: Path, source: OwnedFile) -> BlobRef:
         with open(temp, "rb", opener=open_regular) as file:
             if os.fstat(file.fileno()).st_nlink != 1:  # a write through another link would change the replica
-                return self.copy(file, source.digest, source.size_bytes)
+                return self._copy(file, source.digest, source.size_bytes)
             hasher = Hash()
             while frame := file.read(COPY_BYTES):
                 hasher.update(frame)

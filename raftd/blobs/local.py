@@ -25,9 +25,9 @@ from collections.abc import (
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import NamedTuple, Self, TypeAlias, TypeVar
+from typing import BinaryIO, NamedTuple, Self, TypeAlias, TypeVar
 
-from raftd.base.blob_files import OwnedFile, open_replica
+from raftd.base.blob_files import COPY_BYTES, OwnedFile, open_replica
 from raftd.base.frame_size import AdaptiveFrameSize
 from raftd.base.stall_detection import record_progress
 from raftd.blobs.disk import BlobStat, DiskBlobs, Upload
@@ -55,6 +55,9 @@ GROUP_COUNT = 500
 
 SCRUB_BYTES = 32 * 1024 * 1024
 """How much file data one ``scrub_next`` call reads on average: 90 GB per day at one call every 30 seconds."""
+
+COPY_STEP_BYTES = 16 * COPY_BYTES
+"""How much of a peer's file is copied per thread handoff."""
 
 MAX_RECEIVERS = 256
 """The number of receivers whose adaptive frame size is cached."""
@@ -304,12 +307,28 @@ class LocalBlobs:
             return False
         try:
             with await asyncio.to_thread(open_replica, self.cluster_dir, node, ref.digest) as file:
-                await asyncio.to_thread(self.disk.copy, file, ref.digest, ref.size_bytes, pinned=pinned)
+                await self._copy(file, ref, pinned=pinned)
         except (OSError, ContentMismatch) as error:
             log.debug("cannot copy the file of blob %s from %s: %s", ref.digest[:12], node, error)
             return False
         log.debug("copied the file of blob %s from %s", ref.digest[:12], node)
         return True
+
+    async def _copy(self, file: BinaryIO, ref: BlobRef, *, pinned: bool) -> None:
+        """Store a file in steps, so that a few long copies cannot occupy the whole thread pool."""
+        upload = await self._begin(ref.digest, ref.size_bytes)
+
+        def copy_step() -> None:
+            for _ in range(COPY_STEP_BYTES // COPY_BYTES):
+                if frame := file.read(COPY_BYTES):
+                    upload.write(frame)
+
+        try:
+            for _ in range(0, ref.size_bytes, COPY_STEP_BYTES):
+                await asyncio.to_thread(copy_step)
+            await asyncio.to_thread(upload.commit, pinned=pinned)
+        finally:
+            await asyncio.shield(asyncio.to_thread(upload.abort))
 
     @asynccontextmanager
     async def spool(self, spool_id: int, ref: BlobRef) -> AsyncIterator[OwnedFile | None]:

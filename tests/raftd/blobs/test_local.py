@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from raftd.base.blob_files import SYNC_INTERVAL_BYTES
 from raftd.blobs.disk import DiskBlobs, Upload
 from raftd.blobs.local import LocalBlobs
 from raftd.blobs.packs import PackStore
@@ -150,3 +151,17 @@ async def test_put_cancelled_during_upload_creation_leaves_no_files(tmp_path: Pa
         await put
     SlowDisk.may_begin.set()
     await eventually(lambda: not list(temp.iterdir()), WAIT_S, "the clean-up")
+
+
+async def test_long_copy_shares_the_thread_pool(tmp_path: Path) -> None:
+    """Otherwise a few copies would block all other disk I/O, and queued transfers would time out as stalled."""
+    ref = DiskBlobs(tmp_path / "n2/data/blobs").put(bytes(SYNC_INTERVAL_BYTES + 1))
+    asyncio.get_running_loop().set_default_executor(pool := ThreadPoolExecutor(1))
+    probes: list[Future[bool]] = []
+
+    def sync(_: int) -> None:
+        probes.append(pool.submit(local.contains, ref.digest))
+
+    local = open_local_blobs(tmp_path / "blobs", cluster_dir=tmp_path, sync=sync)
+    assert await local.copy_from("n2", ref)
+    assert not probes[0].result(), "work that was queued during the copy waited until its end"

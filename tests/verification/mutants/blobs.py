@@ -53,7 +53,7 @@ MUTANTS = (
     Mutant(
         "copy a peer's file without verifying it",
         "a replica matches its digest",
-        (Edit("raftd/blobs/local.py", "self.disk.copy, file, ref.digest,", "self.disk.copy, file, None,"),),
+        (Edit("raftd/blobs/local.py", "self._begin(ref.digest,", "self._begin(None,"),),
         checks=(TESTS,),
         tests=("tests/raftd/services/test_blob_files.py",),
     ),
