@@ -21,6 +21,7 @@ EXTERNAL_NAMES = {
     "IN_PROJECT", "IS_ADDED", "memfd", "MetaPathFinder", "Origin", "PR_SET_PDEATHSIG", "rsync", "start_state",
     "tqdm", "unpackArchive", "validate_x", "wait_for_jobs", "WITH_SUSPEND", "withhold",
     "_check_generic", "_collect_parameters", "sigcatch", "tlz", "toolz",
+    "batch_execute_tasks", "execute_task", "sizeof",
 }  # fmt: skip
 
 
