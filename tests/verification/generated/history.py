@@ -59,7 +59,7 @@ from raftd.scheduler.state.commands import (
     SubmitGraph,
     Vacate,
 )
-from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, Eligibility, TaskSpec
+from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, Eligibility, Schedule, TaskSpec
 from raftd.scheduler.state.ordered_keys import OrderedKeys
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Assigned, Merged, Rejection, Reply
@@ -245,6 +245,7 @@ class GeneratedHistory:
                 await self._send_random_rpc()
             if self._rng.random() < 0.5:
                 self._check_replica()
+        self._submit_schedules()
         self._check_replica()
 
         # Fuzz validation further: it is much cheaper than applying an entry.
@@ -355,6 +356,12 @@ class GeneratedHistory:
         retry = job_retry(request_id, task.job_id or 0)
         command: Any = rng.choice((fan_out, fan_out, array, retry))
         self.propose([self._mutate(command) if rng.random() < 0.3 else command])
+
+    def _submit_schedules(self) -> None:
+        """Submit generated schedules, whose fields the other steps set only once in hundreds of histories."""
+        for number in range(3):
+            submit = submission(f"schedule {number}", TaskSpec("noop", cron="* * * * *"))
+            self.propose([replace(submit, schedule=self._values.new(Schedule))])
 
     def _submit_and_occupy(self) -> None:
         """Submit an array, and start one of its tasks in the same entry."""
