@@ -446,12 +446,16 @@ def render_explanation(explanation: Explanation) -> RenderableType:
     return _prepend_staleness(explanation.read, *parts)
 
 
-def _list_other_waits(explanation: Explanation) -> list[str]:
-    """Return the wait conditions that the summary does not state."""
+def _list_other_waits(explanation: Explanation) -> Sequence[str]:
+    """Return the wait conditions that the summary does not state. It usually states the first."""
     waits = explanation.waits
-    if explanation.ahead_count or explanation.code == ExplanationCode.PYTHON_MISMATCH:
-        waits = waits[:-1]  # the summary rephrases the queue position or the missing node
-    return [wait for wait in waits if wait not in explanation.summary]
+    if explanation.task.schedule is not None:
+        return ()
+    if explanation.code == ExplanationCode.NO_HEALTHY_NODE:
+        return waits
+    if explanation.ahead_count and explanation.code != ExplanationCode.INPUT_UNREADABLE:
+        return waits[1:-1]  # the last is the queue position
+    return waits[1:]
 
 
 def render_reasons(explanations: Sequence[Explanation]) -> Group:

@@ -16,7 +16,7 @@ from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.calls.core import Call
 from raftctl.client.models import BlobRef
 from raftctl.client.process.loop_thread import LoopThread
-from raftd.errors import BlobNotFound
+from raftd.errors import BlobNotFound, RaftdError
 from raftd.spec.file_names import PINNED_PREFIX
 from raftd.tasks.dask_values import StoredValue, dask_tasks
 
@@ -76,17 +76,18 @@ class GraphReferences:
             self._thread.loop.call_soon_threadsafe(method, blob)
 
     def _raise_if_gone(self, error: Exception) -> None:
-        """Raise a clearer error if `error` names one of the graph's blobs, and the cluster confirms that it is gone."""
+        """Raise a clearer error if the cluster confirms that a value that the graph still needs is gone."""
         for key, blob in self._blobs.items():
-            if blob.digest[:12] in str(error):
-                try:
-                    self._thread.run(self._keepalive.renew(blob))
-                except BlobNotFound as missing:
-                    raise BlobNotFound(
-                        f"the value of Dask key {key!r} has expired or was lost: {missing.message}. Values expire "
-                        "if this program is suspended or disconnected for longer than blob_retention_ms",
-                        "compute the graph again; to allow longer pauses, raise blob_retention_ms in raftctl settings",
-                    ) from error
+            try:
+                self._thread.run(self._keepalive.renew(blob))
+            except BlobNotFound as missing:
+                raise BlobNotFound(
+                    f"the value of Dask key {key!r} has expired or was lost: {missing.message}. Values expire "
+                    "if this program is suspended or disconnected for longer than blob_retention_ms",
+                    "compute the graph again; to allow longer pauses, raise blob_retention_ms in raftctl settings",
+                ) from error
+            except RaftdError:
+                return  # the cluster cannot confirm anything, so the original error propagates
 
 
 def pin_inputs(call: Call, tasks: Iterable[DaskTask]) -> None:

@@ -69,8 +69,8 @@ def test_blob_is_renewed_until_its_last_key_is_released(
 
 
 def test_failed_graph_releases_its_blobs(executor: RaftExecutor, references: GraphReferences) -> None:
-    with pytest.raises(OSError, match="unrelated"), references:
-        raise OSError("unrelated")
+    with pytest.raises(ValueError, match="unrelated"), references:
+        raise ValueError("unrelated")
     assert not is_retained(executor)
 
 
