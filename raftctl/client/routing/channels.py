@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from raftctl.client.process.grpc_fork import FORK_MONITOR
 from raftctl.client.process.user import current_user
+from raftctl.client.routing import timeouts
 from raftctl.client.routing.addresses import AddressBook
 from raftctl.client.routing.rpc_errors import from_rpc_error
 from raftctl.discovery.endpoints import Endpoints
@@ -148,6 +149,7 @@ class ChannelPool:
         self._client_metadata = (("raftd-version", __version__), ("raftd-user", quote(current_user())))
         self._stubs: dict[str, Stubs] = {}
         self._retired_stubs: list[Stubs] = []  # from before a key rotation; RPCs may still use them
+        self._probes: dict[str, asyncio.Task[NodeInfoResponse]] = {}  # in flight, by address
         self._closed = False
 
     @cached_property
@@ -191,6 +193,7 @@ class ChannelPool:
             self.endpoints.save_leader(self.nodes.last_leader)
         self._closed = True
         await asyncio.gather(*(stubs.close() for stubs in (*self._stubs.values(), *self._retired_stubs)))
+        await asyncio.gather(*self._probes.values(), return_exceptions=True)
         FORK_MONITOR.record_close()
         self._stubs.clear()
 
@@ -370,8 +373,28 @@ class ChannelPool:
         """Check that a node is responsive, and record the leader that it reports. Raises like `call_node`.
 
         A frozen node accepts connections but never responds, so a real request would block for its full timeout.
+
+        Callers share one RPC per node, which outlives their timeouts. A slow node must dequeue even expired RPCs, so
+        if each caller sent its own, the queue could grow until no probe succeeds.
         """
-        info = await self.call_node(address, lambda s: s.admin.NodeInfo, NodeInfoRequest(), timeout_s)
+        if (task := self._probes.get(address)) is None:
+            task = self._probes[address] = asyncio.create_task(self._send_probe(address))
+            # Every caller may have given up. The address book has recorded the error.
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        await asyncio.wait({task}, timeout=timeout_s)
+        if not task.done():
+            self.nodes.record_unavailable(address)
+            self.nodes.record_unreachable(address)
+            raise errors.NodeUnreachable(f"{self.nodes.name_of(address)} is not responding")
+        return task.result()
+
+    async def _send_probe(self, address: str) -> NodeInfoResponse:
+        try:
+            info = await self.call_node(
+                address, lambda s: s.admin.NodeInfo, NodeInfoRequest(), timeouts.MAX_RPC_S
+            )
+        finally:
+            del self._probes[address]
         if info.leader_address:
             self.nodes.set_leader(info.leader, info.leader_address)
         elif address == self.nodes.last_leader:

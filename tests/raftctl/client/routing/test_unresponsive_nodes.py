@@ -1,4 +1,4 @@
-"""Nodes that keep the connection open but never respond."""
+"""Nodes that keep the connection open but respond late or never."""
 
 from __future__ import annotations
 
@@ -7,9 +7,38 @@ import asyncio
 import pytest
 
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.routing.channels import ChannelPool
 from raftctl.discovery.endpoints import Endpoints
+from raftd.errors import ClientClosed, NodeUnreachable
 from tests.raftctl.harness.cluster import CERTIFICATES, ThreadedCluster
 from tests.raftd.transport.streams import TcpProxy
+from tests.support.waiting import eventually
+
+
+async def test_probes_do_not_pile_up_on_an_unresponsive_node(cluster: ThreadedCluster) -> None:
+    node, channels = cluster.nodes["n1"], ChannelPool(cluster.endpoints)
+    node.hangs.add("NodeInfo")
+    patient = asyncio.create_task(channels.probe(node.address, 60))
+    await eventually(lambda: cluster.rpc_count("NodeInfo"), 30, "the probe arrives")
+
+    for _ in range(5):
+        with pytest.raises(NodeUnreachable):
+            await channels.probe(node.address, 0.02)
+    await channels.close()
+
+    assert cluster.rpc_count("NodeInfo") == 1
+    with pytest.raises(ClientClosed):
+        await patient
+
+
+async def test_late_response_to_a_probe_marks_the_node_as_reachable(cluster: ThreadedCluster) -> None:
+    address, channels = cluster.nodes["n1"].address, ChannelPool(cluster.endpoints)
+    try:
+        with pytest.raises(NodeUnreachable):
+            await channels.probe(address, 0)
+        await eventually(lambda: channels.nodes.responded_recently(address, 60), 30, "the node responds")
+    finally:
+        await channels.close()
 
 
 @pytest.mark.ci
