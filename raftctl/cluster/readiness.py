@@ -9,12 +9,12 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.routing.polling import Poller
+from raftctl.cluster.membership import SLOW_PROBE_TIMEOUT_S
 from raftctl.cluster.ports import is_listening
 from raftctl.discovery.cluster_record import NodeRecord
 from raftd.errors import RaftdError, WaitTimedOut
 from raftd.security.join_file import WORKER
 
-PROBE_TIMEOUT_S = 2.0
 REPAIR_TIMEOUT_S = 5.0
 UNREACHABLE = "is not responding"
 NO_LEADER = "knows no leader"
@@ -22,8 +22,10 @@ STARTING_SLOTS = "is still starting slots"
 NOT_STARTED = "is not started yet"
 
 
-async def probe_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[str, NodeInfo]:
-    """Query the nodes concurrently and return their responses by name."""
+async def probe_nodes(
+    client: AsyncClient, nodes: Iterable[NodeRecord], timeout_s: float
+) -> dict[str, NodeInfo]:
+    """Query the nodes concurrently and return the responses that arrive in time, by name."""
     infos = {}
 
     async def probe(node: NodeRecord) -> None:
@@ -32,7 +34,7 @@ async def probe_nodes(client: AsyncClient, nodes: Iterable[NodeRecord]) -> dict[
             return
         with suppress(RaftdError):  # omit the node from the result
             target = node.name if node.worker else node.address
-            info = await diagnostics.node_info(client, target, timeout=PROBE_TIMEOUT_S)
+            info = await diagnostics.node_info(client, target, timeout=min(timeout_s, SLOW_PROBE_TIMEOUT_S))
             infos[info.name] = info
 
     await asyncio.gather(*map(probe, nodes))
@@ -46,10 +48,10 @@ async def _is_port_open(node: NodeRecord) -> bool:
     return node.worker or await asyncio.to_thread(is_listening, node.port, node.host)
 
 
-async def find_unreachable(client: AsyncClient, nodes: Sequence[NodeRecord]) -> list[str]:
+async def find_unreachable(client: AsyncClient, nodes: Sequence[NodeRecord], timeout_s: float) -> list[str]:
     """Return the nodes that are not serving yet. Local workers need only listen, as queries go through members."""
     local_workers = [node for node in nodes if node.worker and not node.ssh]
-    serving = {*await probe_nodes(client, [node for node in nodes if node not in local_workers])}
+    serving = {*await probe_nodes(client, [node for node in nodes if node not in local_workers], timeout_s)}
     serving |= {node.name for node in local_workers if is_listening(node.port)}
     return [node.name for node in nodes if node.name not in serving]
 

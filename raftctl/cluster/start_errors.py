@@ -69,7 +69,9 @@ class NotReady(NodesFailed):
     def __init__(
         self, directory: ClusterDirectory, reasons: Mapping[str, str], failures: Sequence[StartFailed]
     ) -> None:
-        super().__init__([*failures, *(timeout_error(directory, *item) for item in reasons.items())])
+        # Only the first nodes' logs are shown, and the others are usually waiting for an unresponsive one.
+        names = sorted(reasons, key=lambda name: reasons[name] != UNREACHABLE)
+        super().__init__([*failures, *(timeout_error(directory, name, reasons[name]) for name in names)])
         self.message = f"not ready in time: {format_reasons(reasons)}"
         self.message += f"; {_summarize(failures)}" if failures else ""
         self.exit_code = ExitCode.WAIT_TIMED_OUT

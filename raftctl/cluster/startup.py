@@ -128,7 +128,7 @@ class Startup:
             survivors = [node for node in members if node.name not in self._failures]
             if not survivors:
                 return ""
-            infos = (await readiness.probe_nodes(client, survivors)).values()
+            infos = (await readiness.probe_nodes(client, survivors, self._poller.remaining_s)).values()
             replayed_count = sum(info.last_applied >= info.commit_index for info in infos)
             if self._result.leader is None and replayed_count < len(survivors):
                 return "waiting for the members to replay their logs"
@@ -153,7 +153,8 @@ class Startup:
                 reasons = dict.fromkeys(waiting, readiness.NOT_STARTED)
             elif stage is Stage.SERVING or not has_quorum(self._voters, self._failures):
                 reasons = dict.fromkeys(
-                    await readiness.find_unreachable(client, active), readiness.UNREACHABLE
+                    await readiness.find_unreachable(client, active, self._poller.remaining_s),
+                    readiness.UNREACHABLE,
                 )
             else:
                 grace_expired = time.monotonic() >= grace_end_s
@@ -178,7 +179,7 @@ class Startup:
         self, client: AsyncClient, nodes: Sequence[NodeRecord], *, skip_partitioned: bool
     ) -> dict[str, str]:
         """Return the reason for each node that is not ready, optionally skipping partitioned nodes."""
-        infos = await readiness.probe_nodes(client, nodes)
+        infos = await readiness.probe_nodes(client, nodes, self._poller.remaining_s)
         if (leader := find_leader(infos.values())) is not None:
             self._result.leader = leader.name
             # Followers always lag under load, so wait only for the first commit index observed.

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.nodes import NodeInfo
-from raftctl.cluster.readiness import explain_unready
+from raftctl.cluster.readiness import NO_LEADER, UNREACHABLE, explain_unready
 from raftctl.cluster.start_errors import Degraded, NotReady, StartFailed, early_exit_error, lost_store_error
 from raftctl.discovery.cluster_files import ClusterDirectory, NodeStatus
 from raftctl.discovery.cluster_record import ClusterRecord
@@ -143,3 +143,9 @@ def test_not_ready_error_lists_slow_and_exited_nodes(directory: ClusterDirectory
     assert "--timeout" in error.hint
     assert "raftctl node restart n1 n2" in error.hint
     assert error.exit_code is ExitCode.WAIT_TIMED_OUT
+
+
+@pytest.mark.usefixtures("stopped_cluster")
+def test_logs_of_unresponsive_nodes_come_first(directory: ClusterDirectory) -> None:
+    error = NotReady(directory, {"n1": NO_LEADER, "n2": NO_LEADER, "n3": UNREACHABLE}, [])
+    assert [failure.node for failure in error.failures] == ["n3", "n1", "n2"]
