@@ -10,6 +10,7 @@ import tempfile
 from scripts.lib.bench import (
     clusters,
     leader,
+    long_queue,
     overload,
     peers,
     pool,
@@ -36,7 +37,7 @@ BENCHMARKS = {
         leader.bench_thousand,
         leader.bench_watchers,
         leader.bench_labels,
-        leader.bench_restart,
+        long_queue.bench_million,
         overload.bench_overload,
         pool.bench_pool,
         release.bench_release,

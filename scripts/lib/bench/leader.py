@@ -1,4 +1,4 @@
-"""Leader scalability benchmarks: many workers, watchers and task classes, and a long queue.
+"""Leader scalability benchmarks: many workers, watchers and task classes.
 
 Members run no tasks, and workers are simulated (see `workers`).
 """
@@ -6,7 +6,6 @@ Members run no tasks, and workers are simulated (see `workers`).
 from __future__ import annotations
 
 import asyncio
-import json
 import subprocess
 import sys
 import tempfile
@@ -20,7 +19,7 @@ from raftctl.client import diagnostics
 from raftctl.client.routing.router import Router
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
-from scripts.lib.bench.clusters import RAFTCTL, print_result, raftctl, time_action
+from scripts.lib.bench.clusters import RAFTCTL, print_result, raftctl
 from scripts.lib.bench.processes import cpu_ms
 from scripts.lib.bench.timing import percentile
 
@@ -204,32 +203,3 @@ def bench_labels(count: int = 10_000) -> None:
 
     with slotless_cluster():
         asyncio.run(measure())
-
-
-def bench_restart(arrays: int = 99) -> None:
-    """Time from restart to first commit for a member with 990,000 pending tasks."""
-
-    async def fill() -> None:
-        async with AsyncClient(timeout=TIMEOUT_S) as client:
-            for _ in range(arrays):
-                await client.submit(Submission("noop", array=range(1, 10_001)))
-
-    def start() -> None:
-        raftctl("node", "start", "n1", "--timeout", "5m", "-q")
-        raftctl("submit", "noop", "--timeout", "5m")
-
-    def kill_and_start(conditions: str) -> None:
-        raftctl("kill", "n1", "-q")
-        elapsed_s = time_action(start)
-        used_s = cpu_ms([json.loads(raftctl("node", "list", "-o", "json"))[0]["pid"]]) / 1000
-        print_result(
-            f"restart with {arrays * 10_000:,} pending tasks",
-            f"{elapsed_s:.1f} s, CPU {used_s:.1f} s",
-            conditions,
-        )
-
-    with slotless_cluster(1):
-        asyncio.run(fill())
-        kill_and_start(f"1 member, killed just after it has accepted {arrays} arrays")
-        raftctl("raft", "snapshot", "n1", "--timeout", "5m")
-        kill_and_start("1 member, killed just after a snapshot")

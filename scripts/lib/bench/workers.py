@@ -42,7 +42,7 @@ from raftd.transport.peer_client import PeerClient
 class FakeSlotCore:
     """The subset of `SlotCore` that the Attach loop uses. The head of each slot's queue is running."""
 
-    is_closed = has_discarded = is_stuck = False
+    is_closed = has_discarded = is_stuck = restart_required = False
     health_error = ""
     loop: AttachLoop
 

@@ -1,0 +1,39 @@
+"""Tiny runs of the scalability benchmarks, which otherwise run too rarely to notice that a change broke them."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.process_cluster import ProcessCluster, new_home
+
+pytestmark = pytest.mark.ci
+
+WORKERS = """
+import asyncio
+from raftctl import AsyncClient, Submission
+from scripts.lib.bench import leader
+
+async def main():
+    async with AsyncClient(timeout=60) as client, leader.simulate_workers(client, 1, 0.0):
+        accepted = await client.submit(Submission("noop"))
+        await client.wait(accepted.task_id, timeout=60)
+
+with leader.slotless_cluster(1):
+    asyncio.run(main())
+"""
+
+QUEUE = """
+from scripts.lib.bench import long_queue
+
+long_queue.KILLS = 1
+long_queue.run_queue("separate", long_queue.submit_separately, 10)
+"""
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("program", [WORKERS, QUEUE], ids=["workers", "queue"])
+def test_benchmark_runs(program: str) -> None:
+    with new_home() as home:
+        environment = ProcessCluster("default", home).environment
+        subprocess.run([sys.executable, "-c", program], env=environment, check=True)
