@@ -1,4 +1,4 @@
-"""Records the README's render preview from a real cluster. Run it with ``scripts/record render``.
+"""Records the rendering guide's preview from a real cluster. Run it with ``scripts/record render``.
 
 The output is a script-free SVG. Each frame is a layer with only the cells that changed, which keeps the file small.
 """
