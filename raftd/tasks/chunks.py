@@ -15,7 +15,7 @@ from typing import Any
 from raftd.tasks import call_warnings, locations
 from raftd.tasks.context import AttemptCancelled, current_context
 from raftd.tasks.coroutines import invoke, is_coroutine, run_coroutine
-from raftd.tasks.failure import NotStarted
+from raftd.tasks.failure import InputError, NotStarted
 
 SLOW_CALL_S = 0.05
 """A slower call cuts its chunk short: the remaining calls may be slow too, and other slots may be idle."""
@@ -153,7 +153,8 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
                 break  # requeuing the chunk would run its finished calls again
             if isinstance(error, NotStarted | AttemptCancelled) or os.getpid() != pid:
                 raise
-            if missing_module(error):
+            # These must fail the attempt, so that the task can run on another node if this one is at fault.
+            if missing_module(error) or isinstance(error, InputError):
                 if outcomes:
                     break  # the client resubmits this call at the head of a new task
                 raise

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 from raftd.tasks.context import current_context
-from raftd.tasks.failure import NotStarted, reading_input
+from raftd.tasks.failure import InputError, NotStarted, reading_input
 
 MIN_STORED_BYTES = 100_000
 """Smaller values pass through the client. Smaller buffers stay inside the pickle, which keeps references short."""
@@ -47,13 +47,21 @@ def _load_inputs(task: tuple[Any, ...]) -> tuple[Any, ...]:
 
 def _load(stored: StoredValue) -> Any:
     """Read a value into private memory, so that the task may modify it."""
+    try:
+        pickled, *buffers = _read_parts(stored)
+    except OSError as error:
+        raise InputError(f"cannot load an intermediate Dask value: {error}") from error
+    return pickle.loads(pickled, buffers=buffers)
+
+
+def _read_parts(stored: StoredValue) -> list[bytearray]:
     path = current_context().input(stored.digest)
     parts = [bytearray(size_bytes) for size_bytes in stored.part_sizes]
     with reading_input(), path.open("rb") as file:
         for part in parts:
             if file.readinto(part) != len(part):
                 raise NotStarted(f"cannot read the input: blob {stored.digest[:12]} is truncated")
-    return pickle.loads(parts[0], buffers=parts[1:])
+    return parts
 
 
 def _store_if_large(value: object) -> object:

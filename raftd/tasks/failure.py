@@ -28,6 +28,10 @@ class NotStarted(BaseException):
     """
 
 
+class InputError(OSError):
+    """A Dask task's stored input is gone, or this node's disk failed. The user's code has not started."""
+
+
 @contextmanager
 def reading_input() -> Iterator[None]:
     """Convert an I/O error to ``NotStarted``: an input file can become unreadable after raftd has verified it."""

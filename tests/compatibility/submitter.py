@@ -28,6 +28,7 @@ from raftd.tasks import (
     chunks,
     coroutines,
     dask_values,
+    failure,
     library_settings,
     locations,
     main_program,
@@ -117,6 +118,7 @@ def other_pickles() -> list[bytes]:
     assert definition.data
     stored = dask_values.StoredValue("digest", (1,))
     payloads = [definition.data, pickling.dump_call(dask_values.dask_tasks, (list, [], [stored]), {})]
+    payloads.append(pickles.dump_result(failure.InputError("text")))
     with tempfile.NamedTemporaryFile() as file:
         array = np.memmap(file.name, mode="w+", shape=1)
         array.flags.writeable = False

@@ -19,6 +19,7 @@ from raftctl.client.process.loop_thread import LoopThread
 from raftd.errors import BlobNotFound, RaftdError
 from raftd.spec.file_names import PINNED_PREFIX
 from raftd.tasks.dask_values import StoredValue, dask_tasks
+from raftd.tasks.failure import InputError
 
 MAX_PINNED_FILES = 100
 """Well below ``MAX_FILES``, because each file also takes about 140 bytes of ``max_args_bytes``."""
@@ -47,8 +48,11 @@ class GraphReferences:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             # The leader rejects a task whose pinned input is gone. Any other input fails in the task.
-            if isinstance(error, BlobNotFound | OSError):
+            if isinstance(error, BlobNotFound | InputError):
                 self._raise_if_gone(error)
+            if isinstance(error, InputError):
+                # If this graph runs within a chunk's call, that call has started and must not be resubmitted.
+                raise OSError(str(error)) from error
         finally:
             for key in list(self._blobs):
                 self._release(key)

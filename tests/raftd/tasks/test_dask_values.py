@@ -1,6 +1,7 @@
 """Storing and loading Dask's intermediate values, with a stand-in for Dask."""
 
 import errno
+import pickle
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -8,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from raftd.tasks.chunks import run_chunk
 from raftd.tasks.context import BlobUnavailable, TaskContext, set_current_context
 from raftd.tasks.dask_values import MIN_STORED_BYTES, StoredValue, dask_tasks
 from raftd.tasks.failure import NotStarted
@@ -84,6 +86,17 @@ def test_unavailable_input_requeues_the_task(link: FaultyLink) -> None:
     link.error = BlobUnavailable("no replica is reachable")
     with pytest.raises(NotStarted):
         copy_to("output", stored)
+
+
+def test_input_error_fails_the_attempt_instead_of_one_call_in_a_batch(link: FaultyLink) -> None:
+    """Only a failed attempt is rerun after a disk error."""
+    small, stored = [pickle.dumps(("output", value)) for value in (1, copy_to("step", LARGE))]
+    link.error = OSError("storing a blob failed: Read-only file system")
+    with pytest.raises(OSError, match="Read-only"):
+        run_chunk(lambda: (copy_to, (), {}), [stored, small])
+
+    outcomes, _ = run_chunk(lambda: (copy_to, (), {}), [small, stored])
+    assert [has_succeeded for has_succeeded, _ in outcomes] == [True]
 
 
 def test_truncated_input_requeues_the_task(link: FaultyLink) -> None:

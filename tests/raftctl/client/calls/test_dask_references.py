@@ -10,6 +10,7 @@ from raftctl.client.calls.dask_references import MAX_PINNED_FILES, GraphReferenc
 from raftd.base.digests import digest_of
 from raftd.errors import BlobNotFound
 from raftd.tasks.dask_values import StoredValue
+from raftd.tasks.failure import InputError
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
 
@@ -74,18 +75,24 @@ def test_failed_graph_releases_its_blobs(executor: RaftExecutor, references: Gra
     assert not is_retained(executor)
 
 
-@pytest.mark.parametrize("error_type", [BlobNotFound, OSError])
+@pytest.mark.parametrize("error_type", [BlobNotFound, InputError])
 def test_missing_blob_names_key_and_setting(references: GraphReferences, error_type: type[Exception]) -> None:
     with pytest.raises(BlobNotFound, match=r"key 'a' has expired.*blob_retention_ms"), references:
         raise error_type(f"blob {STORED.digest[:12]} not found")
+
+
+def test_users_os_error_is_not_reported_as_expiry(references: GraphReferences) -> None:
+    with pytest.raises(FileNotFoundError), references:
+        raise FileNotFoundError("data.csv")
 
 
 def test_existing_blob_is_not_reported_as_expired(
     executor: RaftExecutor, references: GraphReferences
 ) -> None:
     executor._pool._client.blobs.put(DATA)
-    with pytest.raises(OSError, match="permission denied"), references:
-        raise OSError(f"blob {STORED.digest}: permission denied")
+    with pytest.raises(OSError, match="permission denied") as exc_info, references:
+        raise InputError(f"blob {STORED.digest}: permission denied")
+    assert exc_info.type is OSError
 
 
 def test_pins_are_limited_and_private_to_the_call(executor: RaftExecutor) -> None:
