@@ -51,6 +51,7 @@ async def write_spool(
                 if shutil.disk_usage(path).free < len(data) + HEADROOM_BYTES:
                     raise OSError(errno.ENOSPC, "the remaining space is reserved for the log")
                 spool.write(data)
+                spool.flush()  # a forked child would write its copy of the buffer into the replica
                 if spool.tell() - synced_bytes >= SYNC_INTERVAL_BYTES:
                     await asyncio.to_thread(sync_fd, spool.fileno())
                     synced_bytes = spool.tell()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import os
 import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -80,9 +81,18 @@ class BlobStore:
         """Upload a file and return its digest and size. The file is streamed, so it need not fit in memory."""
         reject_special_file(path)
         with await asyncio.to_thread(path.open, "rb") as file:
+            modified_ns = os.fstat(file.fileno()).st_mtime_ns
             digest = await asyncio.to_thread(digest_of_file, file)
             ref = BlobRef(digest, file.tell())
-            await self._transfers.put(ref, file, self._timeout_s)
+            try:
+                await self._transfers.put(ref, file, self._timeout_s)
+            except errors.InvalidRequest as error:
+                if os.fstat(file.fileno()).st_mtime_ns == modified_ns:
+                    raise
+                raise errors.InvalidRequest(
+                    f"{path} changed during its upload: {error.message}",
+                    "wait until nothing writes to the file, or upload a copy",
+                ) from error
         return ref
 
     async def stat(self, blob: str) -> BlobStat:

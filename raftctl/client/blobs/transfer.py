@@ -62,6 +62,7 @@ class Transfers:
             BlobNotFound: no node has the blob.
             BlobUnreadable: no replica became readable in time.
             BlobCorrupt: every replica received was corrupt.
+            StorageError: the nodes that responded have failing disks.
             Unavailable: no node responded in time.
         """
         avoid = await self._find_other_nodes(digest, timeout_s) if size_bytes > DIRECT_READ_BYTES else None
@@ -80,7 +81,12 @@ class Transfers:
                         return
                 name = self._router.nodes.name_of(address)
                 raise errors.BlobCorrupt(f"{name} sent corrupt blob {digest[:12]} ({file.tell()} bytes)")
-            except (errors.Unavailable, errors.BlobNotFound, errors.BlobCorrupt) as error:
+            except (
+                errors.Unavailable,
+                errors.BlobNotFound,
+                errors.BlobCorrupt,
+                errors.StorageError,
+            ) as error:
                 if file.tell() > max_bytes:
                     raise
                 if isinstance(error, errors.BlobNotFound):
@@ -143,20 +149,21 @@ class Transfers:
             PayloadTooLarge: the file exceeds the cluster's blob size limit.
             Unavailable: the upload made no progress for `timeout_s` seconds before reaching a majority.
             DiskFull: no node has enough disk space.
+            StorageError: no node has a working disk.
         """
         header = pb.PutHeader(digest=ref.digest, size_bytes=ref.size_bytes)
         if self._cluster_dir:
             header.spool_id = int.from_bytes(os.urandom(8))
         failover = Failover(self._router, timeout_s)
-        full_nodes: set[str] = set()
+        unwritable_nodes: set[str] = set()
         while True:
             try:
                 address = await self._next_member(failover)
                 return await self._put_to(address, header, file, failover, timeout_s)
-            except errors.Unavailable as error:
-                if isinstance(error, errors.DiskFull):
-                    full_nodes.add(failover.address)
-                    if full_nodes.issuperset(self._router.nodes.addresses):
+            except (errors.Unavailable, errors.StorageError) as error:
+                if isinstance(error, errors.DiskFull | errors.StorageError):
+                    unwritable_nodes.add(failover.address)
+                    if unwritable_nodes.issuperset(self._router.nodes.addresses):
                         raise
                 await failover.on_failure(error)
 

@@ -2,9 +2,12 @@
 
 import io
 import logging
+import os
+import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO
 
 import pytest
 from msgspec.structs import replace
@@ -14,8 +17,9 @@ from raftctl.client.blobs import node_files
 from raftctl.client.models import BlobRef
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
+from raftd.base.blob_files import spool_path
 from raftd.base.digests import digest_of
-from raftd.errors import RaftdError
+from raftd.errors import InvalidRequest, RaftdError, StorageError
 from tests.raftctl.harness.cluster import TIMEOUT_S, ThreadedCluster
 
 DATA = bytes(range(256)) * 4_500
@@ -33,6 +37,11 @@ def cluster(passes_files: bool, caplog: pytest.LogCaptureFixture) -> Iterator[Th
 
 def owner_endpoints(cluster: ThreadedCluster) -> Endpoints:
     return replace(cluster.endpoints, state=cluster.path, owns_state=True)
+
+
+def delete_blobs(root: Path) -> None:
+    for directory in list(root.rglob("blobs")):
+        shutil.rmtree(directory)
 
 
 def test_users_file_is_copied_once(
@@ -114,3 +123,59 @@ async def test_growing_file_is_rejected_before_it_fills_the_disk(cluster: Thread
         with pytest.raises(RaftdError, match="more than the announced"):
             await client._connection.blobs._transfers.put(REF, GrownFile(DATA * 3), TIMEOUT_S)
     assert max(spool_sizes) <= REF.size_bytes
+
+
+def test_transfers_skip_a_node_whose_disk_has_failed(passes_files: bool) -> None:
+    with (
+        ThreadedCluster(3, passes_files=passes_files) as cluster,
+        Client(owner_endpoints(cluster)) as client,
+    ):
+        client.status()  # the client now tries the leader first
+        delete_blobs(cluster.path / cluster.leader)
+        assert client.blobs.put(DATA) == REF
+        assert client.blobs.get(REF.digest) == DATA
+
+
+def test_upload_fails_if_every_disk_has_failed(cluster: ThreadedCluster) -> None:
+    delete_blobs(cluster.path)
+    with Client(owner_endpoints(cluster)) as client, pytest.raises(StorageError):
+        client.blobs.put(DATA)
+    assert cluster.rpc_count("BlobPut") == 2
+
+
+@pytest.mark.parametrize("passes_files", [True])
+@pytest.mark.parametrize("contents", [DATA[::-1], DATA[1:], DATA + b"!"], ids=["edited", "shorter", "longer"])
+def test_file_that_changes_during_its_upload_is_named(
+    cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, contents: bytes
+) -> None:
+    (source := tmp_path / "data.csv").write_bytes(DATA)
+    os.utime(source, (0, 0))
+
+    def hash_then_change(file: BinaryIO) -> str:
+        digest = digest_of(file.read())
+        source.write_bytes(contents)
+        return digest
+
+    monkeypatch.setattr("raftctl.client.blobs.store.digest_of_file", hash_then_change)
+    with (
+        Client(owner_endpoints(cluster)) as client,
+        pytest.raises(InvalidRequest, match=r"data\.csv changed"),
+    ):
+        client.blobs.put(source)
+
+
+async def test_forked_child_inherits_no_unwritten_spool_data(tmp_path: Path) -> None:
+    """The child would flush it at exit, into what is by then a replica."""
+    path = spool_path(tmp_path, "n1", 1)
+    path.parent.mkdir(parents=True)
+    path.touch()
+    written: list[bytes] = []
+    await node_files.write_spool(
+        tmp_path,
+        "n1",
+        1,
+        io.BytesIO(b"tail"),
+        size_bytes=4,
+        on_progress=lambda: written.append(path.read_bytes()),
+    )
+    assert written == [b"tail"]
