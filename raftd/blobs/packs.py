@@ -298,6 +298,8 @@ class PackStore:
         try:
             if self._fs.available_bytes(self._directory) < len(data) + headroom_bytes:
                 raise DiskFull(f"no space for {len(blobs)} small blobs", hint=DISK_FULL_HINT)
+            if self._file is not None and not self._fs.exists(self._path(self._active_id)):
+                self.close()  # writes to a deleted file succeed, but nothing could read them
             is_new = self._file is None
             file = self._file or self._create_pack()
             file.pwrite(data, self._offset)

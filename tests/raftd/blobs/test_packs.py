@@ -13,7 +13,7 @@ import errno
 import random
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from operator import contains
 from pathlib import Path
@@ -21,6 +21,7 @@ from pathlib import Path
 import pytest
 
 from raftd.base.blob_files import HEADROOM_BYTES
+from raftd.base.filesystem import RealFileSystem
 from raftd.blobs.packs import SECTOR_BYTES, PackStore
 from raftd.blobs.ref import compute_ref
 from raftd.errors import DiskFull, RaftdError, StorageError
@@ -420,3 +421,12 @@ def test_compaction_survives_concurrent_renewals_of_corrupt_blobs() -> None:
         compaction.result()
     assert list_files(disk) == []
     assert packs.bad_replica_count == len(blobs)
+
+
+def test_blobs_are_not_written_to_a_deleted_pack(tmp_path: Path) -> None:
+    with closing(PackStore(RealFileSystem(), str(tmp_path))) as packs:
+        put(packs, b"before")
+        (active,) = tmp_path.glob("*.pack")
+        active.unlink()
+        put(packs, b"after")
+    assert_contains(PackStore(RealFileSystem(), str(tmp_path)), [b"after"])
