@@ -22,6 +22,7 @@ Invariants:
 
 from __future__ import annotations
 
+import errno
 import struct
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -402,6 +403,9 @@ class Wal:
         self._record_no += 1
         self._chain = chain
         self.bytes_written += len(record)
+        path, _ = self._segments[-1]
+        if not self._fs.exists(path):  # writes to a deleted file succeed, but do not survive a restart
+            raise FileNotFoundError(errno.ENOENT, "the file was deleted", path)
 
     def _hard_state_to_write(self, update: HardState | None, has_records: bool) -> HardState | None:
         """Return the hard state for the next record, if any. A segment's first record always has one."""

@@ -14,7 +14,7 @@ import pytest
 from raftd.base.filesystem import RealFileSystem
 from raftd.raft.types import HardState, Snapshot
 from raftd.storage.directory import DataDirectory, init_directory
-from raftd.storage.errors import CorruptStore
+from raftd.storage.errors import CorruptStore, StorageFailed
 from raftd.storage.identity import Identity
 from tests.raftd.storage.logs import (
     BOOTSTRAP,
@@ -32,6 +32,18 @@ def init_real_directory(tmp_path: Path) -> str:
     identity = Identity(CLUSTER_ID, STORE_ID, "n1")
     init_directory(path, identity, BOOTSTRAP_HARD_STATE, [BOOTSTRAP], segment_bytes=SEGMENT_BYTES)
     return path
+
+
+def test_append_to_a_deleted_segment_fails(tmp_path: Path) -> None:
+    path = init_real_directory(tmp_path)
+    directory = DataDirectory.open(path, segment_bytes=SEGMENT_BYTES)
+    [segment] = Path(path, "log").glob("*.wal")
+    segment.unlink()
+
+    with pytest.raises(StorageFailed, match=segment.name):
+        directory.log.append(HardState(term=2, vote=7, commit=1), [entry(2, term=2)], sync=True)
+    directory.log.close()
+    directory.close()
 
 
 def test_compaction_and_install_on_real_file_system(tmp_path: Path) -> None:
