@@ -29,7 +29,10 @@ from raftd.spec.file_names import (
 )
 
 SKIPPED_IDS = 1_000_000
-"""The old cluster may have allocated more ids after the backup. Skip them, so that no id refers to two tasks."""
+"""A restore skips this many ids, plus one per millisecond since the backup, so that no id refers to two tasks.
+
+The old cluster may have allocated more ids after the backup, and so may an earlier restore of it.
+"""
 
 _PRESERVED_STOP_REASONS = (StopReason.CANCELLED, StopReason.TIMED_OUT)
 
@@ -53,8 +56,10 @@ def reset_cluster(ctx: ApplyContext, bootstrap: Bootstrap, stored_blobs: Collect
         state.replace_task(task, replace(task, schedule=replace(schedule, invitation="")))
     state.keys = Keys()
     add_initial_members(ctx, bootstrap)
-    state.next_task_id += SKIPPED_IDS
-    state.next_job_id += SKIPPED_IDS
+    # The epoch is the time of the restore, and the same on all members.
+    age_ms = max(0, bootstrap.epoch - state.wall_clock.wall_ms(state.cluster_time_ms))
+    state.next_task_id += SKIPPED_IDS + age_ms
+    state.next_job_id += SKIPPED_IDS + age_ms
     state.change_settings(replace(state.settings, cordon_new_nodes=1))
     members = tuple(sorted(member.name for member in bootstrap.members))
     for key, record in list(state.blobs.items()):

@@ -121,17 +121,17 @@ class Table(Generic[R]):
 
     def items_from(self, first: int) -> Iterator[tuple[int, R]]:
         """Yield (key, record) pairs in ascending order, starting at ``first``. Ordered tables only."""
-        if not self._chunks:
-            return
-        start = first >> _CHUNK_BITS
-        if start in self._chunks:
-            indexes: Iterator[int] = iter(range(start, next(reversed(self._chunks)) + 1))
-        else:
-            indexes = (index for index in self._chunks if index > start)
-        for index in indexes:
-            for key, record in self._chunks.get(index, {}).items():
+        for chunk in self._chunks_from(first >> _CHUNK_BITS):
+            for key, record in chunk.items():
                 if key >= first:
                     yield key, record
+
+    def _chunks_from(self, index: int) -> Iterator[dict[int, R]]:
+        while index in self._chunks:
+            yield self._chunks[index]
+            index += 1
+        if index < next(reversed(self._chunks), 0):  # a gap, which a restore makes too wide to step through
+            yield from (chunk for later, chunk in self._chunks.items() if later > index)
 
     def items_down_from(self, last: int) -> Iterator[tuple[int, R]]:
         """Yield (key, record) pairs in descending order, starting at ``last``. Ordered tables only."""

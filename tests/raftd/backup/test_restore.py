@@ -137,3 +137,9 @@ def restore_with_crashes(backup: Path) -> None:
 @pytest.mark.ci
 def test_restore_is_atomic_and_retryable_after_sigkill(backup: Path) -> None:
     run_in_new_process(restore_with_crashes, backup)  # it forks, which is only safe without threads
+
+
+def test_later_restore_skips_the_ids_of_an_earlier_one(backup: Path) -> None:
+    first = load_state(restore_member(backup, "n1")).state
+    second = load_state(restore_member(backup, "n2", epoch=EPOCH + 60_000)).state
+    assert second.next_task_id - first.next_task_id == second.next_job_id - first.next_job_id == 60_000

@@ -119,3 +119,11 @@ def test_order_survives_block_splits_and_removals() -> None:
 
     assert list(ordered) == [*range(5_000), *range(15_000, 20_000)]
     assert [ordered.last_below(key) for key in (*ordered, 20_000)] == [None, *ordered]
+
+
+def test_table_iterates_across_a_huge_gap() -> None:
+    """A restore leaves such a gap in the task ids."""
+    table: Table[int] = Table()
+    for key in 1, 10**15:
+        table.put(key, key)
+    assert [key for key, _ in table.items_from(1)] == [1, 10**15]
