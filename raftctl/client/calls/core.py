@@ -81,6 +81,7 @@ class Call(Struct, eq=False):
         was_reuploaded: whether the call has used its one retry after a missing blob.
         is_attached: whether it only awaits an existing task, and so does not count as in flight.
         parent: the task id and attempt number whose failure cancels the call.
+        may_be_retried: whether the next reported failure may predate a retry. See `CallCore.rejoin`.
     """
 
     future: Future[Any]
@@ -95,6 +96,7 @@ class Call(Struct, eq=False):
     was_reuploaded: bool = False
     is_attached: bool = False
     parent: tuple[str, int] | None = None
+    may_be_retried: bool = False
 
     def digests(self) -> Iterator[str]:
         """Yield the digests of all input blobs."""
@@ -280,10 +282,6 @@ class CallCore:
         """All unfinished requests."""
         return [op for op in self._operations.values() if isinstance(op, Request)]
 
-    def find(self, request_id: str) -> Call | None:
-        """Return the unfinished call that was sent or attached with this request id, if any."""
-        return self._sent.get(request_id)
-
     @property
     def is_idle(self) -> bool:
         """Whether all operations have finished."""
@@ -303,8 +301,19 @@ class CallCore:
             op.stage = Stage.QUEUED
             self._calls.append(op)
 
+    def rejoin(self, request_id: str) -> Call | None:
+        """Return the call that awaits the outcome of the unfinished task with this request id, if any.
+
+        The task may have been retried, with its earlier failure still on the way, so the call will confirm a failure.
+        """
+        call = self._sent.get(request_id)
+        if call is None or call.stage is Stage.FETCHING:
+            return None
+        call.may_be_retried = call.stage is Stage.ACCEPTED
+        return call
+
     def attach(self, future: Future[Any], request_id: str, *, is_running: bool) -> list[Action]:
-        """Await the existing task that `future` names. No unfinished call may have its request id."""
+        """Await the existing task that `future` names, if `rejoin` found no call for it."""
         assert future.task_id is not None
         call = Call(
             future, pb.Submission(), NO_CALL, stage=Stage.ACCEPTED, request_id=request_id, is_attached=True
@@ -335,7 +344,8 @@ class CallCore:
         if self._operations.pop(op.future, None) is not None:
             self._transition(op, Stage.FINISHED)
             if isinstance(op, Call):
-                self._sent.pop(op.request_id, None)
+                if self._sent.get(op.request_id) is op:  # `attach` can replace a call that is fetching
+                    del self._sent[op.request_id]
                 self._expedited.pop(op, None)
 
     def remove_all(self) -> Sequence[Call | Request]:
@@ -550,6 +560,10 @@ class CallCore:
         if call is None or call.stage is Stage.FETCHING:
             return
         if call.is_attached and call.future.task_id != end.task_id:  # another owner's equal request id
+            return
+        if call.may_be_retried and end.state != pb.TASK_STATE_SUCCEEDED:
+            call.may_be_retried = False
+            self._unwatched_ids.append(end.task_id)  # subscribing is a linearizable read
             return
         call.future.task_id = end.task_id
         if end.HasField("blob") and not call.future.cancelled():

@@ -176,7 +176,7 @@ class CallDriver:
             await futures.wait_all([future], return_exceptions=True, timeout_s=None)
             return future
         self.check_open()
-        if (known := self._core.find(task.request_id)) is None:
+        if (known := self._core.rejoin(task.request_id)) is None:
             self._execute(
                 self._core.attach(future, task.request_id, is_running=task.state is TaskState.RUNNING)
             )

@@ -19,6 +19,7 @@ from raftctl.client.calls.core import (
     SetTimer,
     UploadBlobs,
 )
+from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import MAX_BATCH_BYTES
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
@@ -58,6 +59,41 @@ def test_reconnect_resends_only_unacknowledged_calls() -> None:
     # The first message submits nothing: it resubscribes to the accepted task.
     assert list(harness.sent[0].wait_for) == [f"t-{accepted}"]
     assert harness.take_sent() == [[], [third, fourth]]
+
+
+def test_rejoined_call_confirms_a_failure_that_may_predate_a_retry() -> None:
+    harness = Harness()
+    call = harness.add_call()
+    harness.connect()
+    harness.receive(pb.RunResponse(replies=[accepted_reply(call.request_id)]))
+    harness.take_actions()
+    failure = task_finished(call.request_id)
+    failure.state = pb.TASK_STATE_FAILED
+
+    assert harness.core.rejoin(call.request_id) is call
+    harness.receive(pb.RunResponse(finished=[failure]))
+    assert harness.take_actions() == []
+    assert list(harness.sent[-1].wait_for) == [failure.task_id]
+
+    harness.receive(pb.RunResponse(finished=[failure]))
+    assert harness.take_actions() == [FinishCall(call, failure)]
+
+
+def test_retried_task_is_attached_while_its_old_outcome_downloads() -> None:
+    harness = Harness()
+    call = harness.add_call()
+    harness.connect()
+    failure = task_finished(call.request_id)
+    failure.state, failure.blob.digest = pb.TASK_STATE_FAILED, "exception"
+    harness.receive(pb.RunResponse(finished=[failure]))
+
+    assert harness.core.rejoin(call.request_id) is None
+    future = Future[int]()
+    future.task_id = failure.task_id
+    harness.core.attach(future, call.request_id, is_running=False)
+    harness.core.remove(call)
+    harness.receive(pb.RunResponse(finished=[task_finished(call.request_id)]))
+    assert harness.core.is_idle
 
 
 def test_calls_wait_for_blob_upload_and_keep_order() -> None:
