@@ -479,7 +479,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         Args:
             task: the task, as a `Selector`.
             stale: allow a stale read, which any node can serve without the leader.
-            owner: if several owners have used the name, select this one's task instead of yours.
+            owner: look up a name only among this owner's tasks.
 
         Raises:
             NotFound: the task does not exist or was evicted.

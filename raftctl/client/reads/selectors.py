@@ -135,7 +135,7 @@ async def resolve(
         will_wait: reject a name that selects the calling task, which would deadlock.
         prefer_jobs: interpret bare numbers and ``last`` as jobs.
         stale: allow stale reads from any node.
-        owner: prefer this owner's names instead of the user's.
+        owner: match only this owner's names.
 
     Raises:
         InvalidRequest: a selector is empty, a range is invalid, a task would wait for itself, or ``last`` is too wide.
@@ -289,6 +289,8 @@ async def _find_name(
     if owner and found.newest_id and found.owner != owner:
         request.owner = owner  # only when it matters, because 1.0 nodes reject this field
         found = page = await read(request)
+        if found.owner != owner:
+            return None
     while page.next_page_token:
         request.page_token = page.next_page_token
         page = await read(request)

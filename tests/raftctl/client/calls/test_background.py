@@ -113,6 +113,13 @@ def test_owners_have_separate_keys_and_names(cluster: ThreadedCluster, client: C
         client.future("t2")
 
 
+def test_name_with_an_owner_never_selects_another_owners_task(client: Client) -> None:
+    client.with_options(owner="mallory", name="report").enqueue(abs, 1)
+    for read in client.task, client.future:
+        with pytest.raises(errors.NotFound):
+            read("report", owner="shop")
+
+
 def test_foreign_result_is_unpickled_only_if_its_owner_is_named(
     cluster: ThreadedCluster, client: Client, tmp_path: Path
 ) -> None:
@@ -122,7 +129,7 @@ def test_foreign_result_is_unpickled_only_if_its_owner_is_named(
 
     client.with_options(owner="mallory", name="report").enqueue(abs, 1)
     cluster.finish_task("t1", inline=pickle.dumps(Exploit()))
-    for selector, owner in ("t1", ""), ("report", ""), ("report", "shop"):
+    for selector, owner in ("t1", ""), ("report", ""), ("t1", "shop"):
         with pytest.raises(errors.PermissionDenied):
             client.future(selector, owner=owner)
     assert not (tmp_path / "ran").exists()
