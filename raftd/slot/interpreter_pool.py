@@ -18,6 +18,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from raftd.base import installation
+from raftd.base.paths import is_file
 from raftd.slot import oom_score, shared_memory, syscalls
 from raftd.slot.children import ChildReaper
 from raftd.slot.frames import Channel, Frame, InterpreterOwner, QueueReader, RunRequest, interpreter_owner
@@ -152,7 +153,7 @@ class InterpreterPool:
             threads: the thread count for numeric libraries.
 
         Raises:
-            AttemptFailed: the submitter's interpreter no longer exists.
+            AttemptFailed: the submitter's interpreter or virtual environment no longer exists.
             BuildFailed: the project's dependencies could not be installed.
             OSError: out of processes, memory or descriptors.
         """
@@ -255,6 +256,11 @@ class InterpreterPool:
                 raise AttemptFailed(
                     f"the submitter's interpreter {program.executable} is missing or not executable; "
                     "try: restore its virtual environment and retry, or submit the call again"
+                )
+            if program.virtual_env and not is_file(Path(program.virtual_env, "pyvenv.cfg")):
+                raise AttemptFailed(  # Python would start with the system's packages
+                    f"the submitter's virtual environment {program.virtual_env} has no pyvenv.cfg; "
+                    "try: restore it and retry, or submit the call again"
                 )
             return program.executable, *options, "-c", _startup_code([], with_node_packages=False)
         if (

@@ -77,6 +77,7 @@ class MainProgram(Struct):
         module_objects: the pickled table (``raftd.tasks.module_objects``) of each module attribute that ``__main__``
             refers to, by module and name. It is empty if the object is too expensive to pickle. Modules without tables
             are those whose import may have changed these objects.
+        virtual_env: the real path of the virtual environment, if any.
     """
 
     argv: tuple[bytes, ...] = (b"",)
@@ -95,6 +96,7 @@ class MainProgram(Struct):
     forwarding: Forwarding | None = None
     library_settings: dict[str, Any] = {}
     module_objects: dict[str, dict[str, bytes]] = {}
+    virtual_env: str = ""
 
 
 class RuntimeEnv(Struct):

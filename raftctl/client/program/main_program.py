@@ -20,7 +20,7 @@ from raftctl.client.parts import pickle_call
 from raftctl.client.process.identity import new_submitter_id
 from raftd.base.paths import is_file
 from raftd.tasks import library_settings
-from raftd.tasks.runtime_env import Forwarding, MainProgram, Setup, entered
+from raftd.tasks.runtime_env import Forwarding, MainProgram, Setup, entered, is_installed
 
 if TYPE_CHECKING:
     from raftd.tasks.pickles import Definition
@@ -35,6 +35,9 @@ _NO_MAIN_FILE = (
 _HASH_SEED = os.environ.get("PYTHONHASHSEED", "")
 """Read at import time, because later changes to the variable do not affect this process."""
 
+_VIRTUAL_ENV = os.path.realpath(sys.prefix) if is_file(Path(sys.prefix, "pyvenv.cfg")) else ""
+"""Resolved at import time, because a deployment may repoint a symlink such as ``current`` to another release."""
+
 _EXTENSIONS = ("raftctl.joblib",)
 """See `MainProgram.extensions`."""
 
@@ -42,6 +45,13 @@ _FLAGS = {"debug": "d", "optimize": "O", "dont_write_bytecode": "B", "verbose": 
 
 _LEVEL_PROBE = logging.getLogger(f"{__name__}.probe")
 """Detects level changes without scanning all loggers: any ``setLevel`` clears every logger's private cache."""
+
+
+def pin_to_virtual_env(path: str) -> str:
+    """If a path is part of the virtual environment, return it under that environment's real path."""
+    if _VIRTUAL_ENV and path.startswith(sys.prefix + os.sep) and is_installed(path):
+        return _VIRTUAL_ENV + path.removeprefix(sys.prefix)
+    return path
 
 
 def _inherited_program() -> MainProgram | None:
@@ -111,7 +121,8 @@ class MainTracker:
             module=spec.name if spec is not None else "",
             options=interpreter_options(),
             hash_seed=_hash_seed(),
-            executable=sys.executable or "",
+            executable=pin_to_virtual_env(sys.executable or ""),
+            virtual_env=_VIRTUAL_ENV,
             definitions={name: definition.data for name, definition in definitions.items()},
             stamps={name: definition.stamp for name, definition in definitions.items()},
             module_objects=dump_module_objects(homes),

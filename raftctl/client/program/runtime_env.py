@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
 from raftctl.client.process.identity import current_submitter_id
-from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup
+from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup, pin_to_virtual_env
 from raftctl.client.program.modules import MODULE_TRACKER
 from raftctl.client.program.process_limits import process_limits
 from raftctl.client.submission import Submission, get_array
@@ -382,7 +382,7 @@ class RuntimeEnvPacker:
             if is_function:
                 spec.path_modules = MODULE_TRACKER.path_modules()
             if is_function and self._state_dir is not None:
-                spec.path = tuple(os.path.abspath(entry) for entry in sys.path)
+                spec.path = tuple(pin_to_virtual_env(os.path.abspath(entry)) for entry in sys.path)
                 spec.sources = MODULE_TRACKER.sources()
             elif is_function and options.send_modules:
                 spec.modules, modules = MODULE_TRACKER.modules()

@@ -250,6 +250,18 @@ async def test_function_fails_if_submitter_virtualenv_is_gone(tmp_path: Path) ->
     assert python in report.reason.text
 
 
+async def test_function_fails_if_submitter_virtualenv_lost_its_configuration(tmp_path: Path) -> None:
+    prefix = tmp_path / "env"
+    venv.create(prefix, symlinks=True)
+    (prefix / "pyvenv.cfg").unlink()
+    main = MainProgram(executable=str(prefix / "bin/python"), virtual_env=str(prefix))
+    runtime_env = RuntimeEnv(path=tuple(sys.path), main=main)
+    async with make_harness(tmp_path) as harness:
+        report = await harness.run(with_runtime_env(harness, python_task(1, os.getpid), runtime_env))
+    assert report.reason is not None
+    assert f"{prefix} has no pyvenv.cfg" in report.reason.text
+
+
 @pytest.mark.parametrize("start", ["fork", "spawn", "other environment"])
 async def test_interpreter_loads_raftd_and_raftctl_from_the_node(tmp_path: Path, start: str) -> None:
     """The submitter's path has empty modules of the same names. They are ignored however the interpreter starts."""

@@ -9,6 +9,9 @@ kinds are those besides ``shell`` and ``python``.
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
+import venv
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -342,3 +345,28 @@ def test_array_task_id_is_invalid_unless_the_node_replaces_it(cluster: ThreadedC
         client.submit(Submission("shell", ("true",), array="1-2"))
     with pytest.raises(ValueError, match="invalid literal"):
         int(cluster.runtime_env("t1").env.get(b"SLURM_ARRAY_TASK_ID", 0))
+
+
+PRINT_INTERPRETER = """
+import os, pathlib
+from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftd.tasks.runtime_env import read
+
+os.remove("current")  # a deployment can repoint it while this program runs
+packed = RuntimeEnvPacker(pathlib.Path(), "default").pack()
+[(digest, data)] = packed.blobs.items()
+pathlib.Path(digest).write_bytes(data)
+runtime = read(packed.env, digest, pathlib.Path)
+print(runtime.main.virtual_env, runtime.main.executable, runtime.path[-1], sep="\\n")
+"""
+
+
+@pytest.mark.ci
+def test_virtualenv_behind_a_symlink_is_recorded_by_its_real_path(tmp_path: Path) -> None:
+    release = tmp_path.resolve() / "release"
+    venv.create(release, symlinks=True)
+    (tmp_path / "current").symlink_to(release)
+    command = tmp_path / "current/bin/python", "-c", PRINT_INTERPRETER
+    env = {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
+    paths = map(Path, subprocess.check_output(command, cwd=tmp_path, env=env, text=True).splitlines())
+    assert list(paths) == [release, release / "bin/python", *release.glob("lib/*/site-packages")]
