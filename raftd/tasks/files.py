@@ -553,15 +553,18 @@ class TaskFiles(Mapping[str, Path]):
     def _write_to(self, directory: Path) -> None:
         """Copy the inputs into a directory. Individual files are made executable, since they may be programs.
 
+        Where inputs overlap, the innermost wins. The project counts as the outermost.
+
         Raises:
             InvalidArguments: a file name is invalid.
             OSError: a blob does not exist, or the disk is full.
         """
         import shutil
 
-        for name, digest in self._inputs.values():
+        digests = dict(self._inputs.values())
+        for name in sorted(digests, key=lambda name: (name != PROJECT, name != TASK_DIR, name)):
             target = directory / check_name(TASK_DIR if name == PROJECT else name)
-            source = self._fetch(digest)
+            source = self._fetch(digests[name])
             if name.endswith("/"):
                 unpack(source, target)
             else:

@@ -9,11 +9,13 @@ its inputs and ``_record_baseline`` notes their state. Afterwards, ``_add_matchi
 
 import os
 import tarfile
+from itertools import permutations
 from pathlib import Path
 
 import pytest
 
 from raftd.errors import InvalidArguments
+from raftd.spec.file_names import PROJECT
 from raftd.tasks.context import AttemptFailed, TaskContext
 from raftd.tasks.files import (
     TaskFiles,
@@ -356,3 +358,19 @@ def test_unmatched_pattern_error_lists_directory_contents(tmp_path: Path) -> Non
     create_files(tmp_path, *"abcdefg")
     with pytest.raises(AttemptFailed, match="contains a, b, c, d, e and 2 more"):
         find_outputs(["*.png"], tmp_path)
+
+
+@pytest.mark.parametrize("names", list(permutations([PROJECT, "./", "+lib/", "+lib/run"], 2)), ids=" ".join)
+def test_innermost_input_wins_in_any_order(tmp_path: Path, names: tuple[str, str]) -> None:
+    """Assignments list their files in a protobuf map, whose order differs between processes."""
+    entries = {PROJECT: "+lib/run", "./": "+lib/run", "+lib/": "run", "+lib/run": ""}  # outermost first
+    inputs = {}
+    for position, name in enumerate(names):
+        inputs[name] = source = tmp_path / str(position)
+        source.write_text(name)
+        if entries[name]:
+            inputs[name] = source.with_suffix(".tar")
+            pack({entries[name]: source}, inputs[name])
+
+    make_task_files(LocalSlot(tmp_path / "slot"), inputs)._write_to(tmp_path / "task")
+    assert (tmp_path / "task/+lib/run").read_text() == max(names, key=list(entries).index)
