@@ -22,7 +22,8 @@ from raftd.blobs.local import BlobReader, split_groups
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import BlobNotFound, BlobUnreadable
 from raftd.scheduler.reads import queries
-from raftd.scheduler.rules.restore import redact_environments
+from raftd.scheduler.rules.restore import find_retried_specs, redact_environments
+from raftd.scheduler.rules.upstream_files import input_sources
 from raftd.scheduler.state.frozen import FrozenState
 from raftd.scheduler.state.indexes import result_blobs
 from raftd.scheduler.state.model import BlobRecord
@@ -65,7 +66,8 @@ class BackupCreator:
     ) -> AsyncGenerator[bytes, None]:
         """Stream a backup that reflects every write acknowledged before this call.
 
-        Runtime environments can contain passwords, so they are included only for unfinished tasks.
+        Runtime environments can contain passwords, so they are included only for unfinished tasks, and for those that
+        a pending retry may requeue.
 
         Args:
             allow_missing: skip unavailable blobs instead of failing.
@@ -169,15 +171,19 @@ def _without_tokens(frozen: FrozenState) -> FrozenState:
 async def _without_results(state: State, frozen: FrozenState) -> FrozenState:
     """Strip the blobs that are referenced only as results of finished tasks.
 
-    The output files of an unfinished job are kept if it has dependents, which may receive them as inputs. ``state``
-    must not have changed since it was frozen.
+    The output files of an unfinished job are kept if it has dependents, which may receive them as inputs. So are
+    those that a pending retry's tasks take. ``state`` must not have changed since it was frozen.
     """
     indexes = state.indexes
     needed_jobs = {job_id for job_id in indexes.unfinished_jobs if indexes.has_dependents(state.jobs[job_id])}
     ref_counts = dict(indexes.blob_refcounts)
+    retried_specs = await asyncio.to_thread(find_retried_specs, frozen)
+    sources = input_sources({pattern for spec in retried_specs for pattern in spec.inputs})
+    needed_jobs |= {source.target for source in sources if source.job}
+    needed_tasks = {source.target for source in sources if not source.job}
     for tasks in frozen.tasks:
         for task in map(as_task, tasks.values()):
-            if task.state.terminal and task.job_id not in needed_jobs:
+            if task.state.terminal and task.job_id not in needed_jobs and task.id not in needed_tasks:
                 for key in result_blobs(task):
                     ref_counts[key] -= 1
         await asyncio.sleep(0)

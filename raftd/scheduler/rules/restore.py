@@ -85,12 +85,42 @@ def _remove_node(ctx: ApplyContext, node: Node) -> None:
         state.delete_node(state.nodes[node.name])
 
 
+def find_retried_specs(frozen: FrozenState) -> set[TaskSpec]:
+    """Return the specs of the finished tasks that pending retries may still requeue, including dependents."""
+    owners = {retry.owner for retry in frozen.head.retries}
+    if not owners:
+        return set()
+    task_ids = {task_id for retry in frozen.head.retries for task_id in retry.worklist}
+    reached: list[Task] = []
+    dependents: dict[tuple[int | None, bool], list[Task]] = {}
+    for task in (as_task(record) for chunk in frozen.tasks for record in chunk.values()):
+        if task.id in task_ids:
+            reached.append(task)
+        elif task.upstream_failed and task.spec.owner in owners:
+            for dep in task.after:
+                dependents.setdefault((dep.target, dep.job), []).append(task)
+    specs = set()
+    jobs = {job.id: job for chunk in frozen.jobs for job in chunk.values()}
+    for array in frozen.arrays:
+        job = jobs[array.job_id]
+        if job.unmaterialized and job.first_unmaterialized_id in task_ids:
+            specs.add(array.spec)
+            reached += dependents.pop((job.id, True), ())
+    while reached:
+        task = reached.pop()
+        specs.add(task.spec)
+        reached += dependents.pop((task.id, False), ())
+        reached += dependents.pop((task.job_id, True), ())
+    return specs
+
+
 def redact_environments(frozen: FrozenState) -> FrozenState:
     """Redact runtime environments that only finished tasks use: their encryption keys, values and blob records."""
     tasks = (as_task(record) for chunk in frozen.tasks for record in chunk.values())
     unfinished_jobs = {job.id for chunk in frozen.jobs for job in chunk.values() if not job.finished_at_ms}
     live_keys = {_environment_key(task.spec) for task in tasks if not task.state.terminal}
     live_keys |= {_environment_key(array.spec) for array in frozen.arrays if array.job_id in unfinished_jobs}
+    live_keys |= {_environment_key(spec) for spec in find_retried_specs(frozen)}
     digests: set[str | None] = set()
 
     def redact(spec: TaskSpec) -> TaskSpec:

@@ -16,10 +16,11 @@ from raftd.errors import BlobUnreadable, DiskFull
 from raftd.scheduler.rules.retries import explain_skip
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import DeleteBlobs, NameBlob, RecordBlob
-from raftd.scheduler.state.model import Invitation, TaskSpec
+from raftd.scheduler.state.model import Dependency, Invitation, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
+from raftd.spec.settings import Settings
 from raftd.wire import backup_archive
 from raftd.wire.backup_archive import check_backup, read_backup
 from tests.raftd.blobs.fakes import store_replica
@@ -197,3 +198,37 @@ async def test_environments_of_finished_tasks_are_redacted(tmp_path: Path, path:
         result = restored.complete_retry(retry)
         assert result.requeued_count == 0
         assert explain_skip(restored.state, result.first_skipped_id).hint == "submit it again"
+
+
+@pytest.mark.parametrize("without_results", [False, True])
+async def test_retry_in_progress_completes_after_restore(
+    tmp_path: Path, path: Path, without_results: bool
+) -> None:
+    source = BackupSource(tmp_path)
+    world = source.world
+    world.state.change_settings(Settings(array_window=1))
+
+    def add(
+        secret: str, *after: Dependency, array: ArrayRange | None = None, inputs: tuple[str, ...] = ()
+    ) -> int:
+        spec = TaskSpec("noop", env=(("PASSWORD", secret),), inputs=inputs)
+        return world.accept(submission(world.new_request_id(), spec, array, after)).first_task_id
+
+    await source.store(SMALL, ("n1",))
+    world.occupy(add("old-producer"))
+    world.vacate(1, locations=("n1", "n2", "n3"), output_files=(("out", compute_ref(SMALL)),))
+    add("target", array=ArrayRange(0, 2))
+    add("indirect", Dependency(add("direct", Dependency(1, True))), inputs=("t1:out",))
+    unrelated = add("old-unrelated")
+    add("old-dependent", Dependency(unrelated))
+    world.cancel(unrelated)
+    world.cancel_job(1)
+    retry = job_retry("again", 1)
+    world.accept(retry)
+
+    await source.write(path, without_results=without_results)
+    assert b"old-" not in path.read_bytes()
+    assert SMALL in read_blobs(path).values()
+    restored = SchedulerWorld()
+    restored.machine = StateMachine(read_state(path))
+    assert restored.complete_retry(retry).requeued_count == 5
