@@ -114,7 +114,8 @@ def show_requeued(options: GlobalOptions, replies: Sequence[Requeued], *, has_fi
         output.notify(
             options, f"note: {pluralize(count, 'task')} paused; to continue: {prog()} resume {' '.join(ids)}"
         )
-    if errors := [reply.error for reply in replies if reply.error is not None]:
+    distinct = {reply.error.message: reply.error for reply in replies if reply.error is not None}
+    if errors := list(distinct.values()):
         for error in errors[1:]:
             output.print_error(error.message, title="error:")
         raise errors[0]

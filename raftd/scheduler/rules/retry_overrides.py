@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cache
+from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -13,10 +15,13 @@ from raftd.scheduler.state.commands import Retry
 from raftd.scheduler.state.model import Job, RetryResult, Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
+from raftd.scheduler.state.tables import TaskSummary
 from raftd.spec.file_names import files_for, is_upload, without_index
 from raftd.spec.resources import Resources
 
 _MAX_NAMES_LISTED = 5
+
+_Files: TypeAlias = tuple[tuple[str, str], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +29,7 @@ class Overrides:
     """See ``commands.Retry``."""
 
     memory_mib: int = 0
-    files: tuple[tuple[str, str], ...] = ()
+    files: _Files = ()
 
     def apply(self, spec: TaskSpec) -> TaskSpec:
         """Return the changed spec. Files are never added and digests have one length, so they keep their size."""
@@ -36,22 +41,27 @@ class Overrides:
             spec = replace(spec, files=tuple(files))
         return spec
 
-    def would_change(self, spec: TaskSpec, array_index: int | None) -> bool:
-        """Return whether a task has another memory request, or another version of one of the files."""
-        if self.memory_mib and self.memory_mib != (spec.resources or Resources()).memory_mib:
+    def would_change(self, digests: Mapping[str, str], memory_mib: int = 0) -> bool:
+        """Return whether a task has another version of one of the files, or another memory request."""
+        if self.memory_mib and self.memory_mib != memory_mib:
             return True
-        digests = files_for(spec.files, array_index)
         return any(digests.get(name, digest) != digest for name, digest in self.files)
 
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """Tasks with the same state and inputs. Only a task with files of its own needs its ``array_index``."""
+    """Tasks with the same state, memory request and files.
 
-    spec: TaskSpec
+    Attributes:
+        digests: their files by name.
+        own_names: those of the names that were submitted for one array index.
+    """
+
     state: TaskState
     count: int
-    array_index: int | None = None
+    memory_mib: int
+    digests: Mapping[str, str]
+    own_names: Collection[str] = ()
 
 
 def check_overrides(state: State, command: Retry, target: Task | Job) -> RetryResult | Rejection:
@@ -65,11 +75,16 @@ def check_overrides(state: State, command: Retry, target: Task | Job) -> RetryRe
     if not retried:
         message = f"cannot change the memory request or files of {label}: found no failed or cancelled task"
         return Rejection("rejected", message, f"raftctl task list {label}")
-    outdated = [group for group in groups if overrides.would_change(group.spec, group.array_index)]
+    outdated = [group for group in groups if overrides.would_change(group.digests, group.memory_mib)]
     if command.files:
-        if rejection := _validate_names(command, retried, label) or validate_files(state, command.files):
+        rejection = (
+            _validate_names(command, retried, label, is_graph=isinstance(target, Job) and not target.kind)
+            or _validate_overlaps(command, retried, label)
+            or validate_files(state, command.files)
+        )
+        if rejection is not None:
             return rejection
-        if not any(group.state.unsuccessful for group in outdated):
+        if not any(group.count and group.state.unsuccessful for group in outdated):
             message = f"nothing to replace: {label} already has this version of each file"
             return Rejection(
                 "rejected", message, f"save your changes, or rerun it as is: raftctl retry {label}"
@@ -83,33 +98,62 @@ def check_overrides(state: State, command: Retry, target: Task | Job) -> RetryRe
 
 
 def _group_tasks(state: State, target: Task | Job) -> Iterator[_Group]:
-    """Group a target's retained and unmaterialized tasks, so that a shared spec is not examined once per task."""
+    """Group a target's retained and unmaterialized tasks, so that a file list is not examined once per task."""
     if isinstance(target, Task):
-        yield _Group(target.spec, target.state, 1, target.array_index)
+        digests = files_for(target.spec.files, target.array_index)
+        yield _Group(target.state, 1, _memory_mib(target.spec), digests)
         return
+    by_inputs: dict[tuple[_Files, int], list[Task | TaskSummary]] = {}
     for spec, tasks in state.tasks.group_by_spec(target.task_ids):
-        if any(name != without_index(name) for name, _ in spec.files):
-            yield from (_Group(spec, task.state, 1, task.array_index) for task in tasks)
-        else:
-            counts = Counter(task.state for task in tasks)
-            yield from (_Group(spec, task_state, count) for task_state, count in counts.items())
+        by_inputs.setdefault((spec.files, _memory_mib(spec)), []).extend(tasks)
+    for (files, memory_mib), tasks in by_inputs.items():
+        yield from _split_by_index(files, memory_mib, ((task.state, task.array_index) for task in tasks))
     if target.unmaterialized:
+        spec = state.arrays[target.id].spec
+        shared = files_for(spec.files, None)
         task_state = TaskState.CANCELLED if target.unmaterialized_cancelled else TaskState.PENDING
-        yield _Group(state.arrays[target.id].spec, task_state, target.unmaterialized)
+        yield _Group(task_state, target.unmaterialized, _memory_mib(spec), shared)
+        # The template may stand for any index. These empty groups serve only to detect conflicts.
+        for own in _files_by_index(spec.files).values():
+            yield _Group(task_state, 0, _memory_mib(spec), own | shared, own.keys())
 
 
-def _validate_names(command: Retry, groups: list[_Group], label: str) -> Rejection | None:
+def _split_by_index(
+    files: _Files, memory_mib: int, tasks: Iterable[tuple[TaskState, int | None]]
+) -> Iterator[_Group]:
+    """Group (state, array index) pairs. The index matters only if it has files of its own."""
+    shared, by_index = files_for(files, None), _files_by_index(files)
+    counts = Counter(
+        (task_state, str(index) if str(index) in by_index else "") for task_state, index in tasks
+    )
+    for (task_state, index), count in counts.items():
+        own = by_index.get(index, {})
+        yield _Group(task_state, count, memory_mib, own | shared, own.keys())
+
+
+def _files_by_index(files: _Files) -> dict[str, dict[str, str]]:
+    by_index: dict[str, dict[str, str]] = {}
+    for name, digest in files:
+        if name != without_index(name):
+            index = name.partition("/")[0]
+            by_index.setdefault(index, {})[without_index(name)] = digest
+    return by_index
+
+
+def _memory_mib(spec: TaskSpec) -> int:
+    return (spec.resources or Resources()).memory_mib
+
+
+def _validate_names(command: Retry, groups: list[_Group], label: str, *, is_graph: bool) -> Rejection | None:
     """Check that some task has each file, and that one upload would not replace different per-task files."""
     names: set[str] = set()
     per_task_digests: dict[str, set[str]] = {}
     for group in groups:
-        visible = files_for(group.spec.files, group.array_index)
-        shared = files_for(group.spec.files, None)
-        names.update(visible)
-        # A template has no index, and stands for tasks with any.
-        for name, digest in group.spec.files if group.array_index is None else visible.items():
-            if name not in shared:
-                per_task_digests.setdefault(without_index(name), set()).add(digest)
+        if group.count:
+            names.update(group.digests)
+        # An array's shared file can differ only because of an earlier retry.
+        for name in group.digests if is_graph else group.own_names:
+            per_task_digests.setdefault(name, set()).add(group.digests[name])
     for name, _ in command.files:
         if len(per_task_digests.get(name, ())) > 1:
             message = f"cannot replace {name[:255]!r}: the tasks of {label} have different files of that name"
@@ -121,4 +165,24 @@ def _validate_names(command: Retry, groups: list[_Group], label: str) -> Rejecti
             return Rejection(
                 "invalid_request", f"{label} has no upload named {name[:255]!r} to replace", hint
             )
+    return None
+
+
+def _validate_overlaps(command: Retry, groups: list[_Group], label: str) -> Rejection | None:
+    """Check that no task could take the old version of a replaced path from another upload. The innermost one wins."""
+    replaced = dict(command.files)
+    directories = tuple(name.removeprefix("./") for name in replaced if name.endswith("/"))
+
+    @cache
+    def find_replaced_in(directory: str) -> set[str]:
+        return {name for name in replaced if name.startswith(directory.removeprefix("./"))}
+
+    for group in groups:
+        for name in group.digests:
+            if name in replaced or not is_upload(name):
+                continue
+            may_have_copy = name.endswith("/") and not find_replaced_in(name) <= group.digests.keys()
+            if may_have_copy or name.startswith(directories):
+                message = f"{label} also has the upload {name[:255]!r}, which overlaps a replaced path"
+                return Rejection("invalid_request", message, "replace both, so that no old version remains")
     return None

@@ -33,6 +33,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context, remaining_s, to_rejection
 from raftd.rpc.principal import current_principal, revalidate_principal
 from raftd.scheduler.reads.job_progress import sample_spec
+from raftd.scheduler.rules.cancellation import find_task_or_job, upstream_failed_tasks
 from raftd.scheduler.rules.request_ids import created_ms, strip_owner
 from raftd.scheduler.rules.retries import explain_skip
 from raftd.scheduler.rules.submission import accepts_all, validate_request
@@ -164,7 +165,7 @@ class SubmissionHandler(MemberService):
             while not isinstance(reply, Rejection) and command.request_id in self._member.state.retries:
                 # The planner proposes this too. Awaiting a proposal also detects the loss of leadership.
                 await self._member.node.propose((commands.ContinueRetries(),), timeout=remaining_s(context))
-            messages[command] = _retry_reply(self._member.state, command.request_id, reply)
+            messages[command] = _retry_reply(self._member.state, command, reply)
             await self._maybe_yield()
         return pb.RetryResponse(replies=[messages[command] for command in requests])
 
@@ -302,9 +303,25 @@ class SubmissionHandler(MemberService):
             return await self._propose_batches(requests, size, timeout)
         await self._member.node.catch_up(timeout=timeout)
         rejected = await self._dry_run(requests, rejected)
+        if dependent := _find_rejected_dependent(self._member.state, requests, rejected):
+            rejected = self._reject_retries(requests, dependent) | rejected
         proposed = [request for position, request in enumerate(requests) if position not in rejected]
         replies = iter(await self._propose_batches(proposed, size, timeout))
         return [rejected.get(position) or next(replies) for position in range(len(requests))]
+
+    def _reject_retries(self, requests: Sequence[Request], dependent: str) -> dict[int, Rejection]:
+        """Reject the retries that could requeue a rejected dependent, except resends, which may have taken effect."""
+        state = self._member.state
+        rejection = Rejection(
+            "rejected",
+            f"the other ids were not retried, because {dependent} could rerun unchanged as their dependent",
+            f"omit {dependent} to allow that; or raftctl cancel {dependent}, then retry each id separately",
+        )
+        return {
+            position: rejection
+            for position, request in enumerate(requests)
+            if request.request_id not in self._pending_ids and state.requests.get(request.request_id) is None
+        }
 
     async def _check_state(self, requests: Sequence[Request]) -> dict[int, Rejection]:
         """Like ``_dry_run`` for all requests, with a fast path that accepts similar submissions in bulk.
@@ -429,8 +446,21 @@ def _first_task_id(state: State, command: commands.Retry) -> int:
     return (command.task_id or 0) if job is None else job.first_task_id
 
 
-def _retry_reply(state: State, request_id: str, reply: Reply) -> pb.RetryReply:
+def _find_rejected_dependent(
+    state: State, requests: Sequence[Request], rejected: Mapping[int, Rejection]
+) -> str:
+    """Return the target of rejected overrides that another retry could requeue unchanged, or "" if there is none."""
+    for request in (requests[position] for position in rejected):
+        if isinstance(request, commands.Retry) and request.has_overrides:
+            target = find_task_or_job(state, request.task_id, request.job_id)
+            if not isinstance(target, Rejection) and any(upstream_failed_tasks(state, target)):
+                return f"t{target.id}" if request.job_id is None else f"j{target.id}"
+    return ""
+
+
+def _retry_reply(state: State, command: commands.Retry, reply: Reply) -> pb.RetryReply:
     """Encode a completed retry's totals, or the reason why it requeued nothing."""
+    request_id = command.request_id
     if isinstance(reply, Rejection):
         return pb.RetryReply(request_id=strip_owner(request_id), error=encode_rejection(reply))
     record = state.requests.get(request_id)
@@ -439,9 +469,9 @@ def _retry_reply(state: State, request_id: str, reply: Reply) -> pb.RetryReply:
     result = record.retry or RetryResult(1, task_ids=(record.first_task_id,))  # a schedule's new run
     message = RETRY_RESULT.to_message(result)
     if result.skipped_count:
-        error = explain_skip(state, result.first_skipped_id)
+        error = explain_skip(state, result.first_skipped_id, has_overrides=command.has_overrides)
         if not result.requeued_count and not result.evicted_count:
-            return _retry_reply(state, request_id, error)
+            return _retry_reply(state, command, error)
         message.skip_error.CopyFrom(encode_rejection(error))
     return pb.RetryReply(request_id=strip_owner(request_id), result=message)
 

@@ -408,3 +408,31 @@ def test_hints_name_the_stage_that_failed(cli: CliRunner, cluster: ThreadedClust
     assert "retry j1" in notes
     assert "--in 't1,t3:tot/*'" in notes
     assert "retry j1" in cli("submit", "noop", "--array", "1-2", "--in", "j2:out").err
+
+
+def submit_outdated_stages(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    """Let t1 fail, which cancels t2. Then change the files: both have `lib`, and t1 also has `main`."""
+    for name in ("main", "lib"):
+        Path(name).write_text("old")
+    cli("submit", "noop", "--in", "main", "--in", "lib")
+    cli("submit", "noop", "--in", "lib", "--after", "t1")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+    for name in ("main", "lib"):
+        Path(name).write_text("new")
+
+
+def test_rejected_dependent_is_not_requeued_unchanged(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    submit_outdated_stages(cli, cluster)
+    result = cli("retry", "t1", "t2", "--in", "main", "--in", "lib")
+    assert "t2 has no upload named 'main'" in result.err
+    assert unfinished_ids(cluster) == []
+
+    assert cli("retry", "t1", "t2", "t99", "--in", "lib").code != 0
+    assert unfinished_ids(cluster) == ["t1", "t2"]
+
+
+def test_hint_for_blocked_dependent_keeps_its_fix(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    submit_outdated_stages(cli, cluster)
+    for command in re.findall(r"raftctl (\w+) (t\d)", cli("retry", "t2", "--in", "lib").err):
+        assert cli(*command).code == 0
+    assert cli("retry", "t2", "--in", "lib").code == 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from raftd.scheduler.rules.retry_overrides import _group_tasks
 from raftd.scheduler.state.commands import DeleteBlobs, GraphEdge, GraphTask, RecordBlob
 from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.model import Condition, Dependency, TaskSpec
@@ -172,3 +173,58 @@ def test_reused_uploads_are_counted_whichever_retry_requeues_them(
     commands = task_retry("first", 1), job_retry("second", 1, files=files)
     world.apply(*commands)
     assert sum(world.complete_retry(command).reused_upload_count for command in commands) == reused_count
+
+
+def fail_graph(world: Pipeline, *files: tuple[tuple[str, str], ...]) -> None:
+    """Submit j1 with one task per file list, and let all of them fail."""
+    tasks = [GraphTask(TaskSpec("noop", files=task_files)) for task_files in files]
+    world.fail(*world.accept(graph("graph", *tasks)).task_ids)
+
+
+def test_graph_tasks_keep_different_files_of_one_name() -> None:
+    world = make_world()
+    fail_graph(world, BUGGY, (("run.sh", OTHER),))
+    assert "different files" in world.rejection_message(job_retry("fix", 1, files=FIXED))
+
+
+def test_array_takes_second_fix_after_partial_first() -> None:
+    world = make_world()
+    world.add(array=SAMPLES, files=BUGGY)
+    world.fail(1, 2, 3)
+    world.complete_retry(task_retry("first", 2, files=(("run.sh", OTHER),)))
+    world.fail(2)
+    world.complete_retry(job_retry("second", 1, files=FIXED))
+    assert run_versions(world) == [NEW] * 3
+
+
+@pytest.mark.parametrize(("outer", "inner"), [("./", "run.sh"), ("src/", "src/a/b"), ("src/", "src/a/")])
+def test_directory_is_replaced_only_with_the_uploads_inside(outer: str, inner: str) -> None:
+    world = make_world()
+    files = (outer, OLD), (inner, OLD), (STDIN, OLD)
+    world.fail(world.add(files=files), world.add(files=files))
+    assert repr(inner) in world.rejection_message(task_retry("outer", 1, files=((outer, NEW),)))
+    assert world.complete_retry(task_retry("both", 1, files=((outer, NEW), (inner, NEW)))).requeued_count
+    assert world.complete_retry(task_retry("inner", 2, files=((inner, NEW),))).requeued_count
+
+
+def test_file_is_replaced_only_with_other_tasks_enclosing_directory() -> None:
+    world = make_world()
+    fail_graph(world, BUGGY, (("./", OLD),))
+    assert "'./'" in world.rejection_message(job_retry("file", 1, files=FIXED))
+    assert world.complete_retry(job_retry("both", 1, files=(("./", NEW), *FIXED))).requeued_count == 2
+
+
+def test_unmaterialized_task_keeps_its_own_file() -> None:
+    world = make_world(array_window=1)
+    world.add(array=ArrayRange(0, 2), files=(("0//run.sh", OLD), ("2//run.sh", OTHER)))
+    world.cancel_job(1)
+    assert "different files" in world.rejection_message(job_retry("fix", 1, files=FIXED))
+
+
+def test_check_examines_each_file_list_once() -> None:
+    world = make_world()
+    world.add(array=ArrayRange(0, 19), files=(("0//data", OLD), *BUGGY))
+    world.cancel_job(1)
+    for task_id in range(2, 21, 2):
+        world.complete_retry(task_retry(f"fix {task_id}", task_id, files=FIXED))
+    assert sorted(group.count for group in _group_tasks(world.state, world.state.jobs[1])) == [1, 9, 10]
