@@ -4,8 +4,6 @@
 - ``Task.last_slot_pid``: a field that a gated rule sets when an attempt finishes.
 - ``Dependency.note``: a field that is part of request digests.
 - ``LabelNodes``: a command, proposed with each consistency check. It gives every node the label ``format=next``.
-
-Its members also log each state digest, so that a test can compare them.
 """
 
 from __future__ import annotations
@@ -24,8 +22,6 @@ from tests.verification.mutants.mutant import Edit, Mutant, apply
 
 NEXT_VERSION = "1.99.0.dev0"
 NEXT_FORMAT = FORMAT + 1
-DIGEST_PATTERN = r"state digest (\d+) (\w+)"
-"""Matches a log line with an index and its digest."""
 
 _TASKS = "raftd/scheduler/state/model/tasks.py"
 _COMMANDS = "raftd/scheduler/state/commands.py"
@@ -87,12 +83,14 @@ _COMMAND_EDITS = (
     _insert_before(_STATE_MACHINE, "    RegisterNode: register_node,", "    LabelNodes: _label_nodes,\n"),
     _insert_after(_CONSISTENCY_CHECK, "import CheckConsistency", ", LabelNodes"),
     Edit(_CONSISTENCY_CHECK, "(CheckConsistency(),)", _GATED_COMMAND),
-    _insert_before(
-        _CONSISTENCY_CHECK,
-        "            local = StateDigest(",
-        '            log.info("state digest %d %s", index, digest.hex())\n',
-    ),
 )
+
+
+def copy_checkout(source: Path) -> None:
+    """Copy the packages, their protos and ``pyproject.toml`` to an existing directory."""
+    shutil.copy(ROOT / "pyproject.toml", source)
+    for name in ("raftd", "raftctl", "protos"):
+        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
 
 
 def build_next_version(source: Path) -> Path:
@@ -101,9 +99,7 @@ def build_next_version(source: Path) -> Path:
     Raises:
         StalePatch: a line that this module patches has changed.
     """
-    shutil.copy(ROOT / "pyproject.toml", source)
-    for name in ("raftd", "raftctl", "protos"):
-        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
+    copy_checkout(source)
     # Releasing a format records its schema.
     (source / SCHEMA_DIR.relative_to(ROOT) / f"{FORMAT}.json").write_text(json.dumps(describe()))
 

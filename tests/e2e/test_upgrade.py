@@ -1,16 +1,17 @@
 """Upgrades from the last release to this checkout, and rejection of the incompatible 0.5.0.
 
-The checkout poses as a later version with new fields, a new command and a gated rule
-(``tests.compatibility.next_version``), so that every upgrade includes a real format switch.
+Every upgrade includes a format switch. While the checkout still has the released format, it therefore poses as a later
+version with new fields, a new command and a gated rule (``tests.compatibility.next_version``).
 Only ``scripts/nightly`` runs this file, because it takes minutes.
 
 A node runs the version of the `Installation` that last started it, so ``new.raftctl("node", "restart", "n1")`` upgrades
 n1. Members are named n1, n2, ..., and the worker w1. The *format* is the version of the cluster's stored data.
 
-The client program, ``upgrade_client``, runs named steps that check their own results. Besides `WORKLOAD`, these are:
+The client program, ``upgrade_client``, runs named steps that check their own results. Some work together:
 
 - ``enqueue`` submits tasks that stay queued until a node has the label ``gate=open``. ``collect`` checks their results.
 - ``load`` creates the file ``working-PID`` after its first results, and submits tasks until the file ``stop`` exists.
+  So do ``nested_load`` and ``retry_load``.
 - ``parents`` runs a call named "parent" on each member. It creates ``parent-N``, waits for the file ``installed``, and
   then makes a nested call.
 """
@@ -19,7 +20,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -32,11 +32,16 @@ from pathlib import Path
 
 import pytest
 
+from raftctl import Client
 from raftd import __version__
+from raftd.base.formats import FORMAT
 from raftd.errors import ExitCode
 from raftd.slot.syscalls import SLOT_MODULE, descendants, process_table, send_signal
-from tests.compatibility.next_version import DIGEST_PATTERN, NEXT_FORMAT, NEXT_VERSION, build_next_version
+from tests.compatibility.next_version import NEXT_FORMAT, NEXT_VERSION, build_next_version, copy_checkout
 from tests.e2e import upgrade_client
+from tests.e2e.live_screen import DOWN, ENTER, ESC, TAB, watch_status
+from tests.e2e.state_digests import HASHER_FILE, add_digest_log, compare_digests
+from tests.e2e.upgrade_client import LOAD_OWNER
 from tests.support import ROOT
 from tests.support.old_versions import export_source, fingerprint_tree
 from tests.support.process_cluster import (
@@ -56,11 +61,17 @@ pytestmark = [
 RELEASED_VERSION = "1.0.0"
 RELEASED_COMMIT = "722b7fcd6b"
 RELEASED_FORMAT = 8
+HAS_NEW_FORMAT = FORMAT > RELEASED_FORMAT
+NEW_VERSION = __version__ if HAS_NEW_FORMAT else NEXT_VERSION
+NEW_FORMAT = FORMAT if HAS_NEW_FORMAT else NEXT_FORMAT
 LEGACY_VERSION = "0.5.0"
 LEGACY_COMMIT = "e7409643"
 PACKAGES = ("raftd", "raftctl")
-WORKLOAD = ("programs", "calls", "batches", "lazy_imports", "nested")
+WORKLOAD = ("programs", "calls", "batches", "lazy_imports", "nested", "failed_parent")
 """The steps of ``upgrade_client`` that any client can run on any node."""
+NEW_FEATURES = ("background_jobs", "keyed_job", "progress", "retry_with_overrides", "dask_graph")
+"""The steps for the new client. Each checks that its feature works, or is rejected if the active format lacks it."""
+MEMBERS = {"n1", "n2", "n3"}
 
 # Enough of uv for a project without dependencies: `uv venv` creates an environment, and other commands do nothing.
 FAKE_UV = """#!/bin/sh
@@ -156,13 +167,21 @@ def finish(process: subprocess.Popen[str], code: int = 0) -> str:
 def released_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source code of the last release. Requires a full clone."""
     source = tmp_path_factory.mktemp("released") / "source"
-    return export_source(RELEASED_COMMIT, source, *PACKAGES, "pyproject.toml")
+    export_source(RELEASED_COMMIT, source, *PACKAGES, "pyproject.toml", HASHER_FILE)
+    add_digest_log(source, source / HASHER_FILE, RELEASED_FORMAT)
+    return source
 
 
 @pytest.fixture(scope="module")
 def next_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of this checkout in which the current format has been released, and the next one has changes."""
-    return build_next_version(tmp_path_factory.mktemp("next"))
+    """A copy of this checkout, with a made-up format if it has no new one."""
+    source = tmp_path_factory.mktemp("next")
+    if HAS_NEW_FORMAT:
+        copy_checkout(source)
+    else:
+        build_next_version(source)
+    add_digest_log(source, ROOT / HASHER_FILE, RELEASED_FORMAT)
+    return source
 
 
 @pytest.fixture(scope="module")
@@ -173,10 +192,10 @@ def legacy_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @contextmanager
-def under_load(cluster: ProcessCluster, client: Installation) -> Iterator[None]:
+def under_load(cluster: ProcessCluster, client: Installation, step: str = "load") -> Iterator[None]:
     """Keep a client submitting and checking tasks during the block."""
     (cluster.home / "stop").unlink(missing_ok=True)
-    with client.python(client.client, "load") as process:
+    with client.python(client.client, step) as process:
         wait_until((cluster.home / f"working-{process.pid}").exists, COMMAND_TIMEOUT_S, "the first results")
         yield
         (cluster.home / "stop").touch()
@@ -196,8 +215,8 @@ def assert_versions(cluster: ProcessCluster, *, upgraded: set[str]) -> None:
     """Check each node's version, and that the cluster uses the new format exactly if all nodes are upgraded."""
     cluster.run("cluster", "wait", "--for", "healthy", "--timeout", "120s")
     cluster.run("submit", "--wait", "noop")  # gives the leader a chance to switch too early
-    nodes = {name: NEXT_VERSION if name in upgraded else RELEASED_VERSION for name in cluster.nodes()}
-    expected = RELEASED_FORMAT if RELEASED_VERSION in nodes.values() else NEXT_FORMAT
+    nodes = {name: NEW_VERSION if name in upgraded else RELEASED_VERSION for name in cluster.nodes()}
+    expected = RELEASED_FORMAT if RELEASED_VERSION in nodes.values() else NEW_FORMAT
     assert cluster.json("version", "--timeout", "60s")["nodes"] == nodes
     wait_until(lambda: cluster.json("version")["format"] == expected, timeout_s=60, what=f"format {expected}")
 
@@ -208,7 +227,9 @@ def assert_no_task_failed(cluster: ProcessCluster) -> None:
     assert tasks
     for task in tasks:
         expected = "failed" if task["name"] == upgrade_client.EXPECTED_FAILURE else "succeeded"
-        assert task["state"] == expected, task
+        # The load checks its own results. A restart that interrupts a parent cancels its nested call.
+        is_cancelled_load = task["owner"] == LOAD_OWNER and task["state"] == "cancelled"
+        assert task["state"] in (expected, "scheduled") or is_cancelled_load, task
         assert all(attempt["outcome"] != "crashed" for attempt in task["attempts"]), task
 
 
@@ -246,6 +267,47 @@ def read_argv(pid: int) -> list[str]:
         return []
 
 
+def assert_members_agree(cluster: ProcessCluster) -> None:
+    """Wait until the members have evicted a task and compared their states during a retry. None may ever differ."""
+
+    def oldest_task_id() -> str:
+        listing = cluster.run("task", "list", f"--owner={LOAD_OWNER}", "--state=succeeded", "-q")
+        return listing.stdout.split()[0]
+
+    oldest = oldest_task_id()
+    wait_until(lambda: oldest_task_id() != oldest, COMMAND_TIMEOUT_S, "an eviction")
+    start = max(row["commit_index"] for row in cluster.raft_status().values())
+
+    def was_compared() -> bool:
+        digests = compare_digests(cluster, MEMBERS)
+        return any(index > start and "retrying=True" in digest for index, digest in digests.items())
+
+    wait_until(was_compared, COMMAND_TIMEOUT_S, "a consistency check during a retry")
+
+
+def assert_watch_opens_tasks(cluster: ProcessCluster) -> None:
+    """Open both tasks of j1 (``upgrade_client.watched_job``) in this checkout's ``status --watch``."""
+    # Tab would skip *Executing* if it were empty.
+    running = cluster.submit("sleep", "600")
+    with watch_status(cluster, columns=120, rows=40) as screen:
+        screen.expect(rf"(?s)Executing.* {running} .*Jobs.* j1 ")
+        screen.press(TAB * 3, ">j1 ")
+        screen.press(ENTER, r">t\d+ +failed")
+        screen.press(ENTER, "│ checked ")
+        screen.press(ESC, r">t\d+ +failed")
+        screen.press(DOWN, r">t\d+ +pending")
+        screen.press(ENTER, "label gate=open is missing")
+    with Client(cluster.endpoints()) as client:
+        client.cancel(running)
+        client.wait(running)
+        client.purge(running)
+
+
+def scheduled_times(cluster: ProcessCluster) -> list[str]:
+    """Return the due time of each successful run of "program-schedule"."""
+    return [run["scheduled_at"] for run in cluster.tasks("--name=program-schedule", "--state=succeeded")]
+
+
 def test_rolling_upgrade(
     make_cluster: ClusterFactory,
     tmp_path: Path,
@@ -253,109 +315,79 @@ def test_rolling_upgrade(
     next_version: Path,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
+    """The cluster stays at its byte limit, so a record whose size depends on the version or format would show."""
     cluster = make_cluster(size=0)  # not started yet
     old = Installation(cluster, tmp_path / "old", released_version)
     new = Installation(cluster, tmp_path / "new", next_version)
-    old.start_cluster(members=3)
+    old.start_cluster(members=3, settings='snapshot_entries = 500\nconsistency_check_interval = "2s"\n')
     assert_versions(cluster, upgraded=set())
-    old.run_steps("enqueue", *WORKLOAD)
-    new.run_steps(*WORKLOAD, "background_jobs", "keyed_job_is_rejected", "retry_with_file_is_rejected")
+    old.run_steps("watched_job", "enqueue", "fill")
+    old.raftctl("run", "-d", "--name=program-schedule", "--cron=* * * * *", "true")
 
-    with under_load(cluster, old), under_load(cluster, new):
-        # In a mixed cluster, both clients work with either version as leader or executor.
+    def use_cluster(*, leader: str, executor: str) -> None:
+        cluster.run("raft", "transfer-leader", leader)
+        with only_on(cluster, executor):
+            old.run_steps(*WORKLOAD)
+            new.run_steps(*WORKLOAD, *NEW_FEATURES)
+        assert_watch_opens_tasks(cluster)
+        assert_members_agree(cluster)
+
+    with (
+        under_load(cluster, old),
+        under_load(cluster, new),
+        under_load(cluster, old, "nested_load"),
+        under_load(cluster, old, "retry_load"),
+    ):
+        # An old leader with a new executor, then the reverse.
         new.raftctl("node", "restart", "n1")
+        assert_versions(cluster, upgraded={"n1"})
+        use_cluster(leader="n3", executor="n1")
+        use_cluster(leader="n1", executor="n2")
+
+        # One old worker is enough to keep the old format.
         new.raftctl("node", "restart", "n2")
-        assert_versions(cluster, upgraded={"n1", "n2"})
-        for leader, node in (("n3", "n1"), ("n2", "w1")):  # old leader and new executor, then the reverse
-            cluster.run("raft", "transfer-leader", leader)
-            with only_on(cluster, node):
-                old.run_steps(*WORKLOAD)
-                new.run_steps(
-                    *WORKLOAD, "background_jobs", "keyed_job_is_rejected", "retry_with_file_is_rejected"
-                )
-
-        old.raftctl("node", "restart", "n1")  # a rollback is possible until the last node is upgraded
-        assert_versions(cluster, upgraded={"n2"})
-
-        # Upgrade the remaining nodes. The format changes with the last one.
-        new.raftctl("node", "restart", "n1")
         new.raftctl("node", "restart", "n3")
-        assert_versions(cluster, upgraded={"n1", "n2", "n3"})
-        new.raftctl("node", "restart", "w1")
-        assert_versions(cluster, upgraded={"n1", "n2", "n3", "w1"})
+        assert_versions(cluster, upgraded=MEMBERS)
+        use_cluster(leader="n2", executor="w1")
 
-    # Tasks that were queued before the upgrade still run.
+        # After a rollback, the old version loads the new one's snapshots, and runs the jobs that it accepted.
+        new.run_steps("enqueue_jobs")
+        old.raftctl("cluster", "restart", "--rolling")
+        assert_versions(cluster, upgraded=set())
+        cluster.run("node", "label", "n1", "jobs=open")
+        new.run_steps("collect_jobs", *NEW_FEATURES)
+
+        new.raftctl("cluster", "restart", "--rolling", "--drain")
+        assert_versions(cluster, upgraded={*MEMBERS, "w1"})
+        run_count = len(scheduled_times(cluster))
+        if not HAS_NEW_FORMAT:
+            wait_until(lambda: "format" in cluster.nodes()["n1"]["labels"], 60, "the made-up command")
+
+        # n2 recomputes its totals from a snapshot. The others' have been running since before the switch.
+        switch_index = cluster.raft_status()["n2"]["commit_index"]
+        use_cluster(leader="n1", executor="w1")
+        wait_until(lambda: cluster.raft_status()["n2"]["snapshot_index"] > switch_index, 60, "a snapshot")
+        new.raftctl("node", "restart", "n2")
+        assert_members_agree(cluster)
+
+    # The schedule still fires, and no time has run twice.
+    wait_until(lambda: len(scheduled_times(cluster)) > run_count, COMMAND_TIMEOUT_S, "a scheduled run")
+    times = scheduled_times(cluster)
+    assert len(set(times)) == len(times)
+
+    # Tasks that were queued or retried before the upgrade still run.
     cluster.run("node", "label", "w1", "gate=open")
-    for client in (old, new):
-        client.run_steps("collect", *WORKLOAD)
-    new.run_steps("background_jobs", "keyed_job", "retry_with_file")
+    old.run_steps("collect")
+    new.run_steps("collect", "collect_jobs")
+    cluster.run("pause", *(task["task_id"] for task in cluster.tasks("--state=scheduled")))
+    cluster.run("cluster", "wait", "--for", "idle", "--timeout", "120s")
     assert_no_task_failed(cluster)
+    compare_digests(cluster, MEMBERS)
+    cluster.run("status", "--check")
 
     # A rollback is now rejected.
     old.raftctl("node", "restart", "n1", code=ExitCode.ERROR)
-    assert f"has format {NEXT_FORMAT}" in capfd.readouterr().err
-
-
-def test_members_stay_identical_at_the_byte_limit(
-    make_cluster: ClusterFactory, tmp_path: Path, released_version: Path, next_version: Path
-) -> None:
-    """Every finished task evicts older ones, so a record whose size depends on the version or format would show."""
-    cluster = make_cluster(size=0)  # not started yet
-    old = Installation(cluster, tmp_path / "old", released_version)
-    new = Installation(cluster, tmp_path / "new", next_version)
-    settings = 'snapshot_entries = 50\nconsistency_check_interval = "1s"\n'
-    old.start_cluster(members=3, workers=0, settings=settings)
-    cluster.run("settings", "max_queue_memory_bytes=100000")
-
-    def overflow() -> None:
-        """Finish more tasks than fit, and check that all members retain the same ones."""
-        with under_load(cluster, old):
-            cluster.run("submit", "--wait", "noop", "--array=1-600")
-            cluster.run("run", "--array=1-30", "true")
-        retained = wait_until(lambda: agreed_task_ids(cluster), timeout_s=60, what="identical task tables")
-        assert "t1" not in retained
-
-    overflow()
-    new.raftctl("node", "restart", "n1")
-    for leader in ("n1", "n2"):
-        cluster.run("raft", "transfer-leader", leader)
-        overflow()
-
-    with under_load(cluster, old):
-        new.raftctl("node", "restart", "n2")
-        new.raftctl("node", "restart", "n3")
-        assert_versions(cluster, upgraded={"n1", "n2", "n3"})
-    wait_until(lambda: "format" in cluster.nodes()["n1"]["labels"], timeout_s=60, what="the new command")
-
-    # n2 recomputes its totals from a snapshot. Those of n1 have been running since before the switch.
-    switch_index = cluster.raft_status()["n2"]["commit_index"]
-    overflow()
-    wait_until(lambda: cluster.raft_status()["n2"]["snapshot_index"] > switch_index, 60, "a snapshot")
-    new.raftctl("node", "restart", "n2")
-    overflow()
-
-    last_index = cluster.raft_status()["n2"]["commit_index"]
-    digests = wait_until(lambda: digests_after(cluster, last_index), timeout_s=60, what="a consistency check")
-    assert len(set(digests)) == 1
-    cluster.run("status", "--check")
-
-
-def agreed_task_ids(cluster: ProcessCluster) -> frozenset[str]:
-    """Return the ids of the retained tasks if every member has the same in its own state, or else nothing."""
-    tables = {
-        frozenset(cluster.run("--address", node["address"], "task", "list", "--stale", "-q").stdout.split())
-        for node in cluster.nodes().values()
-    }
-    return tables.pop() if len(tables) == 1 else frozenset()
-
-
-def digests_after(cluster: ProcessCluster, index: int) -> list[str]:
-    """Return the members' state digests at some later index, or nothing if they have no such index in common yet."""
-    logs = [
-        dict(re.findall(DIGEST_PATTERN, cluster.run("node", "logs", name).stdout)) for name in cluster.nodes()
-    ]
-    common = [key for key in set(logs[0]).intersection(*logs) if int(key) > index]
-    return [log[common[0]] for log in logs] if common else []
+    assert f"has format {NEW_FORMAT}" in capfd.readouterr().err
 
 
 def test_install_over_busy_cluster(

@@ -3,20 +3,32 @@
 Usage: ``python upgrade_client.py STEP...``, where each step is a function of this module.
 """
 
+import json
 import os
 import pickle
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from concurrent.futures import wait
+from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 import raftctl
 from raftctl import Client, RaftExecutor
+from raftd.tasks.context import current_context
 
 EXPECTED_FAILURE = "expected-failure"
 """The name of the only tasks that may fail."""
+
+LOAD_OWNER = "load"
+"""Uses the most memory, so the byte limit evicts only this owner's tasks."""
+
+BYTE_LIMIT = 2_000_000
+RETRIED_COUNT = 60
 
 LARGE = 1_500_000  # bytes; too large for the log and for an inline result
 SQUARES = [number * number for number in range(8)]
@@ -35,16 +47,47 @@ def _submit_from_task() -> int:
         return executor.submit(abs, -7).result()
 
 
+def _wait_for_delayed_call() -> int:
+    with Client() as client:
+        return client.with_options(delay=2).call(abs, -7).result()
+
+
+def _wait_for_file(path: Path) -> None:
+    subprocess.check_call(["sh", "-c", 'until [ -f "$0" ]; do sleep 0.1; done', path])
+
+
+def _wait_until_accepted(*futures: raftctl.Future[int]) -> None:
+    while not all(future.task_id for future in futures):
+        assert not wait(futures, timeout=0.05).done
+
+
+def _report_progress(directory: Path) -> None:
+    current_context().progress(0.5, "half")
+    (directory / "reported").touch()
+    _wait_for_file(directory / "seen")
+
+
+def _abandon_nested_call() -> None:
+    child = Client().with_options(delay=3600).call(_square, 3)
+    _wait_until_accepted(child)
+    raise LookupError(child.task_id)
+
+
 def _submit_after_install(directory: Path, number: int) -> int:
     with raftctl.RaftExecutor() as executor:
         assert executor.submit(abs, -1).result() == 1
         (directory / f"parent-{number}").touch()
-        subprocess.check_call(["sh", "-c", "until [ -f installed ]; do sleep 0.1; done"], cwd=directory)
+        _wait_for_file(directory / "installed")
         return executor.submit(_square, number).result()
 
 
 def _raftctl(*arguments: str, cwd: str | None = None) -> str:
     return subprocess.check_output([sys.executable, "-m", "raftctl", *arguments], cwd=cwd, text=True)
+
+
+@cache
+def _active_format() -> int:
+    return int(json.loads(_raftctl("version", "-o", "json"))["format"])
 
 
 def programs() -> None:
@@ -105,6 +148,21 @@ def nested() -> None:
         assert executor.submit(_submit_from_task).result() == 7
 
 
+def failed_parent() -> None:
+    """Check that a nested call ends with its parent from format 9 on, whatever the version of this client."""
+    with Client() as client:
+        error = client.with_options(name=EXPECTED_FAILURE).call(_abandon_nested_call).exception()
+        assert isinstance(error, LookupError), error
+        child_id = error.args[0]
+        if _active_format() >= 9:
+            [child] = client.wait(child_id)
+            assert child.reason_code == "parent_failed", child
+        else:
+            assert client.task(child_id).state is raftctl.TaskState.PENDING
+            client.cancel(child_id)
+        client.purge(child_id)
+
+
 def parents() -> None:
     """Run a call on each member that makes a nested call once the file ``installed`` exists."""
     with Client() as client:
@@ -125,8 +183,7 @@ def enqueue() -> None:
         large = gated.with_options(name="queued-call").call(len, bytes(LARGE))
         small = gated.with_options(name="queued-nested").call(_submit_from_task)
         gated.with_options(name="queued-map").map(_square, range(8))
-        while not (large.task_id and small.task_id):  # closing drops calls that were not accepted yet
-            assert not wait([large, small], timeout=0.05).done
+        _wait_until_accepted(large, small)  # closing drops calls that were not accepted yet
 
 
 def collect() -> None:
@@ -138,71 +195,148 @@ def collect() -> None:
         assert [future.result() for future in client.futures("queued-map")] == SQUARES
 
 
-def background_jobs() -> None:
-    """Enqueue and collect a job, which works in any format. Requires a 1.1 client."""
+def watched_job() -> None:
+    """Submit a job in which one task fails, and one stays queued until a node has the label ``gate=open``."""
+    failing = raftctl.Submission("shell", ("sh", "-c", "echo checked; false"), name=EXPECTED_FAILURE)
+    gated = raftctl.Submission("noop", require={"gate": "open"})
     with Client() as client:
-        assert client.future(client.enqueue(_square, 3)).result() == 9
+        client.submit(raftctl.Graph({"failing": failing, "gated": gated}))
 
 
-def keyed_job() -> None:
-    """Repeat a job's request id, which requires format 9."""
+def fill() -> None:
+    """Set the byte limit, and finish more tasks than fit."""
+    _raftctl("settings", f"max_queue_memory_bytes={BYTE_LIMIT}")
     with Client() as client:
-        keyed = client.with_options(request_id="key")
-        assert keyed.enqueue(_square, 3).task_id == keyed.enqueue(_square, 3).task_id
+        for future in client.with_options(owner=LOAD_OWNER).map(bytes, [4_000] * (BYTE_LIMIT // 4_000)):
+            future.result()
 
 
-def keyed_job_is_rejected() -> None:
-    """Check that `keyed_job` fails clearly before the format switch."""
-    try:
-        keyed_job()
-    except raftctl.IncompatibleVersion:
-        return
-    raise AssertionError("the request id was accepted")
-
-
-def _retry_with_file(*, is_supported: bool) -> None:
-    with tempfile.TemporaryDirectory() as directory, Client() as client:
-        path = Path(directory, "input")
-        path.write_text("old")
-        # The dependency keeps the task pending until it is cancelled.
-        gate = client.submit(raftctl.Submission("noop", delay=3600)).task_id
-        files = client.upload_files(path)
-        task_id = client.submit(
-            raftctl.Submission("shell", ("cat", "input"), files=files, after=f"{gate}:any")
-        ).task_id
-        client.cancel(task_id)
-        client.cancel(gate)
-        path.write_text("new")
-        try:
-            client.retry(task_id, files=client.upload_files(path))
-        except raftctl.IncompatibleVersion:
-            assert not is_supported
-            client.retry(task_id)
-        else:
-            assert is_supported
-        assert client.result(task_id) == (b"new" if is_supported else b"old")
-        client.purge(gate)
-
-
-def retry_with_file() -> None:
-    """Replace an upload in a retry, which requires format 9."""
-    _retry_with_file(is_supported=True)
-
-
-def retry_with_file_is_rejected() -> None:
-    """Check that `retry_with_file` fails clearly before the format switch, and that a plain retry works."""
-    _retry_with_file(is_supported=False)
+def _rounds() -> Iterator[None]:
+    """Repeat a loop's body until the file ``stop`` exists, and create ``working-PID`` after each round."""
+    while not Path("stop").exists():
+        yield
+        Path(f"working-{os.getpid()}").touch()
 
 
 def load() -> None:
-    """Keep calls and programs running through one connection until the file ``stop`` exists."""
+    """Keep calls and programs running through one connection."""
+    submission = raftctl.Submission("shell", ("sh", "-c", "sleep 0.5; echo done"), owner=LOAD_OWNER)
     with Client() as client:
-        while not Path("stop").exists():
-            futures = client.map(_square, range(8))
-            program = client.submit(raftctl.Submission("shell", ("sh", "-c", "sleep 1; echo done")))
+        caller = client.with_options(owner=LOAD_OWNER)
+        for _ in _rounds():
+            futures = caller.map(_square, range(8))
+            program = client.submit(submission)
             assert [future.result() for future in futures] == SQUARES
             assert client.result(program.task_id) == b"done\n"
-            Path(f"working-{os.getpid()}").touch()
+
+
+def nested_load() -> None:
+    """Keep a parent waiting for its nested call."""
+    with Client() as client:
+        for _ in _rounds():
+            assert client.with_options(owner=LOAD_OWNER).call(_wait_for_delayed_call).result() == 7
+
+
+def retry_load() -> None:
+    """Keep cancelling and retrying the job "retried", which stays queued until a node has the label ``gate=open``."""
+    _raftctl("submit", "noop", "--name=retried", "--require=gate=open", f"--array=1-{RETRIED_COUNT}")
+    _raftctl("settings", "array_window=2")  # each retry now spans many log entries
+    with Client() as client:
+        for _ in _rounds():
+            client.cancel("retried")
+            client.wait_job("retried")
+            [requeued] = client.retry("retried")
+            assert requeued.requeued_count == RETRIED_COUNT, requeued
+            client.result(client.submit(raftctl.Submission("noop", delay=1, owner=LOAD_OWNER)).task_id)
+
+
+# --- steps that require a 1.1 client ----------------------------------------------------------------------------------
+
+
+def background_jobs() -> None:
+    """Enqueue and collect jobs, which works in any format."""
+    with Client() as client:
+        assert client.future(client.enqueue(_square, 3)).result() == 9
+        failing = client.with_options(name=EXPECTED_FAILURE).enqueue(divmod, 1, 0)
+        assert isinstance(client.future(failing).exception(), ZeroDivisionError)
+
+
+def enqueue_jobs() -> None:
+    """Enqueue a schedule, and jobs that stay queued until a node has the label ``jobs=open``."""
+    with Client() as client:
+        client.with_options(name="call-schedule", cron="* * * * *").enqueue(_square, 3)
+        gated = client.with_options(require={"jobs": "open"})
+        gated.with_options(name="large-job").enqueue(bytes.upper, b"x" * LARGE)
+        gated.with_options(name="nested-job").enqueue(_submit_from_task)
+
+
+def collect_jobs() -> None:
+    """Check the results of ``enqueue_jobs``."""
+    with Client() as client:
+        assert client.future("large-job").result() == b"X" * LARGE
+        assert client.future("nested-job").result() == 7
+        client.retry("call-schedule", missing_ok=True)  # starts a run, unless one is active
+        assert client.future("call-schedule").result() == 9
+
+
+def keyed_job() -> None:
+    """Repeat a job's request id, which is rejected before format 9."""
+    with Client() as client:
+        keyed = client.with_options(request_id="key")
+        try:
+            first = keyed.enqueue(_square, 3)
+        except raftctl.IncompatibleVersion:
+            assert _active_format() < 9
+        else:
+            assert _active_format() >= 9
+            assert keyed.enqueue(_square, 3).task_id == first.task_id
+
+
+def progress() -> None:
+    """Read a running job's progress, which a 1.0 member omits."""
+    versions = json.loads(_raftctl("version", "-o", "json"))["nodes"]
+    with tempfile.TemporaryDirectory() as directory, Client() as client:
+        members = [node for node in client.status().nodes if node.role == "voter"]
+        is_optional = any(versions[node.name].startswith("1.0.") for node in members)
+        job = client.enqueue(_report_progress, Path(directory))
+        future = client.future(job)
+        _wait_for_file(Path(directory, "reported"))
+        while (task := client.task(job)).progress is None and not is_optional:
+            assert not wait([future], timeout=0.05).done
+        assert task.state is raftctl.TaskState.RUNNING
+        assert (task.progress, task.progress_message) in ((0.5, "half"), (None, ""))
+        Path(directory, "seen").touch()
+        future.result()
+
+
+def retry_with_overrides() -> None:
+    """Change a task's memory request, and replace its upload, which is rejected before format 9."""
+    with tempfile.TemporaryDirectory() as directory, Client() as client:
+        path = Path(directory, "input")
+        path.write_text("old")
+        script = 'test "$RAFTD_ATTEMPT" != 1 && cat input'
+        job = client.submit(
+            raftctl.Submission("shell", ("sh", "-c", script), files=client.upload_files(path))
+        )
+        client.wait(job)
+        path.write_text("new")
+        try:
+            client.retry(job, mem="100M", files=client.upload_files(path))
+        except raftctl.IncompatibleVersion:
+            client.retry(job, mem="100M")
+        assert client.result(job) == (b"new" if _active_format() >= 9 else b"old")
+        resources = client.task(job).resources
+        assert resources is not None
+        assert resources.memory_mib == 100
+
+
+def dask_graph() -> None:
+    """Pass a large value between two Dask tasks, if Dask is installed. From format 9 on, it is a blob."""
+    if find_spec("dask") is None:
+        return
+    delayed = import_module("dask").delayed
+    with RaftExecutor() as executor:
+        assert delayed(len)(delayed(os.urandom)(LARGE)).compute(scheduler=executor) == LARGE
 
 
 if __name__ == "__main__":
