@@ -15,10 +15,19 @@ from raftd.tasks.testing import LocalSlot
 
 
 @cache
+def _run_program(name: str) -> Mapping[str, Any]:
+    argv = [sys.executable, "-P", str(Path(__file__).with_name(name))]
+    return dict(json.loads(subprocess.check_output(argv)))
+
+
 def run_submitter() -> Mapping[str, Any]:
     """Return the pickles that the current SDK sends."""
-    argv = [sys.executable, "-P", str(Path(__file__).with_name("submitter.py"))]
-    return dict(json.loads(subprocess.check_output(argv)))
+    return _run_program("submitter.py")
+
+
+def compute_fingerprints() -> Mapping[str, str]:
+    """Return the request digests that the current code computes for enqueued calls."""
+    return _run_program("fingerprints.py")
 
 
 def run_call(pickles: Mapping[str, Any], name: str, directory: Path) -> str:

@@ -22,6 +22,7 @@ import numpy as np
 from raftctl import Client, TaskState
 from raftctl.client import map_input, parts, pickling
 from raftd import errors
+from raftd.base.digests import digest_of
 from raftd.tasks import (
     builtin,
     call_warnings,
@@ -74,6 +75,21 @@ def read_imported_object() -> object:
     return ALIASES is sys.modules["email.charset"].ALIASES, ALIASES["sample"]
 
 
+def execute_dask_tasks(tasks: Any) -> object:
+    """Stand in for Dask's ``batch_execute_tasks``."""
+    return [(key, (function(*inputs.values()), 0), False) for key, (function, inputs) in tasks]
+
+
+def dask_batch() -> tuple[bytes, dict[str, bytes]]:
+    """Return a call that loads one stored value and stores another, and the blob that it reads."""
+    pickled = pickle.dumps(pickle.PickleBuffer(b"buffer"), protocol=5, buffer_callback=lambda _: False)
+    blob = pickled + b"buffer"
+    stored = dask_values.StoredValue(digest_of(blob), (len(pickled), len(b"buffer")))
+    tasks = [("loaded", (bytes, {"input": stored})), ("stored", (bytes, {"size": 1_000_000}))]
+    payload = pickling.dump_call(dask_values.dask_tasks, (execute_dask_tasks, ["loaded"], tasks), {})
+    return payload, {stored.digest: blob}
+
+
 def reduce_code(code: CodeType) -> tuple[Any, ...]:
     """Pickle source text instead of bytecode, so that every Python version can run the payloads."""
     constants = f"compile({inspect.getsource(code)!r}, 'main.py', 'exec').co_consts"
@@ -88,6 +104,7 @@ def portable_calls() -> tuple[dict[str, bytes], dict[str, bytes]]:
     for value in (abs, (-5,)):
         named_map.add(pickling.dump_value(value, False))
     map_payload, blobs = named_map.finish()
+    dask_payload, dask_blobs = dask_batch()
     whole = pickling.dump_call(abs, (-6,), {})
     describe_error = operator.attrgetter("__class__", "message", "hint")
     ALIASES["sample"] = "utf-8"
@@ -102,6 +119,7 @@ def portable_calls() -> tuple[dict[str, bytes], dict[str, bytes]]:
         "item chunk": pickling.dump_call(chunks.EachItem(abs, "abs"), (0, [(-1,), (-2,)]), {}),
         "failed items": pickling.dump_call(vars, (chunks.ItemsFailed("failed", b"", {0: b""}),), {}),
         "dask": pickling.dump_call(chunks.dask_task, (abs, -9), {}),
+        "dask values": dask_payload,
         "named map": map_payload,
         "parts": parts.PickledCall([whole[:9], whole[9:]], {}, len(whole)).payload(),
         "joblib": pickling.dump_call(memmaps.joblib_batch, (functools.partial(abs, -8), False), {}),
@@ -109,16 +127,14 @@ def portable_calls() -> tuple[dict[str, bytes], dict[str, bytes]]:
         "error": pickling.dump_call(describe_error, (errors.TaskFailed("failed", "retry"),), {}),
         "SDK class": pickling.dump_call(TaskState, ("failed",), {}),
         "remote error": pickling.dump_call(vars, (builtin.RemoteError("Name", "text"),), {}),
-    }, blobs
+    }, blobs | dask_blobs
 
 
 def other_pickles() -> list[bytes]:
     """Return pickles that depend on a local file, a library version or an interpreter's state."""
     definition = pickles.dump_definition([compute, Box, Client])
     assert definition.data
-    stored = dask_values.StoredValue("digest", (1,))
-    payloads = [definition.data, pickling.dump_call(dask_values.dask_tasks, (list, [], [stored]), {})]
-    payloads.append(pickles.dump_result(failure.InputError("text")))
+    payloads = [definition.data, pickles.dump_result(failure.InputError("text"))]
     with tempfile.NamedTemporaryFile() as file:
         array = np.memmap(file.name, mode="w+", shape=1)
         array.flags.writeable = False

@@ -15,9 +15,10 @@ from raftctl.client import pickling
 from raftd import __version__, errors
 from raftd.base.formats import version_key
 from raftd.security import attempt_tokens
+from raftd.spec.attempt_ids import format_attempt_id, parse_attempt_id
 from raftd.tasks import call_output, call_warnings, runtime_env
 from raftd.tasks.pickles import dump_result
-from tests.compatibility.calls import run_call, run_submitter
+from tests.compatibility.calls import compute_fingerprints, run_call, run_submitter
 from tests.compatibility.generate.samples import write_samples
 from tests.compatibility.releases import RELEASES, Release, release_fixture
 
@@ -112,6 +113,28 @@ def test_released_runtime_env_is_decrypted(release: Release, tmp_path: Path) -> 
 def test_released_call_output_is_decoded(release: Release) -> None:
     messages = call_output.Decoder().feed(bytes.fromhex(release.load("messages")["output"]))
     assert call_output.plain_text(messages) == b"INFO:app:hello\n" + b"x" * 5_000
+
+
+def since(version: str) -> pytest.MarkDecorator:
+    """Run a test only for the releases that have its sample."""
+    releases = [release for release in RELEASES if version_key(str(release)) >= version_key(version)]
+    checkout = pytest.param("checkout", marks=pytest.mark.ci)
+    return pytest.mark.parametrize("release", [*releases, checkout], indirect=True, ids=str)
+
+
+@pytest.mark.ci
+@since("1.1.0")
+def test_released_fingerprints_are_unchanged(release: Release) -> None:
+    """A change would make a job's request id conflict when a newer client repeats it."""
+    released = release.load("messages")["fingerprints"]
+    assert {name: compute_fingerprints()[name] for name in released} == released
+
+
+@since("1.1.0")
+def test_released_attempt_id_is_unchanged(release: Release) -> None:
+    attempt_id = release.load("messages")["attempt_id"]
+    assert format_attempt_id(cluster_id=0xC1, task_id=17, attempt=2) == attempt_id
+    assert parse_attempt_id(attempt_id, cluster_id=0xC1) == ("t17", 2)
 
 
 def test_released_attempt_token_is_verified(release: Release) -> None:

@@ -27,7 +27,7 @@ STRUCTS = r"""
     base.config:NodeConfig base.filesystem:Inode base.last_error:LastError
     codec.entries:(_BatchHeader|_Changes|_Bootstrap) leader.decommission:DecommissionProgress output.batches:Piece
     rpc.principal:Principal reads.queries:TaskCounts security.join_file:JoinFile
-    storage.wal:LogEnd tasks.runtime_env:(MainProgram|Setup|RuntimeEnv|_VersionHeader)
+    storage.wal:LogEnd tasks.runtime_env:(MainProgram|Setup|RuntimeEnv|_VersionHeader) dask_values:StoredValue
 """
 ENUMS = r"""
     replies:\w+Change segment:\w+Kind cli.options:OutputFormat discovery.process:ProcessState
@@ -64,7 +64,7 @@ KEYS = r"""
 STRINGS = r"""
     ^label.* ^text.(RAFT(D|CTL)_[A-Z_]+|raftd[-_](?!stacks)[a-z_-]+) ^text.[^*\s]+\.(lock|wal|pack|index|tmp)
     ^path.(?!cpu|memory|proc|sys|formats|page|index|style|\.\{|\{\}\{).*
-    ^text.\{\}/(bin|packs)
+    ^text.\{\}/(bin|packs) ^text.spool-\{\}
 """
 
 

@@ -106,11 +106,11 @@ class Recorder(SchedulerWorld):
         """Submit a task or an array, and return the first task id."""
         return self.accept(self.request(array, after, **spec)).first_task_id
 
-    def send_retry(self, task_id: int) -> Reply:
-        return self.propose(task_retry(self.new_request_id(), task_id))
+    def send_retry(self, task_id: int, **overrides: Any) -> Reply:
+        return self.propose(task_retry(self.new_request_id(), task_id, **overrides))
 
-    def send_job_retry(self, job_id: int) -> Reply:
-        return self.propose(job_retry(self.new_request_id(), job_id))
+    def send_job_retry(self, job_id: int, **overrides: Any) -> Reply:
+        return self.propose(job_retry(self.new_request_id(), job_id, **overrides))
 
     def finish(
         self,

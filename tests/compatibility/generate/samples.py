@@ -5,8 +5,9 @@ import tempfile
 from pathlib import Path
 
 from raftd.security import attempt_tokens
+from raftd.spec.attempt_ids import format_attempt_id
 from raftd.tasks import call_logging, call_output, runtime_env
-from tests.compatibility.calls import run_call, run_submitter
+from tests.compatibility.calls import compute_fingerprints, run_call, run_submitter
 from tests.compatibility.releases import Release
 
 
@@ -27,5 +28,7 @@ def write_samples(release: Release) -> None:
         "environment": [{"RAFTD_RUNTIME_ENV": key}, blob.decode()],
         "token": [token_verifier.hex(), attempt_tokens.derive_token(b"secret", token_verifier, 7, "1.2")],
         "output": b"".join(stderr).hex(),
+        "attempt_id": format_attempt_id(cluster_id=0xC1, task_id=17, attempt=2),
+        "fingerprints": compute_fingerprints(),
     }
     release.write("messages", messages)
