@@ -36,7 +36,8 @@ class OnlineChecker:
         self._lock = threading.Lock()
         self._expected: set[str] = set()
         self._finished: dict[str, TaskView] = {}
-        self._announced: set[str] = set()
+        self._planned_failures: dict[str, TaskView] = {}
+        self._announced: set[tuple[str, TaskState]] = set()
         self._runs: dict[int, str] = {}
         self._counts: Counter[str] = Counter()
 
@@ -47,16 +48,25 @@ class OnlineChecker:
 
     def summary(self) -> str:
         """Summarize what has been checked so far."""
+        return ", ".join(f"{count:,} {label}" for label, count in self._totals().items())
+
+    def _totals(self) -> dict[str, int]:
         with self._lock:
-            counts = {
-                "tasks finished": len(self._finished),
+            return {
+                "tasks finished": len(self._finished.keys() | self._planned_failures.keys()),
                 "scheduled runs": len(self._runs),
                 **self._counts,
             }
-        return ", ".join(f"{count:,} {label}" for label, count in counts.items())
+
+    def check_coverage(self, labels: Iterable[str]) -> None:
+        """Check that none of these report counters is zero."""
+        totals = self._totals()
+        for label in labels:
+            if not totals.get(label):
+                self._on_violation(f"nothing completed: 0 {label}")
 
     def record_acknowledged(self, task_ids: Iterable[str]) -> None:
-        """Expect these new tasks to finish."""
+        """Expect these new tasks to succeed, and to write to the ledger."""
         with self._lock:
             for task_id in task_ids:
                 if task_id in self._expected:
@@ -70,13 +80,25 @@ class OnlineChecker:
             if (first := self._runs.setdefault(wall_ms, task_id)) != task_id:
                 self._on_violation(f"duplicate scheduled run: {first} and {task_id} at {wall_ms}")
 
-    def check_finished(self, task: TaskView, *, by_watch: bool = False) -> None:
-        """Check a finished task. Reads may report it repeatedly, but the watch only once."""
+    def check_finished(
+        self, task: TaskView, *, by_watch: bool = False, planned_failure: TaskState | None = None
+    ) -> None:
+        """Check a finished task. Reads may report it repeatedly, but the watch only once.
+
+        Args:
+            planned_failure: an unsuccessful state that the workload causes, once. If the task was passed to
+                `record_acknowledged`, it must still succeed after a retry.
+        """
         with self._lock:
             if by_watch:
-                if task.task_id in self._announced:
+                if (task.task_id, task.state) in self._announced:
                     self._on_violation(f"finished twice: {task}")
-                self._announced.add(task.task_id)
+                self._announced.add((task.task_id, task.state))
+            if task.state is planned_failure:
+                first = self._planned_failures.setdefault(task.task_id, task)
+                if _outcomes(first) != _outcomes(task) or _successful_tokens(task):
+                    self._on_violation(f"conflicting outcomes: {first}, then {task}")
+                return
             first = self._finished.setdefault(task.task_id, task)
             if (first.state, _successful_tokens(first)) != (task.state, _successful_tokens(task)):
                 self._on_violation(f"conflicting outcomes: {first}, then {task}")
@@ -138,9 +160,12 @@ class OnlineChecker:
             self._on_violation(f"lost: {task_id} was acknowledged, but never finished")
         for task_id in sorted(ledger.keys() - self._expected):
             self._on_violation(f"ran, but was not acknowledged: {task_id}")
+        for task_id in sorted((self._planned_failures.keys() & self._finished.keys()) - self._expected):
+            self._on_violation(f"conflicting outcomes: {task_id} both failed and succeeded without a retry")
         for task_id in sorted(self._expected & self._finished.keys()):
             executions = ledger.get(task_id, [])
-            self.count("re-executions", len(executions[1:]))
+            if task_id not in self._planned_failures:
+                self.count("re-executions", len(executions[1:]))
             lines = sorted(
                 (line.position, line.token) for execution in executions for line in execution.lines
             )
@@ -172,6 +197,10 @@ class OnlineChecker:
             if enforced and last > MAX_GROWTH * before:
                 self._on_violation(f"growth: {lines[-1]}")
         return lines
+
+
+def _outcomes(task: TaskView) -> dict[FencingToken, AttemptOutcome]:
+    return {attempt.token: attempt.outcome for attempt in task.attempts}
 
 
 def _successful_tokens(task: TaskView) -> list[FencingToken]:

@@ -1,4 +1,4 @@
-"""Mixed workload: files, named maps, pauses, a schedule and backups, while nodes fail and lose their disks.
+"""Mixed workload: files, function calls, retries, pauses, a schedule and backups, while nodes fail and lose disks.
 
 Each activity runs in its own thread at a fixed rate. Timeouts outlast every fault, so any error is a violation,
 except where the SDK leaves retries to its caller: backups, pauses and resumes.
@@ -24,15 +24,29 @@ from typing import Any
 
 from raftctl import AsyncClient, Client
 from raftctl.client import models
+from raftctl.client.models import TaskState
 from raftctl.client.submission import Submission
 from raftd.base.digests import digest_of
+from raftd.base.formats import FORMAT
 from raftd.errors import BlobNotFound, OutcomeUnknown, RaftdError, Unavailable
 from tests.raftd.backup.contents import read_contents
 from tests.support.process_cluster import ProcessCluster
 from tests.support.waiting import wait_until
-from tests.verification.workload import ledger
+from tests.verification.workload import functions, ledger
 from tests.verification.workload.checker import OnlineChecker, Sample
-from tests.verification.workload.history import FAULT, MAP, READ, RESULT, SUBMIT, WATCH, History, TaskView
+from tests.verification.workload.functions import TIMEOUT_S
+from tests.verification.workload.history import (
+    CANCEL,
+    FAULT,
+    MAP,
+    READ,
+    RESULT,
+    RETRY,
+    SUBMIT,
+    WATCH,
+    History,
+    TaskView,
+)
 from tests.verification.workload.nemesis import LONG_LIVED_MEMBER, WORKER, MixedNemesis
 from tests.verification.workload.observer import Observer
 
@@ -47,7 +61,27 @@ WORKER_LANES = 2
 """Lanes pinned to the worker. With only a random share of tasks, its disk usage would vary by 10% without a leak."""
 MAP_COUNT = 50
 PAUSE_S = 15.0
-TIMEOUT_S = 180.0
+PLANNED_FAILURES = {
+    "raising-parent": TaskState.FAILED,
+    "cancelled-parent": TaskState.CANCELLED,
+    functions.square.__name__: TaskState.CANCELLED,  # a fault can end any parent's attempt
+    "broken-producer": TaskState.FAILED,
+    "blocked-consumer": TaskState.CANCELLED,
+}
+"""By task name, because the watch can report a task before its submitter knows the id."""
+REQUIRED_COUNTS = (
+    "scheduled runs",
+    "pipelines",
+    "fixed pipelines",
+    "named maps",
+    "background jobs",
+    "large background jobs",
+    "succeeded parents",
+    "failed parents",
+    "cancelled parents",
+    "job pauses",
+    "backups",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +129,11 @@ class MixedRun:
         self._cluster.run("settings", *(f"{name}={self._retention_s * 1000}" for name in settings))
         self._cluster.run("node", "label", WORKER, "lanes=yes")
         with contextlib.closing(self._observer), self._guard("the run"), self._client() as operator:
+            wait_until(
+                lambda: self._cluster.json("version")["format"] == FORMAT,
+                TIMEOUT_S,
+                "the format has switched",
+            )
             self._tokens = {name: operator.admin.invite(name, "submitter") for name in OWNERS}
             with self._client(OWNERS[0]) as first, self._client(OWNERS[1]) as second:
                 asyncio.run(self._watch_during(partial(self._run_activities, operator, first, second)))
@@ -103,6 +142,7 @@ class MixedRun:
                 self._observe_task(task)
             self._checker.count("tasks retained", len(retained))
         self._checker.finish(ledger.load(self._ledger))
+        self._checker.check_coverage(REQUIRED_COUNTS)
         return self._report()
 
     def _run_activities(self, operator: Client, first: Client, second: Client) -> None:
@@ -115,9 +155,14 @@ class MixedRun:
             ("map", 20, self._run_named_map),
             ("pause", 40, partial(self._pause, second)),
             ("backup", 60, partial(self._backup, operator)),
+            ("background job", 20, partial(self._run_background_job, operator, first)),
+            ("successful parent", 70, partial(self._run_successful_parent, second)),
+            ("raising parent", 80, partial(self._run_raising_parent, second)),
+            ("cancelled parent", 90, partial(self._run_cancelled_parent, second)),
+            ("fix", 45, partial(self._fix_pipeline, first)),
         ]
         for lane, client in enumerate((first, second) * LANES):
-            steps.append((f"files {lane}", 6, partial(self._run_pipeline, client, lane)))
+            steps.append((f"files {lane}", 8, partial(self._run_pipeline, client, lane)))
             steps.append((f"rereads {lane}", 1, partial(self._reread, lane)))
 
         threads = [threading.Thread(target=self._repeat, args=step, daemon=True) for step in steps]
@@ -165,6 +210,38 @@ class MixedRun:
             read = partial(self._read, client, task_id, name, data)
             read()
             self._to_reread[lane].append((self._now_s() + self._retention_s / 3, read))
+        self._checker.count("pipelines")
+
+    def _fix_pipeline(self, client: Client, iteration: int) -> None:
+        """Let a pipeline's first task fail, and retry it with a corrected script."""
+
+        def upload_script(text: str) -> dict[str, str]:
+            path = self._cluster.home / "script"
+            path.write_text(text)
+            [digest] = client.upload_files(path).values()
+            return {"script": digest}
+
+        broken = upload_script(f"echo broken {iteration}; exit 1")
+        producer = self._submit(
+            client, "sleep 0.5; sh script >b", name="broken-producer", files=broken, outputs=("b",)
+        ).task_id
+        if iteration % 2:  # the consumer is then cancelled on submission
+            self._wait_for(client, producer, TaskState.FAILED)
+        consumer = self._submit(
+            client, "cat b >c", name="blocked-consumer", inputs=(f"{producer}:b",), outputs=("c",)
+        ).task_id
+        self._wait_for(client, producer, TaskState.FAILED)
+        self._wait_for(client, consumer, TaskState.CANCELLED)
+
+        [requeued] = client.retry(producer, files=upload_script(f"echo fixed {iteration}"))
+        self._record(RETRY, producer, requeued_count=requeued.requeued_count)
+        assert requeued.requeued_count == 2, f"the retry did not requeue both tasks: {requeued}"
+        data = f"fixed {iteration}\n".encode()
+        for task_id, name in ((producer, "b"), (consumer, "c")):
+            self._wait_for(client, task_id, TaskState.SUCCEEDED)
+            self._outputs[task_id] = name, digest_of(data)
+            self._read(client, task_id, name, data)
+        self._checker.count("fixed pipelines")
 
     def _read(self, client: Client, task_id: str, name: str, expected: bytes) -> None:
         actual: bytes | Exception
@@ -197,6 +274,74 @@ class MixedRun:
         assert results == list(map(str, numbers)), f"wrong results of {name}: {results}"
         self._record(MAP, name)
         self._checker.count("named maps")
+
+    def _run_background_job(self, operator: Client, invited: Client, iteration: int) -> None:
+        """Enqueue a job with a key. Another client repeats the request and reads the value."""
+        # Only the operator's client passes blobs as files, so the two swap roles.
+        sender, reader = (invited, operator) if iteration % 2 else (operator, invited)
+        is_large = iteration % 3 == 0
+        key = f"job-{iteration}"
+        data = Random(f"{self._seed}/{key}").randbytes(max(SIZES_BYTES) if is_large else 100)
+
+        def enqueue(client: Client) -> models.Accepted:
+            caller = client.with_options(owner=OWNERS[0], request_id=key)
+            return caller.enqueue(functions.reverse, str(self._ledger), data)
+
+        task_id = self._track(partial(enqueue, sender)).task_id
+        repeat = enqueue(reader)
+        assert (repeat.task_id, repeat.duplicate) == (task_id, True), f"{key} is {task_id}, but also {repeat}"
+        value = reader.future(task_id, owner=OWNERS[0]).result(TIMEOUT_S)
+        assert value == data[::-1] + task_id.encode(), f"wrong value of {task_id}: {value!r:.80}"
+        self._wait_for(sender, task_id, TaskState.SUCCEEDED)
+        self._checker.count("background jobs")
+        self._checker.count("large background jobs", int(is_large))
+
+    def _run_successful_parent(self, client: Client, iteration: int) -> None:
+        numbers = range(iteration, iteration + 3)
+        task_id = self._track(
+            lambda: client.enqueue(functions.gather_squares, str(self._ledger), numbers)
+        ).task_id
+        values = client.future(task_id).result(TIMEOUT_S)
+        assert values == [number**2 for number in numbers], f"wrong values of {task_id}: {values}"
+        self._check_parent(client, task_id, TaskState.SUCCEEDED)
+
+    def _run_raising_parent(self, client: Client, _: int) -> None:
+        caller = client.with_options(name="raising-parent")
+        task_id = self._track(
+            lambda: caller.enqueue(functions.abandon_calls, 2.0), must_succeed=False
+        ).task_id
+        error = client.future(task_id).exception(TIMEOUT_S)
+        assert str(error) == functions.PLANNED_ERROR, f"wrong error of {task_id}: {error!r}"
+        self._check_parent(client, task_id, TaskState.FAILED)
+
+    def _run_cancelled_parent(self, client: Client, _: int) -> None:
+        caller = client.with_options(name="cancelled-parent")
+        enqueue = partial(caller.enqueue, functions.abandon_calls, functions.UNTIL_CANCELLED_S)
+        task_id = self._track(enqueue, must_succeed=False).task_id
+
+        def has_started_call() -> bool:
+            time.sleep(0.5)  # frequent listings would add to the load
+            return any(call.attempts for call in _list_calls(client, task_id))
+
+        try:
+            wait_until(has_started_call, TIMEOUT_S, f"a call of {task_id} starts")
+        finally:
+            client.cancel(task_id)
+            self._record(CANCEL, task_id)
+        self._check_parent(client, task_id, TaskState.CANCELLED)
+
+    def _check_parent(self, client: Client, task_id: str, state: TaskState) -> None:
+        """Check that a parent ends in this state, and that the calls of all its attempts end too."""
+        parent = self._wait_for(client, task_id, state)
+        call_ids = [call.task_id for call in _list_calls(client, task_id)]
+        assert call_ids, f"no call has the parent {task_id}"
+        for call in client.wait(call_ids, timeout=TIMEOUT_S, on_finished=self._observe_task):
+            if state is not TaskState.SUCCEEDED:
+                assert call.state is TaskState.CANCELLED, f"a call outlived its parent: {call}"
+            elif call.parent_attempt == parent.attempts[-1].number:
+                assert call.state is TaskState.SUCCEEDED, f"a successful parent lost a call: {call}"
+        self._checker.count(f"{state} parents")
+        self._checker.count("nested calls", len(call_ids))
 
     def _pause(self, client: Client, _: int) -> None:
         job = self._submit(client, "sleep 0.5", array=range(6), limits={"paused": 1})
@@ -261,13 +406,23 @@ class MixedRun:
         )
 
     def _submit(self, client: Client, body: str, **options: Any) -> models.Accepted:
+        return self._track(partial(client.submit, self._build_submission(body, **options)))
+
+    def _track(self, submit: Callable[[], models.Accepted], *, must_succeed: bool = True) -> models.Accepted:
+        """Submit tasks, and expect them in later backups."""
         started_s = self._now_s()
-        accepted = client.submit(self._build_submission(body, **options))
+        accepted = submit()
         task_ids = accepted.task_ids or (accepted.task_id,)
         self._record(SUBMIT, accepted.request_id, task_ids=task_ids)
-        self._checker.record_acknowledged(task_ids)
+        if must_succeed:
+            self._checker.record_acknowledged(task_ids)
         self._submitted_at_s.update(dict.fromkeys(task_ids, started_s))
         return accepted
+
+    def _wait_for(self, client: Client, task_id: str, state: TaskState) -> models.Task:
+        [task] = client.wait(task_id, timeout=TIMEOUT_S, on_finished=self._observe_task)
+        assert task.state is state, f"{task_id} is {task.state} instead of {state}: {task.reason}"
+        return task
 
     def _client(self, owner: str = "") -> Client:
         return Client(self._cluster.name, token=self._tokens[owner] if owner else None, timeout=TIMEOUT_S)
@@ -305,7 +460,9 @@ class MixedRun:
         if task.state.terminal and (task.schedule_id or not task.cron):  # the schedule itself is cancelled
             view = TaskView.from_task(task)
             self._record(WATCH if by_watch else READ, task.task_id, view)
-            self._checker.check_finished(view, by_watch=by_watch)
+            self._checker.check_finished(
+                view, by_watch=by_watch, planned_failure=PLANNED_FAILURES.get(task.name)
+            )
 
     def _sample(self, _: int) -> None:
         self._observer.copy_logs()
@@ -372,3 +529,7 @@ class MixedRun:
             for name, sample in sorted(last.items())
         ]
         return MixedReport(tuple(lines), tuple(self._failures))
+
+
+def _list_calls(client: Client, parent_id: str) -> list[models.Task]:
+    return [task for task in client.tasks(name=functions.square.__name__) if task.parent_id == parent_id]

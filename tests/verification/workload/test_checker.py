@@ -94,6 +94,51 @@ def test_failed_task_is_reported() -> None:
     assert checker.violations == ["did not succeed exactly once"]
 
 
+def test_only_the_planned_failure_is_allowed() -> None:
+    checker = RecordingChecker()
+    checker.check_finished(make_finished_task("t2", state=TaskState.FAILED), planned_failure=TaskState.FAILED)
+    assert checker.violations == []
+    checker.check_finished(
+        make_finished_task("t3", state=TaskState.CANCELLED), planned_failure=TaskState.FAILED
+    )
+    assert checker.violations == ["did not succeed exactly once"]
+
+
+def test_second_planned_failure_is_reported() -> None:
+    checker = RecordingChecker()
+    for token in (FIRST_TOKEN, SECOND_TOKEN):
+        failed = make_finished_task("t2", token, TaskState.FAILED)
+        checker.check_finished(failed, by_watch=True, planned_failure=TaskState.FAILED)
+    assert checker.violations == ["finished twice", "conflicting outcomes"]
+
+
+@pytest.mark.parametrize(
+    ("is_retried", "succeeds", "violations"),
+    [(True, True, []), (True, False, ["lost"]), (False, True, ["conflicting outcomes"]), (False, False, [])],
+)
+def test_success_follows_planned_failure_exactly_if_retried(
+    is_retried: bool, succeeds: bool, violations: list[str]
+) -> None:
+    checker = RecordingChecker()
+    text = LEDGER
+    if is_retried:
+        checker.record_acknowledged(["t2"])
+        text += LEDGER.replace("t1", "t2")
+    failed = make_finished_task("t2", FIRST_TOKEN, TaskState.FAILED)
+    checker.check_finished(failed, by_watch=True, planned_failure=TaskState.FAILED)
+    if succeeds:
+        checker.check_finished(make_finished_task("t2"), by_watch=True, planned_failure=TaskState.FAILED)
+    checker.finish(ledger.parse(text))
+    assert checker.violations == violations
+
+
+def test_activity_that_completed_nothing_is_reported() -> None:
+    checker = RecordingChecker()
+    checker.count("backups")
+    checker.check_coverage(["backups", "named maps", "scheduled runs"])
+    assert checker.violations == ["nothing completed"] * 2
+
+
 def test_wrong_or_unreadable_file_is_reported() -> None:
     checker = RecordingChecker()
     checker.check_file("a", expected=b"x", actual=b"y")
