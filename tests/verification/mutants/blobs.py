@@ -58,6 +58,19 @@ MUTANTS = (
         tests=("tests/raftd/services/test_blob_files.py",),
     ),
     Mutant(
+        "download a node's file without verifying it",
+        "a download matches its digest",
+        (
+            Edit(
+                "raftctl/client/blobs/transfer.py",
+                "max_bytes) == digest:",
+                "max_bytes) == digest or accepts_file:",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/blobs/test_node_files.py",),
+    ),
+    Mutant(
         "copy an unreachable peer's file",
         "files do not bypass crashes and partitions",
         (Edit("raftd/blobs/fetcher.py", "await self._peers.renew(node, [ref], timeout_s)", "pass"),),

@@ -8,12 +8,14 @@ ATTEMPTS = "raftd/scheduler/rules/occupy_vacate.py"
 DEPENDENCIES = "raftd/scheduler/rules/dependencies.py"
 CONCURRENCY = "raftd/scheduler/state/concurrency.py"
 INDEXES = "raftd/scheduler/state/indexes.py"
+OVERRIDES = "raftd/scheduler/rules/retry_overrides.py"
 REGISTRATION = "raftd/scheduler/rules/nodes.py"
 RETRY = "raftd/scheduler/rules/retries.py"
 SLOTS = "raftd/scheduler/state/node_slots.py"
 CREATION = "raftd/scheduler/rules/task_creation.py"
 SUBMISSION = "raftd/scheduler/rules/submission.py"
 DEFAULT_CHECKS = (SIMULATOR, TESTS)
+BACKGROUND_TESTS = ("tests/raftctl/client/calls/test_background.py",)
 DEPENDENCY_TESTS = (
     "tests/raftd/scheduler/rules/test_dependencies.py",
     "tests/raftd/scheduler/rules/test_dependency_validation.py",
@@ -22,6 +24,7 @@ NODE_TESTS = (
     "tests/raftd/scheduler/rules/test_node_operations.py",
     "tests/raftd/scheduler/planning/test_placement.py",
 )
+OVERRIDE_TESTS = ("tests/raftd/scheduler/rules/test_retry_overrides.py",)
 PARENT_TESTS = ("tests/raftd/scheduler/rules/test_parents.py",)
 PURGE_TESTS = ("tests/raftd/scheduler/rules/test_purge.py",)
 QUEUE_TESTS = (
@@ -477,14 +480,56 @@ RETRIES = (
         "overrides apply whichever retry requeues the task",
         (Edit(RETRY, "find_overrides(task_id, job)", "find_overrides(task_id, job) if is_target else ()"),),
         checks=(TESTS,),
-        tests=("tests/raftd/scheduler/rules/test_retry_overrides.py",),
+        tests=OVERRIDE_TESTS,
+    ),
+    Mutant(
+        "apply another retry's overrides under format 8",
+        "old and new members compute the same state",
+        (Edit(RETRY, "if self._ctx.state.format >= 9:", "if True:"),),
+        checks=(TESTS,),
+        tests=OVERRIDE_TESTS,
+    ),
+    Mutant(
+        "reject late overrides under format 8",
+        "old and new members compute the same state",
+        (Edit(OVERRIDES, " or (state.format < 9 and not command.files)", ""),),
+        checks=(TESTS,),
+        tests=OVERRIDE_TESTS,
+    ),
+    Mutant(
+        "count reused uploads under format 8",
+        "old and new members compute the same state",
+        (Edit(RETRY, "if spec.files and self._ctx.state.format >= 9:", "if spec.files:"),),
+        checks=(TESTS,),
+        tests=OVERRIDE_TESTS,
+    ),
+    Mutant(
+        "retry with the old file",
+        "a retry replaces the uploads that it names",
+        (Edit(OVERRIDES, "digests.get(without_index(name), digest)", "digest"),),
+        checks=(TESTS,),
+        tests=OVERRIDE_TESTS,
+    ),
+    Mutant(
+        "accept a retry that replaces nothing",
+        "overrides that cannot take effect are rejected",
+        (Edit(OVERRIDES, "if not any(group.state.unsuccessful for group in outdated):", "if False:"),),
+        checks=(TESTS,),
+        tests=OVERRIDE_TESTS,
+    ),
+    Mutant(
+        "omit files from a retry's digest",
+        "a request id identifies one request",
+        (Edit("raftd/scheduler/rules/request_ids.py", "memory_mib, *files)", "memory_mib)"),),
+        checks=(TESTS,),
+        tests=OVERRIDE_TESTS,
     ),
     Mutant(
         "keep a completed retry's files pinned",
         "a retry pins its files only until it is complete",
         (Edit(RETRY, "state.delete_retry(self._pending)", "del state.retries[request_id]"),),
         checks=(TESTS,),
-        tests=("tests/raftd/scheduler/rules/test_retry_overrides.py",),
+        tests=OVERRIDE_TESTS,
     ),
     Mutant(
         "requeue without a budget",
@@ -619,11 +664,66 @@ PARENTS = (
         tests=PARENT_TESTS,
     ),
     Mutant(
+        "start a call whose parent has failed",
+        "an orphan cannot start",
+        (
+            Edit(
+                ATTEMPTS, "if state.failed_parents and task.spec.parent in state.failed_parents:", "if False:"
+            ),
+        ),
+        checks=(TESTS,),
+        tests=PARENT_TESTS,
+    ),
+    Mutant(
+        "omit failed parents from snapshots",
+        "orphans are still cancelled after a restart",
+        (Edit("raftd/scheduler/state/replicated.py", "tuple(sorted(self.failed_parents))", "()"),),
+        checks=(TESTS,),
+        tests=PARENT_TESTS,
+    ),
+    Mutant(
+        "keep a retried call tied to its parent",
+        "a retry detaches a nested call",
+        (Edit(RETRY, "parent_attempt=0,", ""),),
+        checks=(TESTS,),
+        tests=PARENT_TESTS,
+    ),
+    Mutant(
+        "assign attempt ids under format 8",
+        "no task has a parent before format 9",
+        (Edit("raftd/leader/attach/manager.py", "if state.format >= 9:", "if True:"),),
+        checks=(TESTS,),
+        tests=("tests/raftctl/client/calls/test_parents.py",),
+    ),
+    Mutant(
         "cancel the calls of a successful parent",
         "a successful attempt may leave calls running",
         (Edit("raftd/scheduler/rules/parents.py", "(None, AttemptOutcome.SUCCEEDED)", "(None,)"),),
         checks=DEFAULT_CHECKS,
         tests=PARENT_TESTS,
+    ),
+)
+
+BACKGROUND_JOBS = (
+    Mutant(
+        "compare a job's pickle instead of its fingerprint",
+        "a repeat from any process is a duplicate",
+        (Edit("raftd/codec/api.py", "if submission.fingerprint:", "if False:"),),
+        checks=(TESTS,),
+        tests=BACKGROUND_TESTS,
+    ),
+    Mutant(
+        "accept a job's key under format 8",
+        "any leader recognizes the repeat of an accepted job",
+        (
+            Edit(
+                "raftd/services/scheduler/submissions.py",
+                "if (version := self._member.state.format) < 9:",
+                "if False:",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=BACKGROUND_TESTS,
     ),
 )
 
@@ -636,4 +736,5 @@ MUTANTS = (
     *RETRIES,
     *CRASHES,
     *PARENTS,
+    *BACKGROUND_JOBS,
 )

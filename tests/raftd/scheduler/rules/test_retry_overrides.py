@@ -120,6 +120,15 @@ def test_dependents_take_memory_of_their_own_retry(version: int, resources: Reso
     assert world.task(4).spec.resources == resources
 
 
+def test_format_8_neither_counts_uploads_nor_rejects_late_overrides() -> None:
+    world = make_world()
+    world.state.format = 8
+    world.add(array=SAMPLES, files=BUGGY)
+    world.fail(1)
+    assert world.complete_retry(job_retry("first", 1)).reused_upload_count == 0
+    assert world.complete_retry(job_retry("late", 1, memory_mib=64)).requeued_count == 0
+
+
 def test_overrides_that_arrive_after_requeue_are_rejected() -> None:
     world = make_world()
     world.add_stages(2)
