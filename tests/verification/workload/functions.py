@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
 import time
 from collections.abc import Iterator
 
@@ -18,13 +19,13 @@ PLANNED_ERROR = "the parent fails on purpose"
 def reverse(ledger: str, data: bytes) -> bytes:
     """Return the reversed data, followed by this task's id."""
     with _record_execution(ledger):
-        time.sleep(0.5)
+        threading.Event().wait(0.5)
         return data[::-1] + current_context().task_id.encode()
 
 
 def square(number: int, sleep_s: float) -> int:
     """The nested call of every parent."""
-    time.sleep(sleep_s)
+    threading.Event().wait(sleep_s)
     return number * number
 
 
@@ -43,7 +44,7 @@ def abandon_calls(sleep_s: float) -> None:
     with Client(timeout=TIMEOUT_S) as client:
         for number in range(2):
             client.call(square, number, UNTIL_CANCELLED_S)
-    time.sleep(sleep_s)
+    threading.Event().wait(sleep_s)
     raise ValueError(PLANNED_ERROR)
 
 

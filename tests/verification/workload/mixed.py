@@ -320,7 +320,7 @@ class MixedRun:
         task_id = self._track(enqueue, must_succeed=False).task_id
 
         def has_started_call() -> bool:
-            time.sleep(0.5)  # frequent listings would add to the load
+            self._stopping.wait(0.5)  # frequent listings would add to the load
             return any(call.attempts for call in _list_calls(client, task_id))
 
         try:
