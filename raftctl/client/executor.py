@@ -25,7 +25,7 @@ from raftctl.client.calls.futures import Future, add_inline_callback, first_seen
 from raftctl.client.calls.interpreters import stop_interpreters
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
 from raftctl.client.calls.unretrieved import mark_retrieved
-from raftctl.client.connection import get_connection
+from raftctl.client.connection import IDLE_POLL_S, get_connection
 from raftctl.client.pickling import function_name
 from raftctl.client.process import weak_sets
 from raftctl.client.process.exit import register_exit_hook
@@ -38,6 +38,7 @@ from raftd.base.reasons import ReasonCode
 from raftd.errors import ClientClosed, RaftdError, Unavailable
 from raftd.errors.futures import ClusterLost
 from raftd.tasks.chunks import EachRow
+from raftd.tasks.context import FINISH_CALLBACKS
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext
@@ -530,6 +531,16 @@ class _Pool:
             closer.join()
         self._connection.driver.join(None)  # callbacks may still be saving results
 
+    def flush_maps(self) -> None:
+        """Wait until the current task's chunked maps can finish without this client."""
+        if not self._connection.fork_guard.is_owner:
+            return
+        with self._condition:
+            chunked = [future for future in self._pending if isinstance(future, ChunkedFuture)]
+        for future in chunked:
+            while future.needs_client and not self._connection.canceller.is_from_earlier_task(future):
+                concurrent.futures.wait([future], IDLE_POLL_S)
+
     def interrupt(self, interrupt: BaseException | None = None) -> None:
         """Cancel all unnamed calls, including running ones, and close the client.
 
@@ -635,6 +646,14 @@ def _wait_for_pools(interrupt: BaseException | None) -> None:
         pool.wait()
 
 
+def _flush_maps(has_returned: bool) -> None:
+    if has_returned:
+        for pool in weak_sets.snapshot(_pools):
+            pool.flush_maps()
+
+
+# This must precede the callback in `at_exit`, after which all calls belong to an earlier task.
+FINISH_CALLBACKS.insert(0, _flush_maps)
 # Like a process pool, wait before the atexit handlers run: they may read results or delete the calls' inputs.
 register_exit_hook(wait_at_exit)
 

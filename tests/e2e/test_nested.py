@@ -14,7 +14,7 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from raftctl import AsyncClient, Client
+from raftctl import AsyncClient, Client, RaftExecutor
 from raftd.errors import Unauthenticated
 from tests.support.process_cluster import ProcessCluster, new_home, shell
 from tests.support.waiting import wait_until
@@ -204,3 +204,15 @@ def test_nested_call_reports_the_limit_that_its_parent_holds(
             assert f"{future.task_id} waits" in client.explain(child).summary
         finally:
             client.cancel(future)
+
+
+def test_function_returns_once_its_unread_map_is_sent(cluster: ProcessCluster) -> None:
+    directory = cluster.home / "items"
+    directory.mkdir()
+
+    def fan_out() -> None:
+        RaftExecutor(max_workers=2).map(os.mkdir, [directory / str(index) for index in range(50)])
+
+    with Client(cluster.endpoints()) as client:
+        client.call(fan_out).result(60)
+    wait_until(lambda: len(list(directory.iterdir())) == 50, 20, "every item has run")

@@ -22,6 +22,7 @@ from raftctl.client.calls.futures import (
     add_inline_callback,
     inherit_submission,
     is_marked_cleanup,
+    map_items,
     output_context,
     peek_error,
     write_error,
@@ -60,6 +61,14 @@ class ChunkedFuture(Future[Any]):
         """Return whether the call's chunk is running."""
         task = self.task
         return task is not None and task.running()
+
+    @property
+    def needs_client(self) -> bool:
+        """Whether the client may still have to send the call. Even an accepted chunk can return it unstarted."""
+        if self.done() or self._chunker.is_cancelled:
+            return False
+        task = self.task
+        return task is None or task.task_id is None or len(map_items(task)) > 1
 
     def cancel(self) -> bool:
         """Cancel the whole chunk unless it has started. ``map`` never cancels just one call."""

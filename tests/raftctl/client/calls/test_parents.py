@@ -104,3 +104,16 @@ def test_call_has_no_parent_under_format_8(monkeypatch: pytest.MonkeyPatch) -> N
         assert not os.environ[ATTEMPT_ID_VARIABLE]
         with Client() as client:
             assert parent_of(client, client.call(abs, 1)) == (None, None)
+
+
+def test_task_does_not_wait_for_map_items_with_their_own_tasks(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    enter_task(cluster, monkeypatch)
+    executor = RaftExecutor()
+    try:
+        executor.map(abs, range(100))  # more than the first window; none of them starts
+        finish_task(has_returned=True)
+        assert len(cluster.tasks) == 101
+    finally:
+        executor.shutdown(cancel_futures=True)
