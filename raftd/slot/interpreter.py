@@ -76,11 +76,11 @@ from raftd.slot.work_dirs import WorkDir
 from raftd.spec.file_names import SCHEDULED_AT_VARIABLE
 from raftd.tasks import call_output, call_warnings, registry, runtime_env
 from raftd.tasks.context import (
-    FINISH_CALLBACKS,
     STOP_CALLBACKS,
     AttemptCancelled,
     AttemptFailed,
     TaskContext,
+    run_finish_callbacks,
     set_current_context,
 )
 from raftd.tasks.failure import NotStarted
@@ -283,14 +283,14 @@ class Interpreter:
                 self._link.enable_interrupts()
                 self._link.in_setup = False
                 result = kind.run(context, request.args)
-                _run_finish_callbacks(has_returned=True)
+                run_finish_callbacks(has_returned=True)
                 if request.outputs:
                     context.files._add_matching(request.outputs, context.workdir)
                 report.output_files = context._output_files
             except Exception:
                 if os.getpid() == self._pid:
                     leftovers.check_attempt()  # now, while asyncio tasks can still use the attempt's resources
-                    _run_finish_callbacks(has_returned=False)
+                    run_finish_callbacks(has_returned=False)
                 raise
             finally:
                 _exit_if_forked(self._pid)
@@ -494,11 +494,6 @@ def _exit_if_forked(parent_pid: int) -> None:
         syscalls.flush_c_stdout()
     finally:
         os._exit(status & 0xFF)
-
-
-def _run_finish_callbacks(*, has_returned: bool) -> None:
-    for callback in FINISH_CALLBACKS:
-        callback(has_returned)
 
 
 def _stop_timers() -> None:

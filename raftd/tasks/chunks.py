@@ -12,8 +12,9 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from raftd.spec.attempt_ids import ATTEMPT_ID_VARIABLE
 from raftd.tasks import call_warnings, locations
-from raftd.tasks.context import AttemptCancelled, current_context
+from raftd.tasks.context import AttemptCancelled, current_context, run_finish_callbacks
 from raftd.tasks.coroutines import invoke, is_coroutine, run_coroutine
 from raftd.tasks.failure import InputError, NotStarted
 
@@ -85,6 +86,8 @@ class EachItem(EachRow):
         from raftd.tasks.main_program import missing_module
         from raftd.tasks.pickles import dump_result
 
+        # An item can succeed in an attempt that fails, so its nested calls must not end with the attempt.
+        os.environ[ATTEMPT_ID_VARIABLE] = ""
         results: list[Any] = []
         errors: dict[int, bytes] = {}
         pid, first_error, context = os.getpid(), "", current_context()
@@ -108,6 +111,8 @@ class EachItem(EachRow):
             if os.getpid() != pid:
                 break  # a child forked by the function must not run the remaining calls
         if errors:
+            if len(errors) < len(results) and os.getpid() == pid:
+                run_finish_callbacks(has_returned=True)  # sends the successful items' nested calls
             raise ItemsFailed(f"{len(errors)} of {len(rows)}; {first_error}", dump_result(results), errors)
         return results
 

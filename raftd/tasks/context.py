@@ -33,6 +33,12 @@ FINISH_CALLBACKS: list[Callable[[bool], None]] = []
 """Run with whether a task's function has returned or raised, while its token is valid. They may fail the attempt."""
 
 
+def run_finish_callbacks(*, has_returned: bool) -> None:
+    """Run `FINISH_CALLBACKS`."""
+    for callback in FINISH_CALLBACKS:
+        callback(has_returned)
+
+
 class AttemptCancelled(BaseException):
     """Raised in the task's main thread when its attempt is stopped.
 

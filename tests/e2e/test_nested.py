@@ -216,3 +216,21 @@ def test_function_returns_once_its_unread_map_is_sent(cluster: ProcessCluster) -
     with Client(cluster.endpoints()) as client:
         client.call(fan_out).result(60)
     wait_until(lambda: len(list(directory.iterdir())) == 50, 20, "every item has run")
+
+
+def test_failed_item_spares_the_calls_of_its_chunk(cluster: ProcessCluster) -> None:
+    """The other items' futures report success, although the chunk's task fails."""
+    directory = cluster.home / "spared"
+
+    def process(is_valid: bool) -> None:
+        if not is_valid:
+            raise KeyError
+        Client().with_options(delay=1).call(os.mkdir, directory)
+
+    with Client(cluster.endpoints()) as client:
+        caller = client.with_options(require={"at": "n1"})
+        invalid, valid = caller.map(process, [False, True], chunksize=2)
+        assert isinstance(invalid.exception(60), KeyError)
+        assert valid.exception(60) is None
+        wait_until(directory.exists, 20, "the successful item's call has run")
+        assert caller.call(os.getenv, "RAFTD_ATTEMPT_ID").result(60)
