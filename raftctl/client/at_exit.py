@@ -19,7 +19,7 @@ from raftctl.client.process.exit import (
     uncaught_exception,
 )
 from raftctl.client.routing.channels import attempt_token
-from raftd.tasks.context import FINISH_CALLBACKS
+from raftd.tasks.context import FINISH_CALLBACKS, STOP_CALLBACKS, AttemptCancelled
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
@@ -77,6 +77,15 @@ def _after_task(has_returned: bool) -> None:
         log.warning("%s", unretrieved.format_error(error))
 
 
+def _after_stop() -> None:
+    """Treat a stopped task like an exit after Ctrl-C, except that only named cleanup calls outlive it."""
+    interrupts.cancel_all_uncollected()
+    for connection in open_connections():
+        connection.flush_from_thread(AttemptCancelled(), named_only=True)
+        connection.warn_unacknowledged("the task was stopped first")
+
+
+STOP_CALLBACKS.append(_after_stop)
 FINISH_CALLBACKS.append(_after_task)
 # The first hook precedes the program's own handlers. The second covers the calls that those and other threads make.
 register_exit_hook(_before_joining_threads)

@@ -234,3 +234,23 @@ def test_failed_item_spares_the_calls_of_its_chunk(cluster: ProcessCluster) -> N
         assert valid.exception(60) is None
         wait_until(directory.exists, 20, "the successful item's call has run")
         assert caller.call(os.getenv, "RAFTD_ATTEMPT_ID").result(60)
+
+
+def test_stopped_function_sends_its_named_cleanup_call(cluster: ProcessCluster) -> None:
+    started = cluster.home / "started"
+
+    def work() -> None:
+        nested = Client()
+        try:
+            started.touch()
+            signal.pause()
+        finally:
+            nested.with_options(name="cleanup").call(abs, 0)
+
+    with Client(cluster.endpoints()) as client:
+        task_id = client.with_options(grace=60).enqueue(work).task_id
+        wait_until(started.exists, 60, "the function runs")
+        client.cancel(task_id)
+        client.wait(task_id, timeout=60)
+        [cleanup] = client.wait("cleanup", timeout=60)
+        assert cleanup.state == "succeeded"

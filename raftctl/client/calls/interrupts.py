@@ -42,7 +42,7 @@ from raftctl.client.routing.sender import Sender
 from raftctl.discovery.endpoints import Endpoints
 from raftd.errors import RaftdError
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.context import STOP_CALLBACKS, AttemptCancelled
+from raftd.tasks.context import AttemptCancelled
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
@@ -128,7 +128,8 @@ class Canceller:
     ) -> None:
         """Protect the calls of an interrupt's handler, and those whose futures are their arguments."""
         # asyncio raises another exception in each task, so the block's owner will see a later time.
-        if isinstance(interrupt, asyncio.CancelledError):
+        # So will the callback that runs after a stopped function.
+        if isinstance(interrupt, asyncio.CancelledError | AttemptCancelled):
             for future in futures:
                 mark_cleanup(future)
         for future in self._driver.find_ancestors(arguments):
@@ -306,6 +307,3 @@ def run_exit_wait(wait: Callable[[BaseException | None], None]) -> None:
             return wait(exit_interrupt())
         except KeyboardInterrupt:
             _exit_interrupts.append(_CaughtInterrupt())
-
-
-STOP_CALLBACKS.append(cancel_all_uncollected)
