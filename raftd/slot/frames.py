@@ -110,6 +110,8 @@ class RunRequest(Frame, tag=1):
         """
         variables = self.credentials | self.env
         env = {name: value for name, value in variables.items() if name.encode() not in submitter_env}
+        if submitter_env.get(b"RAFTCTL_TOKEN", b"").startswith(b"attempt-"):
+            env |= self.credentials  # a task has passed on its own environment, which identifies that task
         env.pop(SINGLE_CALL_VARIABLE, None)
         env.pop(RUNTIME_ENV_VARIABLE, None)  # holds a key, and programs may print their environment
         env["RAFTD_TASK_ID"] = f"t{self.task_id}"

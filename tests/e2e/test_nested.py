@@ -254,3 +254,16 @@ def test_stopped_function_sends_its_named_cleanup_call(cluster: ProcessCluster) 
         client.wait(task_id, timeout=60)
         [cleanup] = client.wait("cleanup", timeout=60)
         assert cleanup.state == "succeeded"
+
+
+def test_copied_environment_does_not_replace_a_task_identity(cluster: ProcessCluster) -> None:
+    def read_identity() -> set[str]:
+        return {os.environ["RAFTD_ATTEMPT_ID"], os.environ["RAFTCTL_TOKEN"]}
+
+    def count_shared_values() -> int:
+        with Client() as nested:
+            child = nested.with_options(env={**os.environ, "MODE": "fast"}).call(read_identity)
+            return len(read_identity() & child.result())
+
+    with Client(cluster.endpoints()) as client:
+        assert client.call(count_shared_values).result(60) == 0
