@@ -52,6 +52,11 @@ CANCEL_BATCH_SIZE = 10_000  # the server's limit
 MIN_EXPIRY_INTERVAL_S = 0.02  # between scans for timed-out requests
 FLUSH_TIMEOUT_S = 5.0  # how long `close` and Ctrl-C wait for outstanding cancellations
 
+_PENDING_ARGUMENTS_NOTE = (
+    "note: this task raised an exception, but is waiting for the future arguments of %s, because named calls "
+    "outlive it; try: cancel that call's future before raising, or omit name="
+)
+
 
 class CallDriver:
     """Executes the core's actions and completes the futures. Implements `StreamObserver` and `FutureOwner`.
@@ -294,6 +299,14 @@ class CallDriver:
         self._drain_inbox()
         self._core.expedite(reversed(self.find_ancestors(call_futures)))
         self.send()
+
+    def warn_of_pending_arguments(self, call_futures: list[Future[Any]]) -> None:
+        """Explain why a failing task has not finished, if any of these named calls is waiting for a future."""
+        awaited = set(call_futures)
+        for call in (*self._core.calls, *self._inbox):
+            if call.future in awaited and not all(argument.done() for argument in call.arguments):
+                log.warning(_PENDING_ARGUMENTS_NOTE, call.template.name)
+                return
 
     async def wait_until_acknowledged(self, call_futures: list[Future[Any]]) -> None:
         """Wait until each call has become a task or is done, as it is after the unreachable timeout."""

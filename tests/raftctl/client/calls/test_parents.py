@@ -117,3 +117,19 @@ def test_task_does_not_wait_for_map_items_with_their_own_tasks(
         assert len(cluster.tasks) == 101
     finally:
         executor.shutdown(cancel_futures=True)
+
+
+def test_failing_task_announces_its_wait_for_future_arguments(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    enter_task(cluster, monkeypatch)
+    with Client() as client, concurrent.futures.ThreadPoolExecutor() as threads:
+        argument = concurrent.futures.Future[int]()
+        report = client.with_options(name="report").call(repr, argument)
+        finished = threads.submit(finish_task, has_returned=False)
+        try:
+            wait_until(lambda: "future arguments of report" in caplog.text, TIMEOUT_S, "the note")
+        finally:
+            argument.set_result(1)
+        finished.result()
+        assert report.task_id
