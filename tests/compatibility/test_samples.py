@@ -26,9 +26,9 @@ release = release_fixture(write_samples, level=pytest.mark.ci)
 
 ADDED_NAMES = {
     "raftd.tasks.main_program:set_max_tasks_per_child": "1.0.0",
-    "raftd.tasks.dask_values:StoredValue": "1.1.0.dev0",
-    "raftd.tasks.dask_values:dask_tasks": "1.1.0.dev0",
-    "raftd.tasks.failure:InputError": "1.1.0.dev0",
+    "raftd.tasks.dask_values:StoredValue": "1.1.0",
+    "raftd.tasks.dask_values:dask_tasks": "1.1.0",
+    "raftd.tasks.failure:InputError": "1.1.0",
 }
 """The version that added each pickled name. Older nodes cannot load it, so only a new feature may send it."""
 
