@@ -169,19 +169,22 @@ def _validate_names(command: Retry, groups: list[_Group], label: str, *, is_grap
 
 
 def _validate_overlaps(command: Retry, groups: list[_Group], label: str) -> Rejection | None:
-    """Check that no task could take the old version of a replaced path from another upload. The innermost one wins."""
+    """Check that no task could take the old version of a replaced path from another upload.
+
+    Staging merges directories, which restores deleted files, and ``TaskFiles`` unpacks each one separately.
+    """
     replaced = dict(command.files)
     directories = tuple(name.removeprefix("./") for name in replaced if name.endswith("/"))
 
     @cache
-    def find_replaced_in(directory: str) -> set[str]:
-        return {name for name in replaced if name.startswith(directory.removeprefix("./"))}
+    def contains_replaced(directory: str) -> bool:
+        return any(name.startswith(directory.removeprefix("./")) for name in replaced)
 
     for group in groups:
         for name in group.digests:
             if name in replaced or not is_upload(name):
                 continue
-            may_have_copy = name.endswith("/") and not find_replaced_in(name) <= group.digests.keys()
+            may_have_copy = name.endswith("/") and contains_replaced(name)
             if may_have_copy or name.startswith(directories):
                 message = f"{label} also has the upload {name[:255]!r}, which overlaps a replaced path"
                 return Rejection("invalid_request", message, "replace both, so that no old version remains")

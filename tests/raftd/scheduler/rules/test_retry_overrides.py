@@ -207,13 +207,13 @@ def test_array_takes_second_fix_after_partial_first() -> None:
 
 
 @pytest.mark.parametrize(("outer", "inner"), [("./", "run.sh"), ("src/", "src/a/b"), ("src/", "src/a/")])
-def test_directory_is_replaced_only_with_the_uploads_inside(outer: str, inner: str) -> None:
+def test_overlapping_uploads_are_replaced_only_together(outer: str, inner: str) -> None:
     world = make_world()
     files = (outer, OLD), (inner, OLD), (STDIN, OLD)
     world.fail(world.add(files=files), world.add(files=files))
     assert repr(inner) in world.rejection_message(task_retry("outer", 1, files=((outer, NEW),)))
     assert world.complete_retry(task_retry("both", 1, files=((outer, NEW), (inner, NEW)))).requeued_count
-    assert world.complete_retry(task_retry("inner", 2, files=((inner, NEW),))).requeued_count
+    assert repr(outer) in world.rejection_message(task_retry("inner", 2, files=((inner, NEW),)))
 
 
 def test_file_is_replaced_only_with_other_tasks_enclosing_directory() -> None:
