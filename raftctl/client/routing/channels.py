@@ -7,7 +7,7 @@ import contextlib
 import logging
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, TypeAlias, TypeVar
 from urllib.parse import quote
 
@@ -379,8 +379,7 @@ class ChannelPool:
         """
         if (task := self._probes.get(address)) is None:
             task = self._probes[address] = asyncio.create_task(self._send_probe(address))
-            # Every caller may have given up. The address book has recorded the error.
-            task.add_done_callback(lambda done: done.cancelled() or done.exception())
+            task.add_done_callback(partial(self._forget_probe, address))
         await asyncio.wait({task}, timeout=timeout_s)
         if not task.done():
             self.nodes.record_unavailable(address)
@@ -388,13 +387,15 @@ class ChannelPool:
             raise errors.NodeUnreachable(f"{self.nodes.name_of(address)} is not responding")
         return task.result()
 
+    def _forget_probe(self, address: str, task: asyncio.Task[NodeInfoResponse]) -> None:
+        del self._probes[address]
+        if not task.cancelled():
+            task.exception()  # every caller may have given up; the address book has recorded the error
+
     async def _send_probe(self, address: str) -> NodeInfoResponse:
-        try:
-            info = await self.call_node(
-                address, lambda s: s.admin.NodeInfo, NodeInfoRequest(), timeouts.MAX_RPC_S
-            )
-        finally:
-            del self._probes[address]
+        info = await self.call_node(
+            address, lambda s: s.admin.NodeInfo, NodeInfoRequest(), timeouts.MAX_RPC_S
+        )
         if info.leader_address:
             self.nodes.set_leader(info.leader, info.leader_address)
         elif address == self.nodes.last_leader:
