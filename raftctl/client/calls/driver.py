@@ -53,7 +53,7 @@ MIN_EXPIRY_INTERVAL_S = 0.02  # between scans for timed-out requests
 FLUSH_TIMEOUT_S = 5.0  # how long `close` and Ctrl-C wait for outstanding cancellations
 
 _PENDING_ARGUMENTS_NOTE = (
-    "note: this task raised an exception, but is waiting for the future arguments of %s, because named calls "
+    "note: this task has failed or was stopped, but is waiting for the future arguments of %s, because named calls "
     "outlive it; try: cancel that call's future before raising, or omit name="
 )
 
