@@ -39,9 +39,12 @@ def owner_endpoints(cluster: ThreadedCluster) -> Endpoints:
     return replace(cluster.endpoints, state=cluster.path, owns_state=True)
 
 
-def delete_blobs(root: Path) -> None:
+def break_blob_stores(root: Path) -> None:
+    """Replace the blob directories with files. A node's health probe would recreate missing ones."""
     for directory in list(root.rglob("blobs")):
-        shutil.rmtree(directory)
+        while not directory.is_file():  # races with that probe
+            shutil.rmtree(directory, ignore_errors=True)
+            directory.touch()
 
 
 def test_users_file_is_copied_once(
@@ -131,13 +134,13 @@ def test_transfers_skip_a_node_whose_disk_has_failed(passes_files: bool) -> None
         Client(owner_endpoints(cluster)) as client,
     ):
         client.status()  # the client now tries the leader first
-        delete_blobs(cluster.path / cluster.leader)
+        break_blob_stores(cluster.path / cluster.leader)
         assert client.blobs.put(DATA) == REF
         assert client.blobs.get(REF.digest) == DATA
 
 
 def test_upload_fails_if_every_disk_has_failed(cluster: ThreadedCluster) -> None:
-    delete_blobs(cluster.path)
+    break_blob_stores(cluster.path)
     with Client(owner_endpoints(cluster)) as client, pytest.raises(StorageError):
         client.blobs.put(DATA)
     assert cluster.rpc_count("BlobPut") == 2
