@@ -513,7 +513,11 @@ RETRIES = (
     Mutant(
         "accept a retry that replaces nothing",
         "overrides that cannot take effect are rejected",
-        (Edit(OVERRIDES, "if not any(group.state.unsuccessful for group in outdated):", "if False:"),),
+        (
+            Edit(
+                OVERRIDES, "not any(group.count and group.state.unsuccessful for group in outdated)", "False"
+            ),
+        ),
         checks=(TESTS,),
         tests=OVERRIDE_TESTS,
     ),
