@@ -34,7 +34,7 @@ async def submit_array(client: AsyncClient, indices: range) -> None:
 
 async def submit_separately(client: AsyncClient, indices: range) -> None:
     """Submit each task with its own argument and request id."""
-    for reply in await client.submit_many([Submission("sleep", (str(index),)) for index in indices]):
+    for reply in await client.submit_many([Submission("sleep", (str(index / 1000),)) for index in indices]):
         if isinstance(reply, Exception):
             raise reply
 
