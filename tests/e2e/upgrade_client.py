@@ -6,6 +6,7 @@ Usage: ``python upgrade_client.py STEP...``, where each step is a function of th
 import json
 import os
 import pickle
+import random
 import subprocess
 import sys
 import tempfile
@@ -247,7 +248,9 @@ def retry_load() -> None:
             client.wait_job("retried")
             [requeued] = client.retry("retried")
             assert requeued.requeued_count == RETRIED_COUNT, requeued
-            client.result(client.submit(raftctl.Submission("noop", delay=1, owner=LOAD_OWNER)).task_id)
+            # A fixed pause can fall into step with the consistency checks, which then never see a retry.
+            pause = raftctl.Submission("noop", delay=random.uniform(0.01, 0.5), owner=LOAD_OWNER)
+            client.result(client.submit(pause).task_id)
 
 
 # --- steps that require a 1.1 client ----------------------------------------------------------------------------------
