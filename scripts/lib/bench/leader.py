@@ -28,6 +28,7 @@ WORKERS_PER_PROCESS = 250
 WARM_UP_S = 4.0
 MEASURE_S = 12.0
 TIMEOUT_S = 60.0
+REGISTRATION_TIMEOUT_S = 300.0  # 1,000 workers need over a minute on two slow cores
 DELAYED_TASK = Submission("noop", delay=3600)
 """Delayed by an hour, so it is committed but never runs."""
 
@@ -64,7 +65,7 @@ async def simulate_workers(client: AsyncClient, count: int, task_s: float) -> As
 
 
 async def _wait_for_workers(client: AsyncClient, count: int) -> None:
-    deadline_s = time.monotonic() + TIMEOUT_S
+    deadline_s = time.monotonic() + REGISTRATION_TIMEOUT_S
     while True:
         status = await client.status()
         worker_count = sum(node.name.startswith("w") for node in status.nodes)
