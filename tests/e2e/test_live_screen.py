@@ -140,15 +140,17 @@ def test_readme_fault_injection_steps_are_visible(make_cluster: ClusterFactory) 
 def test_lost_workers_are_listed_or_summarized(
     make_cluster: ClusterFactory, stable_leader: tuple[str, str]
 ) -> None:
-    cluster = make_cluster(5, "--workers", "60", "--timeout", "170s", *stable_leader)
-    with checked_screens(cluster, nodes=65) as screens:
-        cluster.submit("sleep", "1000", "--array", "1-50")
-        cluster.run("kill", "w60")
-        wait_for(screens, lambda frame: re.match(UNHEALTHY, node_rows(frame).get("w60", "")))
+    # Enough workers to overflow the largest screen. Twice as many saturate two slow cores, and then all leases expire.
+    cluster = make_cluster(5, "--workers", "24", "--timeout", "170s", *stable_leader)
+    with checked_screens(cluster, nodes=29) as screens:
+        cluster.submit("sleep", "1000", "--array", "1-20")
+        cluster.run("kill", "w24")
+        wait_for(screens, lambda frame: re.match(UNHEALTHY, node_rows(frame).get("w24", "")))
 
-        cluster.run("kill", "leader", *(f"w{number}" for number in range(30, 50)))
-        down_count = 22  # w60, the leader and 20 more workers
+        cluster.run("kill", "leader", *(f"w{number}" for number in range(5, 20)))
+        down_count = 17  # w24, the leader and 15 more workers
         since = wait_for(screens, lambda frame: count_nodes(frame, "down") == down_count)
+        wait_for(screens, lambda frame: "down" in node_rows(frame)["and"])
         wait_for(screens, lambda frame: "tasks keep running" in frame and " restart" not in frame)
         assert_frames_since(screens, since, lambda frame: count_nodes(frame, UNHEALTHY) >= down_count)
 
