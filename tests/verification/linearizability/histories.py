@@ -91,7 +91,7 @@ def mutated(draw: st.DrawFn, max_size: int = 6) -> History:
             history[index] = _shift(operation, -draw(st.integers(1, 80)))
         case "lost":
             del history[index]
-        case _ if isinstance(operation.call, Occupy | StartPrefetched | Vacate):
+        case _ if isinstance(operation.call, Occupy | Vacate):
             new_token = token(draw(st.integers(1, 3)))
             history[index] = replace(operation, call=replace(operation.call, token=new_token))
         case _:
@@ -122,11 +122,12 @@ def _steps(state: State) -> st.SearchStrategy[tuple[Call, Response]]:
     if state.state in (TaskState.FAILED, TaskState.CANCELLED):
         steps += [(Retry(f"r{len(state.retry_ids)}"), Done())] * 3
     if is_queued:
-        steps += [(Occupy(token(len(state.attempts) + 1)), Done())] * 3
+        number = len(state.attempts) + 1
+        steps += [(Occupy(token(number), number), Done())] * 3
         if state.can_expire:
             steps.append((Expire(), Done()))
     if state.has_attempt and state.state is TaskState.PENDING:
-        steps += [(StartPrefetched(state.attempts[-1].token), Done())] * 2
+        steps += [(StartPrefetched(), Done())] * 2
     if state.has_attempt:
         current = state.attempts[-1].token
         after_loss = (

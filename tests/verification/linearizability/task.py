@@ -40,16 +40,19 @@ class Submit:
 
 @dataclass(frozen=True, slots=True)
 class Occupy:
-    """Create an attempt. While it is only prefetched, clients still see the task as pending."""
+    """Create an attempt. While it is only prefetched, clients still see the task as pending.
+
+    `number` is its position among the task's attempts, from 1, or None if unknown. Without it, the search must try
+    every subset of concurrent attempts.
+    """
 
     token: FencingToken
+    number: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class StartPrefetched:
-    """Start running a prefetched attempt."""
-
-    token: FencingToken
+    """Start running the prefetched attempt. It names no token, so the search treats these calls as interchangeable."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,11 +213,9 @@ class TaskSpecification:
             case Retry():
                 return _retry(state, call.request_id, response)
             case Occupy():
-                return _occupy(state, call.token)
+                return _occupy(state, call)
             case StartPrefetched():
-                is_waiting = state.state is TaskState.PENDING and state.attempts[-1:] == (
-                    Attempt(call.token),
-                )
+                is_waiting = state.state is TaskState.PENDING and state.has_attempt
                 return (replace(state, state=TaskState.RUNNING),) if is_waiting else ()
             case Vacate():
                 return _vacate(state, call)
@@ -264,11 +265,12 @@ def _retry(task: Task, request_id: str, response: Response | None) -> Iterable[S
     return (replace(task, state=TaskState.PENDING, cancelling=False, retry_ids=retry_ids, can_expire=True),)
 
 
-def _occupy(task: Task, token: FencingToken) -> Iterable[State]:
-    is_newer = all(attempt.token < token for attempt in task.attempts)
-    if task.state is not TaskState.PENDING or task.has_attempt or not is_newer:
+def _occupy(task: Task, call: Occupy) -> Iterable[State]:
+    is_next = call.number in (None, len(task.attempts) + 1)
+    is_newer = all(attempt.token < call.token for attempt in task.attempts)
+    if task.state is not TaskState.PENDING or task.has_attempt or not is_next or not is_newer:
         return ()
-    prefetched = replace(task, attempts=(*task.attempts, Attempt(token)), can_expire=False)
+    prefetched = replace(task, attempts=(*task.attempts, Attempt(call.token)), can_expire=False)
     return (replace(prefetched, state=TaskState.RUNNING), prefetched)
 
 

@@ -82,8 +82,8 @@ def vacated(
 
 
 def prefetch_may_start() -> TaskOperation:
-    """Return the start of the prefetched first attempt, which may be recorded at any time or never."""
-    return unacknowledged(StartPrefetched(TOKEN_1), invoked=0)
+    """Return the start of a prefetched attempt, which may be recorded at any time or never."""
+    return unacknowledged(StartPrefetched(), invoked=0)
 
 
 def expired() -> TaskOperation:

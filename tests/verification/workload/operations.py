@@ -201,10 +201,11 @@ class PartitionedHistory:
             since = min((operation.invoked for operation in self.histories[key]), default=0)
             history = self.histories[key]
             retry_count = len(self._retries[task_id])
-            for attempt in task.attempts:
+            for number, attempt in enumerate(task.attempts, start=1):
                 token = attempt.token
-                history.append(Operation(CLUSTER_CLIENT, Occupy(token), Done(), since, started_ns[token]))
-                history.append(Operation(CLUSTER_CLIENT, StartPrefetched(token), None, since, None))
+                occupy = Occupy(token, number)
+                history.append(Operation(CLUSTER_CLIENT, occupy, Done(), since, started_ns[token]))
+                history.append(Operation(CLUSTER_CLIENT, StartPrefetched(), None, since, None))
                 if attempt.outcome is not AttemptOutcome.RUNNING:
                     # The final record shows neither the state nor the reason that a retry replaced.
                     next_state = None if retry_count else _state_after(task, attempt)

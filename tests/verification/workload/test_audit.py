@@ -21,6 +21,7 @@ from raftd.base.reasons import ReasonCode
 from tests.verification.workload import history, ledger
 from tests.verification.workload.audit import audit
 from tests.verification.workload.history import AttemptView, Event, History, TaskView, load
+from tests.verification.workload.operations import find_nonlinearizable
 
 pytestmark = pytest.mark.ci
 
@@ -454,6 +455,14 @@ def test_request_accepted_twice_is_not_linearizable(task_id: str) -> None:
     # Every submission in the run is acknowledged as new, but this one should have been a duplicate.
     run.submits.append(("a", (task_id,), PARAMS))
     assert_violation(run, "not linearizable: a[0]")
+
+
+def test_search_is_conclusive_for_task_with_many_attempts() -> None:
+    """No client sees the attempts before the final read, so they are all concurrent."""
+    run = RecordedRun()
+    lost = [make_attempt(counter=100 + number, outcome=LOST, number=number) for number in range(1, 20)]
+    replace_task(run, "t1", attempts=(*lost, make_attempt(counter=120, number=20)))
+    assert find_nonlinearizable(run.events()) == {}
 
 
 def test_requeue_without_retry_is_not_linearizable() -> None:
