@@ -40,6 +40,12 @@ For example, a lease that could not be renewed during the fault expires later, a
 another full lease. The value allows for a slow machine.
 """
 
+REPORT_DELAY_MS = 100
+"""How much shorter than the real duration an attempt's recorded duration may be.
+
+If the previous attempt's report was delayed, ``NodeSlots.record_run`` shifts this one forward, but not past the present.
+"""
+
 _TERMINAL_CHANGES = frozenset({"succeeded", "failed", "cancelled"})
 _CRASH_LIMIT = 5
 _NEVER = 1 << 62
@@ -209,7 +215,8 @@ class _Auditor:
                 timeout_ms = params["run_timeout_ms"]
                 duration_ms = attempt.finished_at_ms - attempt.started_at_ms
                 started = attempt.started_at_ms > 0
-                return "" if started and 0 < timeout_ms <= duration_ms else f"it lasted {duration_ms} ms"
+                has_expired = 0 < timeout_ms <= duration_ms + REPORT_DELAY_MS
+                return "" if started and has_expired else f"it lasted {duration_ms} ms"
             case AttemptOutcome.CANCELLED if params["max_failures"] and self._retries[task.task_id]:
                 return ""  # the job may have reached its failure limit before the retry
             case AttemptOutcome.CANCELLED:

@@ -19,7 +19,7 @@ import pytest
 from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
 from raftd.base.reasons import ReasonCode
 from tests.verification.workload import history, ledger
-from tests.verification.workload.audit import audit
+from tests.verification.workload.audit import REPORT_DELAY_MS, audit
 from tests.verification.workload.history import AttemptView, Event, History, TaskView, load
 from tests.verification.workload.operations import find_nonlinearizable
 
@@ -379,12 +379,20 @@ def test_failure_with_retries_left_is_reported() -> None:
     assert_violation(run, "failed with retries left: t2")
 
 
-@pytest.mark.parametrize("timeout_ms", [0, 501], ids=["no timeout", "longer timeout"])
+@pytest.mark.parametrize("timeout_ms", [0, 501 + REPORT_DELAY_MS], ids=["no timeout", "longer timeout"])
 def test_premature_timeout_is_reported(timeout_ms: int) -> None:
     run = RecordedRun()
     replace_params(run, "b", run_timeout_ms=timeout_ms)
     replace_task(run, "t2", attempts=(make_attempt(counter=2, outcome=AttemptOutcome.TIMED_OUT),))
     assert_violation(run, "timed_out (): it lasted 500 ms")
+
+
+def test_timeout_with_shortened_duration_is_valid() -> None:
+    run = RecordedRun()
+    replace_params(run, "a", run_timeout_ms=506, retries=1)
+    timed_out = make_attempt(counter=1, outcome=AttemptOutcome.TIMED_OUT)
+    replace_task(run, "t1", attempts=(timed_out, make_attempt(counter=4, number=2)))
+    assert run.violations() == []
 
 
 def test_unrequested_cancellation_is_reported() -> None:
