@@ -43,7 +43,7 @@ another full lease. The value allows for a slow machine.
 REPORT_DELAY_MS = 100
 """How much shorter than the real duration an attempt's recorded duration may be.
 
-If the previous attempt's report was delayed, ``NodeSlots.record_run`` shifts this one forward, but not past the present.
+After a delayed report, ``NodeSlots.record_run`` shifts the slot's next attempt forward, but not past the present.
 """
 
 _TERMINAL_CHANGES = frozenset({"succeeded", "failed", "cancelled"})
