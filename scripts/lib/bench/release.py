@@ -11,8 +11,8 @@ from pathlib import Path
 
 from scripts.lib.bench import peers, report
 
-RELEASE = "722b7fcd6be325598ad4bd0f75f9f88c64a6d10f"
-VERSION = "1.0.0"
+RELEASE = "44a1fbffcc289e2e551aa5d4b4e7cc57707f0387"
+VERSION = "1.1.0"
 ROUNDS = 5
 TOLERANCE = 0.8
 """Minimum acceptable speed, as a fraction of the release's."""
