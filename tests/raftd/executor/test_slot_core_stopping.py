@@ -215,7 +215,9 @@ def test_attempt_is_stopped_at_run_timeout() -> None:
     world.assign(1, run_timeout_ms=100)
     world.advance_time(40)
     world.start_next()
-    world.advance_time(60)
+    world.advance_time(59)
+    assert not world.calls
+    world.advance_time(1)
     assert world.calls == ["stop 1"]
 
     world.finish(outcome="stopped")
