@@ -140,7 +140,7 @@ def test_readme_fault_injection_steps_are_visible(make_cluster: ClusterFactory) 
 def test_lost_workers_are_listed_or_summarized(
     make_cluster: ClusterFactory, stable_leader: tuple[str, str]
 ) -> None:
-    # Enough workers to overflow the largest screen. Twice as many saturate two slow cores, and then all leases expire.
+    # Enough workers to overflow the largest screen. With 60, two slow cores saturate and healthy nodes lose leases.
     cluster = make_cluster(5, "--workers", "24", "--timeout", "170s", *stable_leader)
     with checked_screens(cluster, nodes=29) as screens:
         cluster.submit("sleep", "1000", "--array", "1-20")
