@@ -170,6 +170,23 @@ def coerce_fields(record: Record) -> None:
             force_setattr(record, name, coerce_argument(cls.__name__, name, value, expected))
 
 
+def on_empty_list(make_result: Callable[[], object]) -> Callable[[Method], Method]:
+    """Mark a coroutine method that selects everything if its ``*args`` are omitted.
+
+    An empty list must select nothing, but looks the same once unpacked. `validate_call` therefore returns
+    ``make_result()`` instead of calling the method.
+    """
+
+    async def skip() -> object:
+        return make_result()
+
+    def decorate(method: Method) -> Method:
+        vars(method)["on_empty_list"] = skip
+        return method
+
+    return decorate
+
+
 def validate_call(method: Method) -> Method:
     """Decorate a method to coerce its arguments. Annotations are evaluated lazily, on the first call."""
     code = method.__code__
@@ -177,6 +194,7 @@ def validate_call(method: Method) -> Method:
     names = code.co_varnames[1 : code.co_argcount]
     has_varargs = code.co_flags & inspect.CO_VARARGS
     varargs = code.co_varnames[code.co_argcount + code.co_kwonlyargcount] if has_varargs else ""
+    skip = vars(method).get("on_empty_list")
 
     def wrapper(self: object, /, *args: Any, **kwargs: Any) -> Any:
         types = _get_type_hints(method)
@@ -192,6 +210,8 @@ def validate_call(method: Method) -> Method:
         keywords = {
             name: coerce_argument(label, name, value, types.get(name, Any)) for name, value in kwargs.items()
         }
+        if skip is not None and len(args) > len(names) and not extra:
+            return skip()
         return method(self, *positional, *extra, **keywords)
 
     async def async_wrapper(self: object, /, *args: Any, **kwargs: Any) -> Any:

@@ -15,7 +15,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, Never, Self, TypeVar
 
-from raftctl.base.arguments import Duration, to_ms, to_s, validate_call, validate_methods
+from raftctl.base.arguments import Duration, on_empty_list, to_ms, to_s, validate_call, validate_methods
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, is_task_id
 from raftctl.client import (
@@ -295,6 +295,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
                 self._connection.record_retry(task, ids, is_exact=is_exact)
         return replies
 
+    @on_empty_list(lambda: m.Purged(0, (), ()))
     async def purge(
         self,
         *ids: m.Selector,
@@ -305,7 +306,8 @@ class AsyncClient(AsyncCaller, FileTransfers):
         """Delete the records of finished tasks and jobs. Return the number deleted and any rejections.
 
         Args:
-            *ids: the tasks and jobs to delete. Omit them to select by age.
+            *ids: the tasks and jobs to delete. Omit them to select by age. An empty list selects nothing, but
+                unpacking one (``*[]``) omits them.
             older_than: delete records that finished more than this many seconds ago.
             states: restrict `older_than` to tasks in these states.
             missing_ok: see `cancel`.

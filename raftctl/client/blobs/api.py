@@ -7,7 +7,7 @@ import builtins
 import os
 from pathlib import Path
 
-from raftctl.base.arguments import Duration, to_s, validate_methods
+from raftctl.base.arguments import Duration, on_empty_list, to_s, validate_methods
 from raftctl.base.hints import prog
 from raftctl.client.blobs.store import DIGEST, BlobStore, decode_stat
 from raftctl.client.models import BlobRef, BlobStat
@@ -87,6 +87,7 @@ class Blobs:
         await asyncio.to_thread(sync_directory, path.parent)
         return ref
 
+    @on_empty_list(builtins.list)
     async def list(
         self,
         *blobs: str | BlobRef,
