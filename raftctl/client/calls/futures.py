@@ -134,9 +134,7 @@ class Future(concurrent.futures.Future[T]):
         try:
             await waiter
         except asyncio.CancelledError:
-            with self._condition:
-                if not self.done():  # or polling a long call would accumulate callbacks
-                    vars(self)["_done_callbacks"].remove(wake)
+            remove_inline_callback([self], wake)
             if not self._is_named:
                 self.cancel()  # as with an asyncio task, cancelling the wait cancels the call
             raise
@@ -222,6 +220,14 @@ def extract_futures(
     return tuple(map(substitute, args)), {name: substitute(value) for name, value in kwargs.items()}, futures
 
 
+def remove_inline_callback(futures: Iterable[Future[Any]], callback: Callable[[Any], object]) -> None:
+    """Undo `add_inline_callback` after an abandoned wait, or polling would accumulate callbacks."""
+    for future in futures:
+        with future._condition:
+            if not future.done():  # otherwise another thread may be iterating over them
+                vars(future)["_done_callbacks"].remove(callback)
+
+
 def _wake(waiter: asyncio.Future[None]) -> None:
     if not waiter.done():
         waiter.set_result(None)
@@ -258,18 +264,21 @@ async def iter_completed(
         add_inline_callback(future, on_done)
     del futures, future  # this frame must not keep consumed results alive
     deadline = None if timeout_s is None else loop.time() + timeout_s
-    while pending:
-        while not done:
-            wakeup.clear()
-            try:
-                async with asyncio.timeout_at(deadline):
-                    await wakeup.wait()
-            except TimeoutError:
-                raise errors.WaitTimedOut(
-                    f"{len(pending)} of {count} calls did not finish within {timeout_s:g} s"
-                ) from None
-        pending.discard(done[0])
-        yield done.popleft()
+    try:
+        while pending:
+            while not done:
+                wakeup.clear()
+                try:
+                    async with asyncio.timeout_at(deadline):
+                        await wakeup.wait()
+                except TimeoutError:
+                    raise errors.WaitTimedOut(
+                        f"{len(pending)} of {count} calls did not finish within {timeout_s:g} s"
+                    ) from None
+            pending.discard(done[0])
+            yield done.popleft()
+    finally:
+        remove_inline_callback(pending, on_done)
 
 
 async def wait_all(

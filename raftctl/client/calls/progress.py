@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from raftctl.base.durations import format_rough_duration
 from raftctl.base.identifiers import parse_id
 from raftctl.base.text import pluralize
-from raftctl.client.calls.futures import Future, add_inline_callback, running_task_id
+from raftctl.client.calls.futures import Future, add_inline_callback, remove_inline_callback, running_task_id
 from raftctl.client.calls.output_printer import display_guards
 from raftctl.client.pickling import RemoteTraceback
 from raftd.errors.futures import ClusterLost
@@ -123,13 +123,17 @@ class CallProgress:
     """Tracks the progress of futures without keeping their results alive."""
 
     def __init__(self, futures: Sequence[Future[Any]]) -> None:
-        self._total = len(futures)
         self._futures = weakref.WeakSet(futures)
+        self._total = len(self._futures)
         self._failed: list[None] = []  # used as a counter: unlike +=, append is thread-safe
         self._lost: list[None] = []  # likewise, for calls with an unknown outcome
         self._line = TaskProgress(pluralize(self._total, "call"), self._total)
-        for future in futures:
+        for future in self._futures:
             add_inline_callback(future, self._on_done)
+
+    def close(self) -> None:
+        """Stop tracking the unfinished futures."""
+        remove_inline_callback(self._futures, self._on_done)
 
     def _on_done(self, future: concurrent.futures.Future[Any]) -> None:
         error = None if future.cancelled() else future.exception()
@@ -154,9 +158,9 @@ class CallProgress:
 
 @contextlib.contextmanager
 def show_progress(progress: CallProgress) -> Iterator[None]:
-    """Display a progress bar during the block, in a terminal or notebook."""
+    """Display a progress bar during the block, in a terminal or notebook. Close `progress` afterwards."""
     if (display := _notebook_display()) is not None:
-        with _show_in_notebook(progress, display):
+        with contextlib.closing(progress), _show_in_notebook(progress, display):
             yield
         return
     from rich.control import Control
@@ -176,7 +180,7 @@ def show_progress(progress: CallProgress) -> Iterator[None]:
             line.is_hidden = False
             live.console.print(Control())
 
-    with contextlib.ExitStack() as stack:
+    with contextlib.closing(progress), contextlib.ExitStack() as stack:
         with contextlib.suppress(LiveError):  # another live display is already active
             stack.enter_context(live)
             display_guards.append(hide)

@@ -141,3 +141,23 @@ def test_system_exit_in_callback_does_not_stop_client(client: Client) -> None:
     client.call(add, 1, 2).add_done_callback(callback)
     assert client.call(add, 3, 4).result(TIMEOUT_S) == 7
     assert client.call(add, 5, 6).result(TIMEOUT_S) == 11
+
+
+@pytest.mark.parametrize("chunksize", [1, 2])
+def test_abandoned_waits_leave_no_callbacks(cluster: ThreadedCluster, chunksize: int) -> None:
+    with Client(cluster.endpoints) as client:
+        futures = client.map(abs, range(4), chunksize=chunksize)
+        failed = Future[int]()
+        failed.set_exception(ValueError("failed"))
+        callbacks = [list(vars(future)["_done_callbacks"]) for future in futures]
+
+        for progress in (False, True):
+            with pytest.raises(errors.WaitTimedOut):
+                client.gather(futures * 2, timeout=0, progress=progress)
+        with pytest.raises(ValueError, match="failed"):
+            client.gather([failed, *futures])
+        assert next(client.as_completed([failed, *futures])) is failed
+
+        assert [vars(future)["_done_callbacks"] for future in futures] == callbacks
+        with FunctionRunner(cluster):
+            assert client.gather(futures, timeout=TIMEOUT_S) == [0, 1, 2, 3]
