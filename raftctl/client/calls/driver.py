@@ -192,7 +192,7 @@ class CallDriver:
                 f"this client is already waiting for {known.future.task_id}, which has {task.task_id}'s request id",
                 "a separate client for each owner",
             )
-        return known.future
+        return futures.attach_to(known.future, task.task_id)
 
     async def _read_result(self, task: Task) -> bytes:
         if task.result is None:
@@ -339,11 +339,11 @@ class CallDriver:
 
     def find_ancestors(self, arguments: Iterable[object]) -> list[Future[Any]]:
         """Return the unfinished calls that these future arguments are, or are waiting for. Thread-safe."""
-        needed, ancestors = set(arguments), []
+        needed, ancestors = set(map(futures.source_of, arguments)), []
         for call in reversed((*self._core.calls, *self._inbox)) if needed else ():  # arguments are older
             if call.future in needed:
                 ancestors.append(call.future)
-                needed.update(call.arguments)
+                needed.update(map(futures.source_of, call.arguments))
         return ancestors
 
     def _await_arguments(self, call: Call) -> None:

@@ -79,6 +79,7 @@ class Future(concurrent.futures.Future[T]):
     _is_cancel_requested = False  # through `Client.cancel`
     _is_cleanup = False  # see `mark_cleanup`
     _write_error: OSError | None = None
+    _attached: Future[T] | None = None  # see `attach_to`
 
     def __init__(
         self, owner: FutureOwner | None = None, items: Sequence[int] = (), forward_output: bool = False
@@ -203,6 +204,46 @@ class AttachedFuture(Future[T]):
     def cancel(self) -> bool:
         """Return False. ``asyncio.wrap_future`` calls this on a timeout, so only ``client.cancel`` stops the task."""
         return False
+
+
+class _MirrorFuture(AttachedFuture[T]):
+    """Follows the future of one of this client's own calls."""
+
+    def __init__(self, source: Future[T], task_id: str) -> None:
+        super().__init__(source._owner)
+        self.task_id, self._loop_thread = task_id, source._loop_thread
+        self._source = source
+
+    def running(self) -> bool:
+        """Return whether the call is running."""
+        return self._source.running()
+
+    def _copy_outcome(self, _: object) -> None:
+        source = self._source
+        source._attached = None  # a reference cycle would keep the result alive
+        self.node, self.reason_code = source.node, source.reason_code
+        if source.cancelled():
+            self.set_exception(TaskCancelled(f"{self.task_id} was cancelled by this client"))
+        elif (error := peek_error(source)) is not None:
+            self.set_exception(error)
+        else:
+            self.set_result(source.result())
+
+
+def attach_to(future: Future[T], task_id: str) -> Future[T]:
+    """Return a future with the same outcome that cannot cancel the task. All readers share it."""
+    if isinstance(future, AttachedFuture):
+        return future
+    if (attached := future._attached) is not None:
+        return attached
+    future._attached = mirror = _MirrorFuture(future, task_id)
+    add_inline_callback(future, mirror._copy_outcome)
+    return mirror
+
+
+def source_of(future: object) -> object:
+    """Return the future that `attach_to` wrapped, or any other value unchanged."""
+    return future._source if isinstance(future, _MirrorFuture) else future
 
 
 def extract_futures(

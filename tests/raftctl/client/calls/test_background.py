@@ -20,6 +20,7 @@ from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import FunctionRunner
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -59,6 +60,38 @@ async def test_abandoned_await_does_not_cancel_the_job(cluster: ThreadedCluster)
             assert await future == 1
     with pytest.raises(errors.ClientClosed):
         await client.enqueue(abs, 1)
+
+
+async def test_reattached_future_does_not_cancel_own_call(cluster: ThreadedCluster) -> None:
+    async with make_client(cluster) as client:
+        call = client.call(abs, -1)
+        future, failing = await client.future(call), await client.future(client.call(fail, "no"))
+        assert not future.cancel()
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await future
+        assert await client.future(call) is future, "polling would leak"
+
+        with FunctionRunner(cluster):
+            assert await future == await call == 1
+            with pytest.raises(ValueError, match="no"):
+                await failing
+        assert (future.task_id, future.node) == ("t1", "n1")
+
+
+def test_reattached_future_follows_own_call(cluster: ThreadedCluster, client: Client) -> None:
+    calls = [client.call(abs, number) for number in range(3)]
+    running, pending, abandoned = map(client.future, calls)
+    cluster.start_task("t1")
+    wait_until(running.running, TIMEOUT_S, "the call to start")
+
+    client.cancel(running)
+    assert calls[1].cancel()
+    for future in (running, pending):
+        assert isinstance(future.exception(TIMEOUT_S), TaskCancelled)
+    assert running.reason_code == client.task("t1").reason_code
+    client.close()
+    assert isinstance(abandoned.exception(TIMEOUT_S), errors.ClientClosed)
 
 
 def test_awaited_job_does_not_count_as_in_flight(cluster: ThreadedCluster) -> None:
