@@ -371,8 +371,11 @@ class AsyncClient(AsyncCaller, FileTransfers):
             self._connection.maps.record_cancel(frozenset(batch))
             # Do not resend it early: that would not count the tasks that the first request has cancelled.
             request, work_s = pb.CancelRequest(ids=batch), _estimate_work_s(batch)
-            response = await self._sender.call(lambda s: s.scheduler.Cancel, request, work_s=work_s)
-            return map(wire.decode_affected, response.replies)
+            sent: list[pb.CancelRequest] = []
+            response = await self._sender.call(
+                lambda s: s.scheduler.Cancel, request, before_send=sent.append, work_s=work_s
+            )
+            return [wire.decode_affected(reply, is_lower_bound=len(sent) > 1) for reply in response.replies]
 
         unsent = {
             id(item): [m.Affected("", m.TaskState.CANCELLED, int(item.cancel()), None)]

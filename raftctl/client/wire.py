@@ -90,7 +90,9 @@ _RESOURCES = ProtoMapper(Resources, pb.Resources)
 _GRAPH = ProtoMapper(Graph, pb.Graph, only_record=["tasks"], only_message=["tasks", "request_age_ms"])
 _EDGE = ProtoMapper(Edge, pb.GraphEdge)
 _TASK = ProtoMapper(m.Task, pb.Task, only_record=["read"], only_message=["client"])
-_AFFECTED = ProtoMapper(m.Affected, pb.Affected, only_record=["error"], only_message=["error"])
+_AFFECTED = ProtoMapper(
+    m.Affected, pb.Affected, only_record=["error", "_is_lower_bound"], only_message=["error"]
+)
 _EXECUTING = ProtoMapper(m.ExecutingRow, pb.ExecutingRow)
 _STATUS = ProtoMapper(m.Status, pb.StatusResponse)
 EVENT_BATCH = ProtoMapper(m.EventBatch, pb.WatchResponse, only_record=["interruption"])
@@ -327,10 +329,10 @@ def decode_error(message: pb.Error) -> RaftdError:
     return rebuild_node_error(message.code, message.message, message.hint, message.parameter)
 
 
-def decode_affected(reply: pb.Affected) -> m.Affected:
+def decode_affected(reply: pb.Affected, *, is_lower_bound: bool = False) -> m.Affected:
     """Decode the effect of a request such as `Cancel` on one task or job."""
     error = decode_error(reply.error) if reply.HasField("error") else None
-    return _AFFECTED.from_message(reply, error=error)
+    return _AFFECTED.from_message(reply, error=error, _is_lower_bound=is_lower_bound)
 
 
 def decode_purged(message: pb.PurgeResponse) -> m.Purged:

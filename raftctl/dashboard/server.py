@@ -160,7 +160,9 @@ class Dashboard:
         for reply in replies:
             if reply.error is not None:
                 raise reply.error
-        return JSONResponse({"count": sum(reply.count for reply in replies)})
+        count = sum(reply.count for reply in replies)
+        is_lower_bound = any(reply._is_lower_bound for reply in replies)
+        return JSONResponse({"count": count, "is_lower_bound": is_lower_bound})
 
     async def _retry(self, request: Request) -> Response:
         """Retry the listed tasks and jobs, and return each result.

@@ -10,6 +10,7 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, Requeued, TaskState
+from raftctl.commands.waiting.messages import format_cancelled
 from raftd.errors import NotFound, PermissionDenied
 
 _CANCEL_BATCH_SIZE = 1_000  # tasks or jobs per request
@@ -46,7 +47,11 @@ async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners:
 
 def show_cancelled(options: GlobalOptions, replies: Sequence[Affected]) -> None:
     """Print each cancellation's outcome, then raise the first error."""
-    show_affected(options, replies, "cancelled_count", _format_cancelled)
+    if any(reply._is_lower_bound for reply in replies):
+        output.notify(
+            options, "note: the request was resent, so counts omit any tasks that it had already cancelled"
+        )
+    show_affected(options, replies, "cancelled_count", format_cancelled)
 
 
 def show_paused(options: GlobalOptions, replies: Sequence[Affected], action: str) -> None:
@@ -83,17 +88,6 @@ def show_affected(
     for reply in replies:
         if reply.error is not None:
             raise reply.error
-
-
-def _format_cancelled(reply: Affected) -> str:
-    if is_job(reply.id):
-        return f"{reply.id}: {pluralize(reply.count, 'task')} cancelled"
-    if reply.state == "running":
-        return f"{reply.id} is being stopped"
-    if reply.count:
-        return f"{reply.id} cancelled"
-    verb = "is" if reply.state == "cancelled" else "has"
-    return f"{reply.id} {verb} already {reply.state}"
 
 
 def show_requeued(options: GlobalOptions, replies: Sequence[Requeued], *, has_files: bool) -> None:

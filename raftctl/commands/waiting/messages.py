@@ -8,12 +8,13 @@ from raftctl import views
 from raftctl.base.failures import format_os_error
 from raftctl.base.hints import prog, with_target_note
 from raftctl.base.identifiers import is_job
+from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.wait_monitor import HEALTH_POLL_S
 from raftctl.client.connection import get_connection
-from raftctl.client.models import Accepted, Explanation, Job, TaskState, now_ms
+from raftctl.client.models import Accepted, Affected, Explanation, Job, TaskState, now_ms
 from raftctl.client.reads.explanations import EXPLAIN_TIMEOUT_S, describe_pending
 from raftctl.client.routing.polling import poll_for
 from raftctl.client.submission import Submission
@@ -155,3 +156,16 @@ async def report_pending(
     )
     for line in (prefix + reason, *notes):
         output.notify(options, line)
+
+
+def format_cancelled(reply: Affected) -> str:
+    """Format a cancellation's outcome, such as ``j1: 6 tasks cancelled``."""
+    if is_job(reply.id):
+        qualifier = "at least " if reply._is_lower_bound else ""
+        return f"{reply.id}: {qualifier}{pluralize(reply.count, 'task')} cancelled"
+    if reply.state == "running":
+        return f"{reply.id} is being stopped"
+    if reply.count or (reply._is_lower_bound and reply.state == "cancelled"):
+        return f"{reply.id} cancelled"
+    verb = "is" if reply.state == "cancelled" else "has"
+    return f"{reply.id} {verb} already {reply.state}"

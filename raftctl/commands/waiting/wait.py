@@ -10,7 +10,6 @@ import typer
 from raftctl import views
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
-from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
@@ -24,6 +23,7 @@ from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.bulk_read import describe_missing, format_subject, raise_if_missing
 from raftctl.commands.waiting.follow import follow_task, open_transcript, watch_task
 from raftctl.commands.waiting.messages import (
+    format_cancelled,
     post_submit_error,
     report_detached,
     timeout_error,
@@ -260,7 +260,7 @@ async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str
         raise
     for reply in replies:
         hint = f"to retry them: {prog()} retry {reply.id}"
-        output.notify(options, f"{reply.id}: {pluralize(reply.count, 'task')} cancelled; {hint}")
+        output.notify(options, f"{format_cancelled(reply)}; {hint}")
 
 
 async def fetch_failures(client: AsyncClient, job: Job) -> list[FailureGroup]:

@@ -74,7 +74,11 @@ async function postInBatches(path, ids) {
 
 /** Cancel tasks and jobs, and return the notice to show. */
 export async function cancel(ids) {
-  const total = (await postInBatches('/cancel', ids)).reduce((sum, response) => sum + response.count, 0)
+  const responses = await postInBatches('/cancel', ids)
+  const total = responses.reduce((sum, response) => sum + response.count, 0)
+  if (responses.some(response => response.is_lower_bound)) {
+    return [total ? `Cancelled at least ${formatTasks(total)}.` : 'Cancelled any unfinished tasks.']
+  }
   return [total ? `Cancelled ${formatTasks(total)}.` : 'Nothing to cancel: already finished.']
 }
 

@@ -18,6 +18,7 @@ from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.raftctl.harness.faults import Failure
 from tests.support.terminal import on_terminal
 
 TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z")
@@ -246,3 +247,18 @@ def test_cancel_all_cancels_running_tasks_last(
     cluster.start_task("t1")
     assert cli("cancel", "all").code == 0
     assert [list(request.ids) for request in cluster.requests("Cancel")] == [["t4"], ["j2"], ["t2"], ["j1"]]
+
+
+def test_resent_cancel_reports_a_lower_bound(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    for _ in range(3):
+        cli("submit", "noop", "--array", "1-3")
+    assert "at least" not in cli("cancel", "j1").out
+
+    failures = cluster.nodes["n1"].failures["Cancel"]
+    failures.append(Failure("", after_applying=True))
+    stdout = cli("cancel", "j2", "t7").out
+    assert "j2: at least" in stdout
+    assert "already" not in stdout, "this command cancelled t7"
+
+    failures.append(Failure("", after_applying=True))
+    assert "resent" in cli("cancel", "j3", "-o", "json").err

@@ -160,7 +160,7 @@ async def test_selection_counts_unmaterialized_tasks(cluster: ThreadedCluster) -
     async with open_browser(cluster) as (browser, _):
         body = (await browser.get("/selection?state=pending")).value
         assert body == {"ids": ["t11"], "jobs": ["j1"], "count": 11}
-        assert (await browser.post("/cancel", body["jobs"] + body["ids"])).value == {"count": 11}
+        assert (await browser.post("/cancel", body["jobs"] + body["ids"])).value["count"] == 11
 
 
 async def test_function_result_is_described(cluster: ThreadedCluster) -> None:
@@ -172,12 +172,19 @@ async def test_function_result_is_described(cluster: ThreadedCluster) -> None:
         assert (await browser.get("/tasks/t1/result")).body == b"{'acc': 0.93}"
 
 
+async def test_resent_cancel_reports_a_lower_bound(cluster: ThreadedCluster) -> None:
+    cluster.submit()
+    cluster.nodes["n1"].failures["Cancel"] = [Failure("", after_applying=True)]
+    async with open_browser(cluster) as (browser, _):
+        assert (await browser.post("/cancel", ["t1"])).value["is_lower_bound"]
+
+
 async def test_cancel_and_retry(cluster: ThreadedCluster) -> None:
     cluster.submit(count=3)
     cluster.finish_task("t3", pb.TASK_STATE_FAILED, reason="exit code 3")
     async with open_browser(cluster) as (browser, _):
         response = await browser.post("/cancel", ["t1", "t2"])
-        assert response.value == {"count": 2}
+        assert response.value == {"count": 2, "is_lower_bound": False}
         assert cluster.tasks["t2"].state == pb.TASK_STATE_CANCELLED
 
         task = (await browser.get("/tasks/t3")).value
