@@ -17,7 +17,14 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import glob_paths
 from raftctl.client.reads import selectors
 from raftctl.client.wire import reject_redacted, reject_schedule
-from raftctl.commands.task.bulk import cancel_all, show_cancelled, show_paused, show_requeued
+from raftctl.commands.task.bulk import (
+    cancel_all,
+    read_upload_names,
+    show_cancelled,
+    show_paused,
+    show_requeued,
+    warn_kept_uploads,
+)
 from raftctl.commands.task.results import print_results, save_image, save_outputs, wants_image
 from raftctl.commands.waiting.bulk_read import describe_missing, raise_if_missing, read_tasks
 from raftctl.commands.waiting.follow import follow_logs
@@ -128,7 +135,10 @@ async def retry(
     for path in paths or ():
         _check_replacement(path)
     files = await client.upload_files(*paths) if paths else {}
+    uploads = await read_upload_names(client, targets) if files else {}
     replies = await client.retry(*targets, mem=mem, files=files, missing_ok=True)
+    names = {name for reply in replies if reply.ids for name in uploads.get(reply.id, ())}
+    warn_kept_uploads(options, names - files.keys())
     show_requeued(options, replies, has_files=bool(files))
 
 

@@ -1,19 +1,24 @@
 """Helpers for commands that modify many tasks and jobs, such as ``cancel``."""
 
-from collections.abc import Callable, Sequence
+import os
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
 
 from raftctl import views
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, parse_id
-from raftctl.base.text import pluralize
+from raftctl.base.text import join_names, pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, Requeued, TaskState
 from raftctl.commands.waiting.messages import format_cancelled
 from raftd.errors import NotFound, PermissionDenied
+from raftd.spec.file_names import from_utf8, is_upload
 
 _CANCEL_BATCH_SIZE = 1_000  # tasks or jobs per request
+_UPLOAD_SAMPLE_SIZE = 500  # tasks per read
+_MAX_LISTED_UPLOADS = 10
 
 
 async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners: bool) -> None:
@@ -138,3 +143,22 @@ def _format_requeued(reply: Requeued) -> str:
     text = f"{reply.id}: {pluralize(reply.requeued_count, 'task')} queued"
     preview = " ".join(reply.ids[:5]) + (" ..." if len(reply.ids) > 5 else "")
     return text if preview == reply.id else f"{text} ({preview})"
+
+
+async def read_upload_names(client: AsyncClient, ids: Sequence[str]) -> dict[str, set[str]]:
+    """Return the upload names for each task or job id, from a sample of the tasks that a retry would requeue."""
+    states = TaskState.FAILED, TaskState.CANCELLED
+    read = partial(client.tasks, states=states, limit=_UPLOAD_SAMPLE_SIZE, missing_ok=True)
+    task_ids = [ident for ident in ids if not is_job(ident)][:_UPLOAD_SAMPLE_SIZE]
+    names = {task.task_id: set(filter(is_upload, task.files)) async for task in read(ids=task_ids)}
+    for job_id in filter(is_job, ids):
+        names[job_id] = {name async for task in read(job=job_id) for name in task.files if is_upload(name)}
+    return names
+
+
+def warn_kept_uploads(options: GlobalOptions, names: Collection[str]) -> None:
+    """List the uploads that a retry did not replace. Those missing here come first: the user may have deleted them."""
+    # Lenient: an inaccessible path only changes the order.
+    if paths := sorted(map(from_utf8, names), key=lambda path: (os.path.lexists(path), path)):
+        listing = sanitize(join_names(paths, _MAX_LISTED_UPLOADS))
+        output.notify(options, f"note: the requeued tasks keep their other uploads, including {listing}")

@@ -399,6 +399,22 @@ def test_retry_replaces_uploaded_directory(cli: CliRunner, cluster: ThreadedClus
     assert "files of schedule t4" in cli("retry", "t4", "--in", "my code").err
 
 
+@pytest.mark.parametrize("target", ["j1", "t1"])
+def test_retry_lists_the_uploads_that_stay(cli: CliRunner, cluster: ThreadedCluster, target: str) -> None:
+    for name in ("fixed.sh", "removed.sh", *(f"{number}.csv" for number in range(20))):
+        Path(name).write_text("old")
+    cli("submit", "noop", "--array", "1-2", "--in", "*.sh", "--in", "*.csv")
+    cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+    Path("fixed.sh").write_text("new")
+    Path("removed.sh").unlink()
+
+    result = cli("retry", target, "t99", "--in", "*.sh")
+    assert "1 task queued" in result.out
+    assert "removed.sh" in result.err
+    assert "0.csv" in result.err
+    assert "fixed.sh" not in result.err
+
+
 def test_hints_name_the_stage_that_failed(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop", "--array", "1-3")
     cluster.finish_task("t2", pb.TASK_STATE_FAILED)
