@@ -37,6 +37,7 @@ from raftctl.commands.submit.send import send
 from raftctl.commands.submit.task_options import Detach, Name, Priority
 from raftctl.commands.waiting import messages
 from raftctl.errors import CliError, UsageError
+from raftd.base.digests import digest_of
 from raftd.errors import ExitCode, InvalidRequest, TaskFailed, Unavailable
 from raftd.tasks.render.frame import FrameSpec, parse_frame_args
 
@@ -70,6 +71,9 @@ RequestId = Annotated[
 Samples = Annotated[
     int | None, typer.Option("--samples", metavar="N", min=1, help="Samples per pixel; more reduce noise.")
 ]
+Tiles = Annotated[
+    str | None, typer.Option("--tiles", metavar="COLUMNSxROWS", help="Number of tiles. [default: 8x8]")
+]
 Define = Annotated[
     list[str] | None, typer.Option("--define", "-D", metavar="K=V", help="Set a scene parameter; repeatable.")
 ]
@@ -86,7 +90,7 @@ async def render(
     width: Width = None,
     height: Height = None,
     samples: Samples = None,
-    tiles: Annotated[str, typer.Option("--tiles", metavar="COLUMNSxROWS", help="Number of tiles.")] = "8x8",
+    tiles: Tiles = None,
     define: Define = None,
     seed: Seed = None,
     request_id: RequestId = "",
@@ -118,15 +122,16 @@ async def render(
         size, failure_hint = _inspect_scene(options, scene, parameters, bundle, size)
         name = name or _default_name(scene)
     if assemble is not None:
-        _assemble(assemble, file, width, height)
+        assembled = _assemble(assemble, file, width, height)
+        *_, samples = size
+        scene_id = None if bundle is None else f"blob:{digest_of(bundle)}"
+        _warn_if_different(assembled, tiles, _format_args(samples=samples, seed=seed, scene=scene_id))
         output.emit(options, {"output": str(file)}, [str(file)], lambda: str(file))
         return
-    args, files = [], {}
-    for flag, value in zip(("--width", "--height", "--samples", "--seed"), (*size, seed), strict=True):
-        if value is not None:
-            args += [flag, str(value)]
+    width, height, samples = size
+    args, files = _format_args(width=width, height=height, samples=samples, seed=seed), {}
     try:
-        frame = parse_frame_args(["--tiles", tiles, *args])
+        frame = parse_frame_args(_format_args(tiles=tiles) + args)
         if bundle is not None:
             files[SCENE_PIN] = digest = (await client.blobs.put(bundle)).digest
             await get_connection(client).blobs.keep(digest)
@@ -196,10 +201,11 @@ def _reject_job_options(**values: object) -> None:
         )
 
 
-def _assemble(tile_file: Path, image_file: Path, width: int | None, height: int | None) -> None:
-    """Convert a tile file to an image. Raises UsageError if it does not have the requested size."""
+def _assemble(tile_file: Path, image_file: Path, width: int | None, height: int | None) -> list[Tile]:
+    """Convert a tile file to an image, and return its tiles. Raises UsageError if it has another size."""
     try:
-        assembled = image.assemble(image.read_tiles(read_file(tile_file)))
+        tiles = list(image.read_tiles(read_file(tile_file)))
+        assembled = image.assemble(tiles)
     except TileError as error:
         raise CliError(f"{tile_file}: {error}") from None
     if width not in (None, assembled.width) or height not in (None, assembled.height):
@@ -208,6 +214,28 @@ def _assemble(tile_file: Path, image_file: Path, width: int | None, height: int 
             "omit --width and --height",
         )
     image.write_image(assembled, image_file)
+    return tiles
+
+
+def _warn_if_different(tiles: Sequence[Tile], grid: str | None, args: list[str]) -> None:
+    """Warn if the tiles do not match the given frame options.
+
+    This is not an error: tiles hold one digest of all options, so the difference may be in an omitted one.
+    """
+    actual, columns = tiles[0].frame, len({tile.rect.x for tile in tiles})
+    actual_grid = f"{columns}x{len(tiles) // columns}"
+    if grid is not None and grid.lower() != actual_grid:
+        output.print_error(f"warning: --assemble ignores --tiles {grid}: the file has {actual_grid} tiles")
+    layout = _format_args(width=actual.width, height=actual.height, tiles=actual_grid)
+    if args and parse_frame_args(layout + args).digest() != actual.digest:
+        output.print_error(
+            f"warning: --assemble ignores {' '.join(args)}: the tiles have another scene, seed or sample count"
+        )
+
+
+def _format_args(**values: object) -> list[str]:
+    """Return ``--NAME VALUE`` arguments for the values that are not None."""
+    return [arg for name, value in values.items() if value is not None for arg in (f"--{name}", str(value))]
 
 
 def _pack_scene(scene: Path, parameters: Mapping[str, str]) -> bytes:

@@ -196,6 +196,20 @@ def test_assemble_rejects_a_size_that_the_tiles_do_not_have(
 
 
 @pytest.mark.parametrize(
+    ("flag", "actual", "other"), [("--samples", "256", "4"), ("--seed", "1", "0"), ("--tiles", "3x2", "2x3")]
+)
+def test_assemble_warns_about_settings_that_the_tiles_do_not_have(
+    cli: CliRunner, tmp_path: Path, flag: str, actual: str, other: str
+) -> None:
+    tiles = tmp_path / "reference.tiles"
+    tiles.write_bytes(b"".join(tile_bytes(FRAME, number) for number in range(FRAME.tile_count)))
+    command = ("render", "--assemble", str(tiles), "-o", str(tmp_path / "out.png"), flag)
+
+    assert f"{flag} {other}" in cli(*command, other).err
+    assert not cli(*command, actual).err
+
+
+@pytest.mark.parametrize(
     ("name", "message"),
     [
         ("out.jpg", "must end in .png or .exr"),
