@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from raftctl.base.mounts import file_system_type
+from raftctl.base.mounts import file_system_type, is_network_device
 from raftctl.client.models import Accepted
 from raftctl.client.program import runtime_env as runtime_env_module
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
@@ -220,6 +220,13 @@ def test_implicit_cwd_is_sent_only_on_network_file_system(
     assert on_network.cwd == str(tmp_path)
     assert on_network.cwd_inode == stat.st_ino
     assert on_network.cwd_required is False
+
+
+def test_cluster_file_systems_count_as_shared(monkeypatch: pytest.MonkeyPatch) -> None:
+    types = ["fuse.ceph-fuse", "wekafs", "panfs", "ext4", "fuse.sshfs"]  # sshfs makes up its inode numbers
+    mounts = [f"95 22 0:{minor} / /mnt rw - {name} source rw" for minor, name in enumerate(types)]
+    monkeypatch.setattr(Path, "read_text", lambda *_, **__: "\n".join(mounts))
+    assert [name for minor, name in enumerate(types) if is_network_device(os.makedev(0, minor))] == types[:3]
 
 
 def test_file_system_type_parses_mountinfo() -> None:
