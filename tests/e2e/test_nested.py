@@ -267,3 +267,25 @@ def test_copied_environment_does_not_replace_a_task_identity(cluster: ProcessClu
 
     with Client(cluster.endpoints()) as client:
         assert client.call(count_shared_values).result(60) == 0
+
+
+def test_drain_names_the_nested_task_that_blocks_it(cluster: ProcessCluster) -> None:
+    script = f"""
+        until test -e draining; do sleep 0.1; done
+        {REMOTE_RAFTCTL} submit --wait --require at=w1 --name blocked-child noop"""
+    parent_id = cluster.submit("--require", "at=w1", *shell(script))
+    with Client(cluster.endpoints(cluster.nodes()["n1"]["address"])) as client:
+        wait_until(lambda: client.task(parent_id).state == "running", 60, "the parent to start")
+        cluster.run("node", "drain", "w1", "--no-wait")
+        try:
+            (cluster.home / "draining").touch()
+            wait_until(lambda: list(client.tasks(name="blocked-child")), 60, "the nested task")
+            child_id = client.task("blocked-child").task_id
+            wait_until(
+                lambda: child_id in cluster.run("node", "drain", "w1", "--timeout", "2s", code=None).stderr,
+                30,
+                "the drain to name the nested task",
+            )
+        finally:
+            cluster.run("node", "uncordon", "w1")
+    cluster.run("wait", parent_id)

@@ -15,7 +15,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import ExplanationCode, NodeRow, Status
+from raftctl.client.models import Explanation, ExplanationCode, NodeRow, Status
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster.membership import resolve_node, resolve_nodes
 from raftctl.commands.node.names import Node, Nodes, check_leader_alias
@@ -243,10 +243,13 @@ async def _wait_until_drained(
         text = "; ".join(
             filter(None, (_describe_drain(status, node) for node in status.nodes if node.name in names))
         )
+        blocked = await _find_blocked_task(client, status, names) if text else None
+        if blocked is not None and not unless_deadlocked:
+            text += f"\n{_describe_deadlock(blocked, names)}"
         if text and text != last_text:
             output.notify(options, text)
         last_text = text
-        if text and unless_deadlocked and await _is_deadlocked(client, status, names):
+        if blocked is not None and unless_deadlocked:
             return ""
         return text
 
@@ -264,16 +267,26 @@ def _describe_drain(status: Status, node: NodeRow) -> str:
     return f"draining {node.name}: waiting for {', plus '.join(parts)}" if parts else ""
 
 
-async def _is_deadlocked(client: AsyncClient, status: Status, names: Sequence[str]) -> bool:
-    """Return whether all tasks on these nodes wait for other tasks, while some task waits for a restart or drain."""
+def _describe_deadlock(blocked: Explanation, names: Sequence[str]) -> str:
+    nodes = " ".join(names)
+    return (
+        f"note: these tasks are waiting for others, and {blocked.summary}\n"
+        f"to run it: {prog()} node uncordon {nodes}; to requeue them: {prog()} node drain {nodes} --deadline 1s"
+    )
+
+
+async def _find_blocked_task(client: AsyncClient, status: Status, names: Sequence[str]) -> Explanation | None:
+    """If all tasks on these nodes wait for other tasks, explain a task that waits for a restart or drain, if any."""
     if any(row.slots_free < row.slots for row in status.nodes if row.name in names):
-        return False  # a waiting task would have released its slot
+        return None  # a waiting task would have released its slot
+    if not any(row.node in names for row in status.executing):
+        return None  # only prefetched tasks remain
     for backlog in (await diagnostics.demand(client)).classes:
         with suppress(errors.TaskNotFound):  # finished and deleted in the meantime
             explanation = await client.explain(backlog.task_id)
             if explanation.code in (ExplanationCode.RESTART_REQUIRED, ExplanationCode.NODE_DRAINING):
-                return True
-    return False
+                return explanation
+    return None
 
 
 def _report_eligibility(options: GlobalOptions, eligibility: str, running: dict[str, int]) -> None:
