@@ -28,7 +28,7 @@ class AttemptStats(Struct, frozen=True, gc=False, array_like=True):
             receive against it. None if the attempt was lost.
         killed_after_grace: whether it was killed because it did not stop within its grace period.
         undeclared_files_deleted: whether the program succeeded and created files in its temporary directory, but
-            returned none.
+            returned none. For a call, see ``raftd.slot.undeclared_files``.
     """
 
     exit_status: int | None = None

@@ -31,6 +31,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
 
+from msgspec.structs import replace
+
 from raftd.base import installation
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot import debugging, interpreter_shutdown, sigterm, syscalls
@@ -122,7 +124,7 @@ class Interpreter:
         self._queue = queue
         self._run_dir = run_dir
         self._tmp_dir = tmp_dir
-        self._modules_dir = tmp_dir / "modules"
+        self._modules_dir = tmp_dir / "code" / "modules"
         self._environment = environment
         self._threads = threads
         workdir = WorkDir(tmp_dir, project_dir, keep=project_dir is not None)
@@ -135,8 +137,7 @@ class Interpreter:
         self._shared_memory = SharedMemoryTracker(tmp_dir)
         self._collector = GarbageCollector()
         self._inputs = InputCache()
-        # Set if the caller may not expect to lose files.
-        self._undeclared_files: UndeclaredFiles | None = None
+        self._undeclared_files = UndeclaredFiles(self._modules_dir, project_dir)
         self._kind: TaskKind | None = None
         self.must_exit = False
         self._task_count = 0
@@ -267,7 +268,6 @@ class Interpreter:
         report = AttemptReport(request.token, "failed", started_at_ms=syscalls.boottime_ms())
         result: Any = None
         missing_module = ""
-        self._undeclared_files = None
         leftovers = context._leftovers = LeftoverTracker()
         try:
             try:
@@ -364,8 +364,6 @@ class Interpreter:
         directory = None if is_private else launch.directory()
         # Not restored after the attempt: lingering threads may still open relative paths.
         os.chdir(directory or (self._link.make_workdir() if kind.workdir or is_private else self._tmp_dir))
-        if directory is None and kind.name == call_output.KIND:
-            self._watch_workdir(launch)
         if self._project_dir is not None:  # the submitter's values point to another virtualenv
             launch.env[b"VIRTUAL_ENV"] = os.fsencode(sys.prefix)
             launch.env[b"PYTHONPATH"] = os.fsencode(os.pathsep.join(self._project_path))
@@ -387,6 +385,8 @@ class Interpreter:
 
                 copy_dir = self._project_dir or (self._modules_dir if launch.runtime.modules else None)
                 main_program.enter(launch.runtime.main, copy_dir)
+                if kind.name == call_output.KIND and (self._project_dir or not launch.runtime.is_local):
+                    self._watch_files(launch, launch.runtime, is_temporary=directory is None)
             if not self._has_program:
                 self._has_program = True
                 if launch.runtime.main is not None:
@@ -404,18 +404,13 @@ class Interpreter:
                 in_project = self._project_dir is not None
                 compare(launch.runtime.packages, os.environ["RAFTD_NODE"], in_project=in_project)
 
-    def _watch_workdir(self, launch: Launch) -> None:
-        """Prepare the hints for a call that runs in a temporary directory."""
-        runtime = launch.runtime
-        if runtime is None or runtime.main is None:
-            return
-        if not runtime.is_local:
+    def _watch_files(self, launch: Launch, runtime: runtime_env.RuntimeEnv, *, is_temporary: bool) -> None:
+        """Prepare the hints for a call on a remote node or in a project. `is_temporary` describes its directory."""
+        if is_temporary and not runtime.is_local:
             launch.context._remote_workdir = self._link.make_workdir()
-        is_requested = runtime.cwd_required and not runtime.cwd
-        if (self._project_dir or not runtime.is_local) and not (is_requested or launch.request.outputs):
-            self._undeclared_files = UndeclaredFiles(
-                launch.request.credentials["RAFTD_NODE"], self._project_dir
-            )
+        is_requested = launch.request.outputs or (runtime.cwd_required and not runtime.cwd)
+        node = launch.request.credentials.get("RAFTD_NODE", "")
+        self._undeclared_files.start(node, runtime.modules, watches_workdir=is_temporary and not is_requested)
 
     def _report_packages(self, modules: set[str]) -> call_warnings.PackageReport | None:
         """Return the versions of the packages that provide these newly imported modules."""
@@ -449,8 +444,10 @@ class Interpreter:
         try:
             is_clean = self._clean_up()
             deleted_name = self._link.clean_workdir()
-            if self._undeclared_files and result and not report.output_files:
-                result = self._undeclared_files.add_warning(result, deleted_name)
+            has_added_files = bool(report.output_files) and not request.outputs
+            if self._undeclared_files.finish(deleted_name, has_added_files=has_added_files):
+                report.stats = replace(report.stats, undeclared_files_deleted=True)
+                result = result and call_warnings.add_to(result)
             if self._link.stopped:
                 report.outcome = "stopped"
                 for callback in STOP_CALLBACKS:

@@ -30,9 +30,14 @@ def make_run_dir(work_dir: Path, supervisor_pid: int, serial: int) -> Path:
 
 def visible_files(directory: Path) -> Iterator[str]:
     """Yield file paths recursively, skipping hidden entries and ``__pycache__``."""
+    return (file for _, files in walk_visible(directory) for file in files)
+
+
+def walk_visible(directory: Path) -> Iterator[tuple[str, list[str]]]:
+    """Like `visible_files`, but yield each directory with its files."""
     for parent, directories, files in os.walk(directory):
         directories[:] = [name for name in directories if not name.startswith((".", "__pycache__"))]
-        yield from (os.path.join(parent, name) for name in files if not name.startswith("."))
+        yield parent, [os.path.join(parent, name) for name in files if not name.startswith(".")]
 
 
 def remove_tree(path: Path) -> None:

@@ -103,6 +103,12 @@ def warn_once(subject: str, text: str) -> None:
     _pending[record] = _ONCE
 
 
+def print_and_warn_once(subject: str, text: str) -> None:
+    """Like `warn_once`, but also write to the attempt's stderr, because nobody may read its result."""
+    warn_once(subject, text)
+    call_output.WRITER.write(call_output.Diagnostic(f"raftd: warning: {text}\n"))
+
+
 def finish_attempt(*, has_succeeded: bool) -> None:
     """After a failure, requeue what an interpreter sends only once, because a retry discards the failure's result."""
     IMPORTS.finish_attempt(has_succeeded)

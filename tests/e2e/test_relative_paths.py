@@ -51,6 +51,7 @@ def run(cluster: ProcessCluster, directory: Path, program: str, *, is_remote: bo
         check=False,
     )
     assert result.returncode == 0, result.stderr
+    assert "is lost" not in result.stderr, "the forwarded output repeats the warning"
 
 
 @pytest.mark.parametrize(
@@ -169,3 +170,51 @@ def test_new_file_in_a_project_copy_is_reported(
         assert "results/a.csv" in warning and "outputs=" in warning
     """
     run(make_cluster(1, "--slots", "1"), project, program)
+
+
+def test_every_job_that_loses_a_file_names_it(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    (tmp_path / "app/sub").mkdir(parents=True)
+    for name in ("app/__init__.py", "app/sub/__init__.py", "app/uploaded.csv"):
+        (tmp_path / name).touch()
+    program = """
+        import sys
+
+        # Uploading this repository's tests would use up the budget for complete checks.
+        sys.path[:] = [entry for entry in sys.path if not Path(entry, "tests/e2e").exists()]
+
+        def cli(*argv):
+            command = [sys.executable, "-m", "raftctl", *argv]
+            return subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
+
+        def write_beside_code(name):
+            import app.sub
+            write(name and Path(app.__file__).parent.parent / name)
+
+        def is_flagged(caller, function, name):
+            [task] = client.wait(caller.enqueue(function, name).task_id)
+            assert task.state == "succeeded", task.reason
+            return task.last_attempt.undeclared_files_deleted
+
+        with Client() as client:
+            assert is_flagged(client, write, "relative.csv")
+            assert is_flagged(client, write_beside_code, "out/a.csv")
+            for name in ("out/a.csv", "out/b.csv", "app/sub/a.csv", "app/uploaded.csv", "../a.csv"):
+                assert not is_flagged(client, write_beside_code, ""), name
+                assert is_flagged(client, write_beside_code, name), name
+            for cwd in ("private", "/"):
+                assert is_flagged(client.with_options(cwd=cwd), write_beside_code, "a.csv")
+
+            Path("late.py").touch()
+            import late
+            assert not is_flagged(client, write_beside_code, ""), "a new module is an input"
+
+            client.gather(client.map(write_beside_code, ["c.csv", "d.csv"] * 2, chunksize=2))
+            [warning] = SHOWN
+            assert "c.csv" in warning
+
+        assert "relative.csv" in cli("logs", "t1")
+        assert "out/a.csv" in cli("logs", "t2")
+        assert "logs t2" in cli("wait", "t2")
+        assert "temporary" in cli("task", "info", "t2")
+    """
+    run(make_cluster(1, "--slots", "1"), tmp_path, program)
