@@ -235,12 +235,13 @@ def _env_int(name: str) -> int:
 
 def count_oom_kills(root: Path = Path("/")) -> int:
     """Return the number of OOM kills in this process's memory cgroup, or on the machine if it has none."""
-    match = _OOM_KILLS.search(_read(_find_oom_counter(root)))
+    match = _OOM_KILLS.search(_read(find_oom_counter(root)))
     return int(match[1]) if match else 0
 
 
 @cache
-def _find_oom_counter(root: Path) -> Path:
+def find_oom_counter(root: Path = Path("/")) -> Path:
+    """Return the file that `count_oom_kills` reads."""
     files = (group / name for group in _cgroups(root) for name in ("memory.events", "memory.oom_control"))
     return next((file for file in files if _OOM_KILLS.search(_read(file))), root / "proc/vmstat")
 

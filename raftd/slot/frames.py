@@ -208,6 +208,12 @@ class Continue(Frame, tag=4):
     """
 
 
+class OomResponse(Frame, tag=7):
+    """The response to ``OomQuery``."""
+
+    are_victims_known: bool
+
+
 class LargeRequest(Frame, tag=5):
     """A placeholder for a ``RunRequest`` that is too large for the queue. The slot responds with ``FetchRequest``."""
 
@@ -272,6 +278,12 @@ class ProcessExited(Frame, tag=22):
 
 class StopAcknowledged(Frame, tag=24):
     """The slot has received ``syscalls.STOP_SIGNAL``, and every process that it signalled in turn has exited."""
+
+
+class OomQuery(Frame, tag=25):
+    """Ask whether other attempts died of these OOM kills. `kills` is as in ``AttemptReport.oom_kills``."""
+
+    kills: tuple[int, int]
 
 
 class OutputPipes(Frame, tag=23):
@@ -367,6 +379,8 @@ _decoder = msgspec.msgpack.Decoder(
     | FetchRequest
     | ProcessExited
     | StopAcknowledged
+    | OomQuery
+    | OomResponse
     | OutputPipes
     | AttemptReport
     | Idle

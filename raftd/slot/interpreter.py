@@ -35,7 +35,7 @@ from msgspec.structs import replace
 
 from raftd.base import installation
 from raftd.base.reasons import Reason, ReasonCode
-from raftd.slot import debugging, interpreter_shutdown, sigterm, syscalls
+from raftd.slot import debugging, interpreter_shutdown, oom_kills, sigterm, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
     AttemptReport,
@@ -137,6 +137,7 @@ class Interpreter:
         self._shared_memory = SharedMemoryTracker(tmp_dir)
         self._collector = GarbageCollector()
         self._inputs = InputCache()
+        self._oom_kills = oom_kills.ChildOomKillCounter()
         self._undeclared_files = UndeclaredFiles(self._modules_dir, project_dir)
         self._kind: TaskKind | None = None
         self.must_exit = False
@@ -259,6 +260,8 @@ class Interpreter:
             except Exception as error:  # third-party code can raise anything
                 reason = Reason.of(ReasonCode.LAUNCH_FAILED, describe_error(error))
                 return AttemptReport(request.token, "failed", reason), True
+        if kind.name == call_output.KIND:
+            self._oom_kills.start()
         return self._invoke(kind, request, context)
 
     def _invoke(
@@ -448,7 +451,12 @@ class Interpreter:
             if self._undeclared_files.finish(deleted_name, has_added_files=has_added_files):
                 report.stats = replace(report.stats, undeclared_files_deleted=True)
                 result = result and call_warnings.add_to(result)
-            if self._link.stopped:
+            is_stopped = self._link.stopped  # a stop during `warn_caller` must not discard the result
+            kills = self._oom_kills.finish()
+            if kills and result and (warning := oom_kills.warn_caller(self._link, request, kills)):
+                report.reason = report.reason or warning
+                result = call_warnings.add_to(result)
+            if is_stopped:
                 report.outcome = "stopped"
                 for callback in STOP_CALLBACKS:
                     callback()

@@ -20,20 +20,21 @@ class _Baseline:
 
     def __init__(self) -> None:
         self.workers = _list_workers()
-        self._child_pids = _list_children()
+        self._child_pids = list_children()
 
     def is_exceeded(self) -> bool:
         """Return whether a newer thread or child process is running."""
         if any(worker.is_alive() for worker in _list_workers() - self.workers):
             return True
         try:
-            new_pids = _list_children() - self._child_pids
+            new_pids = list_children() - self._child_pids
             return bool(new_pids and new_pids & syscalls.process_table().keys())  # zombies are harmless
         except OSError:  # the call used up the descriptors
             return True
 
 
-def _list_children() -> set[int]:
+def list_children() -> set[int]:
+    """Return the child processes of all Python threads."""
     return syscalls.child_pids(thread.native_id for thread in threading.enumerate() if thread.native_id)
 
 

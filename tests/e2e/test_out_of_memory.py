@@ -114,3 +114,28 @@ def test_kill_inside_a_pipe_is_reported(cgroup: Path) -> None:
         strict = run("bash", "-o", "pipefail", "-c", pipe)
         cluster.run("wait", strict, code=ExitCode.TASK_FAILED)
         assert cluster.task(strict)["reason_code"] == "out_of_memory"
+
+
+CALLS_WITH_PIPES = """
+import subprocess, sys, warnings
+from raftctl import Client
+
+def pipe(size_bytes):
+    argv = ["sh", "-c", '"$0" -c "$1" | cat', sys.executable, f"b'x' * {size_bytes}"]
+    subprocess.run(argv, check=True, capture_output=True)
+
+with Client() as client, warnings.catch_warnings(record=True, action="always") as caught:
+    for size_bytes in (2 * 10**9, 1, 2 * 10**9):
+        future = client.call(pipe, size_bytes)
+        future.result()
+        print(len(caught), client.task(future.task_id).last_attempt.reason_code)
+"""
+
+
+def test_kill_inside_a_pipe_of_a_call_is_reported(cgroup: Path) -> None:
+    with new_home() as home:
+        cluster = ProcessCluster("test", home)
+        start_in_cgroup(cluster, cgroup, node_count=1, slots=1)
+        lines = run_python(cluster, "-c", CALLS_WITH_PIPES).splitlines()
+        assert lines == ["1 unexplained_oom_kill", "1 None", "2 unexplained_oom_kill"]
+        assert "pipefail" in cluster.run("wait", "t1").stderr
