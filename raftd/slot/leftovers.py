@@ -1,4 +1,4 @@
-"""Detects the asyncio tasks, threads and child processes that a failed call leaves behind.
+"""Detects the asyncio tasks, ``to_thread`` work, threads and child processes that a failed call leaves behind.
 
 They could corrupt later calls or overlap with the call's own retry, so the interpreter is then replaced. Whatever
 already existed when the call began does not count. Neither do native threads, such as a BLAS pool.
@@ -20,10 +20,13 @@ class _Baseline:
 
     def __init__(self) -> None:
         self.workers = _list_workers()
+        self.executor_work = coroutines.executor_work()
         self._child_pids = list_children()
 
     def is_exceeded(self) -> bool:
-        """Return whether a newer thread or child process is running."""
+        """Return whether a newer thread, child process or default executor job is running."""
+        if coroutines.executor_work() - self.executor_work:
+            return True
         if any(worker.is_alive() for worker in _list_workers() - self.workers):
             return True
         try:
@@ -81,6 +84,8 @@ class LeftoverTracker(Leftovers):
     def list_earlier_threads(self) -> list[threading.Thread]:
         """Return the threads of earlier calls and the initializer that Python would join at exit."""
         threads = self._baseline.workers.intersection(threading.enumerate()) - {threading.main_thread()}
+        if all(future.done() for future in self._baseline.executor_work):
+            threads -= coroutines.executor_threads()  # each is idle, or runs a leftover
         return [thread for thread in threads if not thread.daemon]
 
     def _check(self, old_tasks: set[Any]) -> None:

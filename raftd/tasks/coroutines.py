@@ -9,6 +9,7 @@ from __future__ import annotations
 import signal
 import sys
 import time
+import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import cache
@@ -18,9 +19,14 @@ from raftd.tasks.context import AttemptCancelled, current_context
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop, Task
+    from concurrent.futures import Future, ThreadPoolExecutor
+    from threading import Thread
 
 CANCEL_TIMEOUT_S = 1.0
 """How long a failed call's asyncio tasks have to clean up."""
+
+_executors: weakref.WeakSet[ThreadPoolExecutor] = weakref.WeakSet()
+_executor_work: set[Future[Any]] = set()
 
 
 def invoke(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -96,8 +102,43 @@ async def _close(task: Task[Any]) -> None:
 @cache
 def _event_loop() -> AbstractEventLoop:
     import asyncio
+    from concurrent.futures import ThreadPoolExecutor
 
-    return asyncio.new_event_loop()
+    loop = asyncio.new_event_loop()
+    set_default_executor = loop.set_default_executor
+
+    def set_tracked_executor(executor: ThreadPoolExecutor) -> None:
+        set_default_executor(executor)
+        _track_work(executor)
+
+    vars(loop)["set_default_executor"] = set_tracked_executor  # calls may install a larger pool
+    set_tracked_executor(ThreadPoolExecutor(thread_name_prefix="asyncio"))
+    return loop
+
+
+def _track_work(executor: ThreadPoolExecutor) -> None:
+    """Record a pool's futures. asyncio drops them on cancellation, although their threads continue."""
+    reference = weakref.ref(executor)  # a cycle would keep a replaced pool's threads alive
+    submit: Callable[..., Future[Any]] = type(executor).submit
+
+    def submit_and_track(*args: Any, **kwargs: Any) -> Future[Any]:
+        future = submit(reference(), *args, **kwargs)
+        _executor_work.add(future)
+        future.add_done_callback(_executor_work.discard)
+        return future
+
+    vars(executor)["submit"] = submit_and_track
+    _executors.add(executor)
+
+
+def executor_work() -> set[Future[Any]]:
+    """Return the unfinished work in the loop's default executor, which runs ``asyncio.to_thread``."""
+    return {future for future in _executor_work.copy() if not future.done()}
+
+
+def executor_threads() -> set[Thread]:
+    """Return the threads of the loop's default executor."""
+    return set().union(*(executor._threads for executor in _executors))
 
 
 def _unwind(task: Task[Any]) -> None:

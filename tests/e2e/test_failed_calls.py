@@ -258,3 +258,35 @@ def test_retry_runs_a_failed_initializer_again(cluster: ProcessCluster) -> None:
             assert executor.submit(abs, -1).result() == 1
     """
     run(cluster, program)
+
+
+def test_unfinished_work_in_the_default_executor_is_a_leftover(cluster: ProcessCluster) -> None:
+    program = """
+        async def use_own_pool():
+            asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+
+        async def get_pid():
+            return await asyncio.to_thread(os.getpid)
+
+        async def fail_in_thread():
+            await asyncio.to_thread(int, "x")
+
+        async def abandon_thread():
+            def hang():
+                loop.call_soon_threadsafe(timeout.reschedule, 0)
+                threading.Event().wait()
+
+            loop = asyncio.get_running_loop()
+            async with asyncio.timeout(None) as timeout:
+                await asyncio.to_thread(hang)
+
+        for initializer in (None, use_own_pool):
+            with Executor(initializer=initializer) as executor:
+                pid = executor.submit(get_pid).result()  # starts the pool's thread
+                assert type(executor.submit(fail_in_thread).exception()) is ValueError
+                assert executor.submit(get_pid).result() == pid
+                assert type(executor.submit(abandon_thread).exception()) is TimeoutError
+                assert not os.path.exists(f"/proc/{pid}")
+    """
+    result = POOL.run_on_cluster(cluster, COMMON + textwrap.dedent(program))
+    assert (result.exit_code, result.stderr) == (0, "")
