@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import sys
 
-from raftctl.client.calls import interrupts, unretrieved
+from raftctl.client.calls import interrupts, task_callbacks, unretrieved
 from raftctl.client.connection import open_connections
 from raftctl.client.process.exit import (
     fail_exit,
@@ -61,6 +61,7 @@ def _before_joining_threads() -> None:
 
 def _after_task(has_returned: bool) -> None:
     """Treat a task's end like an exit. Its clients may stay open for later tasks, but this one's token expires."""
+    task_callbacks.finish_task()
     for connection in open_connections():
         loop = connection.driver.loop
         if loop is None or loop.is_running():

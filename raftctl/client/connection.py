@@ -192,7 +192,10 @@ class Connection:
         futures = [future for future in futures if not self.canceller.is_from_earlier_task(future)]
         if named_only:
             futures = list(filter(is_named, futures))
-            self.driver.warn_of_pending_arguments(futures)
+            if interrupt is None:
+                self.driver.cancel_blocked(futures)
+            else:  # the grace period bounds this wait
+                self.driver.warn_of_pending_arguments(futures)
             # Unnamed calls may fill `max_in_flight`, and are cancelled only after the task has ended.
             if futures and not all(map(is_named, self.driver.unfinished)):
                 self.driver.expedite(futures)

@@ -53,8 +53,8 @@ MIN_EXPIRY_INTERVAL_S = 0.02  # between scans for timed-out requests
 FLUSH_TIMEOUT_S = 5.0  # how long `close` and Ctrl-C wait for outstanding cancellations
 
 _PENDING_ARGUMENTS_NOTE = (
-    "note: this task has failed or was stopped, but is waiting for the future arguments of %s, because named calls "
-    "outlive it; try: cancel that call's future before raising, or omit name="
+    "note: this task was stopped, but is waiting for the future arguments of %s, because named calls "
+    "outlive it; they are not sent if its grace period ends first"
 )
 
 
@@ -301,12 +301,28 @@ class CallDriver:
         self.send()
 
     def warn_of_pending_arguments(self, call_futures: list[Future[Any]]) -> None:
-        """Explain why a failing task has not finished, if any of these named calls is waiting for a future."""
-        awaited = set(call_futures)
-        for call in (*self._core.calls, *self._inbox):
-            if call.future in awaited and not all(argument.done() for argument in call.arguments):
-                log.warning(_PENDING_ARGUMENTS_NOTE, call.template.name)
-                return
+        """Explain why a stopped task has not finished, if any of these named calls is waiting for a future."""
+        if calls := self._list_blocked(call_futures):
+            log.warning(_PENDING_ARGUMENTS_NOTE, calls[0].template.name)
+
+    def cancel_blocked(self, call_futures: list[Future[Any]]) -> None:
+        """Cancel those of a failed task's named calls that are waiting for a future, which may never finish."""
+        if calls := self._list_blocked(call_futures):
+            log.warning(
+                "%s (%s) will not run, because this task failed while a future argument was unfinished\n"
+                "try: wait for the argument before raising",
+                pluralize(len(calls), "named call"),
+                ", ".join(sorted({call.template.name for call in calls})),
+            )
+            self.abort(call.future for call in calls)
+
+    def _list_blocked(self, call_futures: list[Future[Any]]) -> list[Call]:
+        selected = set(call_futures)
+        return [
+            call
+            for call in (*self._core.calls, *self._inbox)
+            if call.future in selected and not all(argument.done() for argument in call.arguments)
+        ]
 
     async def wait_until_acknowledged(self, call_futures: list[Future[Any]]) -> None:
         """Wait until each call has become a task or is done, as it is after the unreachable timeout."""

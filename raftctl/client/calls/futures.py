@@ -24,6 +24,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from raftctl.base.arguments import Duration, to_s
 from raftctl.client import pickling
+from raftctl.client.calls import task_callbacks
 from raftctl.client.calls.unretrieved import mark_retrieved
 from raftctl.client.reasons import failure_error, int_field
 from raftd import errors
@@ -112,6 +113,7 @@ class Future(concurrent.futures.Future[T]):
 
     def add_done_callback(self, fn: Callable[[concurrent.futures.Future[T]], object]) -> None:
         """Call ``fn(future)`` when the future is done, or immediately if it already is."""
+        fn = task_callbacks.track(fn, self)
         if self._owner is not None:
             fn = partial(self._owner.run_callback, fn)
         super().add_done_callback(fn)

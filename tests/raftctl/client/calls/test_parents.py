@@ -3,13 +3,13 @@
 import concurrent.futures
 import os
 import threading
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from raftctl import Client, Future, RaftExecutor, Submission
 from raftd.spec.attempt_ids import ATTEMPT_ID_VARIABLE, format_attempt_id
-from raftd.tasks.context import FINISH_CALLBACKS
+from raftd.tasks.context import FINISH_CALLBACKS, Link, TaskContext, set_current_context
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.tasks import enter_task
 from tests.support.waiting import wait_until
@@ -119,17 +119,38 @@ def test_task_does_not_wait_for_map_items_with_their_own_tasks(
         executor.shutdown(cancel_futures=True)
 
 
-def test_failing_task_announces_its_wait_for_future_arguments(
+def test_failing_task_cancels_named_calls_with_unfinished_arguments(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     enter_task(cluster, monkeypatch)
-    with Client() as client, concurrent.futures.ThreadPoolExecutor() as threads:
-        argument = concurrent.futures.Future[int]()
-        report = client.with_options(name="report").call(repr, argument)
-        finished = threads.submit(finish_task, has_returned=False)
+    with Client() as client:
+        first = client.with_options(name="first").call(abs, 1)
+        second = client.with_options(name="second").call(repr, first)
         try:
-            wait_until(lambda: "future arguments of report" in caplog.text, TIMEOUT_S, "the note")
+            finish_task(has_returned=False)
+            assert first.task_id
+            assert second.cancelled()
+            assert "second" in caplog.text
         finally:
-            argument.set_result(1)
-        finished.result()
-        assert report.task_id
+            second.cancel()  # or a failing test would hang in `close`
+
+
+def test_callback_that_outlives_its_task_causes_one_warning(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    enter_task(cluster, monkeypatch)
+    set_current_context(TaskContext(cast(Link, None), task_id="t1", attempt=1, fencing_token="1.1"))
+    try:
+        with Client() as client:
+            finished, unfinished = client.map(abs, [1, 2])
+            finished.add_done_callback(repr)
+            finished.cancel()
+            finish_task(has_returned=True)
+            assert not caplog.records
+
+            unfinished.add_done_callback(repr)
+            for _ in range(2):
+                finish_task(has_returned=True)
+                assert len(caplog.records) == 1
+    finally:
+        set_current_context(None)
