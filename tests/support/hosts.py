@@ -1,7 +1,7 @@
 """Virtual hosts on one machine: network namespaces connected by a bridge.
 
 Each host has its own address, hostname, processes and home directory, and resolves the others by name. The file system
-is shared. Example:
+is shared, except after `Host.isolate_files`. Example:
 
     with network("m1", "m2", directory=tmp_path) as hosts:
         server = hosts["m1"].start("python3 -m http.server")
@@ -12,6 +12,7 @@ Requires root and `ip`. Mark tests with `hosts` to skip them where these are una
 """
 
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -82,6 +83,7 @@ class Host:
         home: the home directory and every command's working directory.
         pid: a process in the host's namespaces, as seen from the test.
         programs: the processes launched with `start`.
+        variables: additional environment variables for every command.
     """
 
     name: str
@@ -89,6 +91,7 @@ class Host:
     home: Path
     pid: int
     programs: list[Program] = field(default_factory=list)
+    variables: dict[str, str] = field(default_factory=dict)
 
     def run(self, line: str, *, code: int = 0, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
         """Run a bash command, check its exit code, and return its combined stdout and stderr."""
@@ -122,6 +125,20 @@ class Host:
         self.programs.append(Program(process, output))
         return self.programs[-1]
 
+    def isolate_files(self) -> None:
+        """Hide the other hosts' homes from this one, and give it its own temporary directory.
+
+        As on real machines, ``$TMPDIR`` has the same path on every host. Installed software stays shared, and the test
+        still sees every home.
+        """
+        parent = self.home.parent
+        view = parent / f"{self.name}-view"
+        for name in (self.name, "tmp"):
+            (view / name).mkdir(parents=True)
+        self.run(shlex.join(["mount", "--bind", str(self.home), str(view / self.name)]))
+        self.run(shlex.join(["mount", "--rbind", str(view), str(parent)]))
+        self.variables["TMPDIR"] = str(parent / "tmp")
+
     def unplug(self) -> None:
         """Take the network interface down."""
         self.run("ip link set eth0 down")
@@ -140,7 +157,8 @@ class Host:
         inherited = {key: value for key, value in os.environ.items() if not key.startswith(excluded)}
         programs = os.pathsep.join((str(Path(sys.executable).parent), inherited["PATH"]))
         # The hosts share one machine, so override the default of one slot per core.
-        return {**inherited, "HOME": str(self.home), "PATH": programs, "NO_COLOR": "1", "RAFTD_SLOTS": "1"}
+        defaults = {"HOME": str(self.home), "PATH": programs, "NO_COLOR": "1", "RAFTD_SLOTS": "1"}
+        return inherited | defaults | self.variables
 
     def _command(self, line: str) -> list[str]:
         # `nsenter` remains the program's parent and relays its exit code, so it must ignore the signals that

@@ -1,0 +1,135 @@
+"""The main paths on nodes that share no files with each other or with the client."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.shared_nothing import PROGRAM_TIMEOUT_S, SharedNothingCluster, shared_nothing_cluster
+
+pytestmark = pytest.mark.hosts
+
+MODEL = """
+    import socket
+    from dataclasses import dataclass
+    from pathlib import Path
+
+    @dataclass
+    class Result:
+        data: bytes
+        host: str
+
+    def reverse(data):
+        return Result(data[::-1], socket.gethostname())
+
+    def save(name):
+        (Path(__file__).parent / name).write_text("report")
+"""
+
+
+@pytest.fixture(scope="module")
+def farm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedNothingCluster]:
+    """The members m1 and m2. Only the client has the package ``app``."""
+    with shared_nothing_cluster(tmp_path_factory.mktemp("hosts")) as cluster:
+        cluster.write("app/__init__.py", "")
+        cluster.write("app/model.py", MODEL)
+        yield cluster
+
+
+def test_tasks_see_no_other_hosts_files(farm: SharedNothingCluster) -> None:
+    program = """
+        import os, tempfile
+        from pathlib import Path
+        from raftctl import Client
+
+        def create_markers():
+            return [tempfile.mkdtemp(prefix=".", dir=parent) for parent in (None, Path.home(), Path.cwd())]
+
+        with Client() as client:
+            paths = create_markers()
+            for node in "m1", "m2":
+                on_node = client.with_options(require={"host": node})
+                print(on_node.call(lambda paths: list(filter(os.path.exists, paths)), paths).result())
+                paths += on_node.call(create_markers).result()
+    """
+    assert farm.run_python(program).split() == ["[]", "[]"]
+
+
+def test_files_pass_from_the_client_through_both_nodes_and_back(farm: SharedNothingCluster) -> None:
+    text = "".join(f"{number}\n" for number in range(300_000))
+    farm.write("my data/numbers", text)
+    farm.client.run(
+        "raftctl run -d --require host=m1 --name pack --in 'my data' --out data.tar tar cf data.tar 'my data'"
+    )
+    farm.client.run("raftctl run --require host=m2 --in pack:data.tar --out 'my data' --into results tar xf data.tar")
+    assert (farm.client.home / "results/my data/numbers").read_text() == text
+
+
+def test_executor_sends_modules_and_large_values_to_each_node(farm: SharedNothingCluster) -> None:
+    program = """
+        import os
+        from app.model import Result, reverse
+        from raftctl import RaftExecutor
+
+        values = [os.urandom(size) for size in [2_000_000, *range(200)]]
+        for node in "m1", "m2":
+            with RaftExecutor(require={"host": node}) as executor:
+                assert list(executor.map(reverse, values)) == [Result(value[::-1], node) for value in values]
+    """
+    farm.run_python(program)
+
+
+def test_background_job_is_collected_by_another_program(farm: SharedNothingCluster) -> None:
+    enqueue = """
+        from app.model import reverse
+        from raftctl import Client
+        print(Client().with_options(require={"host": "m2"}).enqueue(reverse, b"ab" * 600_000).task_id)
+    """
+    collect = f"""
+        from app.model import Result
+        from raftctl import Client
+        assert Client().future({farm.run_python(enqueue)!r}).result() == Result(b"ba" * 600_000, "m2")
+    """
+    farm.run_python(collect)
+
+
+def test_background_job_names_a_file_that_it_wrote_beside_its_code(farm: SharedNothingCluster) -> None:
+    program = """
+        from app.model import save
+        from raftctl import Client
+        with Client() as client:
+            [task] = client.wait([client.enqueue(save, "report.txt")])
+            assert task.last_attempt.undeclared_files_deleted
+            print(task.task_id)
+    """
+    assert "app/report.txt" in farm.client.run(f"raftctl logs {farm.run_python(program)}")
+
+
+def test_joblib_copies_arrays_and_rejects_writable_memmaps(farm: SharedNothingCluster) -> None:
+    program = """
+        import numpy as np, raftctl.joblib
+        from joblib import Parallel, delayed
+        from raftd.errors import InvalidArguments
+
+        def sum_rows(array):
+            return Parallel(backend="raft")(delayed(np.sum)(row) for row in array)
+
+        values = np.arange(800_000).reshape(4, -1)  # joblib's own backend would pass these rows as files
+        np.save("values.npy", values)
+        assert sum_rows(values) == sum_rows(np.load("values.npy", mmap_mode="r")) == list(values.sum(1))
+        try:
+            sum_rows(np.load("values.npy", mmap_mode="r+"))
+        except InvalidArguments:
+            print("rejected")
+    """
+    assert farm.run_python(program).endswith("rejected")
+
+
+def test_render_matches_a_single_process(farm: SharedNothingCluster) -> None:
+    frame = "--width 64 --height 48 --tiles 4x4 --samples 4"
+    for command in (
+        f"raftctl render {frame} -o cluster.png",
+        f"python -m raftd.tasks.render {frame} --out reference.tiles",
+        "raftctl render --assemble reference.tiles -o reference.png",
+        "cmp cluster.png reference.png",
+    ):
+        farm.client.run(command, timeout_s=PROGRAM_TIMEOUT_S)

@@ -1,0 +1,48 @@
+"""A cluster whose nodes and client each have their own host, with their own temporary, home and working directories."""
+
+import shutil
+import textwrap
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support.hosts import Host, network
+
+PROGRAM_TIMEOUT_S = 180.0
+
+
+@dataclass(frozen=True)
+class SharedNothingCluster:
+    """Members with one slot and the label ``host=NAME`` each, and a client host whose commands and programs use them."""
+
+    nodes: list[Host]
+    client: Host
+
+    def write(self, name: str, text: str) -> None:
+        """Create a file in the client's home directory. The text is dedented."""
+        path = self.client.home / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(textwrap.dedent(text))
+
+    def run_python(self, program: str) -> str:
+        """Run a script on the client, which must succeed. Return its combined stdout and stderr."""
+        self.write("main.py", program)
+        return self.client.run("python main.py", timeout_s=PROGRAM_TIMEOUT_S).strip()
+
+
+@contextmanager
+def shared_nothing_cluster(directory: Path, size: int = 2) -> Iterator[SharedNothingCluster]:
+    """Start the members m1, m2 and so on in an empty directory. The test needs the `hosts` marker."""
+    names = [f"m{number}" for number in range(1, size + 1)]
+    with network(*names, "laptop", directory=directory) as hosts:
+        for host in hosts.values():
+            host.isolate_files()
+        *nodes, client = hosts.values()
+        client.run("raftctl cluster prepare farm " + " ".join(f"{name}:7411" for name in names))
+        for node in nodes:
+            shutil.copy2(client.home / f"{node.name}.join", node.home)
+            node.start(f"exec raftd run --join-file {node.name}.join --label host={node.name}")
+        client.variables["RAFTCTL_JOIN_FILE"] = str(client.home / "m1.join")
+        client.run("raftctl cluster wait --for healthy --timeout 2m", timeout_s=PROGRAM_TIMEOUT_S)
+        yield SharedNothingCluster(nodes, client)
