@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, overload
 
 from raftctl.base.arguments import Duration, attribute_error, to_s, validate_call
-from raftctl.client.calls import interrupts
+from raftctl.client.calls import dask_shuffle, interrupts
 from raftctl.client.calls.chunks import ChunkDriver, ChunkedFuture
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.fixed_chunks import map_items, split_rows, validate_chunksize
@@ -282,10 +282,15 @@ class RaftExecutor(concurrent.futures.Executor):
         """Compute a Dask graph and return the values of `keys`. Dask calls this if given ``scheduler=executor``.
 
         Short tasks are batched as in `map`, unless Dask's ``chunksize`` is set. An exception or Ctrl-C cancels the
-        graph's other calls.
+        graph's other calls. Writes that take a lock, as ``da.store`` does by default, run one at a time.
+
+        Raises:
+            InvalidArguments: the graph has a disk shuffle or stores into an in-memory array, or Dask is older than
+                2025. None of the graph's tasks has run.
         """
         from raftctl.client.calls import dask_scheduler  # lazy: most programs do not need it
 
+        graph = dask_scheduler.prepare_graph(graph, keys, lambda: self._max_workers)
         pool = self._pool
         if type(self).submit is not RaftExecutor.submit:  # the subclass must see every call, with real values
             return dask_scheduler.compute_with_submit(
@@ -429,6 +434,7 @@ class _Pool:
         self._keepalive_thread: threading.Thread | None = None
         self._stop_keepalive = threading.Event()
         _pools.add(self)
+        dask_shuffle.register(self)
 
     def __str__(self) -> str:
         with self._condition:
@@ -507,6 +513,7 @@ class _Pool:
 
     def shut_down(self, *, cancel_futures: bool = False) -> None:
         """Stop accepting calls, and close the client after the last one finishes."""
+        dask_shuffle.unregister(self)
         if not self._connection.fork_guard.is_owner:
             return  # after a fork, the calls belong to the parent
         with self._condition:

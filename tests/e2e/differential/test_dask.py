@@ -1,4 +1,4 @@
-"""Dask with an executor as its scheduler. ``scripts/nightly jupyter`` installs Dask and runs this file.
+"""Dask with an executor as its scheduler. To install Dask and run this file: ``WITH_DASK=1 scripts/test FILE``.
 
 Each test runs a program in an empty directory, which its tasks share. Besides `PRELUDE` and common imports, it has:
 
@@ -19,7 +19,7 @@ from tests.e2e.differential.process_pool import POOL, with_main_guard
 from tests.support.faulty_worker import mounted, run_worker
 from tests.support.process_cluster import ProcessCluster, new_home
 
-pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["dask"])]
+pytestmark = [pytest.mark.check("dask"), pytest.mark.requires(modules=["dask"])]
 
 PRELUDE = """
 import dask, raftctl, signal, subprocess

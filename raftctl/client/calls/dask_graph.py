@@ -1,0 +1,183 @@
+"""Adapts a Dask graph to processes that share neither memory nor files. Importing this module imports Dask.
+
+Dask assumes that an unknown scheduler runs threads in one process. On a cluster, three of its operations would then
+silently lose data:
+
+- A disk shuffle appends to files in one node's temporary directory. It is rejected.
+- A write to an in-memory array changes the task's copy. It is rejected.
+- A write lock excludes only threads. Dependencies between the writes replace it.
+
+They are recognized by the function that a task calls, because Dask renames keys when it fuses tasks.
+"""
+
+from __future__ import annotations
+
+import inspect
+import operator
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from types import FunctionType
+from typing import Any
+
+from dask._task_spec import (
+    Alias,
+    DataNode,
+    List,
+    Task,
+    TaskRef,
+    _execute_subgraph,
+    convert_legacy_graph,
+    cull,
+)
+from dask.core import flatten
+from dask.order import order
+from dask.utils import key_split
+
+from raftctl.client.calls.dask_shuffle import SETTING
+from raftd.errors import InvalidArguments
+
+Graph = dict[Any, Any]
+"""Dask's graph nodes by key."""
+
+CHUNKS_AHEAD_PER_SLOT = 2
+"""Limits the chunks that are computed ahead of their locked writes, and would otherwise accumulate."""
+
+_DISK_SHUFFLES = {"dask.bag.core.collect", "dask.dataframe.shuffle.collect"}
+
+_WRITES = {
+    "dask.array.core.load_store_chunk",
+    "dask.array.core.store_chunk",
+    "dask.dataframe.io.hdf._pd_to_hdf",
+}
+"""Each has the parameter ``lock``. Those that write to an object call it ``out``."""
+
+_IN_MEMORY_ARRAY_MODULES = (
+    "cupy.",
+    "numpy.",
+    "pandas.",
+    "scipy.sparse.",
+    "sparse.",
+    "torch.",
+    "xarray.core.",
+)
+_IN_MEMORY_ZARR_STORES = {"dict", "MemoryStore", "MemoryFileSystem"}
+_WRAPPED_STORE_ATTRIBUTES = ("_store", "_mutable_mapping", "fs", "sync_fs")  # of Zarr 2, Zarr 3 and fsspec
+
+
+def adapt(expression: Any, keys: Any, count_slots: Callable[[], int]) -> Graph:
+    """Return a graph that computes `keys` correctly on a cluster.
+
+    Args:
+        expression: what Dask passes to a scheduler: a mapping, or an object with ``__dask_graph__``.
+
+    Raises:
+        InvalidArguments: `keys` depend on a disk shuffle, or on a write to an in-memory array.
+    """
+    graph: Graph = convert_legacy_graph(
+        expression if isinstance(expression, Mapping) else expression.__dask_graph__()
+    )
+    locked_writes: defaultdict[Any, list[Any]] = defaultdict(list)
+    for key, node in cull(graph, set(flatten([keys]))).items():
+        for task, scope in _iter_tasks(node, graph):
+            name = _qualified_name(task.func)
+            if name in _DISK_SHUFFLES:
+                raise InvalidArguments(
+                    f"the Dask graph shuffles on disk ({SETTING}), which loses or duplicates rows on a cluster",
+                    f"dask.config.set({{{SETTING!r}: 'tasks'}}) before you build it; remove any 'disk' argument",
+                )
+            if name in _WRITES:
+                arguments = inspect.signature(task.func).bind(*task.args, **task.kwargs).arguments
+                _validate_target(_resolve(arguments.get("out"), scope))
+                if _resolve(arguments["lock"], scope):
+                    locked_writes[key].append(task)
+    if len(locked_writes) > 1:
+        _serialize_writes(graph, locked_writes, CHUNKS_AHEAD_PER_SLOT * count_slots())
+    return graph
+
+
+def _qualified_name(function: object) -> str:
+    return f"{function.__module__}.{function.__qualname__}" if isinstance(function, FunctionType) else ""
+
+
+def _iter_tasks(node: Any, scope: Graph) -> Iterator[tuple[Any, Graph]]:
+    """Yield a node's task and all nested or fused ones, each with the graph that its references point into."""
+    if not isinstance(node, Task):
+        return
+    yield node, scope
+    for argument in (*node.args, *node.kwargs.values()):
+        yield from _iter_tasks(argument, scope)
+    if node.func is _execute_subgraph:
+        subgraph, _, input_keys, *inputs = node.args
+        values = {key: _resolve(value, scope) for key, value in zip(input_keys, inputs, strict=True)}
+        inner_scope = subgraph | values
+        for inner_node in subgraph.values():
+            yield from _iter_tasks(inner_node, inner_scope)
+
+
+def _resolve(argument: Any, scope: Graph) -> Any:
+    """Return an argument's value, or the task that will compute it."""
+    visited = set()  # Dask reports a cycle later
+    while isinstance(argument, Alias | TaskRef):
+        key = argument.target if isinstance(argument, Alias) else argument.key
+        argument = None if key in visited else scope.get(key)
+        visited.add(key)
+    return argument.value if isinstance(argument, DataNode) else argument
+
+
+def _validate_target(target: Any) -> None:
+    """Raise if pickling is known to copy the target's data. That includes an ``np.memmap``."""
+    is_zarr_in_memory = _is_from(target, "zarr.") and _is_memory_store(getattr(target, "store", None))
+    if is_zarr_in_memory or _is_from(target, *_IN_MEMORY_ARRAY_MODULES):
+        name = "in-memory Zarr array" if is_zarr_in_memory else type(target).__name__
+        raise InvalidArguments(
+            f"Dask cannot store into this {name} on a cluster: each task would write to its own copy",
+            "target[...] = array.compute(), or a Zarr array on storage that all nodes share",
+        )
+
+
+def _is_from(value: object, *module_prefixes: str) -> bool:
+    return any(f"{cls.__module__}.".startswith(module_prefixes) for cls in type(value).__mro__)
+
+
+def _is_memory_store(store: object) -> bool:
+    if any(cls.__name__ in _IN_MEMORY_ZARR_STORES for cls in type(store).__mro__):
+        return True
+    attributes = getattr(store, "__dict__", {})
+    return any(_is_memory_store(attributes[name]) for name in _WRAPPED_STORE_ATTRIBUTES if name in attributes)
+
+
+def _serialize_writes(graph: Graph, writes: Mapping[Any, list[Any]], max_chunks_ahead: int) -> None:
+    """Make each key of `writes` depend on the previous one. Dask's order is topological, so this adds no cycle.
+
+    Dask fuses a write with the computation of its chunk. Where possible, that is split off to keep it parallel.
+
+    Args:
+        writes: the locked writes within each key's task.
+    """
+    keys = sorted(writes, key=order(graph).__getitem__)
+    for position, key in enumerate(keys):
+        task = graph[key]
+        is_splittable = task.func is _execute_subgraph and len(writes[key]) == 1
+        if is_splittable and (producer := _defer_write(task, writes[key][0])) is not None:
+            producer_key = (f"prepare-{key_split(key)}", key)
+            awaited = [keys[position - max_chunks_ahead]] if position >= max_chunks_ahead else []
+            graph[producer_key] = _add_dependencies(producer_key, producer, awaited)
+            task = Task(key, operator.call, TaskRef(producer_key))
+        graph[key] = _add_dependencies(key, task, [keys[position - 1]] if position else [])
+
+
+def _defer_write(task: Any, write: Any) -> Any:
+    """Return a copy of `task` that returns `write` as a callable, or None if `write` is not its last step."""
+    if task is write:
+        return Task(task.key, partial, task.func, *task.args, **task.kwargs)
+    if isinstance(task, Task) and task.func is _execute_subgraph:
+        subgraph, output_key, *inputs = task.args
+        if (output := _defer_write(subgraph[output_key], write)) is not None:
+            return Task(task.key, task.func, subgraph | {output_key: output}, output_key, *inputs)
+    return None
+
+
+def _add_dependencies(key: object, task: Any, dependencies: list[Any]) -> Any:
+    """Return a task with the value of `task` that also waits for these keys. It needs no code of ours on the node."""
+    return Task(key, operator.getitem, List(task, *map(TaskRef, dependencies)), 0)
