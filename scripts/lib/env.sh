@@ -7,6 +7,7 @@ cd "$root"
 . scripts/lib/venv.sh
 
 EXIT_SKIPPED=77 # exit status of a check that cannot run on this machine
+DASK_PACKAGES="dask pandas pyarrow tables zarr" # too large for the default environment
 
 # Report all missing system packages, and exit if there are any.
 check_prerequisites() {
@@ -75,6 +76,8 @@ install_dev_packages() {
     install_editable "$python" dev,render,web --constraint scripts/constraints.txt pip
     # Users get this version; scripts/gen_constraints explains why developers do not.
     [ -z "${LATEST_TYPER:-}" ] || pip_install "$python" --upgrade typer
+    # shellcheck disable=SC2086
+    [ -z "${WITH_DASK:-}" ] || pip_install "$python" --constraint scripts/constraints.txt $DASK_PACKAGES
 }
 
 # Some container images set this. Without cached bytecode, each of the hundreds of processes that the tests start would
@@ -85,6 +88,8 @@ base_python=$(find_python)
 check_prerequisites
 if [ -n "${LATEST_TYPER:-}" ]; then
     venv=$root/build/envs/latest-typer
+elif [ -n "${WITH_DASK:-}" ]; then
+    venv=$root/build/envs/pinned-dask
 elif is_foreign .venv; then
     venv=$root/build/envs/dev
     [ -d "$venv" ] || log "note: leaving your own .venv untouched; the scripts use build/envs/dev instead"
