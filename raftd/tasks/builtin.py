@@ -33,6 +33,8 @@ from raftd.tasks.coroutines import invoke
 from raftd.tasks.failure import NotStarted
 from raftd.tasks.kind import Args, TaskKind, task
 from raftd.tasks.render import frame
+from raftd.tasks.runtime_env import SETUP
+from raftd.tasks.tracebacks import INTERNAL_MODULE, format_traceback
 
 MAX_SLEEP_S = 7 * 24 * 3600.0
 MAX_PROGRAM_NAME = 4096
@@ -42,7 +44,6 @@ PROGRESS_INTERVAL_S = 0.5
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 """For example 3.11. Pickled functions are portable only within a minor version."""
 
-_INTERNAL_MODULE = re.compile(r"'raft(d|ctl)[.']")
 _VERSION = re.compile(r"[0-9]{1,2}\.[0-9]{1,3}")
 
 
@@ -218,7 +219,6 @@ def python(ctx: TaskContext, args: Args) -> bytes:
     from raftd.tasks.call_logging import begin_call
     from raftd.tasks.main_program import load, missing_module, set_up
     from raftd.tasks.pickles import dump_result
-    from raftd.tasks.runtime_env import SETUP
 
     function: Any = None
     try:
@@ -236,7 +236,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
         if (
             function is None
             and isinstance(error, ImportError | AttributeError)
-            and _INTERNAL_MODULE.search(str(error))
+            and INTERNAL_MODULE.search(str(error))
         ):
             # The pickle refers to a name from a newer raftd or raftctl.
             raise NotStarted(f"raftd {__version__} on this node cannot read the function: {error}") from None
@@ -247,14 +247,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
 
 def describe_exception(error: BaseException, hint: str = "") -> bytes:
     """Print a failed call's traceback. Return the pickled exception, including `hint`."""
-    summary = traceback.TracebackException.from_exception(error, compact=True)
-    own_files = {
-        entry.f_code.co_filename
-        for entry, _ in traceback.walk_tb(error.__traceback__)
-        if _INTERNAL_MODULE.match(repr(entry.f_globals.get("__name__")))
-    }
-    summary.stack[:] = [entry for entry in summary.stack if entry.filename not in own_files]
-    traceback_text = "".join(summary.format())
+    traceback_text = format_traceback(error)
     pickled = call_warnings.add_to(_pickle_error(error, traceback_text + hint))
     call_output.WRITER.write(call_output.Diagnostic(traceback_text))
     return pickled

@@ -41,12 +41,13 @@ from raftd.tasks import (
     library_settings,
     missing_files,
     module_objects,
+    source_lines,
     type_hints,
 )
 from raftd.tasks.coroutines import invoke
 from raftd.tasks.import_hooks import when_imported
 from raftd.tasks.module_objects import TABLE, Link
-from raftd.tasks.runtime_env import SETUP, MainProgram, Setup, entered, note_main
+from raftd.tasks.runtime_env import SETUP, MainProgram, Setup, entered, note_main, submitted_source
 
 MAIN = ModuleType("__main__")
 """The module that ``enter`` installs as ``__main__``."""
@@ -117,6 +118,10 @@ def enter(program: MainProgram, directory: Path | None) -> None:
     MAIN.__spec__ = ModuleSpec(program.module, None) if program.module else None
     if program.file:
         MAIN.__file__ = _find_copy(program.file, directory)
+        if program.file != previous.file:
+            has_copy = MAIN.__file__ != program.file
+            source = Path(MAIN.__file__).read_bytes() if has_copy else submitted_source(program.file)
+            source_lines.record(program.file, program.setup.source or source)
         # Lenient: the submitter's script need not be accessible.
         if not program.module and not os.path.exists(MAIN.__file__):
             # This spec name keeps multiprocessing's "spawn" and "forkserver" from executing the missing script.

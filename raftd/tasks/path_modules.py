@@ -9,9 +9,11 @@ import sys
 from collections.abc import Mapping, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 
 from msgspec import Struct
+
+from raftd.tasks import source_lines
 
 
 class PathModule(Struct, frozen=True):
@@ -40,6 +42,11 @@ class SubmittedSourceLoader(SourceFileLoader):
     def __init__(self, fullname: str, path: str, source: bytes) -> None:
         super().__init__(fullname, path)
         self._source = source
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        """Compile the submitted source, and make tracebacks show it."""
+        source_lines.record(self.path, self._source)
+        return super().get_code(fullname)
 
     def get_data(self, path: str) -> bytes:
         """Return the submitted source, or the contents of any other file."""

@@ -111,7 +111,7 @@ class RuntimeEnv(Struct):
         extra_env: per-task variables for tasks that were submitted together. Each task record holds its index.
         with_node_env: whether ``env`` is layered on top of the node's environment.
         path: the submitter's ``sys.path``.
-        sources: the source of the program's own modules, by path.
+        sources: the source of the program's own modules and main file, by path.
         modules: the digest of a module bundle (``encode_modules``), used remotely instead of ``path`` and ``sources``.
         main: the main program; None unless the task is a Python call.
         umask: the submitter's umask; None to keep the node's.
@@ -417,6 +417,11 @@ def enter(
         _program.set_modules(runtime.path, runtime.sources)
     FINDER.install(runtime.path_modules, has_copies=bool(project or runtime.modules))
     _program.runtime = runtime
+
+
+def submitted_source(file: str) -> bytes:
+    """Return a file's entry in the current ``RuntimeEnv.sources``, or empty bytes."""
+    return _program.sources.get(file, b"")
 
 
 def note_main(main: MainProgram) -> None:

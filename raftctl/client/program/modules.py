@@ -116,8 +116,12 @@ class ModuleTracker:
         reloader.maybe_reload_module = patch_and_read
 
     def sources(self) -> dict[str, bytes]:
-        """Return the source of the imported local modules, by path."""
+        """Return the source of the imported local modules and, for tracebacks, of the main file, by path."""
         files = [_source_file(module) for module, _ in self._loaded.values()]
+        # A script can be a pipe, which has nothing left to read. Lenient: its source is optional.
+        if os.path.isfile(main_file := _source_file(sys.modules["__main__"])):
+            self._read(main_file)
+            files.append(main_file)
         return {file: self._contents[file] for file in files if file in self._contents}
 
     def path_modules(self) -> dict[str, PathModule]:

@@ -19,6 +19,7 @@ from raftctl.client.reads import selectors
 from raftctl.client.wire import reject_redacted, reject_schedule
 from raftctl.commands.task.bulk import (
     cancel_all,
+    has_python_calls,
     read_upload_names,
     show_cancelled,
     show_paused,
@@ -125,7 +126,7 @@ async def retry(
     Tasks keep their ids, environment and uploaded files. After fixing a file, upload it again with --in. Both --in and
     --mem change only the requeued tasks of the given IDs. To rerun a successful task, submit it again.
 
-    Retrying a schedule triggers a run immediately.
+    Python calls keep their submitted code. Retrying a schedule triggers a run immediately.
 
     Examples:
       raftctl retry j1 && raftctl wait last
@@ -139,7 +140,7 @@ async def retry(
     replies = await client.retry(*targets, mem=mem, files=files, missing_ok=True)
     names = {name for reply in replies if reply.ids for name in uploads.get(reply.id, ())}
     warn_kept_uploads(options, names - files.keys())
-    show_requeued(options, replies, has_files=bool(files))
+    show_requeued(options, replies, has_files=bool(files), has_calls=await has_python_calls(client, replies))
 
 
 def _check_replacement(path: str) -> None:

@@ -19,6 +19,7 @@ from raftd.spec.file_names import from_utf8, is_upload
 _CANCEL_BATCH_SIZE = 1_000  # tasks or jobs per request
 _UPLOAD_SAMPLE_SIZE = 500  # tasks per read
 _MAX_LISTED_UPLOADS = 10
+_KIND_SAMPLE_SIZE = 100
 
 
 async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners: bool) -> None:
@@ -95,7 +96,18 @@ def show_affected(
             raise reply.error
 
 
-def show_requeued(options: GlobalOptions, replies: Sequence[Requeued], *, has_files: bool) -> None:
+async def has_python_calls(client: AsyncClient, replies: Sequence[Requeued]) -> bool:
+    """Return whether a retry's targets include Python calls. A large retry is judged by its first targets."""
+    ids = [reply.id for reply in replies if reply.requeued_count][:_KIND_SAMPLE_SIZE]
+    tasks = [task async for task in client.tasks(ids=[ident for ident in ids if not is_job(ident)])]
+    for job_id in filter(is_job, ids):
+        tasks += [task async for task in client.tasks(job=job_id, limit=1, missing_ok=True)]
+    return any(task.kind == "python" for task in tasks)
+
+
+def show_requeued(
+    options: GlobalOptions, replies: Sequence[Requeued], *, has_files: bool, has_calls: bool
+) -> None:
     """Print each retry's outcome, then raise the first error."""
     ids = dict.fromkeys(ident for reply in replies for ident in reply.ids)
     if ids or options.for_scripts:
@@ -107,6 +119,10 @@ def show_requeued(options: GlobalOptions, replies: Sequence[Requeued], *, has_fi
         output.notify(
             options,
             f"note: {pluralize(count, 'dependent')} not requeued, because of another dependency or owner",
+        )
+    if has_calls:
+        output.notify(
+            options, "note: reusing the Python code submitted earlier; after an edit, submit the call again"
         )
     _warn_unchanged(options, replies, has_files=has_files)
     if count := sum(reply.paused_count for reply in replies):
