@@ -25,6 +25,7 @@ from raftd.slot.stdio import ReservedFd
 from raftd.slot.syscalls import ProcessId
 from raftd.spec.arrays import SLURM_TASK_ID
 from raftd.spec.file_names import (
+    BACKGROUND_JOB,
     PROJECT,
     RELOADS_VARIABLE,
     RUNTIME_ENV_VARIABLE,
@@ -139,6 +140,7 @@ class InterpreterOwner(NamedTuple):
         token: the fencing token, if the attempt needs a dedicated interpreter.
         reloads: see ``RELOADS_VARIABLE``. Reloading in place would leave stale code in variables, objects and importing
             modules.
+        is_job: whether it runs background jobs. Their failures end it, which must not cost other calls their state.
     """
 
     kind: str
@@ -149,6 +151,7 @@ class InterpreterOwner(NamedTuple):
     memory_bytes: int
     token: str
     reloads: str
+    is_job: bool = False
 
 
 def interpreter_owner(request: RunRequest) -> InterpreterOwner:
@@ -175,6 +178,7 @@ def interpreter_owner(request: RunRequest) -> InterpreterOwner:
         request.memory_bytes,
         token,
         reloads,
+        request.env.get(SINGLE_CALL_VARIABLE) == BACKGROUND_JOB,
     )
 
 

@@ -9,6 +9,7 @@ lets the slot measure each attempt, and lets another slot kill the idle interpre
 
 Threads and child processes also survive between attempts. They die with the interpreter, which the slot kills before it
 reports an attempt that was stopped, or in which a failed call left something running (``raftd.slot.leftovers``).
+A background job ends it with any failure (``raftd.slot.failed_jobs``).
 
 stdout and stderr are pipes to raftd, which therefore captures output from native code and child processes too, and can
 truncate it without causing write errors in the task. All of an attempt's output is in the pipes before raftd receives
@@ -35,7 +36,7 @@ from msgspec.structs import replace
 
 from raftd.base import installation
 from raftd.base.reasons import Reason, ReasonCode
-from raftd.slot import debugging, interpreter_shutdown, oom_kills, sigterm, syscalls
+from raftd.slot import debugging, failed_jobs, interpreter_shutdown, oom_kills, sigterm, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import (
     AttemptReport,
@@ -143,6 +144,7 @@ class Interpreter:
         self.must_exit = False
         self._task_count = 0
         self._has_leftovers = False  # whether a failure left work that the exit must not wait for
+        self._has_called_hook = False  # whether a failed job has reached `sys.excepthook`
         self._has_program = False  # whether the program's modules are importable
         self._applied_rlimits: object = None  # the submitter rlimits that were last applied
 
@@ -165,6 +167,9 @@ class Interpreter:
             )
         if owner.kind == call_output.KIND:
             call_output.WRITER.pipe = stderr_backup()
+        if owner.is_job:
+            runtime_env.SETUP.runs_jobs = True
+            failed_jobs.install_default_hook()
         while request is not None:
             if interpreter_owner(request) != owner:
                 self._slot.send(request)
@@ -184,9 +189,13 @@ class Interpreter:
             report.has_output = has_unread_output()
             report.sigterm = sigterm.RecordingHandler.was_received
             can_continue = can_continue and not owner.token
+            if not can_continue and owner.is_job:
+                failed_jobs.name_remaining_work()
             if report.wants_exit:
                 if self._has_leftovers:
                     interpreter_shutdown.abandon_leftovers()
+                    if not owner.is_job:
+                        interpreter_shutdown.discard_output()
                 self._slot.send(report)
                 self._receive_from_slot()  # until the slot requests the exit, and starts the grace period
                 return
@@ -330,9 +339,22 @@ class Interpreter:
         # disk error, the node may have been repaired by the next attempt.
         is_intact = report.outcome in ("succeeded", "failed") and not (missing_module or report.disk_error)
         can_continue = is_clean and is_intact and not (kind.isolated or _must_recycle(request))
-        report.wants_exit = can_continue and self._prepare_replacement(request, leftovers)
+        if runtime_env.SETUP.runs_jobs and report.outcome == "failed":
+            self._finish_failed_job(report, request, leftovers)
+            report.wants_exit = is_clean
+        else:
+            report.wants_exit = can_continue and self._prepare_replacement(request, leftovers)
         report.finished_at_ms = syscalls.boottime_ms()
         return report, can_continue and not report.wants_exit
+
+    def _finish_failed_job(
+        self, report: AttemptReport, request: RunRequest, leftovers: LeftoverTracker
+    ) -> None:
+        """Prepare this process to exit."""
+        if not self._has_called_hook:  # the function returned, but its result was not stored
+            failed_jobs.call_hook(AttemptFailed(str(report.reason)))
+        failed_jobs.wait_for_earlier_jobs(leftovers, request.exit_grace_ms / 1000)
+        self._has_leftovers = True
 
     def _prepare_replacement(self, request: RunRequest, leftovers: LeftoverTracker) -> bool:
         """Return whether this process must exit after the attempt. If so, first join its threads, except leftovers."""
@@ -434,11 +456,16 @@ class Interpreter:
         return ReasonCode.TASK_ERROR if runtime_env.SETUP.error is None else ReasonCode.SETUP_FAILED
 
     def _describe_failure(self, error: BaseException) -> tuple[str, bytes]:
-        """Return the message and result for an exception. Print the traceback unless it is ``AttemptFailed``."""
+        """Return the message and result for an exception. Print the traceback unless the task has handled that."""
+        if runtime_env.SETUP.runs_jobs:
+            self._has_called_hook = True
+            cause = error.__cause__ if isinstance(error, AttemptFailed) else None
+            failed_jobs.call_hook(error if cause is None else cause)
+        elif not isinstance(error, AttemptFailed):
+            trace = error.__traceback__  # the first frame is `_invoke`, so skip it
+            traceback.print_exception(type(error), error, trace.tb_next if trace else None)
         if isinstance(error, AttemptFailed):
             return shorten(str(error)), error.result
-        trace = error.__traceback__  # the first frame is `_invoke`, so skip it
-        traceback.print_exception(type(error), error, trace.tb_next if trace else None)
         return describe_error(error), b""
 
     def _finalize_report(self, report: AttemptReport, mode: str, request: RunRequest, result: Any) -> bool:

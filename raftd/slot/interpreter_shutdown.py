@@ -25,7 +25,7 @@ def exit_normally() -> None:
     ctypes.pythonapi.Py_Exit(0)
 
 
-def join_threads(threads: list[threading.Thread], timeout_s: float) -> None:
+def wait_for_threads(threads: list[threading.Thread], timeout_s: float) -> None:
     """Let thread pools drain their queues and wait for these threads, as Python does at exit, but not forever."""
     deadline_s = time.monotonic() + timeout_s
     # `concurrent.futures` registers these hooks. Each blocks until its pools have finished.
@@ -34,6 +34,11 @@ def join_threads(threads: list[threading.Thread], timeout_s: float) -> None:
         hook.start()
     for thread in (*threads, *hooks):
         thread.join(max(deadline_s - time.monotonic(), 0))
+
+
+def join_threads(threads: list[threading.Thread], timeout_s: float) -> None:
+    """Call `wait_for_threads`, and name those that have not finished."""
+    wait_for_threads(threads, timeout_s)
     if names := ", ".join(sorted(thread.name for thread in threads if thread.is_alive())):
         text = f"raftd: replacing the interpreter, which kills these threads of finished calls: {names}\n"
         os.write(2, text.encode(errors="replace"))  # the call may have replaced `sys.stderr`
@@ -43,7 +48,10 @@ def abandon_leftovers() -> None:
     """Keep ``exit_normally`` from waiting for threads and children, which a failed call may have left running."""
     vars(threading)["_shutdown"] = lambda: None  # Python calls it to join the threads
     getattr(sys.modules.get("multiprocessing.process"), "_children", set()).clear()
-    # As in an idle interpreter, discard what is printed during shutdown. It would count as the failed call's output.
+
+
+def discard_output() -> None:
+    """As in an idle interpreter, discard what is printed during shutdown. It would count as the failed call's output."""
     null = os.open(os.devnull, os.O_WRONLY)
     for fd in (1, 2):
         os.dup2(null, fd)

@@ -21,7 +21,7 @@ class _Baseline:
     def __init__(self) -> None:
         self.workers = _list_workers()
         self.executor_work = coroutines.executor_work()
-        self._child_pids = list_children()
+        self.child_pids = list_children()
 
     def is_exceeded(self) -> bool:
         """Return whether a newer thread, child process or default executor job is running."""
@@ -30,7 +30,7 @@ class _Baseline:
         if any(worker.is_alive() for worker in _list_workers() - self.workers):
             return True
         try:
-            new_pids = list_children() - self._child_pids
+            new_pids = list_children() - self.child_pids
             return bool(new_pids and new_pids & syscalls.process_table().keys())  # zombies are harmless
         except OSError:  # the call used up the descriptors
             return True
@@ -87,6 +87,10 @@ class LeftoverTracker(Leftovers):
         if all(future.done() for future in self._baseline.executor_work):
             threads -= coroutines.executor_threads()  # each is idle, or runs a leftover
         return [thread for thread in threads if not thread.daemon]
+
+    def list_earlier_children(self) -> set[int]:
+        """Return the pids of the child processes that existed when the attempt began."""
+        return self._baseline.child_pids
 
     def _check(self, old_tasks: set[Any]) -> None:
         if coroutines.paused_tasks() - old_tasks:

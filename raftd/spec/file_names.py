@@ -44,6 +44,9 @@ RELOADS_VARIABLE = "RAFTD_RELOADS"
 SINGLE_CALL_VARIABLE = "RAFTD_SINGLE_CALL"
 """Marks a task whose result is one function call's, not a chunk's. Unlike a new field, it works in every format."""
 
+BACKGROUND_JOB = "job"
+"""The value of ``SINGLE_CALL_VARIABLE`` for an enqueued call. Version 1.1 ignores the value."""
+
 NOT_IN_BACKUP = "not-in-backup"
 """The value of ``RUNTIME_ENV_VARIABLE`` if the runtime environment was omitted from a backup."""
 

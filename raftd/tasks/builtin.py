@@ -249,7 +249,8 @@ def describe_exception(error: BaseException, hint: str = "") -> bytes:
     """Print a failed call's traceback. Return the pickled exception, including `hint`."""
     traceback_text = format_traceback(error)
     pickled = call_warnings.add_to(_pickle_error(error, traceback_text + hint))
-    call_output.WRITER.write(call_output.Diagnostic(traceback_text))
+    if not SETUP.runs_jobs:  # their interpreter passes the exception to `sys.excepthook`
+        call_output.WRITER.write(call_output.Diagnostic(traceback_text))
     return pickled
 
 

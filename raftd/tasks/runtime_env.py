@@ -347,6 +347,7 @@ class _SetupProgress(Struct):
         unset: the variables that they removed.
         cwd: the new working directory, if they changed it.
         max_tasks: how many tasks this process may run, or 0 for no limit.
+        runs_jobs: whether this process runs background jobs, which cannot have an initializer.
     """
 
     is_running: bool = False
@@ -355,6 +356,7 @@ class _SetupProgress(Struct):
     unset: tuple[str, ...] = ()
     cwd: str = ""
     max_tasks: int = 0
+    runs_jobs: bool = False
 
 
 SETUP = _SetupProgress()

@@ -17,7 +17,7 @@ from raftctl.client.parts import pickle_call
 from raftctl.client.routing.retry import retry
 from raftctl.client.submission import Submission
 from raftd import errors
-from raftd.spec.file_names import SINGLE_CALL_VARIABLE
+from raftd.spec.file_names import BACKGROUND_JOB, SINGLE_CALL_VARIABLE
 
 
 def prepare(
@@ -36,6 +36,7 @@ def prepare(
     env = submitter.runtime_env.without_forwarding().pack()
     name = options.name or pickling.function_name(fn)
     message = submitter.build_message(name, env, options.priority, is_chunk=False)
+    message.env[SINGLE_CALL_VARIABLE] = BACKGROUND_JOB
     if options.request_id:
         from raftctl.client.calls.fingerprint import (
             fingerprint,  # lazy: it imports every type that it supports
