@@ -313,7 +313,8 @@ def _apply_objects(module: str) -> None:
             call_warnings.warn_once(
                 f"state of {module}.{name}",
                 f"calls do not see your program's changes to {module}.{name}, because it cannot be unpickled:"
-                f" {type(error).__name__}: {error}\ntry: make any changes in RaftExecutor(initializer=FUNCTION)",
+                f" {type(error).__name__}: {error}\n"
+                "try: make any changes in the function, or in RaftExecutor(initializer=FUNCTION)",
             )
         except BaseException:  # the attempt is aborted; the next one retries
             _pending_objects[module] = tables
@@ -359,13 +360,19 @@ def add_advice(error: BaseException) -> None:
     is_django = type(error).__name__ in ("AppRegistryNotReady", "ImproperlyConfigured")
     is_likely = cannot_copy or cannot_import or is_django or _is_unregistered_class(error, "load" in names)
     if is_likely and not (entered()[1] or MainProgram()).setup.source:
-        note = (
-            "your main program has not run in this call's process\n"
-            "try: define classes in a module, and do any setup in "
-            f"RaftExecutor(initializer=FUNCTION){spawn_advice()}"
-        )
+        note = f"your main program has not run in this call's process\ntry: {_setup_hint(is_django)}"
         # Avoid `add_note`: the class may forbid attribute assignment.
         vars(error).setdefault("__notes__", []).append(note)
+
+
+def _setup_hint(is_django: bool) -> str:
+    if is_django:
+        hint = "set DJANGO_SETTINGS_MODULE, call django.setup() in the function, and import models only after that"
+    elif SETUP.runs_jobs:
+        hint = "define classes in a module, and do any setup at the top of the function's module"
+    else:
+        hint = "define classes in a module, and do any setup in RaftExecutor(initializer=FUNCTION)"
+    return hint if SETUP.runs_jobs else hint + spawn_advice()
 
 
 def _is_unregistered_class(error: BaseException, is_loading: bool) -> bool:

@@ -358,7 +358,8 @@ class _FingerprintPickler(_Pickler):
 
 _NOT_PICKLABLE = (
     "{what} cannot be pickled: {error}\n"
-    "try: set it to None, and create it in RaftExecutor(initializer=FUNCTION){spawn}"
+    "try: move it and the code that uses it into an imported module; "
+    "or set it to None, and create it in RaftExecutor(initializer=FUNCTION){spawn}"
 )
 _MEMMAP_WARNING = (
     "calls get a copy of the memmap {}, so their writes are lost\n"
