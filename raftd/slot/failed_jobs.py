@@ -56,7 +56,7 @@ def name_remaining_work() -> None:
     for child in sorted(syscalls.descendants((os.getpid(),), _read_process_table())):
         names.append(f"{syscalls.process_name(child)} (pid {child})")
     if names:
-        _print(f"raftd: ending the interpreter, which kills what is still running: {', '.join(names)}\n")
+        _print(f"raftd: ending the interpreter, and with it: {', '.join(names)}\n")
 
 
 def _read_process_table() -> syscalls.ProcessTable:

@@ -35,6 +35,7 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from raftd.base import installation
+from raftd.base.reason_messages import describe_reason
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot import debugging, failed_jobs, interpreter_shutdown, oom_kills, sigterm, syscalls
 from raftd.slot.attempt_link import AttemptLink
@@ -222,7 +223,8 @@ class Interpreter:
         # Raising here could lose an attempt that was just dequeued.
         if not self.must_exit:
             self.must_exit = True
-            self._queue.detach()
+            if not self._has_leftovers:  # otherwise we dequeue nothing more, and may be out of descriptors
+                self._queue.detach()
             self._slot.stop_receiving()
 
     def _next_request(self) -> RunRequest | None:
@@ -335,15 +337,15 @@ class Interpreter:
         if report.outcome == "failed":
             leftovers.check_attempt()
         call_warnings.finish_attempt(has_succeeded=report.outcome == "succeeded")
+        if runtime_env.SETUP.runs_jobs and report.outcome == "failed":
+            self._finish_failed_job(report, request, leftovers)
+            report.wants_exit, report.finished_at_ms = is_clean, syscalls.boottime_ms()
+            return report, False
         # A stop request can interrupt the task anywhere and leave its modules inconsistent. After a missing module or a
         # disk error, the node may have been repaired by the next attempt.
         is_intact = report.outcome in ("succeeded", "failed") and not (missing_module or report.disk_error)
         can_continue = is_clean and is_intact and not (kind.isolated or _must_recycle(request))
-        if runtime_env.SETUP.runs_jobs and report.outcome == "failed":
-            self._finish_failed_job(report, request, leftovers)
-            report.wants_exit = is_clean
-        else:
-            report.wants_exit = can_continue and self._prepare_replacement(request, leftovers)
+        report.wants_exit = can_continue and self._prepare_replacement(request, leftovers)
         report.finished_at_ms = syscalls.boottime_ms()
         return report, can_continue and not report.wants_exit
 
@@ -352,7 +354,7 @@ class Interpreter:
     ) -> None:
         """Prepare this process to exit."""
         if not self._has_called_hook:  # the function returned, but its result was not stored
-            failed_jobs.call_hook(AttemptFailed(str(report.reason)))
+            failed_jobs.call_hook(AttemptFailed(describe_reason(report.reason)))
         failed_jobs.wait_for_earlier_jobs(leftovers, request.exit_grace_ms / 1000)
         self._has_leftovers = True
 

@@ -62,7 +62,9 @@ async def test_every_failure_runs_the_hook_and_exit_handlers(tmp_path: Path, mem
         for task, name in failures:
             await run_call(harness, job(task.task_id - 1, install))
             assert (await harness.run(task)).outcome is AttemptOutcome.FAILED
-            assert harness.output(task.task_id).decode() == f"{name}\n"
+            assert harness.output(task.task_id).decode() == f"{name}\n", harness.output(
+                task.task_id, "stderr"
+            )
 
 
 async def test_traceback_is_printed_once_with_any_hook(tmp_path: Path) -> None:
