@@ -36,6 +36,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
+from pathlib import Path
 from typing import Any, Protocol
 
 from raftctl.client.blobs.keepalive import BlobKeepalive
@@ -109,6 +110,7 @@ class Connection:
             max_in_flight,
         )
         self._last = self._saved_last = ("", "")  # the task id and request id for the ``last`` selector
+        self._last_file: Path | None = None
         _open.add(self)
 
     def attach(
@@ -161,16 +163,16 @@ class Connection:
         self._set_last(",".join([task.task_id + mark, *ids[1:]]), task.request_id)
 
     def _set_last(self, ids: str, request_id: str) -> None:
-        """Update ``last``. Only the first update is saved immediately."""
+        """Update ``last``. Save it immediately, because a service's client stays open."""
         self._last = ids, request_id
-        if self._saved_last == ("", ""):
-            self.save_last()
+        self.save_last()
 
     def save_last(self) -> None:
         """Save the latest submission for the ``last`` selector, if it has changed."""
         if self._last != self._saved_last:
             self._saved_last = self._last
-            last.save_submission(self.endpoints.place, *self._last)
+            if self._last_file is None or not last.overwrite_submission(self._last_file, *self._last):
+                self._last_file = last.save_submission(self.endpoints.place, *self._last)
 
     def list_unacknowledged(self) -> list[Future[Any]]:
         """Return the calls that closing would drop."""

@@ -25,8 +25,8 @@ from raftd.errors import RaftdError
 _LEADER_FILE = "_leader"
 
 
-def save_submission(cluster: str, task_id: str, request_id: str) -> None:
-    """Record this session's latest submission.
+def save_submission(cluster: str, task_id: str, request_id: str) -> Path | None:
+    """Record this session's latest submission. Return the file, if one was written.
 
     Args:
         cluster: the cluster's name or address.
@@ -35,12 +35,22 @@ def save_submission(cluster: str, task_id: str, request_id: str) -> None:
     with contextlib.suppress(OSError, RaftdError):  # the task was accepted, so the command must not fail
         file = _session_path(cluster)
         if file is None:
-            return
+            return None
         if not exists(file):
             make_directories(file.parent, 0o700)
             _remove_stale(file.parent)
         with replacing(file, durable=False) as stream:  # a reboot ends the session
             stream.write(f"{task_id} {request_id}".encode())
+        return file
+    return None
+
+
+def overwrite_submission(file: Path, task_id: str, request_id: str) -> bool:
+    """Update a file from `save_submission` in place, which is much faster. Return whether one write could do that."""
+    data = f"{task_id} {request_id}".encode()
+    with contextlib.suppress(OSError), open(file, "r+b", buffering=0) as stream:
+        return os.fstat(stream.fileno()).st_size == len(data) and stream.write(data) == len(data)
+    return False
 
 
 def load_submission(cluster: str) -> tuple[str, str]:
