@@ -483,7 +483,18 @@ Submission.__doc__ = f"{cleandoc(Submission.__doc__ or '')}\n\nAttributes:\n" + 
     f"    {name}: {option.help} {option.details}".rstrip() for name, option in OPTIONS.items()
 )
 
-_SYNONYMS = {"slots": "cpus", "cores": "cpus", "payload": "stdin", "timeout": "run_timeout"}
+_SYNONYMS = {
+    "slots": "cpus",
+    "cores": "cpus",
+    "payload": "stdin",
+    "timeout": "run_timeout",
+    # Celery and RQ
+    "countdown": "delay",
+    "time_limit": "run_timeout",
+    "job_timeout": "run_timeout",
+    "max_retries": "retries",
+    "retry": "retries",
+}
 """Likely guesses that do not resemble the option's name."""
 
 
@@ -618,11 +629,16 @@ def reject_unknown(names: Iterable[str], valid_names: Collection[str], noun: str
             raise OptionTypeError(f"unknown {noun} {name!r}", _suggest_name(name, valid_names))
 
 
+def resolve_synonym(name: str) -> str:
+    """Return the option that another tool's keyword stands for, or `name` itself."""
+    return _SYNONYMS.get(name, name)
+
+
 def _suggest_name(name: str, valid_names: Collection[str]) -> str:
     from difflib import get_close_matches  # slow to import
 
     flags = {option.flag.removeprefix("--"): key for key, option in OPTIONS.items() if option.flag}
     guess = name.lstrip("-").lower()
-    guess = flags.get(guess) or _SYNONYMS.get(guess, guess)
+    guess = flags.get(guess) or resolve_synonym(guess)
     matches = get_close_matches(guess, valid_names, n=1)
     return f"{matches[0]!r} instead" if matches else f"one of: {', '.join(sorted(valid_names))}"

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from raftctl.client import pickling, wire
@@ -15,7 +16,7 @@ from raftctl.client.calls.submitter import CallSubmitter, validate_callable
 from raftctl.client.models import Accepted, Task
 from raftctl.client.parts import pickle_call
 from raftctl.client.routing.retry import retry
-from raftctl.client.submission import Submission
+from raftctl.client.submission import EnqueueOptions, Submission, resolve_synonym
 from raftd import errors
 from raftd.spec.file_names import BACKGROUND_JOB, SINGLE_CALL_VARIABLE
 
@@ -26,6 +27,8 @@ def prepare(
     """Validate and pickle a background job on the calling thread. See `BlockingCaller.enqueue` for the errors."""
     submitter.maps.fork_guard.check()
     validate_callable(fn)
+    if kwargs:
+        _validate_keywords(fn, kwargs)
     options = submitter.template
     _validate_options(options)
     if extract_futures(args, kwargs)[2]:
@@ -45,6 +48,26 @@ def prepare(
         message.fingerprint = fingerprint(fn, args, kwargs)
     pickled = pickle_call(fn, args, kwargs, by_name=env.by_name)
     return Call(Future(), message, pickled, env.blobs, request_id=options.request_id)
+
+
+def _validate_keywords(fn: Callable[..., Any], names: Iterable[str]) -> None:
+    """Raise TypeError for a keyword that a function does not take. Nobody may be waiting when the job fails."""
+    if hasattr(fn, "__signature__"):  # it can declare less than it accepts, as a Pydantic model does
+        return
+    try:
+        parameters = inspect.signature(fn, follow_wrapped=False).parameters  # a decorator may take more
+    except (TypeError, ValueError):  # native code need not have a signature
+        return
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
+        return
+    for name in names:
+        if name not in parameters:
+            option = resolve_synonym(name)
+            if option in EnqueueOptions.__optional_keys__:
+                hint = f"client.with_options({option}=...).enqueue(fn, ...)"
+            else:
+                hint = "remove it; the job's own options go in client.with_options(...)"
+            raise TypeError(f"{pickling.function_name(fn)} has no parameter {name!r}; try: {hint}")
 
 
 def _validate_options(options: Submission) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 import pickle
 import threading
@@ -229,3 +230,33 @@ def test_invalid_jobs_submit_nothing(cluster: ThreadedCluster, client: Client) -
     with pytest.raises(TypeError):
         client.enqueue(repr, threading.Lock())
     assert list(cluster.tasks) == ["t1"]
+
+
+def test_last_follows_the_submissions_of_an_open_client(cluster: ThreadedCluster, client: Client) -> None:
+    with Client(cluster.endpoints) as reader:
+        for _ in range(2):
+            assert client.enqueue(abs, 1).task_id == reader.task("last").task_id
+            assert client.submit(Submission("noop")).task_id == reader.task("last").task_id
+
+
+@pytest.mark.parametrize(
+    ("keyword", "hint"),
+    [
+        ("countdown", r"with_options\(delay="),
+        ("job_timeout", r"with_options\(run_timeout="),
+        ("retries", r"with_options\(retries="),
+        ("request_id", r"with_options\(request_id="),
+        ("colour", "colour"),
+    ],
+)
+def test_unknown_keyword_is_rejected_before_submission(client: Client, keyword: str, hint: str) -> None:
+    with pytest.raises(TypeError, match=hint):
+        client.enqueue(add, 1, 2, **{keyword: 2})
+    assert not list(client.tasks())
+
+
+def test_keyword_that_the_function_may_accept_is_passed_on(client: Client) -> None:
+    wrapper = functools.wraps(add)(lambda countdown: countdown)
+    functions: list[Any] = [lambda *, countdown: 0, lambda **_: 0, dict, wrapper]
+    for function in functions:
+        client.enqueue(function, countdown=2)
