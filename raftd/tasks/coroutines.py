@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 CANCEL_TIMEOUT_S = 1.0
 """How long a failed call's asyncio tasks have to clean up."""
 
+_tasks_at_failure: list[Task[Any]] = []
+"""Keeps a failed call's tasks alive. The garbage collector would close them without a running loop (see `_close`)."""
+
 _executors: weakref.WeakSet[ThreadPoolExecutor] = weakref.WeakSet()
 _executor_work: set[Future[Any]] = set()
 
@@ -53,6 +56,9 @@ def run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
     task = loop.create_task(_cancel_on_stop(coroutine))
     try:
         return loop.run_until_complete(task)
+    except BaseException:
+        _tasks_at_failure[:] = paused_tasks()
+        raise
     finally:
         _unwind(task)
         if current_context().cancelled:
