@@ -45,6 +45,7 @@ from raftd.slot.frames import (
     CommandLine,
     Continue,
     Idle,
+    InterpreterOwner,
     Isolated,
     OutputPipes,
     QueueReader,
@@ -166,11 +167,7 @@ class Interpreter:
                 OutputPipes(owner.kind, owner.submitter_id, syscalls.process_id(self._pid)),
                 [*readers, dump_fd],
             )
-        if owner.kind == call_output.KIND:
-            call_output.WRITER.pipe = stderr_backup()
-        if owner.is_job:
-            runtime_env.SETUP.runs_jobs = True
-            failed_jobs.install_default_hook()
+        _set_up_diagnostics(owner)
         while request is not None:
             if interpreter_owner(request) != owner:
                 self._slot.send(request)
@@ -505,6 +502,15 @@ class Interpreter:
         self._link.install_sigterm_handler()
         self._link.poll_stop()
         return are_descriptors_intact()
+
+
+def _set_up_diagnostics(owner: InterpreterOwner) -> None:
+    """Choose how this process prints its calls' tracebacks and warnings."""
+    if owner.kind == call_output.KIND:
+        call_output.WRITER.pipe = stderr_backup()
+    if owner.is_job:
+        runtime_env.SETUP.runs_jobs = True
+        failed_jobs.install_default_hook()
 
 
 def _exit_if_forked(parent_pid: int) -> None:

@@ -51,7 +51,7 @@ def abandon_leftovers() -> None:
 
 
 def discard_output() -> None:
-    """As in an idle interpreter, discard what is printed during shutdown. It would count as the failed call's output."""
+    """As in an idle interpreter, discard what is printed at exit. It would count as the failed call's output."""
     null = os.open(os.devnull, os.O_WRONLY)
     for fd in (1, 2):
         os.dup2(null, fd)

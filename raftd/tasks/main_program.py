@@ -118,10 +118,7 @@ def enter(program: MainProgram, directory: Path | None) -> None:
     MAIN.__spec__ = ModuleSpec(program.module, None) if program.module else None
     if program.file:
         MAIN.__file__ = _find_copy(program.file, directory)
-        if program.file != previous.file:
-            has_copy = MAIN.__file__ != program.file
-            source = Path(MAIN.__file__).read_bytes() if has_copy else submitted_source(program.file)
-            source_lines.record(program.file, program.setup.source or source)
+        _record_source(program, previous, MAIN.__file__)
         # Lenient: the submitter's script need not be accessible.
         if not program.module and not os.path.exists(MAIN.__file__):
             # This spec name keeps multiprocessing's "spawn" and "forkserver" from executing the missing script.
@@ -130,6 +127,15 @@ def enter(program: MainProgram, directory: Path | None) -> None:
     # multiprocessing sets the same alias in its children.
     sys.modules["__main__"] = sys.modules["__mp_main__"] = MAIN
     note_main(program)
+
+
+def _record_source(program: MainProgram, previous: MainProgram, local_file: str) -> None:
+    """Make tracebacks show the main file as it was first submitted. `local_file` is the result of `_find_copy`."""
+    if program.file != previous.file:
+        source = (
+            submitted_source(program.file) if local_file == program.file else Path(local_file).read_bytes()
+        )
+        source_lines.record(program.file, program.setup.source or source)
 
 
 def _find_copy(file: str, directory: Path | None) -> str:

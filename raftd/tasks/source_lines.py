@@ -1,4 +1,4 @@
-"""Makes ``linecache`` return the submitted source of a file, which may have been edited since, or be on another machine."""
+"""Makes ``linecache`` return the submitted source of a file, which may have been edited since, or be missing here."""
 
 import io
 import linecache

@@ -12,8 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster_fixtures import new_home
-from tests.support.process_cluster import ProcessCluster
+from tests.support.process_cluster import ProcessCluster, new_home
 from tests.support.sdk_programs import DEADLINE_S, remote_environment
 
 COMMON = """
