@@ -60,7 +60,9 @@ def test_files_pass_from_the_client_through_both_nodes_and_back(farm: SharedNoth
     farm.client.run(
         "raftctl run -d --require host=m1 --name pack --in 'my data' --out data.tar tar cf data.tar 'my data'"
     )
-    farm.client.run("raftctl run --require host=m2 --in pack:data.tar --out 'my data' --into results tar xf data.tar")
+    farm.client.run(
+        "raftctl run --require host=m2 --in pack:data.tar --out 'my data' --into results tar xf data.tar"
+    )
     assert (farm.client.home / "results/my data/numbers").read_text() == text
 
 

@@ -19,12 +19,11 @@ from raftctl.client.reads import selectors
 from raftctl.client.wire import reject_redacted, reject_schedule
 from raftctl.commands.task.bulk import (
     cancel_all,
-    has_python_calls,
-    read_upload_names,
+    sample_retry_targets,
     show_cancelled,
     show_paused,
     show_requeued,
-    warn_kept_uploads,
+    warn_reused,
 )
 from raftctl.commands.task.results import print_results, save_image, save_outputs, wants_image
 from raftctl.commands.waiting.bulk_read import describe_missing, raise_if_missing, read_tasks
@@ -136,11 +135,11 @@ async def retry(
     for path in paths or ():
         _check_replacement(path)
     files = await client.upload_files(*paths) if paths else {}
-    uploads = await read_upload_names(client, targets) if files else {}
+    samples = await sample_retry_targets(client, targets, has_files=bool(files))
     replies = await client.retry(*targets, mem=mem, files=files, missing_ok=True)
-    names = {name for reply in replies if reply.ids for name in uploads.get(reply.id, ())}
-    warn_kept_uploads(options, names - files.keys())
-    show_requeued(options, replies, has_files=bool(files), has_calls=await has_python_calls(client, replies))
+    requeued = [task for reply in replies if reply.ids for task in samples.get(reply.id, ())]
+    warn_reused(options, requeued, files)
+    show_requeued(options, replies, has_files=bool(files))
 
 
 def _check_replacement(path: str) -> None:

@@ -11,15 +11,14 @@ from raftctl.base.text import join_names, pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Affected, Requeued, TaskState
+from raftctl.client.models import Affected, Requeued, Task, TaskState
 from raftctl.commands.waiting.messages import format_cancelled
 from raftd.errors import NotFound, PermissionDenied
 from raftd.spec.file_names import from_utf8, is_upload
 
 _CANCEL_BATCH_SIZE = 1_000  # tasks or jobs per request
-_UPLOAD_SAMPLE_SIZE = 500  # tasks per read
+_SAMPLE_SIZE = 500  # tasks per read
 _MAX_LISTED_UPLOADS = 10
-_KIND_SAMPLE_SIZE = 100
 
 
 async def cancel_all(options: GlobalOptions, client: AsyncClient, *, all_owners: bool) -> None:
@@ -96,18 +95,7 @@ def show_affected(
             raise reply.error
 
 
-async def has_python_calls(client: AsyncClient, replies: Sequence[Requeued]) -> bool:
-    """Return whether a retry's targets include Python calls. A large retry is judged by its first targets."""
-    ids = [reply.id for reply in replies if reply.requeued_count][:_KIND_SAMPLE_SIZE]
-    tasks = [task async for task in client.tasks(ids=[ident for ident in ids if not is_job(ident)])]
-    for job_id in filter(is_job, ids):
-        tasks += [task async for task in client.tasks(job=job_id, limit=1, missing_ok=True)]
-    return any(task.kind == "python" for task in tasks)
-
-
-def show_requeued(
-    options: GlobalOptions, replies: Sequence[Requeued], *, has_files: bool, has_calls: bool
-) -> None:
+def show_requeued(options: GlobalOptions, replies: Sequence[Requeued], *, has_files: bool) -> None:
     """Print each retry's outcome, then raise the first error."""
     ids = dict.fromkeys(ident for reply in replies for ident in reply.ids)
     if ids or options.for_scripts:
@@ -119,10 +107,6 @@ def show_requeued(
         output.notify(
             options,
             f"note: {pluralize(count, 'dependent')} not requeued, because of another dependency or owner",
-        )
-    if has_calls:
-        output.notify(
-            options, "note: reusing the Python code submitted earlier; after an edit, submit the call again"
         )
     _warn_unchanged(options, replies, has_files=has_files)
     if count := sum(reply.paused_count for reply in replies):
@@ -161,20 +145,30 @@ def _format_requeued(reply: Requeued) -> str:
     return text if preview == reply.id else f"{text} ({preview})"
 
 
-async def read_upload_names(client: AsyncClient, ids: Sequence[str]) -> dict[str, set[str]]:
-    """Return the upload names for each task or job id, from a sample of the tasks that a retry would requeue."""
-    states = TaskState.FAILED, TaskState.CANCELLED
-    read = partial(client.tasks, states=states, limit=_UPLOAD_SAMPLE_SIZE, missing_ok=True)
-    task_ids = [ident for ident in ids if not is_job(ident)][:_UPLOAD_SAMPLE_SIZE]
-    names = {task.task_id: set(filter(is_upload, task.files)) async for task in read(ids=task_ids)}
+async def sample_retry_targets(
+    client: AsyncClient, ids: Sequence[str], *, has_files: bool
+) -> dict[str, list[Task]]:
+    """Return some of the tasks that a retry would requeue, by task or job id.
+
+    One task shows a job's kind, but each can have its own uploads.
+    """
+    read = partial(client.tasks, states=(TaskState.FAILED, TaskState.CANCELLED), missing_ok=True)
+    ids = ids[:_SAMPLE_SIZE]
+    samples = {task.task_id: [task] async for task in read(ids=[ident for ident in ids if not is_job(ident)])}
     for job_id in filter(is_job, ids):
-        names[job_id] = {name async for task in read(job=job_id) for name in task.files if is_upload(name)}
-    return names
+        samples[job_id] = [task async for task in read(job=job_id, limit=_SAMPLE_SIZE if has_files else 1)]
+    return samples
 
 
-def warn_kept_uploads(options: GlobalOptions, names: Collection[str]) -> None:
-    """List the uploads that a retry did not replace. Those missing here come first: the user may have deleted them."""
-    # Lenient: an inaccessible path only changes the order.
-    if paths := sorted(map(from_utf8, names), key=lambda path: (os.path.lexists(path), path)):
+def warn_reused(options: GlobalOptions, tasks: Sequence[Task], replaced: Collection[str]) -> None:
+    """Say that requeued calls keep their code, and list the uploads that stay beside the `replaced` ones."""
+    if any(task.kind == "python" for task in tasks):
+        output.notify(
+            options, "note: reusing the Python code submitted earlier; after an edit, submit the call again"
+        )
+    kept = {name for task in tasks for name in task.files if is_upload(name) and name not in replaced}
+    if replaced and kept:
+        # Files that the user has deleted come first. Lenient: an inaccessible path only changes the order.
+        paths = sorted(map(from_utf8, kept), key=lambda path: (os.path.lexists(path), path))
         listing = sanitize(join_names(paths, _MAX_LISTED_UPLOADS))
         output.notify(options, f"note: the requeued tasks keep their other uploads, including {listing}")
