@@ -14,7 +14,7 @@ PROGRAM_TIMEOUT_S = 180.0
 
 @dataclass(frozen=True)
 class SharedNothingCluster:
-    """Members with one slot and the label ``host=NAME`` each, and a client host whose commands and programs use them."""
+    """Members with one slot and the label ``host=NAME`` each, and a client host whose programs use them."""
 
     nodes: list[Host]
     client: Host
