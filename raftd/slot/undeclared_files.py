@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 from raftd.slot.work_dirs import walk_visible
 from raftd.tasks import call_warnings
+from raftd.tasks.runtime_env import SETUP
 
-# A token bucket limits the polls that check every path. The others check only the first few.
-_PATHS_PER_S = 5_000
-_BURST_PATHS = 20_000
-_QUICK_POLL_PATHS = 8
+_Stamps = dict[str, tuple[int, int]]
+"""The mtime and size of each path."""
 
-_NEWEST_FILE_COUNT = 2
+# A token bucket limits polling to this share of the elapsed time.
+_TIME_SHARE = 0.05
+_BURST_S = 0.5
+
 _TIMESTAMP_TICK_NS = 20_000_000
 """Two changes this close together can have the same mtime."""
 
@@ -23,61 +26,55 @@ class CodeWatcher:
     """Detects new and modified files in a copy of the caller's code. It walks the tree only after a change.
 
     Args:
-        is_exhaustive: whether even the polls after short calls check every path.
+        is_exhaustive: whether to poll even when the time budget is used up.
     """
 
     def __init__(self, directory: Path, *, is_exhaustive: bool = False) -> None:
         self._directory = directory
         self._is_exhaustive = is_exhaustive
-        self._written: set[str] = set()  # what the last walk found
+        self._budget_s = _BURST_S
         self._polled_at_s = time.monotonic()
-        self._tokens: float = _BURST_PATHS
+        self._directories: _Stamps = {}
+        self._files: _Stamps = {}
+        self._must_walk = False  # whether a directory can change without a new mtime
         self._walk()
-        self._must_walk = True
 
     def poll(self) -> str:
-        """Return the path of a file that was written since the last poll, or ""."""
-        paths = self._select_paths()
-        changed = {path: stamp for path in paths if (stamp := _read_stamp(path)) != self._stamps[path]}
-        # Calls that keep writing the same file, such as a log, need no walk.
-        if not self._must_walk and (not changed or changed.keys() == self._written):
-            self._stamps |= changed
-            return min(changed, default="")
-        old_stamps = self._stamps
-        self._written = {file for file in self._walk() if self._stamps[file] != old_stamps.get(file)}
-        return min(self._written, default="")
+        """Return the path of a newly written file, or "". A poll that exceeds the budget leaves it to a later one."""
+        started_s = time.monotonic()
+        self._budget_s = min(self._budget_s + (started_s - self._polled_at_s) * _TIME_SHARE, _BURST_S)
+        path = self._find_written() if self._budget_s > 0 or self._is_exhaustive else ""
+        self._polled_at_s = time.monotonic()
+        self._budget_s -= self._polled_at_s - started_s
+        return path
 
-    def _select_paths(self) -> list[str]:
-        previous_s, self._polled_at_s = self._polled_at_s, time.monotonic()
-        self._tokens = min(self._tokens + (self._polled_at_s - previous_s) * _PATHS_PER_S, _BURST_PATHS)
-        if self._tokens <= 0 and not self._is_exhaustive:
-            return self._paths[:_QUICK_POLL_PATHS]
-        self._tokens -= len(self._paths)
-        return self._paths
+    def _find_written(self) -> str:
+        old_files = self._files
+        if self._must_walk or _read_stamps(self._directories) != self._directories:
+            self._walk()
+        else:
+            self._files = _read_stamps(old_files)
+        return min((file for file, stamp in self._files.items() if stamp != old_files.get(file)), default="")
 
-    def _walk(self) -> list[str]:
-        """Record the state of the tree, and return its files."""
+    def _walk(self) -> None:
         started_ns = time.time_ns()
         tree = dict(walk_visible(self._directory))
-        directories = sorted(tree, key=lambda path: path.count(os.sep))
-        files = [file for paths in tree.values() for file in paths]
-        self._stamps = {path: _read_stamp(path) for path in (*directories, *files)}
-        files.sort(key=self._stamps.__getitem__, reverse=True)
-        # The paths that are most likely to change come first.
-        self._paths = files[:_NEWEST_FILE_COUNT] + directories + files[_NEWEST_FILE_COUNT:]
+        self._directories = _read_stamps(tree)
+        self._files = _read_stamps(file for files in tree.values() for file in files)
         self._must_walk = any(
-            abs(started_ns - self._stamps[path][0]) < _TIMESTAMP_TICK_NS for path in directories
+            abs(started_ns - mtime_ns) < _TIMESTAMP_TICK_NS for mtime_ns, _ in self._directories.values()
         )
-        return files
 
 
-def _read_stamp(path: str) -> tuple[int, int]:
-    """Return a path's mtime and size."""
-    try:
-        status = os.lstat(path)
-    except OSError:  # a call removed it, or made it inaccessible
-        return 0, 0
-    return status.st_mtime_ns, status.st_size
+def _read_stamps(paths: Iterable[str]) -> _Stamps:
+    stamps = {}
+    for path in paths:
+        try:
+            status = os.lstat(path)
+        except OSError:  # a call removed it, or made it inaccessible
+            continue
+        stamps[path] = status.st_mtime_ns, status.st_size
+    return stamps
 
 
 class UndeclaredFiles:
@@ -105,8 +102,9 @@ class UndeclaredFiles:
         self._node, self._watches_workdir = node, watches_workdir
         if not self._is_project:
             if modules and modules != self._modules:
-                # The parent catches `Path(__file__).parent.parent`.
-                self._modules, self._watcher = modules, CodeWatcher(self._code_dir.parent)
+                self._modules = modules
+                # The parent catches `Path(__file__).parent.parent`. A job has no caller to warn later.
+                self._watcher = CodeWatcher(self._code_dir.parent, is_exhaustive=SETUP.runs_jobs)
         elif watches_workdir:
             self._watcher = self._watcher or CodeWatcher(self._code_dir, is_exhaustive=True)
         else:
