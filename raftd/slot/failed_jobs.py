@@ -7,6 +7,8 @@ import os
 import sys
 import threading
 import time
+from contextlib import suppress
+from operator import attrgetter
 
 from raftd.slot import interpreter_shutdown, syscalls
 from raftd.slot.leftovers import LeftoverTracker
@@ -14,6 +16,14 @@ from raftd.tasks import call_output
 from raftd.tasks.tracebacks import format_traceback
 
 _POLL_S = 0.05
+
+_POOL_HELPERS = {
+    "multiprocessing.forkserver": "_forkserver._forkserver_pid",
+    "multiprocessing.resource_tracker": "_resource_tracker._pid",
+    "loky.backend.resource_tracker": "_resource_tracker._pid",
+    "joblib.externals.loky.backend.resource_tracker": "_resource_tracker._pid",
+}
+"""Where these modules keep the pid of a process that does no work, and exits only after its parent."""
 
 
 def install_default_hook() -> None:
@@ -45,18 +55,28 @@ def wait_for_earlier_jobs(leftovers: LeftoverTracker, timeout_s: float) -> None:
     pids = leftovers.list_earlier_children()
     while pids and time.monotonic() < deadline_s:
         table = _read_process_table()
-        if pids := (pids | syscalls.descendants(pids, table)) & table.keys():
+        if pids := ((pids | syscalls.descendants(pids, table)) & table.keys()) - _list_pool_helpers():
             time.sleep(_POLL_S)
 
 
 def name_remaining_work() -> None:
     """Print the threads and processes that end with this interpreter."""
     threads = set(threading.enumerate()) - {threading.main_thread()}
-    names = sorted(f"thread {thread.name}" for thread in threads)
-    for child in sorted(syscalls.descendants((os.getpid(),), _read_process_table())):
+    names = sorted(
+        f"thread {thread.name}" for thread in threads if thread.name != interpreter_shutdown.HOOK_THREAD
+    )
+    for child in sorted(syscalls.descendants((os.getpid(),), _read_process_table()) - _list_pool_helpers()):
         names.append(f"{syscalls.process_name(child)} (pid {child})")
     if names:
         _print(f"raftd: ending the interpreter, and with it: {', '.join(names)}\n")
+
+
+def _list_pool_helpers() -> set[int]:
+    pids = set()
+    for module, attribute in _POOL_HELPERS.items():
+        with suppress(AttributeError):  # the module is not imported
+            pids.add(attrgetter(attribute)(sys.modules.get(module)))
+    return pids
 
 
 def _read_process_table() -> syscalls.ProcessTable:

@@ -14,6 +14,8 @@ from contextlib import suppress
 
 from raftd.slot import syscalls
 
+HOOK_THREAD = "raftd-exit-hook"
+
 
 def exit_normally() -> None:
     """Finalize Python and exit. The requester kills this process if that exceeds the grace period."""
@@ -29,7 +31,10 @@ def wait_for_threads(threads: list[threading.Thread], timeout_s: float) -> None:
     """Let thread pools drain their queues and wait for these threads, as Python does at exit, but not forever."""
     deadline_s = time.monotonic() + timeout_s
     # `concurrent.futures` registers these hooks. Each blocks until its pools have finished.
-    hooks = [threading.Thread(target=hook, daemon=True) for hook in vars(threading)["_threading_atexits"]]
+    hooks = [
+        threading.Thread(target=hook, name=HOOK_THREAD, daemon=True)
+        for hook in vars(threading)["_threading_atexits"]
+    ]
     for hook in hooks:
         hook.start()
     for thread in (*threads, *hooks):

@@ -1,6 +1,7 @@
 """A failed background job ends its interpreter as an uncaught exception would."""
 
 import atexit
+import multiprocessing
 import os
 import resource
 import signal
@@ -124,3 +125,15 @@ async def test_killed_threads_and_children_are_named(tmp_path: Path, is_stopped:
             await harness.run(job(2, int, "no number"))
         note = harness.output(2, "stderr").decode().partition("raftd:")[2]
         assert [note.count(name) for name in ("uploader", "mailer", "sleep", str(pid))] == [1] * 4
+
+
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+async def test_closed_process_pool_does_not_delay_a_later_failure(tmp_path: Path, method: str) -> None:
+    def use_pool() -> None:
+        with multiprocessing.get_context(method).Pool(1) as pool:
+            pool.apply(int)
+
+    async with make_harness(tmp_path, stop_grace_ms=600_000) as harness:
+        await run_call(harness, job(1, use_pool))
+        assert (await harness.run(job(2, int, "no number"))).outcome is AttemptOutcome.FAILED
+        assert b"raftd:" not in harness.output(2, "stderr")
