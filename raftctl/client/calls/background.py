@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 from raftctl.client import pickling, wire
@@ -27,8 +27,7 @@ def prepare(
     """Validate and pickle a background job on the calling thread. See `BlockingCaller.enqueue` for the errors."""
     submitter.maps.fork_guard.check()
     validate_callable(fn)
-    if kwargs:
-        _validate_keywords(fn, kwargs)
+    _validate_arguments(fn, args, kwargs)
     options = submitter.template
     _validate_options(options)
     if extract_futures(args, kwargs)[2]:
@@ -50,24 +49,21 @@ def prepare(
     return Call(Future(), message, pickled, env.blobs, request_id=options.request_id)
 
 
-def _validate_keywords(fn: Callable[..., Any], names: Iterable[str]) -> None:
-    """Raise TypeError for a keyword that a function does not take. Nobody may be waiting when the job fails."""
+def _validate_arguments(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """Raise TypeError if a function does not take these arguments. Nobody may be waiting when the job fails."""
     if hasattr(fn, "__signature__"):  # it can declare less than it accepts, as a Pydantic model does
         return
     try:
-        parameters = inspect.signature(fn, follow_wrapped=False).parameters  # a decorator may take more
+        signature = inspect.signature(fn, follow_wrapped=False)  # a decorator may take more
     except (TypeError, ValueError):  # native code need not have a signature
         return
-    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
-        return
-    for name in names:
-        if name not in parameters:
-            option = resolve_synonym(name)
-            if option in EnqueueOptions.__optional_keys__:
-                hint = f"client.with_options({option}=...).enqueue(fn, ...)"
-            else:
-                hint = "remove it; the job's own options go in client.with_options(...)"
-            raise TypeError(f"{pickling.function_name(fn)} has no parameter {name!r}; try: {hint}")
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError as error:
+        unknown = (resolve_synonym(name) for name in kwargs if name not in signature.parameters)
+        options = ", ".join(f"{name}=..." for name in unknown if name in EnqueueOptions.__optional_keys__)
+        hint = f"client.with_options({options or '...'}).enqueue(fn, *args, **kwargs)"
+        raise TypeError(f"cannot enqueue {pickling.function_name(fn)}: {error}; try: {hint}") from None
 
 
 def _validate_options(options: Submission) -> None:

@@ -152,7 +152,7 @@ class BlockingCaller(Caller):
         the arguments' values must match; the other options are not compared. With ``cron``, the task is a schedule.
 
         Raises:
-            TypeError: `fn` does not take one of the keywords. Options belong in `with_options`.
+            TypeError: `fn` does not take these arguments. Options belong in `with_options`.
             InvalidArguments: an argument is a future; or there is a ``request_id``, and the callable or an argument
                 cannot be compared by value, such as a lambda.
             InvalidRequest: ``request_id`` is combined with ``cron``, or ``replace`` has no ``name``.

@@ -260,3 +260,11 @@ def test_keyword_that_the_function_may_accept_is_passed_on(client: Client) -> No
     functions: list[Any] = [lambda *, countdown: 0, lambda **_: 0, dict, wrapper]
     for function in functions:
         client.enqueue(function, countdown=2)
+
+
+def test_arguments_that_do_not_fit_the_signature_are_rejected(client: Client) -> None:
+    calls: list[Any] = [(add, {}), (lambda *args: 0, {"args": (1,)})]
+    for function, keywords in calls:
+        with pytest.raises(TypeError):
+            client.enqueue(function, **keywords)
+    assert not list(client.tasks())
