@@ -39,6 +39,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Protocol
 
+from raftctl.base.identifiers import parse_id
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.calls.blob_store import CallBlobStore
 from raftctl.client.calls.core import Call
@@ -111,6 +112,7 @@ class Connection:
         )
         self._last = self._saved_last = ("", "")  # the task id and request id for the ``last`` selector
         self._last_file: Path | None = None
+        self._last_accepted_number = 0  # an earlier call that finishes later must not become ``last``
         _open.add(self)
 
     def attach(
@@ -152,7 +154,9 @@ class Connection:
 
     def record_last(self, accepted: Accepted) -> Accepted:
         """Record and return the latest submission."""
-        self._set_last(accepted.task_id or accepted.task_ids[0], accepted.request_id)
+        task_id = accepted.task_id or accepted.task_ids[0]
+        self._last_accepted_number = parse_id(task_id)
+        self._set_last(task_id, accepted.request_id)
         return accepted
 
     def record_retry(self, task: Task, ids: Sequence[str], *, is_exact: bool) -> None:
@@ -290,7 +294,8 @@ class Connection:
         self.driver.on_contact()
 
     def _record_call(self, call: Call, end: pb.TaskFinished) -> None:
-        self._last = end.task_id, end.request_id
+        if parse_id(end.task_id) > self._last_accepted_number:
+            self._last = end.task_id, end.request_id
         if self.keepalive.unsubmitted:
             self.keepalive.mark_submitted(call.template.files.values())
 
