@@ -41,7 +41,7 @@ from raftd.tasks import (
     library_settings,
     missing_files,
     module_objects,
-    source_lines,
+    tracebacks,
     type_hints,
 )
 from raftd.tasks.coroutines import invoke
@@ -135,7 +135,7 @@ def _record_source(program: MainProgram, previous: MainProgram, local_file: str)
         source = (
             submitted_source(program.file) if local_file == program.file else Path(local_file).read_bytes()
         )
-        source_lines.record(program.file, program.setup.source or source)
+        tracebacks.record_source(program.file, program.setup.source or source)
 
 
 def _find_copy(file: str, directory: Path | None) -> str:

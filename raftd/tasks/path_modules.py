@@ -13,7 +13,7 @@ from types import CodeType, ModuleType
 
 from msgspec import Struct
 
-from raftd.tasks import source_lines
+from raftd.tasks import tracebacks
 
 
 class PathModule(Struct, frozen=True):
@@ -45,7 +45,7 @@ class SubmittedSourceLoader(SourceFileLoader):
 
     def get_code(self, fullname: str) -> CodeType | None:
         """Compile the submitted source, and make tracebacks show it."""
-        source_lines.record(self.path, self._source)
+        tracebacks.record_source(self.path, self._source)
         return super().get_code(fullname)
 
     def get_data(self, path: str) -> bytes:

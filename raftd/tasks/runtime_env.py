@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from raftd import __version__
 from raftd.base.paths import exists
 from raftd.spec.file_names import RUNTIME_ENV_VARIABLE, split_runtime_env
+from raftd.tasks import tracebacks
 from raftd.tasks.context import AttemptFailed
 from raftd.tasks.failure import NotStarted
 from raftd.tasks.path_modules import FINDER, PathModule, SubmittedSourceLoader
@@ -332,6 +333,7 @@ class _Program:
             self._base_path = tuple(sys.path)
             sys.meta_path.insert(0, _SourceFinder())
         self.path, self.sources = path, sources
+        tracebacks.add_sources(sources)
         sys.path[:] = [*path, *(entry for entry in self._base_path if entry not in path)]
         importlib.invalidate_caches()
 

@@ -101,20 +101,28 @@ def test_retry_shows_the_submitted_source(one_slot: ProcessCluster, tmp_path: Pa
     run(one_slot, tmp_path, program, is_remote=is_remote)
 
 
-def test_traceback_omits_source_that_did_not_run(one_slot: ProcessCluster, tmp_path: Path) -> None:
-    (tmp_path / "late.py").write_text("def divide():\n    return 1 / 0\n")
+def test_closure_from_an_edited_module_shows_its_submitted_source(
+    one_slot: ProcessCluster, tmp_path: Path
+) -> None:
+    (tmp_path / "jobs.py").write_text("def make_job(number):\n    return lambda: number / 0\n")
     program = """
-        def divide():
-            import late
-            edit("late.py")
-            try:
-                late.divide()
-            except ZeroDivisionError as error:
-                raise ExceptionGroup("", [error]) from None
+        import jobs
+        run_job(int)
+        edit("jobs.py")
+        assert "number / 0" in str(run_job(jobs.make_job(1)).__cause__)
+    """
+    run(one_slot, tmp_path, program)
 
-        edit("main.py")  # before the client reads it
-        text = str(run_job(lambda: divide() / 0).__cause__)
-        assert "/ 1" not in text and "late.py" in text and "late.divide()" in text, text
+
+def test_earlier_call_that_finishes_later_is_not_last(one_slot: ProcessCluster, tmp_path: Path) -> None:
+    program = """
+        earlier = client.with_options(delay="1h").call(int)
+        client.call(int).result()  # calls are accepted in order
+        job = client.enqueue(int)
+        client.cancel(earlier.task_id)
+        client.gather([earlier], return_exceptions=True)
+        client.close()
+        assert Client().task("last").task_id == job.task_id
     """
     run(one_slot, tmp_path, program)
 
