@@ -132,7 +132,7 @@ def _validate_target(target: Any) -> None:
         name = "in-memory Zarr array" if is_zarr_in_memory else type(target).__name__
         raise InvalidArguments(
             f"Dask cannot store into this {name} on a cluster: each task would write to its own copy",
-            "target[...] = array.compute(), or a Zarr array on storage that all nodes share",
+            "call compute() and write its result, or use a Zarr array on storage that all nodes share",
         )
 
 
