@@ -20,7 +20,6 @@ _GRAPH_COUNT = pytest.StashKey[int]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--outcomes", type=Path, help="append a JSON line per test to this file")
     parser.addoption("--sample", help="START:STOP: run this slice of the shuffled test functions")
-    parser.addoption("--only", type=Path, help="run the test ids in this JSON file instead")
     parser.addoption("--distributed", help="use the Dask scheduler at this address instead of a RaftExecutor")
 
 
@@ -34,9 +33,7 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(trylast=True)  # after -m
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.option.only:
-        test_ids = json.loads(config.option.only.read_text())
-        items[:] = [item for item in items if item.nodeid in test_ids]
+    if not config.option.sample:
         return
     # Take one case per function, because a few functions have most of the cases. Disk shuffles are always rejected.
     cases = sorted(items, key=lambda item: ("disk" not in item.name, _hash(item.nodeid)))

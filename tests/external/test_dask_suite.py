@@ -13,6 +13,7 @@ import shlex
 import shutil
 import sysconfig
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -30,6 +31,7 @@ pytestmark = [
 COLLECTIONS = ("array", "bag", "dataframe")
 SAMPLE = os.environ.get("DASK_SAMPLE", "0:1000")
 TIMEOUT_S = 4 * 3600
+REFERENCE_RUNS = 8  # a test that uses local files passes if its tasks happen to run on the right nodes
 
 
 @dataclass(frozen=True)
@@ -47,14 +49,15 @@ class Outcome:
         return self.error_type == "AssertionError" or self.message.startswith("DID NOT RAISE")
 
 
-def run_suite(client: Host, name: str, *options: str) -> list[Outcome]:
+def run_suite(client: Host, tests: Iterable[str], option: str) -> list[Outcome]:
+    """Run directories or test ids, relative to the installed package."""
     package = Path(sysconfig.get_path("purelib"), "dask")
-    outcomes = client.home / f"{name}.jsonl"
+    outcomes = client.home / f"outcomes-{len(client.programs)}.jsonl"
     argv = ["python", "-m", "pytest", "-p", "dask_plugin", "-p", "no:cacheprovider", "-c", os.devnull]
-    argv += [f"--rootdir={package}", f"--confcutdir={package}", f"--outcomes={outcomes}", *options]
-    argv += ["--timeout=120", "--tb=short", "--disable-warnings", "--continue-on-collection-errors"]
+    argv += [f"--rootdir={package}", f"--confcutdir={package}", f"--outcomes={outcomes}", option]
+    argv += ["--timeout=120", "--tb=short", "--disable-warnings"]
     argv += ["-m", "not (slow or network or gpu)"]
-    argv += [str(package / collection) for collection in COLLECTIONS]
+    argv += [f"{package}/{test}" for test in tests]
     program = client.start(shlex.join(argv))
     assert program.process.wait(TIMEOUT_S) in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED), (
         program.text()
@@ -62,13 +65,17 @@ def run_suite(client: Host, name: str, *options: str) -> list[Outcome]:
     return [Outcome(**json.loads(line)) for line in outcomes.read_text().splitlines()]
 
 
-def rerun_on_distributed(farm: SharedNothingCluster, outcomes: list[Outcome]) -> list[Outcome]:
+def exclude_distributed_failures(farm: SharedNothingCluster, test_ids: set[str]) -> set[str]:
+    """Return the tests that fail no assertion on Dask's own cluster."""
     address = f"tcp://{farm.nodes[0].address}:8786"
     farm.nodes[0].start(f"exec dask scheduler --host {address} --no-dashboard")
     for node in farm.nodes:
         node.start(f"exec dask worker {address} --host {node.address} --nthreads 1 --no-dashboard")
-    farm.write("only.json", json.dumps([outcome.test_id for outcome in outcomes]))
-    return run_suite(farm.client, "distributed", "--only=only.json", f"--distributed={address}")
+    for _ in range(REFERENCE_RUNS):
+        if test_ids:
+            outcomes = run_suite(farm.client, sorted(test_ids), f"--distributed={address}")
+            test_ids = test_ids - {outcome.test_id for outcome in outcomes if outcome.is_wrong_value}
+    return test_ids
 
 
 def print_loud_failures(outcomes: list[Outcome]) -> None:
@@ -85,10 +92,10 @@ def print_loud_failures(outcomes: list[Outcome]) -> None:
 def test_values_are_wrong_only_where_dasks_own_cluster_fails_too(tmp_path: Path) -> None:
     with shared_nothing_cluster(tmp_path) as farm:
         shutil.copy(Path(__file__).with_name("dask_plugin.py"), farm.client.home)
-        outcomes = run_suite(farm.client, "raft", f"--sample={SAMPLE}")
+        outcomes = run_suite(farm.client, COLLECTIONS, f"--sample={SAMPLE}")
         on_cluster = [outcome for outcome in outcomes if outcome.graph_count]
-        wrong = [outcome for outcome in on_cluster if outcome.is_wrong_value]
-        reference = rerun_on_distributed(farm, wrong) if wrong else []
+        wrong = {outcome.test_id for outcome in on_cluster if outcome.is_wrong_value}
+        wrong_only_here = exclude_distributed_failures(farm, wrong)
 
     print_loud_failures(on_cluster)
     for collection in COLLECTIONS:
@@ -99,6 +106,5 @@ def test_values_are_wrong_only_where_dasks_own_cluster_fails_too(tmp_path: Path)
             f"{collection}: {statuses.total()} of {len(sampled)} tests sent {graph_count} graphs: {dict(statuses)}"
         )
         assert statuses["passed"] > len(sampled) / 2, "too few tests reached the cluster and passed"
-    excused = {outcome.test_id for outcome in reference if outcome.is_wrong_value}
-    print(f"{len(wrong)} failed assertions, {len(excused)} of them also on Dask's own cluster")
-    assert [outcome for outcome in wrong if outcome.test_id not in excused] == []
+    print("failed assertions, also on Dask's own cluster:", *sorted(wrong - wrong_only_here), sep="\n  ")
+    assert not wrong_only_here
