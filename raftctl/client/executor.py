@@ -288,9 +288,9 @@ class RaftExecutor(concurrent.futures.Executor):
             InvalidArguments: the graph has a disk shuffle or stores into an in-memory array, or Dask is older than
                 2025. None of the graph's tasks has run.
         """
-        from raftctl.client.calls import dask_scheduler  # lazy: most programs do not need it
+        from raftctl.client.calls import dask_graph, dask_scheduler  # lazy: most programs need neither
 
-        graph = dask_scheduler.prepare_graph(graph, keys, lambda: self._max_workers)
+        graph = dask_graph.adapt(graph, keys, lambda: self._max_workers)
         pool = self._pool
         if type(self).submit is not RaftExecutor.submit:  # the subclass must see every call, with real values
             return dask_scheduler.compute_with_submit(

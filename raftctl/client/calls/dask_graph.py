@@ -1,4 +1,4 @@
-"""Adapts a Dask graph to processes that share neither memory nor files. Importing this module imports Dask.
+"""Adapts a Dask graph to processes that share neither memory nor files. Dask is imported lazily.
 
 Dask assumes that an unknown scheduler runs threads in one process. On a cluster, three of its operations would then
 silently lose data:
@@ -20,25 +20,14 @@ from functools import partial
 from types import FunctionType
 from typing import Any
 
-from dask._task_spec import (
-    Alias,
-    DataNode,
-    List,
-    Task,
-    TaskRef,
-    _execute_subgraph,
-    convert_legacy_graph,
-    cull,
-)
-from dask.core import flatten
-from dask.order import order
-from dask.utils import key_split
-
 from raftctl.client.calls.dask_shuffle import SETTING
 from raftd.errors import InvalidArguments
 
 Graph = dict[Any, Any]
 """Dask's graph nodes by key."""
+
+MIN_DASK_YEAR = 2025
+"""Dask has calendar versions. Earlier ones represent tasks differently."""
 
 CHUNKS_AHEAD_PER_SLOT = 2
 """Limits the chunks that are computed ahead of their locked writes, and would otherwise accumulate."""
@@ -72,8 +61,12 @@ def adapt(expression: Any, keys: Any, count_slots: Callable[[], int]) -> Graph:
         expression: what Dask passes to a scheduler: a mapping, or an object with ``__dask_graph__``.
 
     Raises:
-        InvalidArguments: `keys` depend on a disk shuffle, or on a write to an in-memory array.
+        InvalidArguments: `keys` depend on a disk shuffle or on a write to an in-memory array, or Dask is too old.
     """
+    _validate_version()
+    from dask._task_spec import convert_legacy_graph, cull
+    from dask.core import flatten
+
     graph: Graph = convert_legacy_graph(
         expression if isinstance(expression, Mapping) else expression.__dask_graph__()
     )
@@ -96,12 +89,25 @@ def adapt(expression: Any, keys: Any, count_slots: Callable[[], int]) -> Graph:
     return graph
 
 
+def _validate_version() -> None:
+    from dask import __version__ as version
+
+    year = version.partition(".")[0]
+    if year.isdecimal() and int(year) < MIN_DASK_YEAR:
+        raise InvalidArguments(
+            f"Dask {version} is too old: its graphs cannot be checked for operations that lose rows on a cluster",
+            f"pip install 'dask>={MIN_DASK_YEAR}', here and on the nodes",
+        )
+
+
 def _qualified_name(function: object) -> str:
     return f"{function.__module__}.{function.__qualname__}" if isinstance(function, FunctionType) else ""
 
 
 def _iter_tasks(node: Any, scope: Graph) -> Iterator[tuple[Any, Graph]]:
     """Yield a node's task and all nested or fused ones, each with the graph that its references point into."""
+    from dask._task_spec import Task, _execute_subgraph
+
     if not isinstance(node, Task):
         return
     yield node, scope
@@ -117,6 +123,8 @@ def _iter_tasks(node: Any, scope: Graph) -> Iterator[tuple[Any, Graph]]:
 
 def _resolve(argument: Any, scope: Graph) -> Any:
     """Return an argument's value, or the task that will compute it."""
+    from dask._task_spec import Alias, DataNode, TaskRef
+
     visited = set()  # Dask reports a cycle later
     while isinstance(argument, Alias | TaskRef):
         key = argument.target if isinstance(argument, Alias) else argument.key
@@ -155,6 +163,10 @@ def _serialize_writes(graph: Graph, writes: Mapping[Any, list[Any]], max_chunks_
     Args:
         writes: the locked writes within each key's task.
     """
+    from dask._task_spec import Task, TaskRef, _execute_subgraph
+    from dask.order import order
+    from dask.utils import key_split
+
     keys = sorted(writes, key=order(graph).__getitem__)
     for position, key in enumerate(keys):
         task = graph[key]
@@ -169,6 +181,8 @@ def _serialize_writes(graph: Graph, writes: Mapping[Any, list[Any]], max_chunks_
 
 def _defer_write(task: Any, write: Any) -> Any:
     """Return a copy of `task` that returns `write` as a callable, or None if `write` is not its last step."""
+    from dask._task_spec import Task, _execute_subgraph
+
     if task is write:
         return Task(task.key, partial, task.func, *task.args, **task.kwargs)
     if isinstance(task, Task) and task.func is _execute_subgraph:
@@ -180,4 +194,6 @@ def _defer_write(task: Any, write: Any) -> Any:
 
 def _add_dependencies(key: object, task: Any, dependencies: list[Any]) -> Any:
     """Return a task with the value of `task` that also waits for these keys. It needs no code of ours on the node."""
+    from dask._task_spec import List, Task, TaskRef
+
     return Task(key, operator.getitem, List(task, *map(TaskRef, dependencies)), 0)

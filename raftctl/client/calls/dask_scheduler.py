@@ -23,11 +23,8 @@ from raftctl.client.calls.dask_core import BatchCore, ReadyTask
 from raftctl.client.calls.dask_references import DaskTask, GraphReferences, pin_inputs
 from raftctl.client.calls.futures import Future, add_inline_callback, set_outcome
 from raftctl.client.calls.submitter import CallSubmitter
-from raftd.errors import InvalidArguments, RaftdError
+from raftd.errors import RaftdError
 from raftd.tasks.chunks import dask_task, run_chunk
-
-MIN_DASK_YEAR = 2025
-"""Dask has calendar versions. Earlier ones represent tasks in ways that `dask_graph` cannot check."""
 
 SLOT_POLL_S = 5.0
 """How often a running graph checks for added or lost slots."""
@@ -46,21 +43,6 @@ class Pool(Protocol):
 
     def create_references(self, output_keys: set[object]) -> GraphReferences | None:
         """Return a tracker for one graph's stored values, or None if the cluster does not support them."""
-
-
-def prepare_graph(graph: Any, keys: Any, count_slots: Callable[[], int]) -> Any:
-    """Validate Dask's version, and return the graph to compute. See `dask_graph.adapt`."""
-    from dask import __version__ as version
-
-    year = version.partition(".")[0]
-    if year.isdecimal() and int(year) < MIN_DASK_YEAR:
-        raise InvalidArguments(
-            f"Dask {version} is too old: its graphs cannot be checked for operations that lose rows on a cluster",
-            f"pip install 'dask>={MIN_DASK_YEAR}', here and on the nodes",
-        )
-    from raftctl.client.calls import dask_graph
-
-    return dask_graph.adapt(graph, keys, count_slots)
 
 
 def has_chunksize(options: dict[str, Any]) -> bool:
