@@ -25,6 +25,7 @@ Done callbacks have their own thread ("raftctl-callbacks"), so that they can wai
 
 from __future__ import annotations
 
+import asyncio
 import concurrent.futures
 import logging
 import math
@@ -112,6 +113,7 @@ class Connection:
         )
         self._last = self._saved_last = ("", "")  # the task id and request id for the ``last`` selector
         self._last_file: Path | None = None
+        self._is_save_scheduled = False
         self._last_accepted_number = 0  # an earlier call that finishes later must not become ``last``
         _open.add(self)
 
@@ -167,8 +169,18 @@ class Connection:
         self._set_last(",".join([task.task_id + mark, *ids[1:]]), task.request_id)
 
     def _set_last(self, ids: str, request_id: str) -> None:
-        """Update ``last``. Save it immediately, because a service's client stays open."""
+        """Update ``last``. Save it immediately, because a service's client stays open.
+
+        Further updates in the same event loop iteration share one write.
+        """
         self._last = ids, request_id
+        if not self._is_save_scheduled:
+            self.save_last()
+            self._is_save_scheduled = True
+            asyncio.get_running_loop().call_soon(self._run_scheduled_save)
+
+    def _run_scheduled_save(self) -> None:
+        self._is_save_scheduled = False
         self.save_last()
 
     def save_last(self) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from raftctl import Client, RaftExecutor, Submission, TaskCancelled
+from raftctl import AsyncClient, Client, RaftExecutor, Submission, TaskCancelled
 from raftd import errors
 from tests.raftctl.client.calls.sample_calls import TIMEOUT_S, add, fail, wait_until_accepted
 from tests.raftctl.harness.clients import make_client
@@ -230,6 +230,12 @@ def test_invalid_jobs_submit_nothing(cluster: ThreadedCluster, client: Client) -
     with pytest.raises(TypeError):
         client.enqueue(repr, threading.Lock())
     assert list(cluster.tasks) == ["t1"]
+
+
+async def test_last_is_the_newest_of_concurrent_submissions(cluster: ThreadedCluster) -> None:
+    async with AsyncClient(cluster.endpoints) as client, AsyncClient(cluster.endpoints) as reader:
+        *_, newest = await asyncio.gather(*(client.submit(Submission("noop")) for _ in range(5)))
+        assert (await reader.task("last")).task_id == newest.task_id
 
 
 def test_last_follows_the_submissions_of_an_open_client(cluster: ThreadedCluster, client: Client) -> None:
