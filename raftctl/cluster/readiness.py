@@ -90,6 +90,16 @@ def explain_unready(info: NodeInfo | None, leader: NodeInfo | None, index: int) 
     return "" if info.slots_ready or info.restart_required else STARTING_SLOTS
 
 
+def is_partitioned(
+    node: NodeRecord, info: NodeInfo | None, leader: str, blocked_links: Iterable[tuple[str, str]]
+) -> bool:
+    """Return whether an injected partition explains why a node is not ready. `info` is None if it is unreachable."""
+    blocked_peers = {name for link in blocked_links if node.name in link for name in link} - {node.name}
+    if info is None:  # partitions do not block clients, but queries for a worker go through any member
+        return node.worker and bool(blocked_peers)
+    return leader in blocked_peers
+
+
 def format_reasons(reasons: Mapping[str, str]) -> str:
     """Group nodes by reason, as in ``each of n1, n2 knows no leader; n3 is still starting slots``."""
     groups: dict[str, list[str]] = {}

@@ -192,8 +192,13 @@ class Startup:
             if not never_added and (reason := readiness.explain_unready(info, leader, self._target_index)):
                 reasons[node.name] = reason
         if reasons and skip_partitioned and leader is not None:
-            affected = {name for pair in self._directory.read_partitions() for name in pair}
-            self._result.partitioned = {name: reasons.pop(name) for name in list(reasons) if name in affected}
+            links = self._directory.read_partitions()
+            self._result.partitioned = {
+                node.name: reasons.pop(node.name)
+                for node in nodes
+                if node.name in reasons
+                and readiness.is_partitioned(node, infos.get(node.name), leader.name, links)
+            }
         return reasons
 
     async def _launch(self, nodes: Sequence[NodeRecord]) -> list[str]:

@@ -19,7 +19,7 @@ import pytest
 
 from raftctl import Client, LocalCluster
 from raftctl.client import admin_steps
-from raftctl.cluster import ports
+from raftctl.cluster import ports, startup
 from raftctl.cluster.launcher import Launcher
 from raftctl.discovery import cluster_files
 from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
@@ -182,16 +182,16 @@ def test_killed_rolling_restart_leaves_no_node_drained(raftctl: Raftctl, directo
 
 
 def test_start_tolerates_partitioned_hung_and_removed_nodes(
-    raftctl: Raftctl, directory: ClusterDirectory
+    raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(startup, "PARTITION_GRACE_S", 0)  # a slow machine spends it on launching the nodes
     raftctl("cluster up -n 3")
 
-    # A partitioned node causes only a warning.
+    # A partitioned node causes only a warning, and the others are awaited.
     raftctl("partition --add n3")
-    assert "warning: n3 does not follow" in raftctl("cluster restart").err
-    raftctl("heal")
+    assert re.findall(r"warning: (\w+) .*partitioned", raftctl("cluster restart").err) == ["n3"]
 
-    # Replace n3 with a process that never responds.
+    # Replace n3 with a process that never responds. The partition does not explain that.
     raftctl("node stop n3")
     with subprocess.Popen(["sleep", "600"]) as unresponsive:
         identity = identify(unresponsive.pid)
@@ -201,6 +201,7 @@ def test_start_tolerates_partitioned_hung_and_removed_nodes(
         assert stderr.endswith(
             "n3 is not ready in time: it is not responding\ntry: raftctl node restart n3\n"
         )
+        raftctl("heal")
         raftctl("node restart n3")
 
     # For a removed node, `start` suggests completing the removal.
