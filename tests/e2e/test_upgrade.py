@@ -43,7 +43,7 @@ from tests.e2e.live_screen import DOWN, ENTER, ESC, TAB, watch_status
 from tests.e2e.state_digests import HASHER_FILE, add_digest_log, compare_digests
 from tests.e2e.upgrade_client import LOAD_OWNER
 from tests.support import ROOT
-from tests.support.old_versions import export_source, fingerprint_tree
+from tests.support.old_versions import LAST_RELEASE, export_source, find_release, fingerprint_tree
 from tests.support.process_cluster import (
     COMMAND_TIMEOUT_S,
     STABLE_LEADER_CONFIG,
@@ -58,14 +58,12 @@ pytestmark = [
     pytest.mark.requires("git", files=[".git"]),
 ]
 
-RELEASED_VERSION = "1.1.0"
-RELEASED_COMMIT = "44a1fbffcc"
+RELEASED_VERSION = LAST_RELEASE
 RELEASED_FORMAT = 9
 HAS_NEW_FORMAT = FORMAT > RELEASED_FORMAT
 NEW_VERSION = __version__ if HAS_NEW_FORMAT else NEXT_VERSION
 NEW_FORMAT = FORMAT if HAS_NEW_FORMAT else NEXT_FORMAT
 LEGACY_VERSION = "0.5.0"
-LEGACY_COMMIT = "e7409643"
 PACKAGES = ("raftd", "raftctl")
 WORKLOAD = ("programs", "calls", "batches", "lazy_imports", "nested", "failed_parent")
 """The steps of ``upgrade_client`` that any client can run on any node."""
@@ -167,7 +165,7 @@ def finish(process: subprocess.Popen[str], code: int = 0) -> str:
 def released_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source code of the last release. Requires a full clone."""
     source = tmp_path_factory.mktemp("released") / "source"
-    export_source(RELEASED_COMMIT, source, *PACKAGES, "pyproject.toml", HASHER_FILE)
+    export_source(find_release(RELEASED_VERSION), source, *PACKAGES, "pyproject.toml", HASHER_FILE)
     add_digest_log(source, source / HASHER_FILE, RELEASED_FORMAT)
     return source
 
@@ -188,7 +186,7 @@ def next_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def legacy_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source code of 0.5.0. Requires a full clone."""
     source = tmp_path_factory.mktemp("legacy") / "source"
-    return export_source(LEGACY_COMMIT, source, *PACKAGES, "pyproject.toml")
+    return export_source(find_release(LEGACY_VERSION), source, *PACKAGES, "pyproject.toml")
 
 
 @contextmanager

@@ -3,10 +3,30 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import subprocess
 from pathlib import Path
 
 from tests.support import ROOT
+
+LAST_RELEASE = "1.1.0"
+"""The baseline of the upgrade and speed checks."""
+
+
+def find_release(version: str, repository: Path = ROOT) -> str:
+    """Return the newest commit with the subject ``Release VERSION``. Hashes can differ in a copy of the repository.
+
+    Raises:
+        LookupError: the history has no such commit, or this is not a git clone.
+    """
+    command = ["git", "--git-dir", str(repository / ".git"), "log", "--format=%H %s"]
+    log = subprocess.run(command, capture_output=True, text=True, check=False)
+    if match := re.search(rf"^(\w+) Release {re.escape(version)}(?:[ ,]|$)", log.stdout, re.MULTILINE):
+        return match[1]
+    raise LookupError(
+        f'no commit in {repository} has the subject "Release {version}"\n{log.stderr}'
+        "try: a clone with the full history (git fetch --unshallow)"
+    )
 
 
 def export_source(commit: str, directory: Path, *paths: str) -> Path:

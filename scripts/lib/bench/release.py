@@ -10,15 +10,23 @@ import tempfile
 from pathlib import Path
 
 from scripts.lib.bench import peers, report
+from tests.support.old_versions import LAST_RELEASE, find_release
 
-RELEASE = "44a1fbffcc289e2e551aa5d4b4e7cc57707f0387"
-VERSION = "1.1.0"
 ROUNDS = 5
 TOLERANCE = 0.8
 """Minimum acceptable speed, as a fraction of the release's."""
 
 METRICS = (*report.CALLS, "programs", "commit_ms", "commits_64", "commits_256", "failover_ms")
 """Metrics that are quick to measure."""
+
+
+def prepare_release(directory: Path) -> peers.Runner:
+    """Return a runner for the last release. Exit if the history lacks it."""
+    try:
+        commit = find_release(LAST_RELEASE)
+    except LookupError as error:
+        sys.exit(str(error))
+    return peers.prepare_revision(commit, directory)
 
 
 def find_regressions(comparison: report.Comparison) -> list[str]:
@@ -30,7 +38,7 @@ def bench_release() -> None:
     """Speed relative to the last release; fails on a clear regression."""
     with tempfile.TemporaryDirectory(prefix="bench-release-") as scratch:
         runners = {
-            report.BEFORE: peers.prepare_revision(RELEASE, Path(scratch)),
+            report.BEFORE: prepare_release(Path(scratch)),
             report.OURS: peers.Runner(report.OURS, Path(sys.executable)),
         }
         comparison = peers.compare(runners, ROUNDS, peers.DURATION_S, METRICS)

@@ -22,6 +22,7 @@ from scripts.lib.bench import peers, release, report
 from scripts.lib.bench.peers import ROOT, ROUNDS, Runner, log
 from scripts.lib.bench.report import BEFORE, OURS
 from scripts.lib.bench.workloads import WORKLOADS
+from tests.support.old_versions import LAST_RELEASE
 
 BEGIN = "<!-- written by scripts/bench peers workloads: -->"
 TITLES = report.TITLES | {
@@ -55,7 +56,7 @@ def main(arguments: Sequence[str]) -> None:
             group_keys = [key for key in keys if WORKLOADS[key].group == group]
             measured = _measure_group(runners, group_keys, options.rounds, options.scale)
             for key, systems in measured.items():
-                results[key] = {"machine": machine, "release": release.VERSION, "systems": systems}
+                results[key] = {"machine": machine, "release": LAST_RELEASE, "systems": systems}
             if is_published and measured:
                 publish(results, ROOT / "docs")
 
@@ -97,7 +98,7 @@ def _prepare_runners(environments: Path, scratch: Path) -> dict[str, Runner]:
     (site_packages,) = python.parents[1].glob("lib/*/site-packages")
     (site_packages / "development.pth").write_text(sysconfig.get_path("purelib"))
     return {
-        BEFORE: replace(peers.prepare_revision(release.RELEASE, scratch), python=python),
+        BEFORE: replace(release.prepare_release(scratch), python=python),
         **{name: Runner(name, python) for name in (OURS, "joblib", "dask", "pool", "mitsuba")},
         "ray": Runner("ray", ray_python),
     }
