@@ -8,8 +8,8 @@ FROM $BASE AS build
 COPY pyproject.toml README.md LICENSE /source/
 COPY raftd /source/raftd
 COPY raftctl /source/raftctl
-# Schedules need tzdata, which slim images omit. --project needs uv.
-RUN python3 -m venv --system-site-packages /opt/raft && /opt/raft/bin/pip install --no-cache-dir /source tzdata uv
+# --project needs uv.
+RUN python3 -m venv --system-site-packages /opt/raft && /opt/raft/bin/pip install --no-cache-dir /source uv
 
 FROM $BASE
 COPY --from=build /opt/raft /opt/raft

@@ -81,7 +81,7 @@ def local_timezone() -> str:
 
 
 def _load_timezone(name: str) -> tzinfo:
-    if name in ("", "UTC"):  # works even without tzdata
+    if name in ("", "UTC"):
         return UTC
     from zoneinfo import ZoneInfo
 
@@ -89,7 +89,5 @@ def _load_timezone(name: str) -> tzinfo:
         if name != "localtime":  # could differ from leader to leader
             return ZoneInfo(name)
     raise InvalidRequest(
-        f"unknown time zone {name[:MAX_CHARS]!r}",
-        "a name such as Europe/Berlin; the machine needs the package tzdata",
-        parameter="timezone",
+        f"unknown time zone {name[:MAX_CHARS]!r}", "a name such as Europe/Berlin", parameter="timezone"
     )

@@ -1,11 +1,13 @@
 # Sourced by the other scripts. Changes to the repository root, creates or updates the development environment, and sets
 # $root, $venv, $python and $uv. Must work with bash 3.2, which macOS ships.
+# A script that needs no development tools sets runtime_only=1 first.
 
 set -eu
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 cd "$root"
 . scripts/lib/venv.sh
 
+# shellcheck disable=SC2034
 EXIT_SKIPPED=77 # exit status of a check that cannot run on this machine
 DASK_PACKAGES="dask pandas pyarrow tables zarr" # too large for the default environment
 
@@ -39,8 +41,21 @@ has_libatomic() {
     fi
 }
 
-# pip_install PYTHON ARGS...: install packages for this interpreter. Prefers uv (7 s instead of 35 s) and falls back to
-# pip, for example if the package index is configured only for pip. pip does not retry corrupt downloads itself.
+# Print a Python whose pip can install into other environments. Bootstrapping pip is slow, so it is the last resort.
+find_pip() {
+    local candidate
+    for candidate in "$python" "$base_python"; do
+        if "$candidate" -c 'import pip, sys; sys.exit(int(pip.__version__.split(".")[0]) < 23)' 2>/dev/null; then
+            printf '%s\n' "$candidate"
+            return
+        fi
+    done
+    "$python" -m ensurepip --default-pip >/dev/null
+    printf '%s\n' "$python"
+}
+
+# pip_install PYTHON ARGS...: install packages for this interpreter. Prefers uv, which is several times faster, and falls
+# back to pip, for example if the package index is configured only for pip. pip does not retry corrupt downloads itself.
 pip_install() {
     local target=$1 attempt
     shift
@@ -49,35 +64,51 @@ pip_install() {
         "$uv" pip install -q --python "$target" "$@" 2>/dev/null && return
         log "using pip instead of uv, which takes a little longer ..."
     fi
-    "$python" -m pip --version >/dev/null 2>&1 || "$python" -m ensurepip --default-pip >/dev/null
     for attempt in 1 2 3; do
-        "$python" -m pip --python "$target" install -qq --disable-pip-version-check "$@" && return
+        # Like uv, compile no bytecode: most modules are never imported.
+        "$(find_pip)" -m pip --python "$target" install -qq --disable-pip-version-check --no-compile "$@" && return
         log "pip install failed (attempt $attempt of 3)"
     done
     return 1
 }
 
-# install_editable PYTHON EXTRAS ARGS...: install this checkout. The compat mode avoids an import hook that would add
+# install_editable PYTHON .[EXTRAS] ARGS...: install this checkout. The compat mode avoids an import hook that would add
 # 15 ms to every interpreter startup.
 install_editable() {
     UV_BUILD_CONSTRAINT=scripts/constraints.txt PIP_BUILD_CONSTRAINT=scripts/constraints.txt \
-        pip_install "$1" --config-settings editable_mode=compat --editable ".[$2]" "${@:3}"
+        pip_install "$1" --config-settings editable_mode=compat --editable "${@:2}"
 }
 
 # Print the pinned test tools, for environments whose other packages float on purpose.
 list_test_tools() { grep -E '^(hypothesis|pytest)' scripts/constraints.txt; }
 
-install_dev_packages() {
+# install_project EXTRAS: install this checkout, and a pip that supports dependency groups.
+install_project() { install_editable "$python" ".[$1]" --constraint scripts/constraints.txt pip; }
+
+install_runtime_packages() {
     # Keep uv out of the environment's bin/: raftd would use it, and tests need to substitute their own.
-    # Try the system's pip first, because bootstrapping pip takes longer than installing everything else with uv.
-    set -- --only-binary :all: --constraint scripts/constraints.txt --target "$venv/uv" uv
-    "$base_python" -m pip --python "$python" install -qq --disable-pip-version-check "$@" 2>/dev/null ||
-        pip_install "$python" "$@" || log "continuing without uv"
-    install_editable "$python" dev,render,web --constraint scripts/constraints.txt pip
+    pip_install "$python" --only-binary :all: --constraint scripts/constraints.txt --target "$venv/uv" uv ||
+        log "continuing without uv"
+    if ! install_project render,web; then
+        log "retrying without Mitsuba, which has no wheel for some platforms; rendering tests will be skipped ..."
+        install_project web
+    fi
+}
+
+install_dev_packages() {
+    pip_install "$python" --constraint scripts/constraints.txt --group dev
     # Users get this version; scripts/gen_constraints explains why developers do not.
     [ -z "${LATEST_TYPER:-}" ] || pip_install "$python" --upgrade typer
     # shellcheck disable=SC2086
     [ -z "${WITH_DASK:-}" ] || pip_install "$python" --constraint scripts/constraints.txt $DASK_PACKAGES
+}
+
+# isolate_user_state DIR: hide the user's clusters and settings, and keep ours in DIR. Install everything first, because
+# pip and uv also find their configuration through XDG_CONFIG_HOME.
+isolate_user_state() {
+    # shellcheck disable=SC2086
+    unset ${!RAFTCTL_*} ${!RAFTD_*}
+    export XDG_STATE_HOME=$1/state XDG_CONFIG_HOME=$1/config
 }
 
 # Some container images set this. Without cached bytecode, each of the hundreds of processes that the tests start would
@@ -98,4 +129,5 @@ else
 fi
 python=$venv/bin/python
 uv=$venv/uv/bin/uv
-ensure_venv "$venv" install_dev_packages
+ensure_venv "$venv" install_runtime_packages
+[ -n "${runtime_only:-}" ] || extend_venv "$venv" dev install_dev_packages

@@ -70,3 +70,16 @@ ensure_venv() {
     "$@"
     printf '%s\n' "$stamp" >"$directory/stamp"
 }
+
+# extend_venv DIR NAME COMMAND...: run COMMAND to install more packages, unless DIR already has the extension NAME.
+extend_venv() {
+    local directory=$1 name=$2 stamp
+    shift 2
+    [ ! -f "$directory/stamp-$name" ] || return 0
+    log "adding the $name packages to ${directory#"$PWD"/} ..."
+    stamp=$(cat "$directory/stamp")
+    : >"$directory/stamp"
+    "$@"
+    touch "$directory/stamp-$name"
+    printf '%s\n' "$stamp" >"$directory/stamp"
+}

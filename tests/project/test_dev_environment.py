@@ -71,25 +71,44 @@ def test_environment_is_rebuilt_only_when_inputs_change(venv: Path, name: str) -
     assert not (venv / "package").exists()
 
 
+def test_extension_is_installed_once(venv: Path) -> None:
+    assert ensure_venv(venv, "true; extend_venv .venv tools touch .venv/package")
+    assert ensure_venv(venv, "false; extend_venv .venv tools false")
+    assert (venv / "package").exists()
+
+
+@pytest.mark.ci
+def test_interrupted_extension_starts_over(venv: Path) -> None:
+    assert not ensure_venv(venv, "touch .venv/package; extend_venv .venv tools kill -KILL $$")
+    assert ensure_venv(venv)
+    assert not (venv / "package").exists()
+
+
 def test_stale_environment_is_rebuilt_while_activated(venv: Path) -> None:
     assert ensure_venv(venv)
     (venv.parent / "pyproject.toml").write_text("changed")
     assert ensure_venv(venv, python=str(venv / "bin" / "python"))
 
 
+@pytest.mark.static
 def test_constraints_are_exact_versions_without_urls() -> None:
     pins = (ROOT / "scripts" / "constraints.txt").read_text().splitlines()
     assert [pin for pin in pins if not re.fullmatch(r"[\w-]+==[\w.]+( ; [^/]+)?", pin)] == []
 
 
+@pytest.mark.static
 def test_constraints_pin_every_dependency() -> None:
     pins = (ROOT / "scripts" / "constraints.txt").read_text().splitlines()
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    requirements = chain(project["dependencies"], *project["optional-dependencies"].values())
+    metadata = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    project, groups = metadata["project"], metadata["dependency-groups"]
+    requirements = chain(
+        project["dependencies"], *project["optional-dependencies"].values(), *groups.values()
+    )
     names = {re.split(r"[^\w-]", requirement)[0] for requirement in requirements}
     assert names <= {pin.partition("==")[0] for pin in pins}, "run scripts/gen_constraints"
 
 
+@pytest.mark.static
 def test_pre_commit_uses_the_pinned_ruff() -> None:
     [pin] = re.findall(r"ruff==[\w.]+", (ROOT / ".pre-commit-config.yaml").read_text())
     assert pin in (ROOT / "scripts" / "constraints.txt").read_text().splitlines()
