@@ -50,6 +50,14 @@ for _number in (signal.SIGQUIT, signal.SIGHUP):  # likewise ignored in backgroun
     if signal.getsignal(_number) is signal.SIG_IGN:
         signal.signal(_number, lambda *_: None)  # unlike SIG_IGN, a handler is not inherited
 
+# This precedes all fixtures, because collection and session-scoped fixtures also run the project's code.
+for _name in list(os.environ):
+    if _name.startswith(("RAFTD_", "RAFTCTL_")) and _name != STREAM_BLOBS_VARIABLE:
+        del os.environ[_name]
+# A web proxy cannot reach the tests' servers, but checks that download software may need it.
+_direct_hosts = ("127.0.0.1", "localhost", "::1", os.environ.get("no_proxy") or os.environ.get("NO_PROXY"))
+os.environ.update(dict.fromkeys(("no_proxy", "NO_PROXY"), ",".join(filter(None, _direct_hosts))))
+
 # At the default threshold of 700, the collector keeps rescanning large test data such as test_tidy.py's ASTs.
 gc.set_threshold(50_000)
 
@@ -132,9 +140,6 @@ def passes_files(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 def _isolate_user_state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     home = tmp_path_factory.mktemp("home")
     with pytest.MonkeyPatch.context() as patch:
-        for name in list(os.environ):
-            if name.startswith(("RAFTD_", "RAFTCTL_")) and name != STREAM_BLOBS_VARIABLE:
-                patch.delenv(name)
         # Tests must not depend on terminal size or colour support.
         for name in ("COLUMNS", "LINES", "NO_COLOR", "FORCE_COLOR"):
             patch.delenv(name, raising=False)

@@ -75,8 +75,8 @@ def main() -> None:
     if unknown:
         parser.error(f"unknown benchmark: {unknown[0]}")
     with tempfile.TemporaryDirectory(prefix="bench") as home:
-        os.environ["XDG_STATE_HOME"] = home
-        for name in [name for name in os.environ if name.startswith("RAFTCTL_")]:
+        os.environ.update(XDG_STATE_HOME=home, XDG_CONFIG_HOME=home)
+        for name in [name for name in os.environ if name.startswith(("RAFTCTL_", "RAFTD_"))]:
             del os.environ[name]
         for name in options.names or list(BENCHMARKS)[:-1]:
             BENCHMARKS[name]()

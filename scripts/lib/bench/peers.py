@@ -262,6 +262,7 @@ def measure(runner: Runner, module: str, *arguments: str) -> dict[str, Any]:
             "PYTHONPATH": runner.python_path,
             "HOME": home,
             "XDG_STATE_HOME": home,
+            "XDG_CONFIG_HOME": home,
             MARKER_VARIABLE: marker,
         }
         command = (str(runner.python), "-m", f"scripts.lib.bench.{module}", runner.system, *arguments)
