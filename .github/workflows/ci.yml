@@ -4,14 +4,20 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *" # also runs scripts/nightly
 
 permissions:
   contents: read
 
+defaults:
+  run:
+    shell: bash # with pipefail, so that tee hides no failure
+
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 180
     container:
       image: debian:12
       # The tests create namespaces, rely on PID 1 to reap orphans, and keep their files in /dev/shm.
@@ -24,6 +30,58 @@ jobs:
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the bytecode budget compares against an earlier commit
+          fetch-depth: 0 # the bytecode budget and the upgrade check need earlier commits
           persist-credentials: false
-      - run: .ci/run
+      - run: .ci/run 2>&1 | tee test.log
+      - if: github.event_name == 'schedule'
+        run: scripts/nightly 2>&1 | tee nightly.log
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: test
+          path: |
+            *.log
+            build/nightly/*.xml
+
+  newest-python:
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+      - run: PYTHON=python3.15 scripts/test 2>&1 | tee test.log
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: newest-python
+          path: test.log
+
+  macos-quickstart:
+    runs-on: macos-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12" # the last version without os.waitid on macOS
+      - run: pip install '.[render,web]'
+      - name: Quickstart
+        run: |
+          raftctl cluster up -n 5
+          raftctl submit render-tile 42
+          raftctl status
+          raftctl wait last --timeout 5m
+          raftctl result last -o tile.png
+          raftctl cluster down
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: macos-quickstart
+          path: ~/.local/state/raftctl/*/*/*.log
+          include-hidden-files: true
