@@ -53,7 +53,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.15"
-      - run: PYTHON=python3.15 scripts/test 2>&1 | tee test.log
+      - run: env PYTHON=python3.15 scripts/test 2>&1 | tee test.log
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
