@@ -45,8 +45,9 @@ def release_fixture(*generators: Callable[[Release], None], level: pytest.MarkDe
         generators: write the files that the module's tests read.
         level: the test level at which they run.
     """
+    released = [pytest.param(release, marks=pytest.mark.ci) for release in RELEASES]
 
-    @pytest.fixture(scope="module", params=[*RELEASES, pytest.param("checkout", marks=level)], ids=str)
+    @pytest.fixture(scope="module", params=[*released, pytest.param("checkout", marks=level)], ids=str)
     def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
         if isinstance(request.param, Release):
             return request.param

@@ -112,12 +112,14 @@ def test_error_codes_are_unique() -> None:
     assert sorted(codes) == sorted(set(codes))
 
 
+@pytest.mark.static
 def test_guides_examples_and_plugins_use_only_public_names() -> None:
     for path in repository_files(*USER_FILES):
         if path != RAFT_TEACHING_EXAMPLE:
             assert not find_private_names(path.read_text()), path
 
 
+@pytest.mark.static
 def test_python_reference_mentions_only_exported_classes() -> None:
     pages = repository_files("docs/reference/api.md", "docs/guide/python.md", "docs/reference/python.md")
     code = " ".join(span for page in pages for span in re.findall(r"`[^`\n]+`", page.read_text()))

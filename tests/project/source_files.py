@@ -32,7 +32,9 @@ def python_files() -> tuple[Path, ...]:
 def text_files() -> tuple[Path, ...]:
     """Return all hand-written text files: code, scripts, protos, docs and configuration."""
     scripts = repository_files("scripts/*", "scripts/lib/*")
-    documents = repository_files("*.md", "docs/**/*.md", "protos/*.md", "protos/**/*.proto")
+    # The top level may also contain the user's own files.
+    documents = repository_files("README.md", "ARCHITECTURE.md", "CHANGELOG.md")
+    documents += repository_files("docs/**/*.md", "protos/*.md", "protos/**/*.proto")
     return (
         *python_files(),
         *(path for path in contrib_files() if path.suffix != ".py"),

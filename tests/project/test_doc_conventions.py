@@ -3,7 +3,11 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.project.source_files import ROOT, assert_none, read_lines, relative_name, text_files
+
+pytestmark = pytest.mark.static
 
 
 def link_exists(directory: Path, link: str) -> bool:
@@ -62,6 +66,6 @@ def test_contrib_index_is_complete() -> None:
     assert set(listed) == {path.name for path in (ROOT / "contrib").iterdir() if path.is_dir()}
 
 
-def test_ci_runs_the_readme_test_command() -> None:
+def test_ci_runs_the_tests_and_the_static_checks() -> None:
     lines = (ROOT / ".ci" / "run").read_text().splitlines()
-    assert "count scripts/test" in lines  # `count` is a wrapper function in that script
+    assert {"count scripts/test", "count scripts/check"} <= set(lines)  # `count` is a function there

@@ -3,7 +3,11 @@
 import builtins
 import re
 
+import pytest
+
 from tests.support import ROOT, repository_files
+
+pytestmark = pytest.mark.static
 
 DOCUMENTS = ("ARCHITECTURE.md", "docs/CONTRIBUTING.md", "docs/internals/**/*.md")
 SOURCES = ("raftd/**/*.py", "raftctl/**/*.py", "tests/**/*.py", "scripts/**/*.py", "protos/**/*.proto")

@@ -17,7 +17,7 @@ from raftctl.cli.root import COMMANDS
 from raftctl.errors import option_name
 from tests.raftctl.cli.command_tree import iter_commands
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.static
 
 ROOT = Path(__file__).parents[2]
 

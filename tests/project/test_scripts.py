@@ -11,8 +11,6 @@ import pytest
 from tests.project.source_files import ROOT, assert_none, lines_matching, relative_name
 from tests.support import repository_files
 
-pytestmark = pytest.mark.ci
-
 
 def scripts() -> list[Path]:
     paths = (path for path in repository_files("scripts/*", "scripts/lib/*") if path.suffix in ("", ".sh"))
@@ -20,6 +18,7 @@ def scripts() -> list[Path]:
 
 
 @pytest.mark.parametrize("script", scripts(), ids=relative_name)
+@pytest.mark.static
 def test_scripts_are_plain_bash(script: Path) -> None:
     """macOS ships bash 3.2: no associative arrays, no mapfile, no case conversion, no `|&`, no negative subscripts."""
     text = script.read_text(encoding="utf-8")
@@ -62,6 +61,7 @@ def test_scripts_are_plain_bash(script: Path) -> None:
         ("tasks", "task = loop.create_task(run())  # Awaited below.", True),
     ],
 )
+@pytest.mark.ci
 def test_risky_constructs_need_a_justification(
     tmp_path: Path, rule: str, source: str, is_accepted: bool
 ) -> None:

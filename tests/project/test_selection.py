@@ -24,6 +24,10 @@ def test_short():
 def test_ci():
     pass
 
+@mark.static
+def test_static():
+    pass
+
 @mark.nightly
 def test_nightly():
     pass
@@ -90,8 +94,8 @@ def run_pytest(directory: Path, source: str, *args: str, **variables: str) -> tu
         pytest.param(["."], "short", id="directory"),
         pytest.param(["-m", "ci"], "ci", id="ci marker"),
         pytest.param(["-m", "nightly"], "nightly", id="nightly marker"),
-        pytest.param([".", "-m", "not nightly"], "short ci", id="negated marker"),
-        pytest.param(["test_sample.py"], "short ci nightly check unleveled_check", id="file"),
+        pytest.param([".", "-m", "not nightly"], "short ci static", id="negated marker"),
+        pytest.param(["test_sample.py"], "short ci static nightly check unleveled_check", id="file"),
         pytest.param(["test_sample.py::test_check"], "check", id="single test"),
     ],
 )

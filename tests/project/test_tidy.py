@@ -24,6 +24,8 @@ from tests.project.source_files import (
 )
 from tests.support import repository_files
 
+pytestmark = pytest.mark.static
+
 
 @cache
 def parse_module(path: Path) -> ast.Module:

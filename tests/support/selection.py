@@ -27,8 +27,8 @@ def pytest_report_header(config: pytest.Config) -> list[str]:
 def pytest_collection_modifyitems(
     session: pytest.Session, config: pytest.Config, items: list[pytest.Item]
 ) -> None:
-    """Outside explicitly named files, deselect nightly checks and, unless -m is given, the slower levels."""
-    markers = ("check",) if config.option.markexpr else ("check", "ci", "nightly")
+    """Outside explicitly named files, deselect nightly checks and, unless -m is given, all but the short level."""
+    markers = ("check",) if config.option.markexpr else ("check", "ci", "nightly", "static")
     selected: list[pytest.Item] = []
     deselected: list[pytest.Item] = []
     for item in items:

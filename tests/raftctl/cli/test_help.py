@@ -64,6 +64,7 @@ def test_every_command_has_a_valid_example(path: str, command: Any) -> None:
     assert max(map(len, example_lines)) <= MAX_HELP_WIDTH
 
 
+@pytest.mark.static
 def test_documented_commands_are_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("raftd.toml", "learn.toml", "split.toml"):

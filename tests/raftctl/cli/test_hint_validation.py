@@ -120,6 +120,7 @@ def iter_hints() -> Iterator[tuple[str, list[str]]]:
                     yield f"{name}:{line}", argv
 
 
+@pytest.mark.static
 def test_every_suggested_command_is_valid() -> None:
     hints = list(iter_hints())
     assert len(hints) > 150  # guards against a scan that finds nothing
@@ -171,6 +172,7 @@ def test_invalid_command_is_silently_dropped(line: str, capsys: pytest.CaptureFi
     assert capsys.readouterr() == ("", "")
 
 
+@pytest.mark.static
 def test_no_message_refers_to_repository_docs() -> None:
     """An installed package has no ``docs`` directory, so a hint must state the next step itself."""
     references = [

@@ -36,6 +36,7 @@ def find_mutant(name: str) -> Mutant:
     return next(mutant for mutant in MUTANTS if mutant.name == name)
 
 
+@pytest.mark.static
 def test_every_patch_applies_and_compiles(tmp_path: Path) -> None:
     errors = []
     for mutant in MUTANTS:
