@@ -248,17 +248,18 @@ MESSAGES = st.one_of(
 def test_random_messages_preserve_invariants(messages: list[Message], slow_disk: bool, role: Role) -> None:
     peer = make_leader() if role is Role.LEADER else make_follower()
     peer.auto_persist = not slow_disk
-    term, commit = peer.term, peer.commit
-    committed = peer.terms[:commit]
 
     for message in messages:
+        term, commit = peer.term, peer.commit
+        committed = peer.terms[:commit]
         try:
             peer.step(message)
         except InvariantViolation as error:
             if "would replace a committed" not in str(error):
                 raise
             return  # the node must stop here, because the message tells it to replace a committed entry
-        assert (peer.term, peer.commit) >= (term, commit)
+        assert peer.term >= term
+        assert peer.commit >= commit
         assert peer.terms[:commit] == committed
         peer.tick()
         if peer.pending:
