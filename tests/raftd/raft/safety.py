@@ -265,6 +265,8 @@ class SafetyChecker:
         is_own_commit = state.role is Role.LEADER and state.log.term(commit) == state.term
         if is_own_commit:
             # A paused leader may read its acknowledgements after a successor has committed the same entries.
+            if self._committed_in[commit] > state.term:
+                self._counters["committed after a successor"] += 1
             for index in range(previous + 1, commit + 1):
                 self._committed_in[index] = min(self._committed_in[index], state.term)
         if self._committed_in[commit] > state.term:

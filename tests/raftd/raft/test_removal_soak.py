@@ -3,6 +3,8 @@
 import pytest
 
 from tests.raftd.raft.removal_soak import run_removal_soak
+from tests.verification.mutants.in_memory import patched
+from tests.verification.mutants.membership import MUTANTS
 
 RUNS = 50
 
@@ -10,10 +12,15 @@ RUNS = 50
 def test_removed_node_informs_peers_of_its_removal() -> None:
     """The removed node had a lower term, so the others ignored its rejections and kept requesting its vote.
 
-    Seed 744 reproduces this, but may stop doing so when the soak test or the core changes. ``test_change_commit``
-    therefore covers the same case with fixed steps.
+    The mutant shows that the seed still reproduces this. ``test_change_commit`` covers the same case with fixed steps.
     """
-    assert run_removal_soak(seed=744)["change"]
+    run_removal_soak(seed=744)
+
+    [bug] = [
+        mutant for mutant in MUTANTS if mutant.name == "ignore the commit in a rejection with a lower term"
+    ]
+    with patched(bug.edits), pytest.raises(AssertionError, match="RecoversInTime"):
+        run_removal_soak(seed=744)
 
 
 @pytest.mark.ci

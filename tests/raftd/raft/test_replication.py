@@ -249,6 +249,33 @@ def test_duplicate_ack_does_not_free_window() -> None:
     assert acknowledge(peer, match_index=2) == []
 
 
+def test_rejection_halves_window_and_acks_widen_it() -> None:
+    peer = make_streaming_leader(max_inflight_messages=8, max_message_bytes=1)  # one entry per append
+    assert len(filter_appends(peer.propose(*[b"x"] * 30), to=2)) == 8
+
+    # Entry 3 overtook entry 2, so the leader probes with entry 2.
+    peer.step(AppendEntriesReply(sender=2, receiver=1, term=peer.term, success=False, reject_index=2))
+    assert len(acknowledge(peer, match_index=2)) == 4
+    assert len(acknowledge(peer, match_index=6)) == 8
+    assert len(acknowledge(peer, match_index=14)) == 8
+
+
+def test_reordered_appends_do_not_cause_message_storm() -> None:
+    """Resending the whole window after each rejection would take a quadratic number of appends."""
+    entry_count = 64
+    cluster = CoreCluster(voters=2, max_inflight_messages=entry_count, max_message_bytes=1).elect(1)
+    delivered = record_deliveries(cluster)
+    cluster[1].propose(*[b"x"] * entry_count)
+    while cluster.network:
+        for position in reversed(range(len(cluster.network))):
+            cluster.deliver(position)
+    cluster.tick(2)
+
+    assert cluster.logs_agree()
+    assert any(isinstance(reply, AppendEntriesReply) and not reply.success for reply in delivered)
+    assert len(filter_appends(delivered)) < 5 * entry_count
+
+
 def test_empty_append_recovers_lost_window() -> None:
     """No ack will free a window whose appends were all lost. The rejection of an empty append reveals the loss."""
     cluster = CoreCluster(voters=3, max_inflight_messages=2).elect(1)

@@ -11,14 +11,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, example, given, settings
+from hypothesis import HealthCheck, given, settings
 from msgspec.structs import replace
 
 from raftd.base.formats import FORMAT
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules import occupy_vacate
 from raftd.scheduler.rules.state_machine import OutOfOrder, StateMachine
-from raftd.scheduler.state.commands import Batch, OccupyNew, Purge, SetSettings
+from raftd.scheduler.state.commands import Batch, OccupyNew, Purge, RegisterNode, SetSettings
 from raftd.scheduler.state.model import TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import MembersChanged, Rejection
@@ -34,6 +34,7 @@ from tests.raftd.scheduler.histories import (
     round_trip_entry,
     seeds,
 )
+from tests.raftd.scheduler.world import SchedulerWorld, registration
 from tests.support import EFFORT
 
 pytestmark = pytest.mark.timeout(600 * EFFORT)  # checking all invariants after each entry is slow
@@ -114,7 +115,6 @@ def active_tokens(state: State, stores: frozenset[int]) -> set[FencingToken]:
 
 @given(seeds, lengths)
 @settings(max_examples=50 * EFFORT)
-@example(seed=623, length=53)  # A node with the highest possible incarnation registers again.
 def test_replica_with_decoded_entries_has_same_state(seed: int, length: int) -> None:
     leader = bootstrap_machine()
     follower = bootstrap_machine()
@@ -125,6 +125,18 @@ def test_replica_with_decoded_entries_has_same_state(seed: int, length: int) -> 
         assert stored == entry
         assert apply_entry(leader, index, entry) == apply_entry(follower, index, stored)
     assert invariants.state_hash(leader.state) == invariants.state_hash(follower.state)
+
+
+def test_generated_incarnations_fit_their_field() -> None:
+    """A node with the highest possible incarnation registers again."""
+    highest = 2**64 - 1
+    world = SchedulerWorld()
+    world.apply(registration("n1", highest))
+    generator = HistoryGenerator(seed=0)
+    commands = [generator._register(world.state) for _ in range(200)]
+    incarnations = {command.incarnation for command in commands if isinstance(command, RegisterNode)}
+    assert highest - 1 in incarnations, "no incarnation was derived from the node's"
+    assert max(incarnations) == highest
 
 
 @given(seeds, lengths, lengths)

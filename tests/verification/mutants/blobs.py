@@ -102,6 +102,19 @@ MUTANTS = (
         tests=("tests/raftd/leader/test_membership.py",),
     ),
     Mutant(
+        "promote a learner although the blob handoff failed",
+        "a member is replaced only when others have its blobs",
+        (
+            Edit(
+                "raftd/leader/membership.py",
+                "(DECOMMISSION_RETRY_S)\n                continue",
+                "(DECOMMISSION_RETRY_S)",
+            ),
+        ),
+        checks=(TESTS,),
+        tests=("tests/verification/sim/test_blob_handoff.py",),
+    ),
+    Mutant(
         "trust recorded blob locations during decommissioning",
         "a replica counts only if it was verified during the change",
         (Edit(DECOMMISSION, "blob.ref.digest: blob.locations async", "blob.ref.digest: () async"),),

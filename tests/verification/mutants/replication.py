@@ -289,6 +289,13 @@ MUTANTS = (
         checks=(SOAK, TESTS),
     ),
     Mutant(
+        "keep the window size after a rejection",
+        "reordered appends do not cause a message storm",
+        (Edit("raftd/raft/progress.py", "self.inflights.rejected()", "pass"),),
+        checks=(TESTS,),
+        tests=("tests/raftd/raft/test_replication.py",),
+    ),
+    Mutant(
         "confirm reads without a quorum",
         "a read waits until a quorum has responded",
         (

@@ -107,6 +107,8 @@ class BlobInvariants:
                     "BlobHandoff",
                     f"{leaving} has left, and of {sorted(voters)}, only {sorted(replicas)} have blob {digest[:12]}",
                 )
+            if was_reachable and len(replicas) <= len(voters) // 2:
+                world.trace.count("replica recorded on a leaving member")
             world.trace.count("blob handed off")
 
     def are_repaired(self) -> bool:
@@ -123,13 +125,16 @@ class BlobInvariants:
     def stranded_digests(self) -> set[str]:
         """Return the blobs whose only location is a lost disk, because others were destroyed or never existed."""
         destroyed_counts = Counter(digest for _, digest in self._destroyed_at_s)
-        return {
+        on_lost_disk = {
             record.ref.digest
             for record in self.records
-            if (destroyed_counts[record.ref.digest] > 1 or record.ref.digest in self._unreplicated)
-            and record.locations
-            and all(self._world.by_name(name).lost for name in record.locations)
+            if record.locations and all(self._world.by_name(name).lost for name in record.locations)
         }
+        destroyed = {digest for digest in on_lost_disk if destroyed_counts[digest] > 1}
+        unreplicated = (on_lost_disk & self._unreplicated) - destroyed
+        self._world.trace.count("last replica on a lost disk", len(destroyed))
+        self._world.trace.count("sole voter's replica on a lost disk", len(unreplicated))
+        return destroyed | unreplicated
 
     def _intact_nodes(self, digest: str, names: Collection[str]) -> set[str]:
         return {name for name in names if self._world.by_name(name).blob_disk.is_intact(digest)}

@@ -35,7 +35,7 @@ from raftd.node.snapshots import IncomingSnapshot, SnapshotManager, load_initial
 from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Transition
-from raftd.raft.types import Configuration, Entry, HardState, LostEntries, Snapshot
+from raftd.raft.types import Configuration, Entry, HardState, LostEntries, Role, Snapshot
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Reply
@@ -132,11 +132,21 @@ class CheckedRawNode(RawNode):
     """
 
     host: SimulatedNode
+    _commit_event: int | None = None
+    """The last event in which a message made this node commit as leader."""
 
     def step(self, message: Message) -> None:
+        was_leader, commit = self.state.role is Role.LEADER, self.state.log.commit
         super().step(message)
-        if not self.host.process.fenced:
-            self.host.world.checker.safety.check_commit(self.host)
+        if self.host.process.fenced:
+            return
+        world = self.host.world
+        world.checker.safety.check_commit(self.host)
+        is_leader = self.state.role is Role.LEADER
+        if is_leader and self.state.log.commit > commit:
+            self._commit_event = world.loop.event_count
+        elif was_leader and not is_leader and self._commit_event == world.loop.event_count:
+            world.trace.count("committed and stepped down in one event")
 
 
 class CheckedStorage(SteppedStorage):

@@ -550,6 +550,9 @@ class ReferenceScheduler:
         for job_id in command.job_ids:
             if f"j{job_id}" not in rejected:
                 remaining = [task for task in self._jobs[job_id].task_ids if not self._tasks[task].purged]
+                self._trace.count(
+                    "purge named a task and its job", any(task in purged_ids for task in remaining)
+                )
                 purged_ids += [task for task in remaining if task not in purged_ids]
         if command.finished_before_ms:
             purged_ids += self._purged_by_age(command, state)

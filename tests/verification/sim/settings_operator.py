@@ -126,11 +126,13 @@ class SettingsOperator:
         digests = self._world.blob_invariants.stranded_digests()
         if not digests:
             return []
-        return [
+        commands: list[Command] = [
             Cancel(task.id)
             for task in state.tasks.values()
             if not task.state.terminal and task.spec.payload_ref and task.spec.payload_ref.digest in digests
         ]
+        self._world.trace.count("stranded task cancelled", len(commands))
+        return commands
 
     def _latest_state(self) -> State | None:
         """Return the most up-to-date node's state, or None if all nodes are down."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -24,52 +23,8 @@ SEEDS = [seed if seed < 2 else pytest.param(seed, marks=pytest.mark.ci) for seed
 pytestmark = pytest.mark.timeout(600)
 
 
-@pytest.fixture
-def format_8(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stay in the format in which a regression seed was found. The switch and newer features would change its run."""
-    monkeypatch.setattr("raftd.leader.leadership.FORMAT", 8)
-
-
 @pytest.mark.parametrize("seed", SEEDS)
 def test_invariants_hold(seed: int) -> None:
-    run(generate_plan(seed)).check()
-
-
-@pytest.mark.ci
-@pytest.mark.usefixtures("format_8")
-def test_reordered_appends_do_not_cause_message_storm() -> None:
-    """Regression seed: a reordering network with a large window of small appends."""
-    run(replace(generate_plan(10227), job_control=False)).check()
-
-
-@pytest.mark.ci
-@pytest.mark.usefixtures("format_8")
-def test_setting_changed_twice_in_one_entry() -> None:
-    """Regression seed: the checker must expect the value of the second command."""
-    run(replace(generate_plan(510325), job_control=False)).check()
-
-
-@pytest.mark.ci
-@pytest.mark.usefixtures("format_8")
-def test_member_replacement_waits_for_blob_handoff() -> None:
-    """Regression seed: the log is too full to record the new replicas."""
-    run(replace(generate_plan(124879663), job_control=False)).check()
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(20817240, id="paused leader commits after its successor"),
-        pytest.param(20817345, id="last replica of a payload is on a lost disk"),
-        pytest.param(20817589, id="purge names both a task and its job"),
-        pytest.param(20818483, id="paused leader commits and steps down in one event"),
-        pytest.param(20818257, id="repair records a replica on a member just before it leaves"),
-        pytest.param(20818681, id="a former sole voter loses a payload before it can be replicated"),
-    ],
-)
-@pytest.mark.usefixtures("format_8")
-def test_checker_accepts_valid_history(seed: int) -> None:
     run(generate_plan(seed)).check()
 
 
