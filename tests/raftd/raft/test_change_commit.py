@@ -280,3 +280,8 @@ def test_removed_node_reports_commit_when_granting_vote() -> None:
     remaining.campaign()
     remaining.step(reply)
     assert remaining.configuration == Configuration((1, 4))
+
+
+def test_restart_commits_change_directly_after_commit_index() -> None:
+    log = [make_change_entry(term=1, index=1, data=b"+4"), make_change_entry(term=1, index=2, data=b"+5")]
+    assert Peer(1, THREE_VOTERS, log=log).commit == 1

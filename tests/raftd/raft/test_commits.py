@@ -156,13 +156,11 @@ def test_acks_of_committed_entry_can_wait() -> None:
         cluster[append.receiver].step(append)
     replies = cluster.take_messages()
 
-    urgent_count = 0
+    can_wait = []
     for reply in replies:
-        if not leader.raw.can_wait(reply):
-            urgent_count += 1
+        can_wait.append(leader.raw.can_wait(reply))
         leader.step(reply)
-    assert len(replies) == 4
-    assert urgent_count == 2
+    assert can_wait == [False, False, True, True]
 
 
 def test_leader_awaits_disk_only_when_write_unblocks_progress() -> None:
@@ -202,3 +200,19 @@ def test_committed_membership_change_is_broadcast_immediately() -> None:
     cluster = make_idle_cluster(voters=4)
     cluster.change(1, "-4")  # removes node 4
     assert commit_indexes(cluster) == [2, 2, 2, 2]
+
+
+def test_follower_reports_watchers_once() -> None:
+    follower = make_idle_cluster()[2].detach()
+    message_counts = []
+    for watched in (False, True, True, False):
+        follower.raw.watch(watched)
+        message_counts.append(len(follower.process_ready()))
+    assert message_counts == [0, 1, 0, 0]
+
+
+def test_follower_ignores_request_to_announce_commit() -> None:
+    """A follower read may still be pending when its leader steps down."""
+    follower = make_idle_cluster()[2].detach()
+    follower.raw.want_commit(3, 1)
+    assert follower.process_ready() == []

@@ -103,6 +103,7 @@ def test_election_timeout_starts_once_vote_is_durable() -> None:
     peer.persist()
     requests = peer.process_ready() + peer.tick(ELECTION_TICKS - 1)
     assert [(message.receiver, message.term) for message in requests] == [(2, 1), (3, 1)]
+    assert peer.term == 1
 
     peer.tick(1)
     assert peer.term == 2

@@ -17,7 +17,7 @@ import pytest
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, RequestVote, RequestVoteReply
 from raftd.raft.types import NO_NODE, Configuration, HardState, InvariantViolation, Role
 from tests.raftd.raft.appends import make_append
-from tests.raftd.raft.builders import make_slow_peer
+from tests.raftd.raft.builders import make_slow_peer, make_vote_request, make_voter
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
@@ -359,3 +359,19 @@ def test_persisting_unknown_ready_raises() -> None:
 def test_applying_undelivered_entry_raises() -> None:
     with pytest.raises(InvariantViolation, match="exceeds delivered index"):
         Peer(1, THREE_VOTERS, log=make_log(1)).raw.applied(1)
+
+
+def test_vote_request_for_overwritten_entries_is_not_sent() -> None:
+    peer = make_voter(log_terms=[1, 1])
+    peer.raw.campaign()
+    [reply] = peer.step(make_append(sender=2, term=2, entry_terms=[2]))
+    assert isinstance(reply, AppendEntriesReply)
+
+
+def test_vote_is_sent_although_entries_are_overwritten() -> None:
+    peer = make_voter(log_terms=[1])
+    sent = peer.step(
+        make_vote_request(term=3, last_log_index=1, last_log_term=2),
+        make_append(sender=2, term=3, entry_terms=[2, 3]),
+    )
+    assert [type(message) for message in sent] == [RequestVoteReply, AppendEntriesReply]

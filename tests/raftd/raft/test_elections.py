@@ -16,7 +16,7 @@ import pytest
 
 from raftd.raft.election import ELECTION_LASTS_TICKS
 from raftd.raft.messages import AppendEntriesReply, RequestVote, RequestVoteReply
-from raftd.raft.types import NO_NODE, Configuration, Entry, EntryType, HardState, Role
+from raftd.raft.types import NO_NODE, Configuration, Entry, EntryType, HardState, Role, SoftState
 from tests.raftd.raft.appends import make_append
 from tests.raftd.raft.builders import make_vote_request, make_voter
 from tests.raftd.raft.cluster import CoreCluster
@@ -294,3 +294,11 @@ def test_leader_with_quorum_always_ignores_vote_requests() -> None:
         cluster.tick(1)
         cluster[1].step(make_vote_request(cluster[1].term + 1, last_log_index=9, last_log_term=1))
         assert cluster.leaders() == [1]
+
+
+def test_ready_reports_new_leader_without_role_change() -> None:
+    peer = make_voter()
+    assert not peer.raw.has_ready()
+    peer.raw.step(make_append(sender=2, term=1))
+    assert peer.take_ready().soft_state == SoftState(Role.FOLLOWER, 2)
+    assert peer.take_ready().soft_state is None

@@ -66,6 +66,7 @@ def make_entry(term: int, index: int) -> Entry:
     return Entry(term, index, EntryType.NORMAL, data=b"")
 
 
+# Without `transfer`, a node with a live leader would ignore even a valid vote request.
 INVALID_MESSAGES: dict[str, Message] = {
     "wrong receiver": make_append(sender=2, receiver=9, term=5),
     "sender is the receiver": make_append(sender=1, receiver=1, term=5),
@@ -91,12 +92,22 @@ INVALID_MESSAGES: dict[str, Message] = {
         sender=2, term=5, prev_index=3, prev_term=1, entries=(make_entry(term=1, index=4),), heartbeat=True
     ),
     "candidate with an entry of its own term": RequestVote(
-        sender=2, receiver=1, term=5, last_log_index=9, last_log_term=5
+        sender=2, receiver=1, term=5, last_log_index=9, last_log_term=5, transfer=True
     ),
     "vote reply from non-member": RequestVoteReply(sender=9, receiver=1, term=8, granted=False),
     "unsolicited pre-vote": RequestVoteReply(sender=2, receiver=1, term=8, granted=True, pre_vote=True),
     "ack from non-member": AppendEntriesReply(sender=9, receiver=1, term=8, success=True, match_index=3),
     "negative match index": AppendEntriesReply(sender=2, receiver=1, term=8, success=True, match_index=-3),
+    "entry with an excessive term rise": make_append(
+        sender=2, term=3 + MAX_TERM_RISE, prev_index=3, prev_term=1, entry_terms=[2]
+    ),
+    "negative previous index": make_append(sender=2, term=5, prev_index=-1, prev_term=1),
+    "negative commit index": make_append(sender=2, term=5, commit=-1),
+    "negative round": make_append(sender=2, term=5, round=-1),
+    "entry without term": make_append(sender=2, term=5, entry_terms=[0]),
+    "negative last index": RequestVote(
+        sender=2, receiver=1, term=5, last_log_index=-1, last_log_term=1, transfer=True
+    ),
     "vote in term 0": RequestVoteReply(sender=2, receiver=1, term=0, granted=True),
     "vote request in term 0": RequestVote(sender=2, receiver=1, term=0, last_log_index=9, last_log_term=0),
 }

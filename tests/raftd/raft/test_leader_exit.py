@@ -10,9 +10,10 @@ tick. The election timeout is 10 ticks for node 1, 11 for node 2, and so on.
 """
 
 from raftd.raft.election import ELECTION_LASTS_TICKS
-from raftd.raft.messages import RequestVote
+from raftd.raft.messages import RequestVote, RequestVoteReply
 from raftd.raft.types import NO_NODE, Configuration, Role
 from tests.raftd.raft.appends import make_append
+from tests.raftd.raft.builders import make_vote_request, make_voter
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
@@ -103,6 +104,36 @@ def test_follower_exit_does_not_trigger_election() -> None:
     cluster = CoreCluster(voters=3).elect(1)
     for node in (1, 2):
         cluster[node].raw.report_exited(3)
+        assert cluster[node].leader == 1
     cluster.tick()
     assert cluster.leaders() == [1]
     assert cluster[2].leader == 1
+
+
+def test_ignored_vote_request_is_not_deferred() -> None:
+    """Granting it later would record the vote in the wrong term."""
+    peer = make_voter()
+    peer.step(make_append(sender=3, term=1))
+    peer.step(make_vote_request(term=2, last_log_index=0, last_log_term=0))
+    peer.raw.report_exited(3)
+    assert not any(isinstance(message, RequestVoteReply) for message in peer.process_ready())
+
+
+def test_deferred_pre_vote_propagates_commit() -> None:
+    peer = make_voter()
+    peer.step(make_append(sender=3, term=1, entry_terms=[1]))
+    peer.step(
+        RequestVote(
+            sender=2,
+            receiver=1,
+            term=2,
+            last_log_index=1,
+            last_log_term=1,
+            pre_vote=True,
+            commit=1,
+            commit_term=1,
+        )
+    )
+    assert peer.commit == 0
+    peer.raw.report_exited(3)
+    assert peer.commit == 1

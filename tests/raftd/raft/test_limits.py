@@ -47,6 +47,7 @@ def test_reelection_resets_uncommitted_bytes() -> None:
 
     # Node 1 steps down without a quorum. With node 2 down, only node 1 can win, as its log is longer than node 3's.
     cluster.tick(20, only=[1])
+    assert cluster[1].raw.status().uncommitted_bytes == 0
     cluster.heal()
     cluster.crash(2)
     cluster.tick(30)
@@ -134,3 +135,11 @@ def test_invalid_configuration_is_rejected() -> None:
         Configuration((1, 2), learners=(2,))
     with pytest.raises(ValueError, match="positive"):
         Configuration((0, 1))
+
+
+def test_uncommitted_limit_counts_whole_batch() -> None:
+    peer = CoreCluster(voters=3, max_uncommitted_bytes=30).elect(1)[1].detach()
+    peer.propose(bytes(10))
+    with pytest.raises(UncommittedLimit):
+        peer.propose(bytes(10), bytes(11))
+    peer.propose(bytes(10), bytes(10))

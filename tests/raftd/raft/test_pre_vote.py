@@ -10,10 +10,12 @@ With empty logs, `elect` leaves the leader in term 1 with its no-op committed as
 tick. The election timeout is 10 ticks for node 1, 11 for node 2, and so on.
 """
 
+import pytest
+
 from raftd.raft.messages import RequestVote, RequestVoteReply
 from raftd.raft.types import NO_NODE, Configuration, HardState, Role
 from tests.raftd.raft.appends import make_append
-from tests.raftd.raft.builders import make_vote_request, make_voter
+from tests.raftd.raft.builders import THREE_VOTERS, make_vote_request, make_voter
 from tests.raftd.raft.cluster import CoreCluster
 from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer, assert_role
@@ -168,3 +170,34 @@ def test_pre_vote_is_denied_if_commit_may_be_from_later_term() -> None:
     assert sent == [
         RequestVoteReply(sender=1, receiver=2, term=3, granted=False, pre_vote=True, commit=2, commit_term=1)
     ]
+
+
+def test_pre_votes_do_not_carry_over_to_next_campaign() -> None:
+    peer = Peer(1, Configuration((1, 2, 3, 4, 5)))
+    for voter in (2, 3):
+        peer.campaign()
+        peer.step(RequestVoteReply(sender=voter, receiver=1, term=1, granted=True, pre_vote=True))
+    assert_role(peer, Role.PRE_CANDIDATE, term=0)
+
+
+def test_pre_candidate_adopts_term_of_rejection() -> None:
+    peer = make_voter()
+    peer.campaign()
+    peer.step(RequestVoteReply(sender=2, receiver=1, term=5, granted=False, pre_vote=True))
+    assert_role(peer, Role.FOLLOWER, term=5)
+
+
+def test_pre_vote_is_denied_for_term_with_another_vote() -> None:
+    peer = make_voter(hard_state=HardState(term=1, vote=3))
+    [reply] = peer.step(make_vote_request(term=1, last_log_index=0, last_log_term=0, pre_vote=True))
+    assert isinstance(reply, RequestVoteReply)
+    assert not reply.granted
+
+
+@pytest.mark.parametrize(("commit", "expected_term"), [(0, 1), (1, 1), (2, 2)])
+def test_pre_vote_raises_term_only_with_new_commit(commit: int, expected_term: int) -> None:
+    voter = make_voter(log_terms=[1, 1], hard_state=HardState(term=1, commit=1))
+    candidate = Peer(2, THREE_VOTERS, log=make_log(1, 1), hard_state=HardState(term=2, commit=commit))
+    voter.step(*candidate.campaign())
+    assert voter.commit == max(1, commit)
+    assert voter.term == expected_term

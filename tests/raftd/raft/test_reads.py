@@ -174,3 +174,34 @@ def test_pending_read_context_cannot_be_reused() -> None:
     # The context is free again once the read is confirmed.
     cluster.settle()
     cluster.read(1, b"r")
+
+
+def test_step_down_drops_each_read_once() -> None:
+    cluster = CoreCluster(voters=3).elect(1)
+    cluster.isolate(1)
+    cluster.read(1, b"in a round")
+    start_read(cluster, b"waiting", urgent=False)
+    cluster.heal()
+
+    for successor in (2, 1, 2):
+        [leader] = cluster.leaders()
+        cluster[leader].raw.transfer_leadership(successor)
+        cluster.settle()
+        assert cluster.leaders() == [successor]
+        assert cluster[1].reads_dropped == [b"in a round", b"waiting"]
+    assert cluster[1].reads == {}
+
+
+def test_urgency_ends_with_its_round() -> None:
+    cluster = CoreCluster(voters=3).elect(1)
+    cluster.read(1, b"urgent")
+    start_read(cluster, b"later", urgent=False)
+    cluster.settle()
+    assert list(cluster[1].reads) == [b"urgent"]
+
+
+def test_promoted_learner_confirms_read_without_waiting_for_heartbeat() -> None:
+    cluster = CoreCluster(voters=1, learners=[2]).elect(1)
+    cluster.change(1, "+2")
+    cluster.read(1, b"r")
+    assert b"r" in cluster[1].reads

@@ -220,3 +220,14 @@ def test_new_voter_gets_check_quorum_grace_period() -> None:
 
     cluster.tick(20)
     assert cluster.leaders() == []  # one of two nodes is not a quorum
+
+
+def test_change_keeps_replies_for_next_quorum_check() -> None:
+    cluster = CoreCluster(voters=3, learners=[4]).elect(1)
+    cluster.tick(9)
+    cluster[1].auto_apply = False
+    cluster.change(1, "-4")
+    cluster[1].apply()
+    assert cluster[1].configuration.learners == ()
+    cluster[1].tick()
+    assert cluster.leaders() == [1]

@@ -238,6 +238,28 @@ def test_window_is_limited_in_bytes() -> None:
     assert append_counts == [1, 1, 0, 0]
 
 
+def test_ack_frees_its_bytes_in_window() -> None:
+    peer = make_streaming_leader(max_inflight_bytes=3_000, max_message_bytes=1)  # one entry per append
+    assert len(filter_appends(peer.propose(*[bytes(1_000)] * 10), to=2)) == 3
+    assert len(acknowledge(peer, match_index=2)) == 1
+    assert len(acknowledge(peer, match_index=5)) == 3
+
+
+def test_lost_appends_free_their_bytes_in_window() -> None:
+    peer = make_streaming_leader(max_inflight_bytes=3_000, max_message_bytes=1)
+    peer.propose(*[bytes(1_000)] * 10)
+    peer.raw.report_unreachable(2)
+    peer.process_ready()  # probes with entry 2
+    assert len(acknowledge(peer, match_index=2)) == 3
+
+
+def test_duplicate_rejection_does_not_repeat_probe() -> None:
+    peer = make_leader(1, 1, 1)
+    rejection = AppendEntriesReply(sender=2, receiver=1, term=peer.term, success=False, reject_index=3)
+    assert len(filter_appends(peer.step(rejection))) == 1
+    assert peer.step(rejection) == []
+
+
 def test_duplicate_ack_does_not_free_window() -> None:
     peer = make_streaming_leader(max_inflight_messages=2)
     peer.propose(b"a")  # entry 2
@@ -319,6 +341,12 @@ def test_proposals_in_one_ready_are_batched() -> None:
     for _ in range(5):
         peer.raw.propose(b"x")
     assert [len(message.entries) for message in filter_appends(peer.process_ready(), to=2)] == [5]
+
+
+def test_ready_replicates_without_prior_has_ready() -> None:
+    peer = make_streaming_leader()
+    peer.raw.propose(b"x")
+    assert [message.receiver for message in peer.raw.ready().messages] == [2, 3]
 
 
 def test_unreachable_follower_is_probed() -> None:

@@ -29,6 +29,7 @@ from raftd.raft.types import (
     Snapshot,
 )
 from tests.raftd.raft.appends import make_append
+from tests.raftd.raft.builders import make_voter
 from tests.raftd.raft.memory_log import make_log
 from tests.raftd.raft.peer import Peer
 
@@ -323,3 +324,44 @@ def test_heartbeat_reply_reports_only_durable_entries() -> None:
     assert isinstance(reply, AppendEntriesReply)
     assert peer.terms == [1, 1]
     assert reply.hint_index == 1
+
+
+def test_snapshot_drops_acks_from_first_uncommitted_entry() -> None:
+    peer = make_voter()
+    peer.raw.step(make_append(sender=2, term=1, entry_terms=[1], commit=1))
+    peer.raw.step(make_append(sender=2, term=1, entry_terms=[1, 1], commit=1))
+    snapshot = Snapshot(3, 2, THREE_VOTERS)
+    peer.receive(InstallSnapshot(sender=3, receiver=1, term=2, snapshot=snapshot), tuple(make_log(1, 2, 2)))
+    acks = [message for message in peer.process_ready() if isinstance(message, AppendEntriesReply)]
+    assert [ack.match_index for ack in acks] == [1]
+
+
+def test_unapplied_snapshot_of_one_more_entry_blocks_campaign() -> None:
+    """That entry may have changed the membership."""
+    peer = make_voter()
+    peer.auto_apply = False
+    snapshot = Snapshot(1, 1, THREE_VOTERS)
+    peer.receive(InstallSnapshot(sender=2, receiver=1, term=1, snapshot=snapshot), tuple(make_log(1)))
+    peer.process_ready()
+    assert peer.campaign() == []
+    peer.apply()
+    assert peer.campaign()
+
+
+def test_append_before_compacted_entry_is_acked_with_commit_index() -> None:
+    peer = make_voter()
+    peer.step(make_append(sender=2, term=1, entry_terms=[1, 1, 1], commit=3))
+    peer.take_snapshot()
+    [reply] = peer.step(make_append(sender=2, term=1, prev_index=2, prev_term=1))
+    assert reply == AppendEntriesReply(sender=1, receiver=2, term=1, success=True, match_index=3)
+
+
+def test_restart_recovers_commit_index_from_snapshot() -> None:
+    peer = make_voter()
+    peer.step(make_append(sender=2, term=1, entry_terms=[1, 1]))
+    peer.step(make_append(sender=2, term=1, prev_index=2, prev_term=1, commit=2))
+    peer.take_snapshot(keep=2)
+    peer.crash()
+    assert peer.disk.hard_state.commit == 0
+    peer.start()
+    assert peer.commit == 2

@@ -336,3 +336,34 @@ def test_heartbeat_hint_acks_only_entry_in_leader_log() -> None:
         )
     )
     assert (progress.state, progress.match_index) == (ProgressState.REPLICATE, 2)
+
+
+def test_transfer_target_campaigns_after_snapshot() -> None:
+    cluster = CoreCluster(voters=3).elect(1)
+    cluster.isolate(3)
+    cluster.propose(1, b"x")
+    cluster[1].take_snapshot()
+    cluster[1].raw.transfer_leadership(3)
+    cluster.heal()
+    cluster.tick()
+    assert cluster[3].disk.snapshot is not None
+    assert cluster.leaders() == [3]
+
+
+@pytest.mark.parametrize(
+    ("match_index", "expected"), [(2, ProgressState.SNAPSHOT), (3, ProgressState.REPLICATE)]
+)
+def test_ack_cancels_snapshot_only_from_last_compacted_entry(
+    match_index: int, expected: ProgressState
+) -> None:
+    cluster = CoreCluster(voters=3).elect(1)
+    cluster.isolate(3)
+    cluster.propose(1, b"a", b"b", b"c", b"d")
+    leader = cluster[1].detach()
+    leader.take_snapshot(keep=2)  # the log keeps entries 4 and 5
+    leader.raw.report_unreachable(3)
+    leader.process_ready()
+    assert progress_state(cluster, 3) is ProgressState.SNAPSHOT
+
+    leader.raw.step(AppendEntriesReply(sender=3, receiver=1, term=1, success=True, match_index=match_index))
+    assert progress_state(cluster, 3) is expected

@@ -277,3 +277,23 @@ def test_timeout_now_discards_collected_pre_votes() -> None:
     assert_role(peer, Role.CANDIDATE, term=2)
     peer.step(RequestVoteReply(sender=4, receiver=1, term=2, granted=True))
     assert_role(peer, Role.LEADER, term=2)
+
+
+def test_second_transfer_gets_full_timeout() -> None:
+    cluster = CoreCluster(voters=3).elect(1)
+    cluster.crash(3)
+    for _ in range(2):
+        transfer(cluster, to=3)
+        cluster.tick(9)
+        assert cluster[1].raw.status().transfer_target == 3
+        cluster.tick()
+        assert cluster[1].raw.status().transfer_target == NO_NODE
+
+
+def test_transfer_resends_lost_probe() -> None:
+    cluster = CoreCluster(voters=3)
+    cluster.isolate(3)
+    cluster.elect(1)
+    cluster.heal()
+    transfer(cluster, to=3)
+    assert cluster.leaders() == [3]
