@@ -11,8 +11,8 @@ loses that status if a write fails at the same time; this module preserves it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from typing import Any, Generic, TypeVar, cast
 
 import grpc
@@ -86,7 +86,7 @@ class Stream(Generic[Request, Response]):
 
     async def write(self, message: Request) -> None:
         """Send a message, subject to flow control."""
-        with suppress(AioRpcError, asyncio.InvalidStateError), _preserve_cancellation():
+        with suppress(AioRpcError, asyncio.InvalidStateError), _CancellationGuard():
             await self.call.write(message)
             return
         # Raised outside a handler, because gRPC's own error as its context would keep the connection open.
@@ -94,7 +94,7 @@ class Stream(Generic[Request, Response]):
 
     async def read(self) -> Response:
         """Return the server's next message."""
-        with suppress(AioRpcError), _preserve_cancellation():
+        with suppress(AioRpcError), _CancellationGuard():
             message = await self.call.read()
             if message is not grpc.aio.EOF:
                 return cast("Response", message)
@@ -143,23 +143,25 @@ async def upload(
         await cancel_and_wait(*tasks)
 
 
-@contextmanager
-def _preserve_cancellation() -> Iterator[None]:
-    """Raise ``CancelledError`` if the current task was cancelled inside the block.
+class _CancellationGuard:
+    """Raises ``CancelledError`` if the current task was cancelled inside the block.
 
     gRPC swallows a cancellation that arrives while an RPC is starting. If the RPC fails at the same time, only that
     error is raised, so the caller would reconnect and node shutdown would hang.
+
+    A reference cycle through a traceback would keep the RPC alive until the next GC run, and with it the connection,
+    even if the channel is closed. Since Python 3.12, a ``contextmanager`` that replaces an exception creates one.
     """
-    task = asyncio.current_task()
-    assert task is not None
-    cancel_count = task.cancelling()
-    try:
-        yield
-    finally:
-        was_cancelled = task.cancelling() > cancel_count
-        # The task stores the exception, whose traceback holds this frame. That cycle would keep the RPC alive until the
-        # next GC run, and with it the connection, even if the channel is closed.
-        del task
+
+    def __enter__(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._task = task
+        self._cancel_count = task.cancelling()
+
+    def __exit__(self, *_: object) -> None:
+        was_cancelled = self._task.cancelling() > self._cancel_count
+        del self._task  # it stores the exception, whose traceback holds this frame
         if was_cancelled:
             raise asyncio.CancelledError
 
