@@ -7,6 +7,8 @@ import importlib
 import sys
 from typing import TYPE_CHECKING
 
+import raftd  # noqa: F401  # rejects Windows
+
 __version__ = "1.2.0.dev0"
 
 __all__ = [
@@ -177,7 +179,11 @@ else:
     # Hidden from type checkers, which would otherwise accept misspelled names.
     def __getattr__(name: str) -> object:
         for module in _MODULES if name in __all__ else ():
-            if name in (found := vars(importlib.import_module(module))):
+            try:
+                found = vars(importlib.import_module(module))
+            except AttributeError as error:  # would be mistaken for a missing name
+                raise ImportError(f"cannot import {module}: {error}", name=module) from error
+            if name in found:
                 return globals().setdefault(name, found[name])
 
         from opcode import opname
