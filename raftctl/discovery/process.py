@@ -16,6 +16,7 @@ from functools import cache
 from pathlib import Path
 
 from raftctl.base.record import Record
+from raftd.base.boot import read_boot_id
 
 LINUX = sys.platform.startswith("linux")
 POLL_S = 0.02
@@ -31,6 +32,8 @@ _PENDING_FIELD = 28
 
 _EXIT_FLAGS = 0x4 | 0x400  # PF_EXITING | PF_SIGNALED
 _KILL_PENDING = 1 << signal.SIGKILL - 1
+
+_boot_id = cache(read_boot_id)
 
 
 class ProcessIdentity(Record):
@@ -74,7 +77,7 @@ def is_alive(identity: ProcessIdentity) -> bool:
 
 def is_from_current_boot(identity: ProcessIdentity) -> bool:
     """Return whether a process is known to have started under the running kernel, possibly in another container."""
-    return LINUX and identity.started.startswith(_boot_id())
+    return bool(_boot_id()) and identity.started.startswith(_boot_id())
 
 
 def machine_id() -> str:
@@ -175,13 +178,8 @@ def _read_procfs(pid: int) -> tuple[str, str] | None:
             state = _EXITING_STATE
     elif int(fields[_FLAGS_FIELD]) & _EXIT_FLAGS or int(fields[_PENDING_FIELD]) & _KILL_PENDING:
         state = _EXITING_STATE
-    # The start time is relative to boot, so include the boot id to keep it unique across reboots.
+    # The start time is relative to boot, so include the boot id, if known, to keep it unique across reboots.
     return state, f"{_boot_id()}:{fields[_START_TIME_FIELD]}"
-
-
-@cache
-def _boot_id() -> str:
-    return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
 
 
 def _read_ps(pid: int) -> tuple[str, str] | None:

@@ -15,6 +15,7 @@ from itertools import takewhile
 from pathlib import Path
 
 from raftd.base.addresses import GPU_NAME, MAX_TEXT_CHARS
+from raftd.base.boot import read_boot_id
 
 NVIDIA, AMD = "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 GPU_ORDER = "CUDA_DEVICE_ORDER"
@@ -86,7 +87,7 @@ def machine_id(root: Path = Path("/")) -> str:
     It combines the kernel's boot id with the cgroup that sets the lowest hard limit, if any. The cgroup is identified
     by its inode, because its path differs between containers.
     """
-    boot_id = _read(root / "proc/sys/kernel/random/boot_id").strip()
+    boot_id = read_boot_id(root)
     _, group = _find_hard_limit(root)
     inode = group.stat().st_ino if group else 0
     return f"{boot_id}/{inode}" if boot_id else ""

@@ -8,11 +8,14 @@ Without privileges, a process can raise its value, and lower it only to the last
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from io import FileIO
 
-from raftd.slot.syscalls import LINUX
+FILE = "/proc/self/oom_score_adj"
+IS_ADJUSTABLE = os.access(FILE, os.W_OK)
+"""False outside Linux, and if /proc is read-only."""
 
 _MAX = 1_000
 _STEP = 500
@@ -21,7 +24,7 @@ _STEP = 500
 
 def leave_room_for_tasks() -> None:
     """In raftd, lower a value near the maximum just enough to fit the two higher ranks, if that is permitted."""
-    if LINUX:
+    if IS_ADJUSTABLE:
         with suppress(PermissionError), _open() as file:  # the ranks then coincide
             if int(file.read()) > _MAX - 2:
                 _write(file, _MAX - 2)
@@ -29,7 +32,7 @@ def leave_room_for_tasks() -> None:
 
 def raise_for_slot() -> None:
     """In a new slot, rank this process and its descendants above raftd, at most halfway to the maximum."""
-    if LINUX:
+    if IS_ADJUSTABLE:
         with _open() as file:
             score = int(file.read())
             _write(file, score + min(_STEP, (_MAX - score + 1) // 2))
@@ -41,7 +44,7 @@ def for_task(requested_bytes: int) -> Iterator[None]:
 
     They inherit the value. Setting it afterwards would miss their first children, and a ``preexec_fn`` is slow.
     """
-    if requested_bytes or not LINUX:
+    if requested_bytes or not IS_ADJUSTABLE:
         yield
         return
     with _open() as file:
@@ -54,7 +57,7 @@ def for_task(requested_bytes: int) -> Iterator[None]:
 
 
 def _open() -> FileIO:
-    return FileIO("/proc/self/oom_score_adj", "r+")
+    return FileIO(FILE, "r+")
 
 
 def _write(file: FileIO, score: int) -> None:

@@ -15,6 +15,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from raftd.base.boot import read_boot_id
+
 _SHM = "/dev/shm/"
 
 # These modules have no type stubs.
@@ -47,7 +49,9 @@ class SharedMemoryTracker:
         _posixshmem.shm_open, _multiprocessing.SemLock = shm_open, SemLock
 
     def _add_marker(self, name: str, path: str) -> None:
-        marker = self._tmp_dir / f"{_file_id(path)}.{name}.shm"
+        if not (file_id := _file_id(path)):
+            return  # risk a leak rather than remove another program's file after a reboot
+        marker = self._tmp_dir / f"{file_id}.{name}.shm"
         with suppress(OSError):  # disk full: risk a leak rather than fail the task
             marker.touch()
             self._markers[marker] = path
@@ -70,9 +74,10 @@ def _send_to_tracker(tracker: Any, command: str, name: str, kind: str) -> None:
 
 
 def _file_id(path: str) -> str:
-    """Return a file id that is unique across reboots, or "" if the file is missing."""
+    """Return a file id that is unique across reboots, or "" if the file is missing or the boot id is unknown."""
     try:
-        return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}-{os.stat(path).st_ino}"
+        boot_id = read_boot_id()
+        return f"{boot_id}-{os.stat(path).st_ino}" if boot_id else ""
     except OSError:
         return ""
 

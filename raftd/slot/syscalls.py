@@ -69,15 +69,6 @@ class _Clock:
     clock_id = _BOOTTIME_CLOCK
 
 
-def boot_id() -> str:
-    """Return an id that changes with every reboot, or "" if a sandbox hides it."""
-    try:
-        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
-            return file.read().strip()
-    except OSError:
-        return ""
-
-
 def boottime_ms() -> int:
     """Return the time since boot, which is comparable across a node's processes.
 

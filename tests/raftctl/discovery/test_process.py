@@ -145,3 +145,10 @@ def test_process_is_found_by_environment_marker(identity: process.ProcessIdentit
         lambda: process.find_by_marker(MARKER, values) == expected, timeout_s=30, what="the child to exec"
     )
     assert process.find_by_marker(MARKER, ["nobody"]) == ()
+
+
+def test_unknown_boot_id_matches_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise, a node that runs on another host would pass for one that has exited here."""
+    monkeypatch.setattr(process, "_boot_id", lambda: "")
+    for started in ("another-boot:100", ":100"):
+        assert not process.is_from_current_boot(process.ProcessIdentity(1, started))
