@@ -60,9 +60,10 @@ from raftctl.errors import format_error
 from raftctl.views.data import dump_fields
 from raftctl.views.style import SEVERITY_STYLES
 from raftd.base import capacity
+from raftd.base.extras import install_hint
 from raftd.base.paths import exists
 from raftd.errors import CorruptState, ExitCode, NotFound, RaftdError
-from raftd.tasks.render import INSTALL, PACKAGE
+from raftd.tasks.render import PACKAGE
 
 MIN_FREE_BYTES = 200 * 1024**2
 LOW_FREE_BYTES = 2 * 1024**3
@@ -180,7 +181,7 @@ def _check_renderer() -> Finding:
             INFO,
             None,
             "the renderer is not installed; local nodes cannot render",
-            f"{INSTALL}, then {prog()} cluster restart",
+            f"{install_hint(PACKAGE)}, then {prog()} cluster restart",
         )
     if platform.system() == "Linux":
         try:
@@ -216,7 +217,7 @@ def _check_renderer() -> Finding:
         WARNING,
         None,
         f"the renderer cannot be loaded: {reason}",
-        f"{INSTALL}, then {prog()} cluster restart",
+        f"{install_hint(PACKAGE)}, then {prog()} cluster restart",
     )
 
 

@@ -144,7 +144,6 @@ def shell(ctx: TaskContext, args: Args) -> None:
     check=frame.check,
     env=False,
     package=render.PACKAGE,
-    install=render.INSTALL,
 )
 def render_tile(ctx: TaskContext, args: Args) -> bytes:
     """Render one tile of an image.

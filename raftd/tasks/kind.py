@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
+from raftd.base.extras import install_hint
 from raftd.errors import InvalidArguments
 from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
 from raftd.tasks.context import TaskContext
@@ -40,7 +41,7 @@ class TaskKind:
         env: whether the submitter may set environment variables. A kind whose libraries load code from a path in the
             environment must either disable this or be ``opt_in``.
         package: an optional dependency. Only nodes that have it installed offer the kind.
-        install: the installation hint for that package. Defaults to ``pip install PACKAGE``.
+        install: the installation hint for that package. Defaults to a command for the environment's pip, uv or pipx.
     """
 
     name: str
@@ -71,7 +72,7 @@ def is_installed(kind: TaskKind) -> bool:
 def enable_hint(kind: TaskKind) -> str:
     """Return a hint for enabling the kind on a local cluster."""
     if not is_installed(kind):
-        return f"{kind.install or f'pip install {kind.package}'}, then raftctl cluster restart"
+        return f"{kind.install or install_hint(kind.package)}, then raftctl cluster restart"
     return f"raftctl cluster restart --allow {kind.name}" if kind.opt_in else "raftctl cluster restart"
 
 

@@ -84,10 +84,10 @@ class Registry:
                 f"task kind {name!r} is disabled: no node allows it",
                 hint=f"{enable_hint(kind)}; without raftctl: raftd run --allow {name}",
             )
-        kind_names = sorted({*offered, *self.kinds})
+        kind_names = sorted({*offered, *self.offered(self.opt_in_kinds)})
         import difflib  # lazy: slots never need it
 
-        matches = difflib.get_close_matches(name, kind_names, n=1)
+        matches = difflib.get_close_matches(name, {*kind_names, *self.kinds}, n=1)
         suggestion = f"did you mean {matches[0]}? " if matches else ""
         return UnknownKind(
             f"no node has ever offered tasks of kind {name!r}",

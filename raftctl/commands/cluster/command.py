@@ -5,6 +5,7 @@ import time
 from collections.abc import Awaitable, Iterator
 from contextlib import nullcontext
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated
 
@@ -32,6 +33,7 @@ from raftctl.discovery.target import find_override_variable, is_path, resolve_cl
 from raftctl.errors import CliError, UsageError
 from raftd.errors import ExitCode
 from raftd.security import join_file
+from raftd.tasks import render
 
 app = CommandGroup("Manage local clusters and prepare multi-host clusters.")
 
@@ -146,8 +148,12 @@ async def up(
     with open_launcher(options, TIMEOUT_S + WORKER_TIMEOUT_S * (workers or 0) + restore_s) as launcher:
         await _report_start(options, launcher, launcher.up(overrides, wait=wait))
     if not options.for_scripts:
-        examples = [f"{prog()} submit render-tile 42", f"{prog()} status --watch", f"{prog()} result last"]
-        if "shell" in launcher.directory.require().options.allow:
+        record = launcher.directory.require()
+        can_render = find_spec(render.PACKAGE) and not record.uses_ssh  # other hosts may lack the package
+        task = "render-tile 42" if can_render else "sleep 2"
+        examples = [f"{prog()} submit {task}", f"{prog()} status --watch"]
+        examples.append(f"{prog()} result last" if can_render else f"{prog()} wait last")
+        if "shell" in record.options.allow:
             examples.append(f"{prog()} run echo hello")
         if from_ is not None:
             examples = [f"{prog()} task list --state pending,scheduled", f"{prog()} node uncordon --all"]

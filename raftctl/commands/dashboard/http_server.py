@@ -19,6 +19,7 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
 from raftctl.errors import CliError
+from raftd.base.extras import install_hint
 
 if TYPE_CHECKING:
     from raftctl.dashboard.access import AccessMiddleware
@@ -30,9 +31,7 @@ PACKAGES = ("starlette", "uvicorn")
 def require_web_extra() -> None:
     """Raise CliError unless the optional web dependencies are installed."""
     if any(find_spec(package) is None for package in PACKAGES):
-        raise CliError(
-            "the web extra is not installed", "pip install '.[web]' in the raft-scheduler source directory"
-        )
+        raise CliError("the web extra is not installed", install_hint(*PACKAGES))
 
 
 async def serve_app(

@@ -19,9 +19,10 @@ from typing import Any, Final
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task
 from raftctl.errors import CliError, UsageError
+from raftd.base.extras import install_hint
 from raftd.base.paths import is_dir
 from raftd.base.replacing import replacing
-from raftd.tasks.render import INSTALL, PACKAGE
+from raftd.tasks.render import PACKAGE
 from raftd.tasks.render.frame import MAX_TILE_COUNT, TileRect
 
 KIND: Final = "render-tile"
@@ -164,7 +165,7 @@ def check_output(path: Path) -> None:
         CliError: Mitsuba is not installed.
     """
     if find_spec(PACKAGE) is None:
-        raise CliError(f"images require {PACKAGE}, which is not installed", INSTALL)
+        raise CliError(f"images require {PACKAGE}, which is not installed", install_hint(PACKAGE))
     if path.suffix.lower() not in (".png", ".exr"):
         raise UsageError(f"{path.name}: an image must end in .png or .exr")
     if not is_dir(path.absolute().parent):

@@ -8,5 +8,3 @@ not trigger the slow Mitsuba import.
 from typing import Final
 
 PACKAGE: Final = "mitsuba"
-INSTALL: Final = "pip install '.[render]' in the source directory of raft-scheduler"
-"""The installation hint for ``PACKAGE``. This project is not in the package index, so pip needs the source tree."""

@@ -42,9 +42,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from raftd.base.extras import install_hint
 from raftd.errors import InvalidRequest, RaftdError
 from raftd.tasks.failure import reading_input
-from raftd.tasks.render import INSTALL, bundle, scene
+from raftd.tasks.render import PACKAGE, bundle, scene
 from raftd.tasks.render.frame import FrameSpec, TileRect, TileRequest, parse_args
 
 MAGIC: Final = b"RAFTTILE"
@@ -237,7 +238,7 @@ def _mitsuba() -> Any:
         import drjit
         import mitsuba
     except ImportError as error:
-        hint = INSTALL if isinstance(error, ModuleNotFoundError) else _IMPORT_HINT
+        hint = install_hint(PACKAGE) if isinstance(error, ModuleNotFoundError) else _IMPORT_HINT
         raise RaftdError(f"cannot load the renderer on this node: {error}", hint) from error
     mitsuba.set_variant(VARIANT)
     drjit.set_thread_count(_RENDERING_THREADS)

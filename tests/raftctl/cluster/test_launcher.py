@@ -55,7 +55,6 @@ def test_up_and_start_resume_after_sigkill(raftctl: Raftctl, directory: ClusterD
     raftctl("cluster start", ExitCode.NOT_FOUND)
     result = raftctl("cluster up -n 1")
     assert re.fullmatch(r"c: 1 node up in \S+ s with \d+ slots?, n1 is the leader\n", result.out)
-    assert result.err.startswith("try: raftctl submit render-tile 42\n")
     assert not is_alive(first)
 
     # `up` finds a running node that has no pid file.
@@ -234,3 +233,13 @@ def test_restart_reports_interrupted_replacement(raftctl: Raftctl, directory: Cl
 
     raftctl("node replace n1 n3")
     assert raftctl("cluster start").err == ""
+
+
+@pytest.mark.ci
+def test_up_suggests_rendering_only_with_the_renderer(
+    raftctl: Raftctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftd.tasks.render.PACKAGE", "no_such_package")
+    assert "render-tile" not in raftctl("cluster up -n 1").err
+    monkeypatch.setattr("raftd.tasks.render.PACKAGE", "json")
+    assert "render-tile" in raftctl("cluster up -n 1").err

@@ -1,14 +1,13 @@
 """Tests for the built-in task kinds and their registry: validation, behavior, discovery and import cost."""
 
 import os
-import re
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
 
+from raftd.base.extras import install_hint
 from raftd.errors import ConfigError, InvalidArguments, UnknownKind
 from raftd.tasks import builtin, registry
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
@@ -88,7 +87,8 @@ def test_kind_is_offered_only_if_its_package_is_installed() -> None:
     assert extended.offered() == REGISTRY.offered()
     error = extended.not_offered("film", extended.offered())
     assert "no_such_package" in error.message
-    assert error.hint.startswith("pip install no_such_package, then raftctl cluster restart;")
+    assert error.hint.startswith(f"{install_hint('no_such_package')}, then raftctl cluster restart;")
+    assert "film" not in extended.not_offered("juggle", extended.offered()).hint
 
 
 def test_kind_can_provide_install_hint() -> None:
@@ -98,15 +98,7 @@ def test_kind_can_provide_install_hint() -> None:
     assert enable_hint(kind) == "apt install films, then raftctl cluster restart"
 
 
-def test_render_install_hint_refers_to_existing_extra() -> None:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    kind = REGISTRY.find("render-tile")
-    assert not any(requirement.startswith(kind.package) for requirement in project["dependencies"])
-    (extra,) = re.findall(r"pip install '\.\[([a-z]+)\]'", kind.install)
-    (extra_requirement,) = project["optional-dependencies"][extra]
-    assert extra_requirement.startswith(kind.package)
-
-
+@pytest.mark.requires(modules=["mitsuba"])
 def test_opt_in_kinds_are_offered_only_if_allowed() -> None:
     assert REGISTRY.offered() == ("noop", "render-tile", "sleep")
     assert REGISTRY.offered(["shell"]) == ("noop", "render-tile", "shell", "sleep")

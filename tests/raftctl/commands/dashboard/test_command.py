@@ -7,6 +7,7 @@ import socket
 import pytest
 
 from raftctl.commands.dashboard import http_server
+from raftd.base.extras import install_hint
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -16,7 +17,7 @@ def test_missing_packages_print_install_hint(cli: CliRunner, monkeypatch: pytest
     monkeypatch.setattr(http_server, "PACKAGES", ("starlette", "not-installed"))
     result = cli("dashboard")
     assert result.code == ExitCode.ERROR
-    assert "pip install '.[web]'" in result.err
+    assert install_hint(*http_server.PACKAGES) in result.err
 
 
 def test_port_in_use_is_reported(cli: CliRunner) -> None:
