@@ -306,6 +306,7 @@ def scheduled_times(cluster: ProcessCluster) -> list[str]:
     return [run["scheduled_at"] for run in cluster.tasks("--name=program-schedule", "--state=succeeded")]
 
 
+@pytest.mark.requires(modules=["dask"])
 def test_rolling_upgrade(
     make_cluster: ClusterFactory,
     tmp_path: Path,

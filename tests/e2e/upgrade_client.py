@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from concurrent.futures import wait
 from functools import cache
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 
 import raftctl
@@ -334,9 +333,7 @@ def retry_with_overrides() -> None:
 
 
 def dask_graph() -> None:
-    """Pass a large value between two Dask tasks, if Dask is installed. From format 9 on, it is a blob."""
-    if find_spec("dask") is None:
-        return
+    """Pass a large value between two Dask tasks. From format 9 on, it is a blob."""
     delayed = import_module("dask").delayed
     with RaftExecutor() as executor:
         assert delayed(len)(delayed(os.urandom)(LARGE)).compute(scheduler=executor) == LARGE
