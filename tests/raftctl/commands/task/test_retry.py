@@ -449,6 +449,8 @@ def test_rejected_dependent_is_not_requeued_unchanged(cli: CliRunner, cluster: T
 
 def test_hint_for_blocked_dependent_keeps_its_fix(cli: CliRunner, cluster: ThreadedCluster) -> None:
     submit_outdated_stages(cli, cluster)
-    for command in re.findall(r"raftctl (\w+) (t\d)", cli("retry", "t2", "--in", "lib").err):
+    commands = re.findall(r"raftctl (\w+) (t\d)", cli("retry", "t2", "--in", "lib").err)
+    assert commands
+    for command in commands:
         assert cli(*command).code == 0
     assert cli("retry", "t2", "--in", "lib").code == 0
