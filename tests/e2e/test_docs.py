@@ -16,6 +16,7 @@ from tests.support.process_cluster import ProcessCluster
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.requires(modules=["mitsuba"])
 def test_readme_commands_run_in_fresh_clone(home: Path, tmp_path: Path) -> None:
     clone = tmp_path / "clone"
     for name in ("raftd", "raftctl", "docs"):
@@ -57,6 +58,7 @@ def test_readme_commands_run_in_fresh_clone(home: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(600)  # the test runs about thirty commands, one after the other
+@pytest.mark.requires(modules=["mitsuba"])
 def test_tutorial_examples(home: Path, tmp_path: Path) -> None:
     replay_steps(parse_steps(ROOT / "docs/getting-started/tutorial.md"), home, tmp_path)
 

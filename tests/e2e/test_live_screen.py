@@ -155,6 +155,7 @@ def test_lost_workers_are_listed_or_summarized(
         assert_frames_since(screens, since, lambda frame: count_nodes(frame, UNHEALTHY) >= down_count)
 
 
+@pytest.mark.requires(modules=["mitsuba"])
 def test_task_finished_before_watch_is_shown(
     make_cluster: ClusterFactory, stable_leader: tuple[str, str]
 ) -> None:

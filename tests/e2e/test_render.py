@@ -7,6 +7,8 @@ import sys
 from itertools import takewhile
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.live_screen import strip_colours
 from tests.e2e.render_preview import parse_frames, start_render
 from tests.support import ROOT
@@ -14,6 +16,8 @@ from tests.support.doc_examples import Command, parse_steps, replay_steps
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.terminal import Terminal
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.requires(modules=["mitsuba"])
 
 FRAME = ("--width", "128", "--height", "96", "--tiles", "6x6", "--samples", "64")
 

@@ -126,6 +126,7 @@ def test_joblib_copies_arrays_and_rejects_writable_memmaps(farm: SharedNothingCl
     assert farm.run_python(program).endswith("rejected")
 
 
+@pytest.mark.requires(modules=["mitsuba"])
 def test_render_matches_a_single_process(farm: SharedNothingCluster) -> None:
     frame = "--width 64 --height 48 --tiles 4x4 --samples 4"
     for command in (

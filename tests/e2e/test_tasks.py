@@ -48,6 +48,7 @@ def test_submitted_task_produces_output(cluster: ProcessCluster) -> None:
 
 
 @pytest.mark.main_path
+@pytest.mark.requires(modules=["mitsuba"])
 def test_result_is_saved_to_file(shared_cluster: ProcessCluster, tmp_path: Path) -> None:
     tile_args = ("--", "3", "--width", "64", "--height", "64", "--samples", "1")
     tile = shared_cluster.run("submit", "--wait", "-o", "json", "render-tile", *tile_args).json()["task_id"]

@@ -142,6 +142,7 @@ def test_worker_finds_leader_after_all_seed_members_are_replaced(
     assert "w2" not in [row["id"] for row in cluster.json("status")["nodes"]]
 
 
+@pytest.mark.requires(modules=["mitsuba"])
 def test_workers_render_frame_and_recover_from_partition(cluster: ProcessCluster) -> None:
     occupy_members(cluster)
     size = ("--width", "32", "--height", "16", "--samples", "1", "--tiles", "2x2")

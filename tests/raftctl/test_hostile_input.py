@@ -268,6 +268,7 @@ def make_writer(data: bytes) -> Callable[[Path], None]:
 
 
 @pytest.mark.ci
+@pytest.mark.requires(modules=["mitsuba"])  # to validate the scene
 def test_valid_inputs_are_accepted(
     readers: dict[str, Reader], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

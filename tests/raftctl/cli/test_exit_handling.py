@@ -79,6 +79,7 @@ main()
     assert result.stderr == ""
 
 
+@pytest.mark.requires(modules=["mitsuba"])
 def test_deleted_working_directory_is_reported(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -33,8 +33,10 @@ from tests.raftctl.cli.invocation import invoke
         (["submit", "noop", "--env", "novalue"], "--env"),
         (["submit", "noop", "--backoff", "fast"], "--backoff"),
         (["submit", "noop", "--max-failures", "3"], "--max-failures"),
-        (["render", "--tiles", "8"], "8x8"),
-        (["render", "-o", "picture.gif"], "picture.gif"),
+        pytest.param(["render", "--tiles", "8"], "8x8", marks=pytest.mark.requires(modules=["mitsuba"])),
+        pytest.param(
+            ["render", "-o", "picture.gif"], "picture.gif", marks=pytest.mark.requires(modules=["mitsuba"])
+        ),
         (["render", ""], "SCENE is empty"),
     ],
 )

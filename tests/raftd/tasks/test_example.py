@@ -35,6 +35,7 @@ def test_example_test_suite_passes(tmp_path: Path) -> None:
     assert re.search(r"\b1[0-9] passed", result.stdout)
 
 
+@pytest.mark.requires(modules=["mitsuba"])
 def test_example_kinds_are_discovered_after_installation(tmp_path: Path) -> None:
     code = """
 from raftd.tasks import registry

@@ -19,6 +19,8 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.terminal import on_terminal
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.requires(modules=["mitsuba"])
+
 FRAME = FrameSpec(width=16, height=2, tiles_x=2, tiles_y=1)
 ARGS = ("--tiles", "2x1", "--width", "16", "--height", "2")
 RENDER = ("render", *ARGS, "--request-id", "frame")

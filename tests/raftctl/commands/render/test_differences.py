@@ -19,6 +19,8 @@ from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.requires(modules=["mitsuba"])
+
 SCENE = """<scene version="3.0.0"><default name="material" value="diffuse"/>
   <integrator type="path"></integrator>
   <sensor type="perspective">

@@ -30,6 +30,8 @@ from tests.raftctl.commands.render.png import decode_png
 from tests.raftctl.commands.render.tiles import pixel, tile_bytes
 from tests.raftctl.harness.cli_runner import CliRunner
 
+pytestmark = pytest.mark.requires(modules=["mitsuba"])
+
 
 def make_tiles(frame: FrameSpec) -> list[Tile]:
     return [read_tile(tile_bytes(frame, number)) for number in range(frame.tile_count)]

@@ -66,6 +66,7 @@ def write_scene(directory: Path, body: str, part: str = "") -> Path:
         ),
     ],
 )
+@pytest.mark.requires(modules=["mitsuba"])
 def test_search_path_precedence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str, part: str, expected: str
 ) -> None:
@@ -114,6 +115,7 @@ def test_search_path_precedence(
         ),
     ],
 )
+@pytest.mark.requires(modules=["mitsuba"])
 def test_wrapped_and_referenced_objects_keep_their_settings(
     tmp_path: Path, body: str, part: str, notes: list[str]
 ) -> None:

@@ -131,6 +131,7 @@ def test_corrupt_zip_file_is_rejected(tmp_path: Path, defect: str) -> None:
 
 
 @given(st.data())
+@pytest.mark.requires(modules=["mitsuba"])
 def test_random_corruption_raises_only_invalid_request(data: st.DataObject) -> None:
     archive = bytearray(make_zip({"scene.xml": MINIMAL_SCENE, "files/a.ply": b"ply" * 50}))
     for _ in range(data.draw(st.integers(1, 4))):

@@ -46,6 +46,7 @@ def test_bundle_changes_with_included_file(tmp_path: Path) -> None:
     assert make_bundle(scene) != first
 
 
+@pytest.mark.requires(modules=["mitsuba"])
 def test_bundle_includes_files_outside_scene_directory(tmp_path: Path) -> None:
     scene = write_scene(tmp_path / "scene")
     shutil.move(scene.parent / "meshes/triangle.ply", tmp_path / "my triangle.ply")
@@ -91,6 +92,7 @@ def test_make_bundle_rejects_non_scene_files(tmp_path: Path) -> None:
         make_bundle(scene)
 
 
+@pytest.mark.requires(modules=["mitsuba"])
 def test_frame_settings_are_read_from_scene(tmp_path: Path) -> None:
     scene = tmp_path / "scene.xml"
     scene.write_text("""<scene version="3.0.0"><default name="spp" value="16"/><sensor type="perspective">
@@ -99,12 +101,14 @@ def test_frame_settings_are_read_from_scene(tmp_path: Path) -> None:
     assert read_frame_settings(read_bundle(make_bundle(scene))) == {"width": 640, "samples": 16}
 
 
+@pytest.mark.requires(modules=["mitsuba"])
 def test_frame_settings_are_read_from_included_file(tmp_path: Path) -> None:
     """The expected values are those in the sample scene's parts/camera.xml."""
     included = read_bundle(make_bundle(write_scene(tmp_path / "scene")))
     assert read_frame_settings(included) == {"width": 777, "height": 333, "samples": 1000}
 
 
+@pytest.mark.requires(modules=["mitsuba"])
 def test_parameters_override_scene_defaults(tmp_path: Path) -> None:
     scene = tmp_path / "scene.xml"
     scene.write_text("""<scene version="3.0.0"><default name="spp" value="16"/><sensor type="perspective">
@@ -123,6 +127,7 @@ def test_unknown_parameter_is_rejected(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("root", ["part.xml", "scene.xml"])
 @pytest.mark.parametrize("default", ["", '<default name="spp" value="16"/>'])
+@pytest.mark.requires(modules=["mitsuba"])
 def test_parameter_needs_no_default_in_the_root_document(tmp_path: Path, root: str, default: str) -> None:
     (tmp_path / "scene.xml").write_text('<scene version="3.0.0"><include filename="part.xml"/></scene>')
     (tmp_path / "part.xml").write_text(f"""<scene version="3.0.0">{default}<sensor type="perspective">

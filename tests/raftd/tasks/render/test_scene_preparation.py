@@ -15,6 +15,8 @@ from raftd.tasks.render import bundle
 from tests.raftd.tasks.render.bundles import MINIMAL_SCENE, make_zip, unpack_bundle
 from tests.raftd.tasks.render.scenes import write_scene
 
+pytestmark = pytest.mark.requires(modules=["mitsuba"])
+
 
 def prepare_scene(tmp_path: Path, xml: str, files: Mapping[str, bytes] | None = None) -> Path:
     """Unpack and prepare a bundle of this scene and further files. Return the rewritten scene.xml."""

@@ -22,6 +22,8 @@ from raftd.tasks.render.frame import FrameSpec, TileRequest
 from raftd.tasks.render.tile import TileRenderer
 from tests.raftd.tasks.render.scenes import write_formats_scene, write_scene
 
+pytestmark = pytest.mark.requires(modules=["mitsuba"])
+
 # A small frame. Its width and height are multiples neither of the number of tiles nor of the renderer's block size.
 FRAME = FrameSpec(width=83, height=47, tiles_x=4, tiles_y=3, samples=2, seed=5)
 # The same frame as command-line options.
