@@ -1,75 +1,90 @@
 """Dashboard overhead and its limits. The figures are in docs/performance.md.
 
-``scripts/nightly dashboard`` prints them. All but the initial load are CPU times, which are less sensitive to machine
-load than wall-clock times.
+``scripts/nightly dashboard`` prints them. All are counts or rates, so that a slow machine does not fail.
 """
 
 from __future__ import annotations
 
-import os
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
-from statistics import median
+from functools import partial
+from pathlib import Path
 from urllib.request import Request, urlopen
 
 import pytest
+from google.protobuf.message import Message
 
 from raftctl.dashboard.access import TOKEN_HEADER
-from scripts.lib.bench.processes import cpu_ms, descendants
+from raftd.pb import admin_pb2, scheduler_pb2
+from raftd.spec.arrays import ArrayRange
 from tests.e2e.dashboard import TIMEOUT_S, get_asset_sizes, kill_on_exit
+from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.browser import Page, browser, find_chromium
-from tests.support.process_cluster import ProcessCluster, stable_cluster
+from tests.support.process_cluster import ProcessCluster
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.check("dashboard"), pytest.mark.browser, pytest.mark.nightly]
 
 WINDOW_S = 20.0
+TASK_COUNT = 1_000
+FINISHED_COUNT = 20
+METHODS = [
+    method.name
+    for module in (admin_pb2, scheduler_pb2)
+    for service in module.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+]
 ALL_UP = "/All 5 nodes are up/.test(document.querySelector('#headline')?.textContent)"
-ROUNDS = 15
-ROUND_WINDOW_S = 4.0
-"""Kept short: within a minute, machine speed drifts by more than the dashboard adds to the leader's load."""
-FRAMES = 50
+
+# Counts the page's work from now on, in `window.counts`.
+START_COUNTING = """{
+  window.counts = { canvasCalls: 0, frames: 0, updates: 0, requests: 0 }
+  const count = (owner, name, counter) => {
+    const original = owner[name]
+    owner[name] = function (...args) {
+      counts[counter]++
+      return original.apply(this, args)
+    }
+  }
+  const canvas = CanvasRenderingContext2D.prototype
+  for (const [name, { value }] of Object.entries(Object.getOwnPropertyDescriptors(canvas))) {
+    if (typeof value === 'function') count(canvas, name, 'canvasCalls')
+  }
+  count(window, 'requestAnimationFrame', 'frames')
+  count(window, 'fetch', 'requests')
+  new MutationObserver(() => counts.updates++)
+    .observe(document, { subtree: true, childList: true, attributes: true, characterData: true })
+}"""
 
 
-@dataclass(frozen=True, slots=True)
-class OpenDashboard:
-    """An open dashboard and its browser processes."""
-
-    cluster: ProcessCluster
-    address: str
-    page: Page
-    browser_pids: list[int]
-
-    @property
-    def server(self) -> str:
-        """The URL without the token."""
-        return self.address.partition("/#")[0]
-
-    @property
-    def headers(self) -> dict[str, str]:
-        """The request headers that the dashboard sends."""
-        return {TOKEN_HEADER: self.address.partition("#")[2]}
+@pytest.fixture
+def cluster() -> Iterator[ThreadedCluster]:
+    """Five idle nodes that record their clients' RPCs."""
+    with ThreadedCluster(5) as cluster:
+        yield cluster
 
 
-@pytest.fixture(scope="module")
-def dashboard() -> Iterator[OpenDashboard]:
-    """The dashboard of an idle five-node cluster."""
+@pytest.fixture
+def address(cluster: ThreadedCluster, tmp_path: Path) -> Iterator[str]:
+    """The URL of a dashboard server, including its token."""
+    join_file = cluster.write_join_file(tmp_path / "n1.join")
+    command = ("--join-file", join_file, "dashboard", "--port", "0")
+    with ProcessCluster("", tmp_path).start(*command) as server, kill_on_exit(server):
+        assert server.stdout is not None
+        yield server.stdout.readline().strip()
+
+
+@pytest.fixture
+def page(address: str) -> Iterator[Page]:
+    """The open dashboard."""
     program = find_chromium()
     assert program is not None
-    with (
-        stable_cluster(size=5) as cluster,
-        cluster.start("dashboard", "--port", "0") as server,
-        kill_on_exit(server),
-    ):
-        before = set(descendants(os.getpid()))
-        with browser(program) as page:
-            assert server.stdout is not None
-            address = server.stdout.readline().strip()
-            page.open(address)
-            page.wait(ALL_UP, TIMEOUT_S)
-            browser_pids = sorted(set(descendants(os.getpid())) - before)
-            yield OpenDashboard(cluster, address, page, browser_pids)
+    with browser(program) as page:
+        page.open(address)
+        page.wait(ALL_UP, TIMEOUT_S)
+        yield page
 
 
 def assert_within_limit(label: str, value: float, limit: float, unit: str) -> None:
@@ -78,8 +93,8 @@ def assert_within_limit(label: str, value: float, limit: float, unit: str) -> No
     assert value <= limit
 
 
-def test_initial_load_size(dashboard: OpenDashboard) -> None:
-    sizes = get_asset_sizes(dashboard.page)
+def test_initial_load_size(page: Page) -> None:
+    sizes = get_asset_sizes(page)
     assert_within_limit("first load", sum(sizes) / 1000, limit=130, unit="kB")
     assert_within_limit("first load", len(sizes), limit=24, unit="requests")
 
@@ -112,74 +127,56 @@ HISTORY = """(async () => {
 })()"""
 
 
-def test_timeline_draw_time_with_100_000_attempts(dashboard: OpenDashboard) -> None:
-    page = dashboard.page
-
-    def thread_ms() -> float:
-        """Return the CPU time of the page's main thread."""
-        metrics = {
-            metric["name"]: metric["value"] for metric in page.send("Performance.getMetrics")["metrics"]
-        }
-        return 1000 * float(metrics["ThreadTime"])
-
-    page.send("Performance.enable", timeDomain="threadTicks")
+def test_canvas_calls_with_100_000_attempts(page: Page) -> None:
     page.run(HISTORY)
-    before_ms = thread_ms()
-    page.run(f"for (let frame = 0; frame < {FRAMES}; frame++) window.large.draw()")
-    assert_within_limit(
-        "one frame of 100,000 attempts", (thread_ms() - before_ms) / FRAMES, limit=20, unit="ms"
-    )
+    page.run(START_COUNTING)
+    calls = page.run("counts.canvasCalls = 0; window.large.draw(); counts.canvasCalls")
+    assert calls > 0
+    assert_within_limit("one frame of 100,000 attempts", calls, limit=2_000, unit="canvas calls")
 
 
-def test_idle_browser_cpu_usage(dashboard: OpenDashboard) -> None:
-    """A browser uses CPU even for a blank page, so that baseline is subtracted."""
-    page = dashboard.page
-    pids = dashboard.browser_pids
-    page.open("about:blank")
-    wait_idle(page)
-    baseline = measure_cpu_percent(page, pids)
-
-    page.open(dashboard.address)  # without the history of another test
-    page.wait(ALL_UP, TIMEOUT_S)
+def test_idle_page_does_little_work(page: Page) -> None:
     wait_idle(page)  # let startup work finish
-    usage = measure_cpu_percent(page, pids)
-    print(f"\nempty page and idle page: {baseline:.1f} and {usage:.1f} %")
-    assert_within_limit("idle dashboard overhead", usage - baseline, limit=1, unit="% of a core")
-
-
-def test_leader_cpu_overhead_with_ten_subscribers(dashboard: OpenDashboard) -> None:
-    """Measurements with and without subscribers are interleaved under a steady task load."""
-    cluster = dashboard.cluster
-    page = dashboard.page
-    page.open("about:blank")
-    leader = [cluster.pid(cluster.leader())]
-    cluster.submit("--array", "0-9999", "sleep", "0.5")
-
-    def measure_leader(subscribers: int) -> float:
-        with ExitStack() as stack:
-            for _ in range(subscribers):
-                request = Request(f"{dashboard.server}/messages", headers=dashboard.headers)
-                stack.enter_context(urlopen(request))
-            wait_idle(page, ROUND_WINDOW_S / 2)
-            return measure_cpu_percent(page, leader, ROUND_WINDOW_S)
-
-    samples = [(measure_leader(subscribers=0), measure_leader(subscribers=10)) for _ in range(ROUNDS)]
-    cluster.run("cancel", "j1")
-
-    print(f"\nwithout and with ten subscribers: {samples}")
-    overhead = median(usage - baseline for baseline, usage in samples)
-    assert_within_limit("leader overhead for ten subscribers", overhead, limit=2.5, unit="% of a core")
-
-
-def wait_idle(page: Page, window_s: float = WINDOW_S) -> None:
-    """Let time pass without causing work in the page."""
-    page.run(f"new Promise(resolve => setTimeout(resolve, {1000 * window_s}))")
-
-
-def measure_cpu_percent(page: Page, pids: list[int], window_s: float = WINDOW_S) -> float:
-    """Return the processes' CPU usage as a percentage of one core."""
-    before_ms = cpu_ms(pids)
     start_s = time.monotonic()
-    wait_idle(page, window_s)
-    elapsed_ms = 1000 * (time.monotonic() - start_s)
-    return 100 * (cpu_ms(pids) - before_ms) / elapsed_ms
+    page.run(START_COUNTING)
+    wait_idle(page)
+    counts = page.run("counts")
+    elapsed_s = time.monotonic() - start_s
+    for name, limit in (("frames", 1), ("updates", 2), ("requests", 0)):
+        assert_within_limit("idle page", counts[name] / elapsed_s, limit, unit=f"{name} per second")
+
+
+def test_cluster_load_with_ten_dashboards(cluster: ThreadedCluster, address: str, page: Page) -> None:
+    response_bytes: Counter[str] = Counter()
+
+    def record_response(method: str, response: Message) -> None:
+        response_bytes[method] += response.ByteSize()
+
+    def count_rpcs() -> int:
+        return cluster.call(lambda: sum(node.rpc_counts.total() for node in cluster.nodes.values()))
+
+    wait_until(lambda: cluster.rpc_count("Watch"), TIMEOUT_S, "the dashboard to follow tasks")
+    for node in cluster.nodes.values():
+        node.response_hooks.update({method: partial(record_response, method) for method in METHODS})
+    start_s, rpcs_before = time.monotonic(), count_rpcs()
+    server, _, token = address.partition("/#")
+    with ExitStack() as stack:
+        for _ in range(9):  # `page` is the tenth
+            stack.enter_context(urlopen(Request(f"{server}/messages", headers={TOKEN_HEADER: token})))
+        cluster.submit(array=ArrayRange(1, TASK_COUNT))
+        for number in range(1, FINISHED_COUNT + 1):
+            cluster.finish_task(f"t{number}")
+        wait_idle(page)
+    rpcs, sizes = count_rpcs() - rpcs_before, cluster.call(response_bytes.copy)
+    elapsed_s = time.monotonic() - start_s
+
+    print(f"\nresponse bytes: {dict(sizes)}")
+    event_bytes = sizes.pop("Watch")
+    assert_within_limit("task events", event_bytes / TASK_COUNT, limit=250, unit="bytes per task")
+    assert_within_limit("polling", rpcs / elapsed_s, limit=20, unit="RPCs per second")
+    assert_within_limit("polling", sizes.total() / 1000 / elapsed_s, limit=8, unit="kB per second")
+
+
+def wait_idle(page: Page) -> None:
+    """Let time pass without causing work in the page."""
+    page.run(f"new Promise(resolve => setTimeout(resolve, {1000 * WINDOW_S}))")
