@@ -213,6 +213,10 @@ def _with_default_command(argv: list[str]) -> list[str]:
 def main() -> None:
     """Entry point of the ``raftd`` console script."""
     gc.set_threshold(GC_THRESHOLD, 5, 400)
+    if sys.platform == "darwin":
+        # Without vfork, starting the supervisor runs gRPC's fork handlers, which can leave the node unreachable.
+        # `putenv` bypasses `os.environ`, so tasks do not inherit the setting.
+        os.putenv("GRPC_ENABLE_FORK_SUPPORT", "0")
     try:
         # Typer reports usage errors itself, and exits with the command's code.
         app(_with_default_command(sys.argv[1:]))

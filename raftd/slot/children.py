@@ -217,7 +217,7 @@ class ChildReaper:
 def _is_child(pid: int) -> bool:
     """Return whether ``pid`` is a running or zombie child of this process."""
     try:
-        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        syscalls.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
         return False
     return True

@@ -65,7 +65,9 @@ class ThreadBudget:
 
 @cache
 def _rlimits_by_name() -> dict[str, int]:
-    names = (name for name in dir(resource) if name.startswith("RLIMIT_") and name != "RLIMIT_RTTIME")
+    # RLIMIT_RTTIME holds the process mark. On macOS, Python cannot set RLIMIT_STACK (CPython issue 142317).
+    excluded = "RLIMIT_RTTIME" if syscalls.LINUX else "RLIMIT_STACK"
+    names = (name for name in dir(resource) if name.startswith("RLIMIT_") and name != excluded)
     return {name: getattr(resource, name) for name in names}
 
 

@@ -45,6 +45,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 _F_SETSIG = 10
 _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
+_SIGINFO_BYTES = 128
 EXIT_POLL_S = 0.005
 _HIGH_FD_END = 1_000
 _HIGH_FD_COUNT = 100
@@ -126,7 +127,7 @@ def mark_process(mark: int) -> None:
     Raises:
         ValueError: the mark exceeds the hard RLIMIT_RTTIME.
     """
-    if LINUX:
+    if sys.platform == "linux":
         _, hard = resource.getrlimit(resource.RLIMIT_RTTIME)
         resource.setrlimit(resource.RLIMIT_RTTIME, (mark, hard))
 
@@ -163,7 +164,7 @@ def process_name(pid: int) -> str:
 def count_slots() -> int:
     """Count the slots on this machine, across all nodes, clusters and users."""
     if not LINUX:
-        return _ps("command").count(f" {SLOT_MODULE} ")
+        return sum(f" {SLOT_MODULE} " in line for line in _ps("command"))
     comm = f" ({SLOT_NAME}) ".encode()
     return sum(comm in stat for stat in read_stats().values())
 
@@ -250,6 +251,18 @@ def _prctl(option: int, value: int) -> None:
     if _libc().prctl(option, ctypes.c_ulong(value), 0, 0, 0) != 0:
         errno = ctypes.get_errno()
         raise OSError(errno, f"prctl({option}): {os.strerror(errno)}")
+
+
+if sys.platform == "darwin":
+
+    def waitid(id_type: int, pid: int, options: int) -> None:
+        """Like ``os.waitid``, which macOS lacks before Python 3.13, but without a result."""
+        if _libc().waitid(id_type, pid, ctypes.create_string_buffer(_SIGINFO_BYTES), options) != 0:
+            errno = ctypes.get_errno()
+            raise OSError(errno, f"waitid: {os.strerror(errno)}")
+
+else:
+    waitid = os.waitid
 
 
 def open_pidfd(pid: int) -> int:
@@ -345,19 +358,24 @@ def is_alive(fields: list[bytes]) -> bool:
 def _table_from_ps() -> ProcessTable:
     """Return the process table from ps, for systems without /proc (macOS)."""
     table: ProcessTable = {}
-    for line in _ps("pid", "ppid", "state").splitlines():
+    for line in _ps("ppid", "state"):
         pid, parent, state = line.split()[:3]
         if not state.startswith("Z"):
             table[int(pid)] = int(parent)
     return table
 
 
-def _ps(*columns: str) -> str:
-    """Run ps for all processes with these columns and no header."""
+def _ps(*columns: str) -> list[str]:
+    """Return a line with the pid and these columns for every process except ps, which would look like a leftover."""
     import subprocess  # lazy: the supervisor needs it only on macOS
 
-    options = ",".join(f"{column}=" for column in columns)
-    return subprocess.run(["ps", "-A", "-o", options], capture_output=True, text=True, check=True).stdout
+    command = ["ps", "-A", *(f"-o{column}=" for column in ("pid", *columns))]
+    # Our environment may be a task's, with any PATH or COLUMNS.
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env={"PATH": os.defpath}) as process:
+        lines = process.communicate()[0].splitlines()
+    if process.returncode:
+        raise OSError(f"cannot list processes: ps exited with status {process.returncode}")
+    return [os.fsdecode(line) for line in lines if int(line.split()[0]) != process.pid]
 
 
 def descendants(roots: Iterable[int], table: Mapping[int, int]) -> set[int]:
@@ -390,7 +408,7 @@ def child_pids(thread_ids: Iterable[int] = ()) -> set[int]:
     This is much faster than scanning the process table.
     """
     try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
         return set()  # the common case after a program exits
     pid = os.getpid()
