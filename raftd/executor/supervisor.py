@@ -480,11 +480,14 @@ class Supervisor:
         # slots are subreapers and keep their own orphans.
         healthy_pids = {slot.pid for slot in self._slots if not slot.dying}
         roots = children(os.getpid(), table) - healthy_pids
+        if not syscalls.LINUX:  # the table lists a dead slot's orphans under that slot
+            dead_pids = {slot.pid for slot in dying} - table.keys()
+            roots |= {pid for pid, parent in table.items() if parent in dead_pids}
         # Kill parents first, or a slot could report its child's death as a task crash.
         kill_order = [*roots, *syscalls.descendants_in_order(roots, table)]
         to_kill = set(kill_order)
         # A slot leads a session, which identifies most of its orphans.
-        sessions = {pid: _get_session(pid) for pid in roots}
+        sessions = {pid: syscalls.get_session(pid) for pid in roots}
         for slot in dying:
             slot.tree |= {pid for pid in roots if sessions[pid] == slot.pid}
         update_trees(self._slots, to_kill, table)
@@ -520,14 +523,6 @@ class Supervisor:
         else:
             self._start_backoffs[slot.index].reset()
             self._start_at_ms[slot.index] = 0
-
-
-def _get_session(pid: int) -> int | None:
-    """Return a process's session id, or None if it has exited or a security policy hides it."""
-    try:
-        return os.getsid(pid)
-    except (ProcessLookupError, PermissionError):
-        return None
 
 
 def update_trees(slots: list[SlotProcess], to_kill: set[int], table: ProcessTable) -> None:

@@ -215,11 +215,11 @@ class ChildReaper:
 
 
 def _is_child(pid: int) -> bool:
-    """Return whether ``pid`` is a running or zombie child of this process."""
+    """Return whether ``pid`` is a running or zombie child of this process, or on macOS an orphan in its session."""
     try:
         syscalls.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
-        return False
+        return not syscalls.LINUX and syscalls.get_session(pid) == os.getpid()
     return True
 
 

@@ -355,13 +355,32 @@ def is_alive(fields: list[bytes]) -> bool:
     return fields[0] not in (b"Z", b"X") or int(fields[17]) > 1
 
 
+def get_session(pid: int) -> int | None:
+    """Return a process's session id, or None if it has exited or a security policy hides it."""
+    try:
+        return os.getsid(pid)
+    except (ProcessLookupError, PermissionError):
+        return None
+
+
 def _table_from_ps() -> ProcessTable:
-    """Return the process table from ps, for systems without /proc (macOS)."""
+    """Return the process table from ps, for systems without /proc (macOS).
+
+    These have no subreapers either, so the table imitates them. An orphan is listed under the leader of its process
+    group (a program or an interpreter), or else of its session (a slot, even a dead one).
+    """
     table: ProcessTable = {}
-    for line in _ps("ppid", "state"):
-        pid, parent, state = line.split()[:3]
+    groups: dict[int, int] = {}
+    for line in _ps("ppid", "pgid", "state"):
+        *numbers, state = line.split()
+        pid, parent, group = map(int, numbers)
         if not state.startswith("Z"):
-            table[int(pid)] = int(parent)
+            table[pid], groups[pid] = parent, group
+    sessions = {pid: get_session(pid) for pid in table if pid}  # for getsid, the kernel's pid 0 means "us"
+    for pid, session in sessions.items():
+        if session and session not in (pid, sessions.get(table[pid])):  # adopted from outside its session
+            group = groups[pid]
+            table[pid] = group if group != pid and sessions.get(group) else session
     return table
 
 
@@ -410,7 +429,8 @@ def child_pids(thread_ids: Iterable[int] = ()) -> set[int]:
     try:
         waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
-        return set()  # the common case after a program exits
+        if LINUX or os.getsid(0) != os.getpid():  # otherwise a slot, whose orphans only ps can find
+            return set()  # the common case after a program exits
     pid = os.getpid()
     pids: set[int] = set()
     # The main thread comes last, because it inherits the children of a thread that exits meanwhile.
