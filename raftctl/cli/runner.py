@@ -97,11 +97,11 @@ def stop_when_stdout_closes() -> AbstractAsyncContextManager[None]:
 async def _wait_until_stdout_closes() -> None:
     stdout = select.poll()
     try:
-        stdout.register(sys.stdout, 0)  # an empty mask reports only errors and hangups
+        stdout.register(sys.stdout, select.POLLOUT)  # macOS reports nothing for an empty mask
     except OSError:
         return  # no file descriptor, so stdout is not a pipe
     while True:
-        if stdout.poll(0):
+        if any(events & (select.POLLERR | select.POLLHUP) for _, events in stdout.poll(0)):
             raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
         await asyncio.sleep(STDOUT_POLL_INTERVAL_S)
 

@@ -288,8 +288,8 @@ class _OutputPipe:
     def _is_hung_up(self) -> bool:
         """Return whether all writers have closed the pipe."""
         poll = select.poll()
-        poll.register(self.fd, 0)
-        return bool(poll.poll(0))
+        poll.register(self.fd, select.POLLIN)  # macOS reports nothing for an empty mask
+        return any(events & select.POLLHUP for _, events in poll.poll(0))
 
     def _resume_reading(self) -> None:
         self._resume_timer = None

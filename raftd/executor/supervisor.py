@@ -78,7 +78,7 @@ _RESPAWN_MAX_MS = 5_000
 
 
 class Op(IntEnum):
-    """Message opcodes. raftd sends ``LEASE`` through ``SLOT_LEASE``; the supervisor sends the rest."""
+    """Message opcodes. raftd sends ``LEASE`` through ``RECEIVED``; the supervisor sends the rest."""
 
     LEASE = 1
     """Kill all slots when ``syscalls.boottime_ms`` reaches ``value``, or immediately if it already has."""
@@ -94,6 +94,8 @@ class Op(IntEnum):
     """Kill an added slot's process without respawning it."""
     SLOT_LEASE = 7
     """Exempt a slot process from ``LEASE`` until ``value``. Replaces any previous exemption."""
+    RECEIVED = 8
+    """The descriptors of ``SPAWNED`` have arrived. Not sent on Linux."""
     READY = 16
     """All leftover processes are gone, and the supervisor is ready to spawn slots."""
     SPAWNED = 17
@@ -225,6 +227,7 @@ class Supervisor:
         self._survivors: set[int] = set()  # pids signalled in the last _kill_dying round
         self._inbox = b""
         self._outbox: deque[tuple[bytes, tuple[int, ...]]] = deque()
+        self._fds_in_flight: dict[int, tuple[int, int]] = {}  # by serial, until RECEIVED
         self._wake_fd = -1
         self._poll = select.poll()
 
@@ -306,6 +309,9 @@ class Supervisor:
                 slot.lease_expired = False
         elif message.op is Op.QUIT:
             self._close()
+        elif message.op is Op.RECEIVED:
+            for fd in self._fds_in_flight.pop(message.serial):
+                os.close(fd)
         elif message.op is Op.ADD:
             self._desired_slots.add(message.slot)
             if all(slot.index != message.slot for slot in self._slots):
@@ -418,6 +424,8 @@ class Supervisor:
             self._schedule_respawn(index)
         else:
             self._slots.append(SlotProcess(index, self._serial, pid))
+            if not syscalls.LINUX:  # macOS may garbage-collect a socket that exists only in a message
+                self._fds_in_flight[self._serial] = os.dup(parent_fd), os.dup(queue_writer)
             self._send(SupervisorMessage(Op.SPAWNED, index, self._serial, pid), raftd_fds)
         finally:
             for fd in (child_fd, out_writer, err_writer):

@@ -309,6 +309,8 @@ class SupervisorClient:
             self._ready.set()
             self._listener.on_ready()
         elif message.op is Op.SPAWNED:
+            if not syscalls.LINUX:
+                self._send(SupervisorMessage(Op.RECEIVED, serial=message.serial))
             if len(fds) < FDS_COUNT:
                 self._replace_unreachable(message, fds)
                 return

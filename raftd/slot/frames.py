@@ -22,7 +22,7 @@ from raftd.base.attempt_stats import NO_STATS, AttemptStats
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.base.replacing import replacing
 from raftd.slot.stdio import ReservedFd
-from raftd.slot.syscalls import ProcessId
+from raftd.slot.syscalls import LINUX, ProcessId
 from raftd.spec.arrays import SLURM_TASK_ID
 from raftd.spec.file_names import (
     BACKGROUND_JOB,
@@ -639,6 +639,8 @@ class QueueWriter:
         self._writer = writer
         self._reader = reader
         writer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
+        if not LINUX:  # on macOS, a datagram must fit into the receiver's buffer, by default 4 KiB
+            reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
         writer.setblocking(False)
         reader.shutdown(socket.SHUT_WR)  # task processes hold this end and must not write to it
 

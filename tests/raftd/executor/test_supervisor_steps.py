@@ -155,6 +155,29 @@ def test_scan_comes_first_without_subreapers(
     assert scans[0][11] == 10
 
 
+def test_sockets_stay_open_until_received_on_macos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    slot_ends: list[socket.socket] = []
+
+    def spawn(*_: object, file_actions: list[tuple[int, ...]]) -> int:
+        [fd] = (action[1] for action in file_actions if action[2] == syscalls.SOCKET_FD)
+        slot_ends.append(socket.socket(fileno=os.dup(fd)))
+        return 10
+
+    monkeypatch.setattr(syscalls, "LINUX", False)
+    monkeypatch.setattr(os, "posix_spawn", spawn)
+    node_end, supervisor_end = socket.socketpair()
+    with node_end, supervisor_end:
+        instance = supervisor.Supervisor(supervisor_end, str(tmp_path), mark=1, slots=1, nice=0)
+        instance._spawn(0)
+        spawned = supervisor.decode(node_end.recv(supervisor.MESSAGE_BYTES))  # discards the descriptors
+
+    with slot_ends[0] as slot_end:
+        with pytest.raises(BlockingIOError):
+            slot_end.recv(1, socket.MSG_DONTWAIT)
+        instance._handle(SupervisorMessage(Op.RECEIVED, serial=spawned.serial))
+        assert slot_end.recv(1) == b""
+
+
 def test_slot_that_outlived_lease_is_covered_by_next_lease(tmp_path: Path) -> None:
     node_end, supervisor_end = socket.socketpair()
     with node_end, supervisor_end:
