@@ -54,12 +54,13 @@ from raftctl.cluster import ports
 from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.discovery import cluster_files
 from raftctl.discovery.cluster_record import ClusterRecord
-from raftctl.discovery.process import ProcessState, find_by_variable
+from raftctl.discovery.process import LINUX, ProcessState, find_by_variable
 from raftctl.discovery.target import state_home
 from raftctl.errors import format_error
 from raftctl.views.data import dump_fields
 from raftctl.views.style import SEVERITY_STYLES
 from raftd.base import capacity
+from raftd.base.durability import full_fsync
 from raftd.base.extras import install_hint
 from raftd.base.paths import exists
 from raftd.errors import CorruptState, ExitCode, NotFound, RaftdError
@@ -241,7 +242,7 @@ def _check_fsync_latency(directory: Path) -> Finding:
                 started_s = time.perf_counter()
                 file.write(bytes(4096))
                 file.flush()
-                os.fsync(file.fileno())
+                full_fsync(file.fileno())
                 samples_ms.append((time.perf_counter() - started_s) * 1000)
     except OSError as error:
         return Finding(
@@ -264,6 +265,9 @@ def _check_fsync_latency(directory: Path) -> Finding:
 
 def check_orphans() -> Iterator[Finding]:
     """Check for orphaned processes that have outlived their node."""
+    if not LINUX:
+        yield Finding(Code.CHECK_FAILED, INFO, None, "the check for orphaned processes requires Linux")
+        return
     live_markers = set()
     for name in cluster_files.cluster_names():
         directory = cluster_files.ClusterDirectory(name)

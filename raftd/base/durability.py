@@ -4,7 +4,7 @@ A file is *durable* once its contents, its directory entry and any new parent di
 file, use ``raftd.base.replacing``. ``docs/internals/decisions/storage.md`` lists what is synced, and when.
 
 A failed sync raises ``OSError``. Users choose most of these paths, so a target that does not support syncing is not an
-error, except in ``sync_fd``.
+error, except in ``sync_fd`` and ``full_fsync``.
 """
 
 from __future__ import annotations
@@ -29,12 +29,17 @@ def sync_fd(fd: int) -> None:
         os.fdatasync(fd)
 
 
+def full_fsync(fd: int) -> None:
+    """Like ``os.fsync``, but flush the drive's cache on macOS too."""
+    os.fsync(fd)
+    if sys.platform == "darwin":
+        sync_fd(fd)
+
+
 def sync_file(fd: int, path: Path) -> None:
     """Sync a file's contents and attributes, but not its directory entry. ``path`` names it in errors."""
     with _if_supported(path):
-        os.fsync(fd)
-        if sys.platform == "darwin":
-            sync_fd(fd)
+        full_fsync(fd)
 
 
 def sync_in_place(fd: int, path: Path) -> None:

@@ -17,7 +17,7 @@ import time
 from contextlib import closing, suppress
 from typing import NamedTuple, Protocol
 
-from raftd.base.durability import sync_fd
+from raftd.base.durability import full_fsync, sync_fd
 from raftd.base.fd_limits import wait_for_descriptor
 from raftd.base.paths import lexists
 
@@ -218,7 +218,7 @@ class RealFileSystem:
     def fsync_dir(self, path: str) -> None:
         fd = _open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(fd)
+            full_fsync(fd)
         finally:
             os.close(fd)
 
