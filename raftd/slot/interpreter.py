@@ -379,8 +379,9 @@ class Interpreter:
         if launch.umask is not None:
             os.umask(launch.umask)
         if launch.runtime is not None and launch.runtime.limits is not self._applied_rlimits:
-            self._applied_rlimits = launch.runtime.limits
+            self._applied_rlimits = None  # a failure may leave some of them applied
             set_limits(launch.limits())
+            self._applied_rlimits = launch.runtime.limits
         request = launch.request
         # A task with output files runs in a private directory, so that it cannot return the submitter's own files. With
         # --project, that directory also holds the project, and its modules are imported from there.

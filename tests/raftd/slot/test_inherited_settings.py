@@ -93,6 +93,21 @@ async def test_function_inherits_umask_and_rlimits(tmp_path: Path) -> None:
         assert umask == 0o022
 
 
+async def test_function_never_runs_without_its_rlimits(tmp_path: Path) -> None:
+    def break_setrlimit() -> None:
+        def reject(*_: object) -> None:
+            raise ValueError("not allowed to raise maximum limit")
+
+        resource.setrlimit = reject
+
+    async with make_harness(tmp_path) as harness:
+        await run_call(harness, python_task(1, break_setrlimit))
+        runtime_env = make_limited_env(umask=0o027, open_files=321)
+        for task_id in (2, 3):
+            report = await harness.run(with_runtime_env(harness, python_task(task_id, int), runtime_env))
+            assert "not allowed" in str(report.reason)
+
+
 async def test_program_inherits_umask_and_rlimits(tmp_path: Path) -> None:
     runtime_env = make_limited_env(umask=0o027, open_files=321)
     program = make_assignment(1, "shell", "sh", "-c", "echo $(umask) $(ulimit -n)")
