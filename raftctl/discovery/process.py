@@ -111,7 +111,7 @@ def send_signal(identity: ProcessIdentity, signum: int) -> bool:
         if not is_alive(identity):
             return False
         try:
-            if pidfd is None:
+            if sys.platform != "linux" or pidfd is None:
                 os.kill(identity.pid, signum)
             else:
                 signal.pidfd_send_signal(pidfd, signum)
@@ -198,14 +198,12 @@ def _read_ps(pid: int) -> tuple[str, str] | None:
 
 
 def _open_pidfd(pid: int, stack: contextlib.ExitStack) -> int | None:
-    if not hasattr(os, "pidfd_open"):
-        return None
-    try:
-        pidfd = os.pidfd_open(pid)
-    except OSError:  # the process has exited, or the kernel does not support pidfds
-        return None
-    stack.callback(os.close, pidfd)
-    return pidfd
+    if sys.platform == "linux" and hasattr(os, "pidfd_open"):
+        with contextlib.suppress(OSError):  # the process has exited, or the kernel does not support pidfds
+            pidfd = os.pidfd_open(pid)
+            stack.callback(os.close, pidfd)
+            return pidfd
+    return None
 
 
 def _reap(identity: ProcessIdentity) -> None:

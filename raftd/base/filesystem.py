@@ -335,13 +335,10 @@ def _read_only(path: str) -> OSError:
 
 def _inode_version(fd: int) -> int:
     """Return the inode generation on ext4, XFS and Btrfs, and 0 elsewhere."""
-    if not sys.platform.startswith("linux"):
-        return 0
-    try:
-        result = fcntl.ioctl(fd, _FS_IOC_GETVERSION, bytes(8))
-    except OSError:
-        return 0
-    return int.from_bytes(result[:4], sys.byteorder)
+    if sys.platform == "linux":
+        with suppress(OSError):  # another file system
+            return int.from_bytes(fcntl.ioctl(fd, _FS_IOC_GETVERSION, bytes(8))[:4], sys.byteorder)
+    return 0
 
 
 def _open(path: str, flags: int) -> int:

@@ -181,7 +181,7 @@ def _format_stacks(current_thread: int) -> bytes:
 
 
 def _open_anonymous_file() -> int:
-    if hasattr(os, "memfd_create"):
+    if sys.platform == "linux" and hasattr(os, "memfd_create"):
         return os.memfd_create("raftd-stacks")
     import tempfile  # lazy: slow to import
 
