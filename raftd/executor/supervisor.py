@@ -323,14 +323,17 @@ class Supervisor:
                 if slot.index == message.slot:
                     self._start_killing(slot, ExitCause.KILLED)
         else:
-            for slot in self._slots:
-                if slot.serial == message.serial and slot.status is None:
-                    if message.op is Op.TERM:
-                        send_signal((slot.pid,), syscalls.STOP_SIGNAL)
-                    elif message.op is Op.KILL:
-                        self._start_killing(slot, ExitCause.KILLED)
-                    elif message.op is Op.SLOT_LEASE:
-                        slot.lease_ms = message.value
+            self._handle_for_process(message)
+
+    def _handle_for_process(self, message: SupervisorMessage) -> None:
+        for slot in self._slots:
+            if slot.serial == message.serial and slot.status is None:
+                if message.op is Op.TERM:
+                    send_signal((slot.pid,), syscalls.STOP_SIGNAL)
+                elif message.op is Op.KILL:
+                    self._start_killing(slot, ExitCause.KILLED)
+                elif message.op is Op.SLOT_LEASE:
+                    slot.lease_ms = message.value
 
     def _send(self, message: SupervisorMessage, fds: tuple[int, ...] = ()) -> None:
         # Never block: a suspended raftd must not stall this loop.
