@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 
 from raftctl.base.record import Record
@@ -20,6 +20,7 @@ from raftd.base.boot import read_boot_id
 
 LINUX = sys.platform.startswith("linux")
 POLL_S = 0.02
+_PS_CACHE_S = 0.5
 
 _MACHINE_ID_FILE = Path("/etc/machine-id")
 
@@ -117,6 +118,7 @@ def send_signal(identity: ProcessIdentity, signum: int) -> bool:
                 signal.pidfd_send_signal(pidfd, signum)
         except ProcessLookupError:
             return False
+    _read_ps.cache_clear()
     return True
 
 
@@ -163,7 +165,7 @@ _EXITING_STATE = "E"
 
 def _read_state(pid: int) -> tuple[str, str] | None:
     """Return a pid's state code (as in ``ps``, or `_EXITING_STATE`) and start time, or None if it is unused."""
-    return _read_procfs(pid) if LINUX else _read_ps(pid)
+    return _read_procfs(pid) if LINUX else _read_ps(pid, time.monotonic() // _PS_CACHE_S)
 
 
 def _read_procfs(pid: int) -> tuple[str, str] | None:
@@ -182,8 +184,12 @@ def _read_procfs(pid: int) -> tuple[str, str] | None:
     return state, f"{_boot_id()}:{fields[_START_TIME_FIELD]}"
 
 
-def _read_ps(pid: int) -> tuple[str, str] | None:
-    """Query ``ps`` on macOS and the BSDs, using the C locale and UTC for a stable start time format."""
+@lru_cache
+def _read_ps(pid: int, _period: float) -> tuple[str, str] | None:
+    """Query ``ps`` on macOS and the BSDs, using the C locale and UTC for a stable start time format.
+
+    One ``raftctl status`` reads each node's state nine times, so the result is cached until `_period` changes.
+    """
     fields = subprocess.run(
         ["ps", "-o", "state=,lstart=", "-p", str(pid)],
         capture_output=True,

@@ -128,7 +128,24 @@ def test_ps_fallback_identifies_process(
 
     child.kill()
     child.wait()
-    assert process.identify(child.pid) is None
+    wait_until(lambda: process.identify(child.pid) is None, timeout_s=30, what="the cached state to expire")
+
+
+def test_ps_result_is_cached_until_a_signal(
+    child: "subprocess.Popen[bytes]", monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(process, "LINUX", False)
+    monkeypatch.setattr(process, "_PS_CACHE_S", float("inf"))
+    identity = process.identify(child.pid)
+    assert identity is not None
+
+    with monkeypatch.context() as patch:
+        patch.setenv("PATH", "/no-ps")
+        assert process.is_alive(identity)
+
+    process.send_signal(identity, signal.SIGKILL)
+    child.wait()
+    assert not process.is_alive(identity)
 
 
 def test_wait_for_exit_times_out(identity: process.ProcessIdentity) -> None:
