@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT, repository_files
+from tests.support.macos import IN_MODEL
+from tests.support.selection import PORTABLE_DIRECTORIES
 
 pytestmark = pytest.mark.ci
 
@@ -124,6 +126,14 @@ def test_strict_mode_allows_only_namespace_skips(
 
     assert status == expected_status
     assert outcomes == expected
+
+
+def test_macos_collects_only_the_portable_directories() -> None:
+    command = [*IN_MODEL, sys.executable, "-m", "pytest", "--collect-only", "-o", "verbosity_test_cases=-2"]
+    output = subprocess.check_output(command, cwd=ROOT, text=True)
+
+    assert "macOS" in output
+    assert set(re.findall(r"^tests/\w+/\w+", output, re.MULTILINE)) == set(PORTABLE_DIRECTORIES)
 
 
 def test_check_markers_match_the_nightly_checks_that_run_tests() -> None:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Generator, Iterator
 from functools import cache
+from pathlib import Path
 
 import pytest
 
@@ -15,13 +16,46 @@ from tests.support.browser import find_chromium
 from tests.support.cgroups import writable_memory_cgroup
 from tests.verification.budget.measurement import BUDGET_PYTHON
 
+PORTABLE_DIRECTORIES = (
+    "tests/raftctl/views",
+    "tests/raftd/codec",
+    "tests/raftd/leader",
+    "tests/raftd/node",
+    "tests/raftd/raft",
+    "tests/raftd/scheduler",
+    "tests/raftd/spec",
+    "tests/raftd/wire",
+    "tests/verification/linearizability",
+)
+"""What runs on macOS unless paths are given. Other tests may assume Linux, even at import."""
+
 _SKIP_IS_EXPECTED = pytest.StashKey[bool]()
 
 
 def pytest_report_header(config: pytest.Config) -> list[str]:
-    if config.option.markexpr:
-        return []
-    return ['level: short, plus all tests in files named explicitly (for every level: -m "not check")']
+    lines = []
+    if not config.option.markexpr:
+        lines.append(
+            'level: short, plus all tests in files named explicitly (for every level: -m "not check")'
+        )
+    if _is_portable_only(config):
+        lines.append(f"macOS: running only the portable directories: {', '.join(PORTABLE_DIRECTORIES)}")
+    return lines
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """On macOS, ignore everything except the portable directories and their parents."""
+    if not _is_portable_only(config):
+        return None
+    for name in PORTABLE_DIRECTORIES:
+        directory = config.rootpath / name
+        if collection_path.is_relative_to(directory) or directory.is_relative_to(collection_path):
+            return None  # False would override --ignore
+    return True
+
+
+def _is_portable_only(config: pytest.Config) -> bool:
+    return config.args_source is pytest.Config.ArgsSource.TESTPATHS and sys.platform == "darwin"
 
 
 def pytest_collection_modifyitems(
