@@ -65,6 +65,7 @@ def test_failed_sync_fails_the_command(cli: CliRunner, syncs: SyncRecorder, comm
     assert os.strerror(errno.EIO) in result.err
 
 
+@pytest.mark.ci
 def test_job_array_syncs_once(
     cli: CliRunner, cluster: ThreadedCluster, syncs: SyncRecorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:

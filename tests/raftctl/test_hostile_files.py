@@ -170,6 +170,7 @@ def test_unsafe_or_malformed_archive_is_rejected(
 
 
 @pytest.mark.usefixtures("home")
+@pytest.mark.ci
 def test_archive_cannot_set_special_mode_bits_or_replace_listed_file(
     cli: CliRunner, cluster: ThreadedCluster
 ) -> None:

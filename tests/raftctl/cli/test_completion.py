@@ -180,6 +180,7 @@ def test_missing_cluster_prints_no_error(line: str) -> None:
     assert err == ""
 
 
+@pytest.mark.ci
 def test_bash_gets_only_the_value_after_equals_sign() -> None:
     code, out, err = complete_with_retry("bash", "raftctl task list --state=f", word="f")
     assert code == 0
@@ -187,6 +188,7 @@ def test_bash_gets_only_the_value_after_equals_sign() -> None:
     assert err == ""
 
 
+@pytest.mark.ci
 def test_fish_gets_candidates_with_descriptions() -> None:
     description = completion.complete(["sta"])["status"]
     code, out, err = complete_with_retry("fish", "raftctl sta")

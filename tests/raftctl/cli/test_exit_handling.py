@@ -91,6 +91,7 @@ def test_deleted_working_directory_is_reported(
     assert "bug" not in err  # unexpected exceptions are reported as bugs
 
 
+@pytest.mark.ci
 def test_command_runs_with_closed_standard_streams(tmp_path: Path) -> None:
     command = f'exec "{sys.executable}" -m raftctl cluster stop nowhere 0<&- 1>&- 2>&-'
     result = subprocess.run(

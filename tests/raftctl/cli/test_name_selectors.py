@@ -77,6 +77,7 @@ def test_ambiguous_name_hint_lists_all_matches(cli: CliRunner) -> None:
 
 
 @pytest.mark.parametrize("page_size", [1, 100])
+@pytest.mark.ci
 def test_mutating_commands_apply_to_all_unfinished_matches(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, page_size: int
 ) -> None:

@@ -172,6 +172,7 @@ def test_full_stderr_does_not_fail_command(cli: CliRunner, monkeypatch: pytest.M
 # --- terminals --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 def test_invalid_terminal_size_is_ignored(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
     for columns in ("abc", "-1", "0", "1e3", "99999999999", " "):
         monkeypatch.setenv("COLUMNS", columns)

@@ -62,6 +62,7 @@ async def test_set_priority_reports_outcome_per_task(cluster: ThreadedCluster) -
         assert cluster.tasks["t1"].priority == -4
 
 
+@pytest.mark.ci
 async def test_priority_out_of_range_rejects_whole_request(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         await client.submit(NOOP)

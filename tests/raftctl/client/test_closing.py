@@ -37,6 +37,7 @@ async def test_async_close_waits_for_calls_and_named_maps(cluster: ThreadedClust
     assert len(cluster.tasks) == 6
 
 
+@pytest.mark.ci
 def test_close_waits_for_calls_behind_limit_and_arguments(
     cluster: ThreadedCluster, task_runner: FunctionRunner
 ) -> None:

@@ -109,6 +109,7 @@ def test_repr_shows_state_and_hides_token(cluster: ThreadedCluster, task_runner:
     assert cluster.token not in repr(client) + repr(executor)
 
 
+@pytest.mark.ci
 def test_progress_is_shown_on_a_terminal(
     cluster: ThreadedCluster, task_runner: FunctionRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,6 +193,7 @@ def test_calls_finish_after_non_blocking_shutdown(
     wait_until(lambda: not client_threads(), TIMEOUT_S, "the client is closed")
 
 
+@pytest.mark.ci
 def test_calls_finish_after_executor_is_collected(
     cluster: ThreadedCluster, task_runner: FunctionRunner
 ) -> None:

@@ -57,6 +57,7 @@ def test_executor_block_cancels_running_calls_unless_named(
     assert not caplog.messages
 
 
+@pytest.mark.ci
 def test_client_block_cancels_only_unnamed_calls(cluster: ThreadedCluster) -> None:
     client = Client(cluster.endpoints)
     items = client.map(abs, [1, 2], chunksize=2)  # one unnamed task, t1
@@ -212,6 +213,7 @@ async def test_operator_cancellation_raises_error_that_names_task(
 
 
 @pytest.mark.parametrize("use_map", [False, True])
+@pytest.mark.ci
 def test_executor_finishes_call_submitted_by_interrupt_handler(
     cluster: ThreadedCluster, use_map: bool
 ) -> None:

@@ -157,6 +157,7 @@ def test_invalid_hosts_and_options_are_rejected(hosts: Path, raftctl: Raftctl, o
     raftctl(f"cluster up --hosts={options}", ExitCode.USAGE)
 
 
+@pytest.mark.ci
 def test_up_resumes_and_unreachable_host_has_unknown_state(hosts: Path, raftctl: Raftctl) -> None:
     up_command = f"cluster up --hosts b:{free_port()},c:{free_port()} --raftd ./idle --timeout 100ms"
     raftctl(up_command, ExitCode.WAIT_TIMED_OUT)

@@ -55,6 +55,7 @@ def test_renderer_import_timeout_is_reported(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.cluster(size=3)
+@pytest.mark.ci
 def test_healthy_cluster_passes(cli: CliRunner) -> None:
     result = cli("doctor")
     assert result.code == 0
@@ -153,6 +154,7 @@ def _majority_down(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tm
 
 @pytest.mark.usefixtures("_short_timeouts", "_no_machine_checks", "_majority_down")
 @pytest.mark.cluster(size=3)
+@pytest.mark.ci
 def test_lost_majority_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     """The stopped nodes count as lost, because the cluster directory has no data for them."""
     assert run(["doctor", "-o", "json"]) == ExitCode.ERROR
@@ -183,6 +185,7 @@ def test_entry_that_crashed_majority_is_reported(capsys: pytest.CaptureFixture[s
 
 
 @pytest.mark.cluster(size=3)
+@pytest.mark.ci
 def test_diverged_nodes_are_errors(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].override_response("NodeInfo", diverged_members=["n2", "n3"])
     cluster.stop("n3")

@@ -120,6 +120,7 @@ def test_follow_prints_new_events_until_interrupted(cluster: ThreadedCluster, ar
 
 
 @pytest.mark.cluster(size=3)
+@pytest.mark.ci
 def test_raft_log_compares_nodes_side_by_side(cli: CliRunner, cluster: ThreadedCluster) -> None:
     """n1 has a conflicting entry from a partition, and n3 is missing the last entry."""
     logs = [

@@ -70,6 +70,7 @@ def test_task_failure_does_not_hide_eviction(
     assert [path.name for path in (tmp_path / "out").iterdir()] == ["t2.txt"]
 
 
+@pytest.mark.ci
 def test_sdk_errors_name_retention_setting(
     cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -84,6 +84,7 @@ def test_lost_input_is_reported_until_uploaded_again(cli: CliRunner, cluster: Th
     assert cli("retry", "t1").code == 0
 
 
+@pytest.mark.ci
 def test_unreadable_input_is_not_reported_as_lost(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("blob", "put", "data.bin")
     path = cluster.blob_path(DIGEST)
@@ -135,6 +136,7 @@ def test_under_replicated_blob_is_an_error(
 
 
 @pytest.mark.cluster(size=3)
+@pytest.mark.ci
 async def test_health_check_waits_for_ongoing_repair(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

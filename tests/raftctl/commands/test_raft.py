@@ -65,6 +65,7 @@ def test_snapshot_targets_leader_or_named_node(cli: CliRunner, cluster: Threaded
     assert cluster.nodes["n3"].rpc_counts["TakeSnapshot"] == 1
 
 
+@pytest.mark.ci
 def test_leader_selector_resolves_from_one_address(cluster: ThreadedCluster, cli: CliRunner) -> None:
     assert cli("--address", cluster.nodes["n3"].address, "raft", "log", "leader", "-q").out == "n1\n"
 
@@ -76,6 +77,7 @@ def test_status_is_marked_stale_without_leader(cli: CliRunner, cluster: Threaded
     assert "STALE" in cli("raft", "status").out
 
 
+@pytest.mark.ci
 def test_transfer_leader_reports_outcome(cli: CliRunner, cluster: ThreadedCluster) -> None:
     assert cli("raft", "transfer-leader", "n2").out.startswith("n2 is the leader in term ")
 
@@ -127,6 +129,7 @@ def test_worker_or_unreachable_target_is_rejected(cli: CliRunner, cluster: Threa
     assert cluster.nodes["n1"].rpc_counts["TransferLeadership"] == 0
 
 
+@pytest.mark.ci
 def test_single_address_error_suggests_all_voters(
     cluster: ThreadedCluster,
     capsys: pytest.CaptureFixture[str],

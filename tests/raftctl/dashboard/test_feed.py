@@ -82,6 +82,7 @@ async def test_late_subscribers_see_each_event_exactly_once(cluster: ThreadedClu
 
 
 @pytest.mark.cluster(size=2)
+@pytest.mark.ci
 async def test_subscribers_share_one_watch_on_follower(cluster: ThreadedCluster) -> None:
     async with open_feed(cluster) as (_, subscribe):
         subscribers = [subscribe() for _ in range(3)]
@@ -124,6 +125,7 @@ async def test_feed_survives_follower_failure(cluster: ThreadedCluster) -> None:
 
 
 @pytest.mark.cluster(size=2)
+@pytest.mark.ci
 async def test_feed_fails_over_from_partitioned_follower(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -65,6 +65,7 @@ async def update_tail(client: AsyncClient, previous: logs.LogTail, info: NodeInf
 
 @pytest.mark.cluster(size=2)
 @pytest.mark.usefixtures("_tail_length")
+@pytest.mark.ci
 async def test_updated_tail_matches_log_after_append(cluster: ThreadedCluster) -> None:
     async with AsyncClient(cluster.endpoints) as client:
         cluster.submit()
@@ -77,6 +78,7 @@ async def test_updated_tail_matches_log_after_append(cluster: ThreadedCluster) -
 
 @pytest.mark.cluster(size=2)
 @pytest.mark.usefixtures("_tail_length")
+@pytest.mark.ci
 async def test_updated_tail_matches_log_after_elections(cluster: ThreadedCluster) -> None:
     async with AsyncClient(cluster.endpoints) as client:
         cluster.submit()

@@ -175,6 +175,7 @@ async def test_one_way_partition_detaches_worker_until_healed(tmp_path: Path) ->
             await wait_for_attach(worker)
 
 
+@pytest.mark.ci
 async def test_worker_fetches_and_stores_blobs_on_members(tmp_path: Path) -> None:
     member = bootstrap_config(tmp_path, size=1, slots=1)
     config = worker_config(tmp_path, member.listen, labels={"is": "worker"})
@@ -245,6 +246,7 @@ async def test_duplicate_worker_name_is_fatal_for_second_worker(tmp_path: Path) 
         await wait_for_attach(worker)
 
 
+@pytest.mark.ci
 async def test_worker_needs_a_member_only_for_its_first_certificate(tmp_path: Path) -> None:
     member = bootstrap_config(tmp_path, size=1)
     config = worker_config(tmp_path, member.listen)

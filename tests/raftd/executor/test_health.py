@@ -153,6 +153,7 @@ async def test_node_is_unhealthy_while_slot_cannot_start(
         (AttemptOutcome.FAILED, False, AttemptOutcome.NOT_STARTED),
     ],
 )
+@pytest.mark.ci
 async def test_only_returned_attempts_since_the_last_retry_use_up_free_attempts(
     tmp_path: Path, history: AttemptOutcome, is_retried: bool, outcome: AttemptOutcome
 ) -> None:

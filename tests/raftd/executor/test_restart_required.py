@@ -93,6 +93,7 @@ def test_incomplete_installation_counts_as_replaced(
     assert installation.is_replaced()
 
 
+@pytest.mark.ci
 async def test_failure_is_charged_and_reinstalling_clears_the_state(
     version_file: Path, tmp_path: Path
 ) -> None:
@@ -109,6 +110,7 @@ async def test_failure_is_charged_and_reinstalling_clears_the_state(
 
 
 @pytest.mark.usefixtures("_without_polling")
+@pytest.mark.ci
 async def test_late_import_requeues_the_call(version_file: Path, tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path, kinds=("python",)) as harness:
         report = await harness.run(exec_task(1, "pass"))
@@ -152,6 +154,7 @@ async def test_task_cannot_forge_a_mismatch(tmp_path: Path) -> None:
         assert report.outcome is AttemptOutcome.CRASHED
 
 
+@pytest.mark.ci
 async def test_dead_supervisor_releases_attempts_without_health_error(
     version_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

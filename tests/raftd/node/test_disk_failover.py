@@ -45,6 +45,7 @@ def test_failed_transfer_is_retried_with_another_voter() -> None:
     assert cluster.leaders() == [3]
 
 
+@pytest.mark.ci
 def test_transfers_back_off_when_all_disks_are_full() -> None:
     cluster = CoreCluster(3).elect(FIRST_LEADER)
     failovers = [DiskFailover(peer.raw) for peer in cluster.peers.values()]

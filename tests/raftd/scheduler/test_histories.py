@@ -186,6 +186,7 @@ def test_state_is_independent_of_hash_seed() -> None:
     assert output.strip() == history_digest(seed=2024, length=200)
 
 
+@pytest.mark.ci
 def test_histories_cover_replies_and_effects() -> None:
     replies, changes = set(), set()
     for seed in range(25):
@@ -285,6 +286,7 @@ def test_histories_cover_prefetch_transitions() -> None:
     raise AssertionError(f"no history reached these cases: {missing}")
 
 
+@pytest.mark.ci
 def test_histories_cover_membership_changes() -> None:
     cases: set[str] = set()
     rejection_codes: set[str] = set()

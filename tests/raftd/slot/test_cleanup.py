@@ -274,6 +274,7 @@ async def test_redirections_and_timers_are_reset_after_attempt(tmp_path: Path) -
         assert has_first_interpreter(harness)
 
 
+@pytest.mark.ci
 async def test_cancel_during_result_upload_affects_only_that_attempt(tmp_path: Path) -> None:
     def return_large_result() -> bytes:
         import threading

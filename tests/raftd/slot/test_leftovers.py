@@ -164,6 +164,7 @@ async def test_interpreter_with_too_many_zombies_is_replaced(tmp_path: Path) -> 
         assert not alive({interpreter_pid})
 
 
+@pytest.mark.ci
 async def test_leftover_child_output_does_not_affect_other_submitters(tmp_path: Path) -> None:
     done = tmp_path / "done"
 

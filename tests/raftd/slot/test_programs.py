@@ -169,6 +169,7 @@ async def test_python_program_output_is_unbuffered(tmp_path: Path) -> None:
         await eventually(lambda: harness.output(1) == b"first\n", WAIT_S, "the first line")
 
 
+@pytest.mark.ci
 async def test_command_line_uses_user_shell_if_available(tmp_path: Path) -> None:
     programs = tmp_path / "bin"
     programs.mkdir()

@@ -209,6 +209,7 @@ def test_new_executor_reuses_an_unchanged_snapshot(module: Any, monkeypatch: pyt
     assert tracker.refresh() is first
 
 
+@pytest.mark.ci
 def test_many_imported_objects_need_one_search(module: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     vars(module).update({f"X{number}": [number] for number in range(20)})
     monkeypatch.setitem(sys.modules, "__main__", create_module("__main__", f"from {NAME} import *"))

@@ -132,6 +132,7 @@ def test_invalid_patch_does_not_count_as_kill(campaign: Campaign, patch: str, er
     assert error in result.problem
 
 
+@pytest.mark.ci
 def test_apply_rejects_stale_patch(tmp_path: Path) -> None:
     copy_tree(ROOT, tmp_path / "tree")
     mutant = Mutant("test mutant", breaks="", edits=(Edit("raftd/raft/quorum.py", "no such text", ""),))

@@ -35,6 +35,7 @@ def test_crashed_rpc_handler_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
         run(generate_plan(0)).check()
 
 
+@pytest.mark.ci
 def test_trace_is_deterministic_across_processes() -> None:
     result = subprocess.run(
         [sys.executable, "-m", "tests.verification.sim", "--seed", "3"],

@@ -63,6 +63,7 @@ async def test_abandoned_await_does_not_cancel_the_job(cluster: ThreadedCluster)
         await client.enqueue(abs, 1)
 
 
+@pytest.mark.ci
 async def test_reattached_future_does_not_cancel_own_call(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         call = client.call(abs, -1)
@@ -80,6 +81,7 @@ async def test_reattached_future_does_not_cancel_own_call(cluster: ThreadedClust
         assert (future.task_id, future.node) == ("t1", "n1")
 
 
+@pytest.mark.ci
 def test_reattached_future_follows_own_call(cluster: ThreadedCluster, client: Client) -> None:
     calls = [client.call(abs, number) for number in range(3)]
     running, pending, abandoned = map(client.future, calls)
@@ -101,6 +103,7 @@ def test_awaited_job_does_not_count_as_in_flight(cluster: ThreadedCluster) -> No
         wait_until_accepted(client.call(abs, 2))
 
 
+@pytest.mark.ci
 def test_repeat_returns_the_original_task_until_it_is_retried(
     cluster: ThreadedCluster, client: Client
 ) -> None:
@@ -140,6 +143,7 @@ def test_format_8_rejects_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
         assert not cluster.tasks
 
 
+@pytest.mark.ci
 def test_owners_have_separate_keys_and_names(cluster: ThreadedCluster, client: Client) -> None:
     keyed = client.with_options(name="report", request_id="key")
     assert keyed.with_options(owner="shop").enqueue(abs, 1).task_id == "t1"
@@ -182,6 +186,7 @@ def test_foreign_result_is_unpickled_only_if_its_owner_is_named(
 
 
 @pytest.mark.usefixtures("task_runner")
+@pytest.mark.ci
 def test_future_accepts_only_single_calls(cluster: ThreadedCluster, client: Client) -> None:
     client.gather(client.map(abs, [1, 2], chunksize=2))
     client.with_options(name="named").map(abs, [1])

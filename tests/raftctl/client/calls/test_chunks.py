@@ -121,6 +121,7 @@ def test_per_call_options_disable_chunking(cluster: ThreadedCluster, options: An
 
 
 @pytest.mark.usefixtures("_fixed_chunk_size")
+@pytest.mark.ci
 def test_chunked_calls_fail_independently(executor: RaftExecutor) -> None:
     cases: list[tuple[Any, type[BaseException], str]] = [
         ("raise", KeyError, "in misbehave"),
@@ -182,6 +183,7 @@ def test_previously_crashed_chunk_runs_no_calls(task_runner: FunctionRunner) -> 
 
 
 @pytest.mark.usefixtures("_fixed_chunk_size")
+@pytest.mark.ci
 def test_futures_and_large_values_can_be_arguments(executor: RaftExecutor) -> None:
     values: list[Any] = [b"a", executor.submit(bytes, 2), bytes(300_000), b"abcd"]
     assert list(executor.map(len, values)) == [1, 2, 300_000, 4]
@@ -264,6 +266,7 @@ def test_forked_child_does_not_continue_chunk(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.usefixtures("_fixed_chunk_size")
+@pytest.mark.ci
 def test_cancelled_running_chunk_is_not_resubmitted(cluster: ThreadedCluster, executor: RaftExecutor) -> None:
     results = executor.map(record_call, range(3))
     wait_until(lambda: " 3 running" in repr(executor), TIMEOUT_S, "the chunk runs")
@@ -330,6 +333,7 @@ def test_all_calls_are_submitted_even_if_none_finishes(
     executor.shutdown(cancel_futures=True)
 
 
+@pytest.mark.ci
 def test_calls_run_even_if_results_are_never_read(executor: RaftExecutor) -> None:
     executor.map(record_call, range(40))  # more than the initial window of 32 tasks
     executor.shutdown(wait=False)
@@ -339,6 +343,7 @@ def test_calls_run_even_if_results_are_never_read(executor: RaftExecutor) -> Non
 
 
 @pytest.mark.usefixtures("_short_timeouts")
+@pytest.mark.ci
 def test_all_calls_fail_when_cluster_is_lost(cluster: ThreadedCluster) -> None:
     cluster.stop(*cluster.nodes)
 

@@ -61,6 +61,7 @@ def test_job_outlives_its_client(cluster: ThreadedCluster, client: Client) -> No
 
 
 @pytest.mark.usefixtures("task_runner")
+@pytest.mark.ci
 async def test_async_client_supports_named_maps(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         futures = client.with_options(name="vec").map(abs, [-1, -2])
@@ -70,6 +71,7 @@ async def test_async_client_supports_named_maps(cluster: ThreadedCluster) -> Non
         assert await client.gather(reattached) == [1, 2]
 
 
+@pytest.mark.ci
 def test_maps_of_other_users_are_not_found(cluster: ThreadedCluster, client: Client) -> None:
     with Client(cluster.invite("anna", "submitter")) as anna:
         anna.with_options(name="vec").map(abs, [1])
@@ -80,6 +82,7 @@ def test_maps_of_other_users_are_not_found(cluster: ThreadedCluster, client: Cli
             client.futures(name)
 
 
+@pytest.mark.ci
 def test_lookup_reads_only_the_maps_tasks(cluster: ThreadedCluster, client: Client) -> None:
     client.with_options(name="vec").map(abs, [1, 2])
     assert len(client.futures("vec")) == 2
@@ -89,6 +92,7 @@ def test_lookup_reads_only_the_maps_tasks(cluster: ThreadedCluster, client: Clie
     assert not cluster.rpc_count("ListJobs")
 
 
+@pytest.mark.ci
 def test_newer_work_with_the_same_name_does_not_hide_a_map(client: Client) -> None:
     client.with_options(name="vec").map(abs, [1])
     client.with_options(name="vec").map(abs, [1, 2])
@@ -98,6 +102,7 @@ def test_newer_work_with_the_same_name_does_not_hide_a_map(client: Client) -> No
         assert [future.task_id for future in client.futures("vec")] == ["t2", "t3"]
 
 
+@pytest.mark.ci
 def test_map_warns_if_its_results_can_exceed_the_size_limit(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -111,6 +116,7 @@ def test_map_warns_if_its_results_can_exceed_the_size_limit(
     assert "max_queue_memory_bytes" in message
 
 
+@pytest.mark.ci
 def test_map_warns_if_the_owners_maps_together_exceed_the_count_limit(
     cluster: ThreadedCluster, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -145,6 +151,7 @@ def test_reattached_futures_reflect_retries(
 
 
 @pytest.mark.usefixtures("task_runner")
+@pytest.mark.ci
 def test_map_above_retention_limit_requires_chunks(cluster: ThreadedCluster, client: Client) -> None:
     client.admin.set_settings({"max_finished_tasks": 2})
     with Client(cluster.endpoints) as submitter:
@@ -167,6 +174,7 @@ def test_unpicklable_item_rejects_the_whole_map(cluster: ThreadedCluster, client
 
 
 @pytest.mark.usefixtures("task_runner")
+@pytest.mark.ci
 def test_max_in_flight_limits_the_jobs_running_tasks(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints, max_in_flight=1) as client:
         client.with_options(name="vec").map(abs, range(3), chunksize=2)
@@ -175,6 +183,7 @@ def test_max_in_flight_limits_the_jobs_running_tasks(cluster: ThreadedCluster) -
 
 
 @pytest.mark.usefixtures("task_runner")
+@pytest.mark.ci
 def test_evicted_chunks_keep_their_positions(client: Client) -> None:
     client.gather(client.with_options(name="vec").map(abs, range(5), chunksize=2), timeout=TIMEOUT_S)
     client.purge("t1", "t3")  # the chunks [0, 1] and [4]
@@ -182,6 +191,7 @@ def test_evicted_chunks_keep_their_positions(client: Client) -> None:
 
 
 @pytest.mark.usefixtures("task_runner")
+@pytest.mark.ci
 def test_retry_reruns_only_chunks_with_failed_items(client: Client, tmp_path: Path) -> None:
     present, missing = tmp_path / "present", tmp_path / "missing"
     present.write_text("a")
@@ -217,6 +227,7 @@ def test_empty_map_is_rejected_only_if_named(client: Client) -> None:
 
 
 @pytest.mark.usefixtures("task_runner")
+@pytest.mark.ci
 def test_executor_name_only_labels_tasks(cluster: ThreadedCluster, client: Client) -> None:
     with RaftExecutor(cluster=cluster.endpoints, name="vec") as executor:
         assert list(executor.map(abs, [-1, -2])) == [1, 2]
@@ -226,6 +237,7 @@ def test_executor_name_only_labels_tasks(cluster: ThreadedCluster, client: Clien
 
 
 @pytest.mark.usefixtures("task_runner")
+@pytest.mark.ci
 def test_input_is_packed_into_few_deduplicated_blobs(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

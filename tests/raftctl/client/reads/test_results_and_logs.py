@@ -37,6 +37,7 @@ async def test_result_returns_inline_data_or_raises_failure(cluster: ThreadedClu
 
 
 @pytest.mark.cluster(2)
+@pytest.mark.ci
 async def test_corrupt_result_is_downloaded_from_another_node(cluster: ThreadedCluster) -> None:
     image = bytes(range(256)) * 20
     async with make_client(cluster) as client:

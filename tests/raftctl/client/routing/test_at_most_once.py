@@ -104,6 +104,7 @@ async def test_mutation_is_not_retried_after_lost_response(cluster: ThreadedClus
 
 
 @pytest.mark.cluster(3)
+@pytest.mark.ci
 async def test_mutation_fails_over_if_connection_is_refused(cluster: ThreadedCluster) -> None:
     """The node responded recently, so the client skips the liveness probe."""
     async with make_client(cluster) as client:

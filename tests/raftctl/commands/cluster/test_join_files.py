@@ -78,6 +78,7 @@ def test_prepare_validates_and_records_backup(capsys: pytest.CaptureFixture[str]
     assert source.path == Path("here/monday.backup")
 
 
+@pytest.mark.ci
 def test_prepare_warns_about_single_host_backup(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -172,6 +172,7 @@ def test_key_missing_from_log_is_rejected(cluster: ThreadedCluster) -> None:
         next_step()
 
 
+@pytest.mark.ci
 def test_rotation_rejects_old_credentials_on_open_and_new_connections(
     cluster: ThreadedCluster, raftctl: Raftctl
 ) -> None:
@@ -216,6 +217,7 @@ async def _read_all(
         pass
 
 
+@pytest.mark.ci
 def test_rotation_closes_outgoing_connections_to_old_key(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     # A removed host can impersonate any store. n2 is not a member, so it keeps the old key.
     n1 = cluster.nodes["n1"].serving
@@ -346,6 +348,7 @@ def test_rotation_lists_invitations_with_duplicate_names(cluster: ThreadedCluste
     ]
 
 
+@pytest.mark.ci
 def test_worker_with_expired_invitation_receives_new_key(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     cluster.start_worker("w1")
     expire_invitations(cluster)
@@ -466,6 +469,7 @@ def test_rotation_does_not_lock_out_copied_member_file(cluster: ThreadedCluster,
 
 
 @pytest.mark.cluster(2)
+@pytest.mark.ci
 def test_rotation_reports_member_that_cannot_store_key(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     # A member does not write to a join file that belongs to another member.
     original_file = read_join_file("n2")
@@ -481,6 +485,7 @@ def test_rotation_reports_member_that_cannot_store_key(cluster: ThreadedCluster,
     rotate_key(raftctl)
 
 
+@pytest.mark.ci
 def test_clients_and_workers_reload_join_files(cluster: ThreadedCluster, raftctl: Raftctl) -> None:
     raftctl("n1", "cluster", "invite", "anna", "--role", "viewer")
     worker = cluster.start_worker("w1")

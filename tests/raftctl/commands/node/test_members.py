@@ -54,6 +54,7 @@ def test_add_is_idempotent_after_lost_response(cli: CliRunner, cluster: Threaded
     assert cluster.rpc_count("AddMember") == 1
 
 
+@pytest.mark.ci
 def test_add_and_promote_learner(cli: CliRunner, cluster: ThreadedCluster) -> None:
     address = cluster.start_node("n2").address
 
@@ -126,6 +127,7 @@ def test_remove_requires_force_if_quorum_would_be_lost(cli: CliRunner, cluster: 
     assert cli("node", "remove", "n2", "--force", "-q").out == "n2\n"
 
 
+@pytest.mark.ci
 def test_only_stopped_worker_can_be_removed(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.start_worker("w1")
     assert cli("node", "add", "w1", "--worker").out.startswith("added w1 as a worker in ")
@@ -157,6 +159,7 @@ def test_invalid_name_or_address_is_rejected(cli: CliRunner, cluster: ThreadedCl
 
 
 @pytest.mark.cluster(3)
+@pytest.mark.ci
 def test_output_survives_replacing_all_members(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.write_output("t1", b"printed\n")
@@ -176,6 +179,7 @@ def test_output_survives_replacing_all_members(cli: CliRunner, cluster: Threaded
 
 
 @pytest.mark.cluster(3)
+@pytest.mark.ci
 def test_removing_leader_reports_failed_output_handover(cli: CliRunner, cluster: ThreadedCluster) -> None:
     for replica_dir in list(cluster.path.rglob("replicas")):
         replica_dir.rmdir()  # now no node can store output

@@ -167,6 +167,7 @@ def test_detached_job_references_scene_blob(cli: CliRunner, cluster: ThreadedClu
     assert cli("blob", "list", "--unused", "-o", "json").json() == []
 
 
+@pytest.mark.ci
 def test_preview_labels_show_task_failover(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

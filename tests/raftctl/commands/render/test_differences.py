@@ -76,6 +76,7 @@ def test_included_paths_resolve_relative_to_main_scene(tmp_path: Path) -> None:
     assert b"beside the scene" in make_bundle(scene)
 
 
+@pytest.mark.ci
 def test_render_prints_differences_and_mitsuba_command(
     cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:

@@ -126,6 +126,7 @@ def to_srgb(value: float) -> int:
     return round(255 * curve)
 
 
+@pytest.mark.ci
 def test_png_is_encoded_as_srgb() -> None:
     image = make_image()
     width, height, pixels = decode_png(encode_png(image))

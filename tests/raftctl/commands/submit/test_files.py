@@ -171,6 +171,7 @@ def test_local_file_argument_suggests_in_option(cli: CliRunner, cluster: Threade
     assert cli("submit", "--cwd", ".", "shell", "--", "./train.py").err == ""
 
 
+@pytest.mark.ci
 def test_large_stdin_is_uploaded_as_blob(
     cli: CliRunner, cluster: ThreadedCluster, workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -204,6 +204,7 @@ def test_each_option_changes_the_request_identically(front_ends: FrontEnds) -> N
 
 @pytest.mark.parametrize("omitted_array_option", ["array", "each"])
 @pytest.mark.parametrize("omitted_directory_options", [("cwd",), ("files", "inputs", "outputs")])
+@pytest.mark.ci
 def test_combined_options_send_the_same_request(
     front_ends: FrontEnds, omitted_array_option: str, omitted_directory_options: tuple[str, ...]
 ) -> None:
@@ -269,6 +270,7 @@ def test_option_pairs_are_rejected_or_usable_on_small_cluster(
         check_lifecycle(cli, client, first, second)
 
 
+@pytest.mark.ci
 def test_invalid_values_name_the_option_as_typed(cli: CliRunner, client: Client) -> None:
     for name, example in EXAMPLES.items():
         for text in example.invalid:
@@ -355,6 +357,7 @@ def test_missing_value_is_rejected_in_json_and_python(
     assert cli("submit", "--file", "task.json").code == ExitCode.USAGE
 
 
+@pytest.mark.ci
 def test_schema_does_not_load_typer() -> None:
     program = """
 import sys

@@ -97,6 +97,7 @@ def test_job_outputs_are_downloaded_despite_failed_task(cli: CliRunner, cluster:
     assert cli("task", "result", "t1", "--into", "out").code == ExitCode.TASK_FAILED
 
 
+@pytest.mark.ci
 def test_files_can_be_fetched_while_the_job_runs(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("run", "-d", "--array", "1-3", "--out", "f{}", "touch", "f{}")
     cluster.finish_task("t1", pb.TASK_STATE_FAILED)

@@ -56,6 +56,7 @@ def test_timed_out_wait_still_prints_id(cli: CliRunner, cluster: ThreadedCluster
     assert result.out == "j1\n"
 
 
+@pytest.mark.ci
 def test_waiting_shows_one_live_line_on_a_terminal(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
