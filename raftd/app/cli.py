@@ -214,7 +214,7 @@ def main() -> None:
     """Entry point of the ``raftd`` console script."""
     gc.set_threshold(GC_THRESHOLD, 5, 400)
     if sys.platform == "darwin":
-        # Without vfork, starting the supervisor runs gRPC's fork handlers, which can leave the node unreachable.
+        # Without vfork, starting the supervisor runs gRPC's fork handlers, the suspected cause of stalled starts.
         # `putenv` bypasses `os.environ`, so tasks do not inherit the setting.
         os.putenv("GRPC_ENABLE_FORK_SUPPORT", "0")
     try:

@@ -23,7 +23,7 @@ from tests.support.waiting import wait_until
 
 COLUMNS, ROWS = 96, 32
 HOLD_FRAMES = 8
-SAMPLES = os.environ.get("SAMPLES", "256")  # as in scripts/demo
+SAMPLES = os.environ.get("SAMPLES", "256")
 _DOT_PIXELS = 9
 
 Cell = tuple[int, int, str, str, str]
