@@ -17,7 +17,7 @@ defaults:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 180
+    timeout-minutes: 240
     container:
       image: debian:12
       # The tests create namespaces, rely on PID 1 to reap orphans, and keep their files in /dev/shm.
@@ -33,7 +33,7 @@ jobs:
           fetch-depth: 0 # the bytecode budget and the upgrade check need earlier commits
           persist-credentials: false
       - run: .ci/run 2>&1 | tee test.log
-      - if: github.event_name == 'schedule'
+      - if: github.event_name == 'schedule' && !cancelled()
         run: scripts/nightly 2>&1 | tee nightly.log
       - if: failure()
         uses: actions/upload-artifact@v4

@@ -18,7 +18,7 @@ from raftctl import Client, RaftdError, Submission
 OUTPUT = Path("build/demo")
 IMAGE, REFERENCE_IMAGE = OUTPUT / "spheres.png", OUTPUT / "reference.png"
 REFERENCE_TILES = OUTPUT / "reference.tiles"
-SAMPLES = int(os.environ.get("SAMPLES", "64"))
+SAMPLES = int(os.environ.get("SAMPLES", "96"))
 FRAME = f"--width 400 --height 225 --tiles 8x8 --samples {SAMPLES}"
 NODES = {"n1", "n2", "n3", "n4", "n5"}
 TIMEOUT_S = 180 + 2 * SAMPLES
@@ -28,9 +28,12 @@ HAS_PREVIEW = sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
 
 
 def main() -> None:
+    if OUTPUT.resolve() not in Path(os.environ.get("XDG_STATE_HOME", "/")).resolve().parents:
+        raise RaftdError("it would replace your own cluster", "scripts/demo")
     print("Five nodes render an image while we kill the leader and partition a follower.", flush=True)
     OUTPUT.mkdir(parents=True, exist_ok=True)
-    IMAGE.unlink(missing_ok=True)
+    for path in (IMAGE, REFERENCE_IMAGE, REFERENCE_TILES):
+        path.unlink(missing_ok=True)
     with in_background(f"raftd.tasks.render {FRAME} --out {REFERENCE_TILES}"), start_cluster() as client:
         render_with_faults(client)
         print("Comparing with a single-process render ... ", end="", flush=True)
@@ -56,7 +59,7 @@ def render_with_faults(client: Client) -> None:
 
         with hold_tiles(client, tiles[16:40], NODES):
             leader = client.status().leader
-            assert leader is not None
+            assert leader is not None  # a linearizable read waits for one
             raftctl(f"kill {leader}")
         announce(f"killed the leader, {leader}, with SIGKILL")
         client.wait(tiles[16:40], timeout=TIMEOUT_S)
@@ -122,7 +125,9 @@ def start_cluster() -> Iterator[Client]:
 def raftctl(arguments: str) -> None:
     """Run a command, and show its output only if it fails."""
     argv = [sys.executable, "-m", "raftctl", *arguments.split()]
-    result = subprocess.run(argv, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    result = subprocess.run(
+        argv, capture_output=True, text=True, timeout=TIMEOUT_S, check=False, process_group=0
+    )
     if result.returncode:
         raise RaftdError(f"raftctl {arguments} failed:\n{result.stdout}{result.stderr}")
 
@@ -152,10 +157,15 @@ def announce(text: str) -> None:
         print(text, flush=True)
 
 
+def exit_on_signal(signum: int, _frame: object) -> None:
+    signal.signal(signum, signal.SIG_IGN)  # a second Ctrl-C must not interrupt the cleanup
+    sys.exit(128 + signum)
+
+
 if __name__ == "__main__":
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(signum, lambda number, _: sys.exit(128 + number))  # unwinds, and so stops the nodes
+        signal.signal(signum, exit_on_signal)
     try:
         main()
     except (RaftdError, subprocess.TimeoutExpired) as error:
-        sys.exit(f"the demo failed: {error}")
+        sys.exit("\n".join((f"the demo failed: {error}", *getattr(error, "__notes__", ()))))

@@ -22,8 +22,8 @@ check_prerequisites() {
         log "error: $base_python cannot create virtual environments: its venv or ensurepip module is missing"
         packages="python$version-venv"
     fi
-    # Slim container images omit this library.
-    if [ "$(uname -s)-$(uname -m)" = Linux-x86_64 ] && ! has_libatomic; then
+    # Slim container images omit this library. Without glibc, there is no Mitsuba wheel that would need it.
+    if [ "$(uname -m)" = x86_64 ] && getconf GNU_LIBC_VERSION >/dev/null 2>&1 && ! has_libatomic; then
         log "error: libatomic.so.1 is missing, which the renderer (mitsuba) needs"
         packages="$packages libatomic1"
     fi
@@ -90,8 +90,9 @@ install_runtime_packages() {
     pip_install "$python" --only-binary :all: --constraint scripts/constraints.txt --target "$venv/uv" uv ||
         log "continuing without uv"
     if ! install_project render,web; then
-        log "retrying without Mitsuba, which has no wheel for some platforms; rendering tests will be skipped ..."
+        log "retrying without Mitsuba, which has no wheel for some platforms ..."
         install_project web
+        log "note: rendering tests will be skipped; scripts/demo tries to install Mitsuba again"
     fi
 }
 

@@ -64,8 +64,3 @@ def test_decision_index_is_complete() -> None:
 def test_contrib_index_is_complete() -> None:
     listed = re.findall(r"\]\(([\w-]+)/README\.md\)", (ROOT / "contrib" / "README.md").read_text())
     assert set(listed) == {path.name for path in (ROOT / "contrib").iterdir() if path.is_dir()}
-
-
-def test_ci_runs_the_tests_and_the_static_checks() -> None:
-    lines = (ROOT / ".ci" / "run").read_text().splitlines()
-    assert {"count scripts/test", "count scripts/check"} <= set(lines)  # `count` is a function there

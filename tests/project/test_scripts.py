@@ -70,3 +70,22 @@ def test_risky_constructs_need_a_justification(
     result = subprocess.run(check, capture_output=True, text=True, check=False)
     assert (result.returncode == 0) == is_accepted
     assert is_accepted or "module.py:" in result.stderr
+
+
+def test_ci_runs_the_tests_and_the_static_checks() -> None:
+    lines = (ROOT / ".ci" / "run").read_text().splitlines()
+    assert {"count scripts/test", "count scripts/check"} <= set(lines)  # `count` is a function there
+
+
+@pytest.mark.ci
+def test_demo_program_refuses_the_users_state_directory(tmp_path: Path) -> None:
+    data = tmp_path / "raftctl" / "default" / "data"
+    data.mkdir(parents=True)
+    environment = {**os.environ, "XDG_STATE_HOME": str(tmp_path)}
+    argv = [sys.executable, str(ROOT / "scripts/lib/demo.py")]
+
+    result = subprocess.run(argv, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+
+    assert result.returncode == 1
+    assert "scripts/demo" in result.stderr
+    assert data.exists()
