@@ -150,7 +150,6 @@ def last_task_state(cluster: ProcessCluster) -> str:
     return state
 
 
-@pytest.mark.main_path
 def test_streams_and_exit_status_match_local_execution(cluster: ProcessCluster) -> None:
     script = PRELUDE + "\n".join(commands for commands, _ in STEPS)
     expected_output = "".join(output for _, output in STEPS)

@@ -87,6 +87,7 @@ def test_sdk_download_syncs_once(cluster: ThreadedCluster, syncs: SyncRecorder) 
 
 
 @pytest.mark.parametrize("command", ["result t1 -o", f"blob get {DIGEST} --into"])
+@pytest.mark.ci
 def test_download_writes_into_a_fifo(cli: CliRunner, syncs: SyncRecorder, command: str) -> None:
     os.mkfifo("out.fifo")
     syncs.errno = errno.EIO  # a FIFO must not be synced

@@ -229,6 +229,7 @@ def test_run_trusts_only_user_supplied_paths(cli: CliRunner, cluster: ThreadedCl
     assert files_in(home) == {"scratch/a.bai", "scratch/b.bai"}
 
 
+@pytest.mark.ci
 def test_path_traversal_is_rejected_on_submission(
     cli: CliRunner, cluster: ThreadedCluster, home: Path
 ) -> None:
@@ -364,6 +365,7 @@ def test_symlink_cannot_reach_unrequested_files(cli: CliRunner, cluster: Threade
         pytest.param([("latest/a",), ("v1/a",)], id="two-tasks"),
     ],
 )
+@pytest.mark.ci
 def test_symlink_cannot_make_outputs_overwrite_each_other(
     cli: CliRunner, cluster: ThreadedCluster, entries: list[tuple[str, ...]]
 ) -> None:

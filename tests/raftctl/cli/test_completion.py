@@ -91,6 +91,7 @@ def test_candidates_include_live_nodes_and_tasks(local_cluster: ThreadedCluster)
         "--join-file ~/anna.join logs j",
     ],
 )
+@pytest.mark.ci
 def test_every_spelling_of_a_target_option_selects_the_cluster(
     local_cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:

@@ -70,6 +70,7 @@ def test_usage_hint_names_the_cluster_once(line: str, capsys: pytest.CaptureFixt
     assert hint.count("-c staging") == 1
 
 
+@pytest.mark.ci
 def test_tables_and_json_qualify_hints_but_not_user_data(
     join_path: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -130,6 +130,7 @@ def test_retrying_older_submission_makes_name_ambiguous(
     assert cli("cancel", "x", "-q").out.split() == [older]
 
 
+@pytest.mark.ci
 def test_schedule_and_its_run_are_not_ambiguous(cli: CliRunner) -> None:
     submit_named(cli, t1="--cron @yearly")
     cli("retry", "x")  # retrying a schedule creates a run now: t2

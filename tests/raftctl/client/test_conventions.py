@@ -154,6 +154,7 @@ def test_future_is_a_selector(client: Client) -> None:
     assert client.task(future).task_id == "t1"
 
 
+@pytest.mark.ci
 def test_every_way_to_submit_resolves_selectors_in_dependencies(client: Client) -> None:
     named = client.submit(Submission("noop", name="x"))
     future = client.call(abs, 1)

@@ -35,6 +35,7 @@ def test_hasattr_is_false_for_dask_names() -> None:
         ("client.submit(dict, value='secret')", TypeError, "try: call(dict, value=...)"),
     ],
 )
+@pytest.mark.ci
 def test_error_names_the_equivalent(
     cluster: ThreadedCluster, statement: str, error: type[Exception], hint: str
 ) -> None:

@@ -123,6 +123,7 @@ def test_interrupted_map_cancels_submitted_calls(cluster: ThreadedCluster) -> No
     assert cancelled_ids(cluster) == set(cluster.tasks)
 
 
+@pytest.mark.ci
 async def test_cancelled_async_block_cancels_only_unnamed_calls(cluster: ThreadedCluster) -> None:
     cluster.pause_scheduling()
     client = AsyncClient(cluster.endpoints)
@@ -166,6 +167,7 @@ def raise_error(error_type: type[BaseException]) -> None:
 
 @pytest.mark.parametrize("error_type", [asyncio.CancelledError, KeyboardInterrupt])
 @pytest.mark.parametrize("use_map", [False, True])
+@pytest.mark.ci
 def test_exception_from_call_does_not_cancel_its_siblings(
     cluster: ThreadedCluster, error_type: type[BaseException], use_map: bool
 ) -> None:

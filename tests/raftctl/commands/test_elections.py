@@ -90,6 +90,7 @@ def test_elections_and_log_events_are_ordered_by_time(cli: CliRunner, cluster: T
 
 
 @pytest.mark.cluster(size=2)
+@pytest.mark.ci
 def test_raft_events_need_no_leader(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cluster.submit()
     cluster.clear_leader()

@@ -156,6 +156,7 @@ async def test_health_check_waits_for_ongoing_repair(
         pytest.param(None, DATA, "run -d --in t1:out true", id="output file"),
     ],
 )
+@pytest.mark.ci
 def test_lost_result_is_reported_until_purged(
     cli: CliRunner, cluster: ThreadedCluster, result_blob: bytes | None, output_file: bytes, read_command: str
 ) -> None:
@@ -183,6 +184,7 @@ def test_task_with_lost_payload_cannot_be_retried(cli: CliRunner, cluster: Threa
 
 
 @pytest.mark.usefixtures("_no_repairs")
+@pytest.mark.ci
 async def test_lost_runtime_env_is_uploaded_again(cluster: ThreadedCluster) -> None:
     """The client has uploaded these blobs before, but must not assume that the cluster still has them."""
 

@@ -1,5 +1,7 @@
 """Argument parsing in ``raftctl settings``."""
 
+import pytest
+
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cli_runner import CliRunner
 
@@ -12,6 +14,7 @@ def test_settings_accept_numbers_durations_and_enums(cli: CliRunner) -> None:
     assert values["placement"] == 2  # binpack
 
 
+@pytest.mark.ci
 def test_invalid_argument_changes_no_setting(cli: CliRunner) -> None:
     before = cli("settings").out
     for argument, reason in (

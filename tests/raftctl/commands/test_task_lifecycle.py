@@ -99,6 +99,7 @@ def test_result_of_unfinished_task_suggests_wait(cli: CliRunner) -> None:
     assert "try: raftctl wait t2" in result.err
 
 
+@pytest.mark.ci
 def test_cancel_continues_after_an_unknown_id(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop", "--array", "0-2")
     result = cli("task", "cancel", "t1", "t77")

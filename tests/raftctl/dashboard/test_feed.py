@@ -172,6 +172,7 @@ async def test_attempts_of_purged_tasks_are_evicted(
         )
 
 
+@pytest.mark.ci
 async def test_slow_subscriber_catches_up_from_snapshot(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -94,6 +94,7 @@ async def test_updated_tail_matches_log_after_elections(cluster: ThreadedCluster
 
 @pytest.mark.cluster(size=2)
 @pytest.mark.usefixtures("_tail_length")
+@pytest.mark.ci
 async def test_node_info_older_than_tail_is_ignored(cluster: ThreadedCluster) -> None:
     async with AsyncClient(cluster.endpoints) as client:
         stale_info = await diagnostics.node_info(client, "n1")

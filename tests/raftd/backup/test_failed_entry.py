@@ -120,6 +120,7 @@ def test_accept_loss_recovers_up_to_failed_entry(tmp_path: Path, kind: str, comm
     assert "are lost" not in recovery.text()
 
 
+@pytest.mark.ci
 def test_skipped_work_is_reported_after_snapshot(tmp_path: Path) -> None:
     cluster = KilledCluster(tmp_path)
     cluster.take_snapshot(1, FAILING_INDEX - 1)

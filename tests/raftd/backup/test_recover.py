@@ -96,6 +96,7 @@ def test_blobs_are_taken_from_any_intact_replica(cluster: KilledCluster) -> None
     assert cluster.recover(1, 2, 3).tasks_without_files == ()
 
 
+@pytest.mark.ci
 def test_recovery_is_rejected_if_quorum_is_intact(cluster: KilledCluster) -> None:
     with pytest.raises(StorageError, match="n1, n3 are intact and form a quorum"):
         cluster.recover(1, 3)
@@ -226,6 +227,7 @@ def test_write_error_includes_filename(cluster: KilledCluster) -> None:
         recover([cluster.stores[0]], cluster.path / "missing" / "a.backup")
 
 
+@pytest.mark.ci
 def test_corrupt_tail_requires_accept_loss(cluster: KilledCluster) -> None:
     cluster.corrupt(1, task=TASK_IN_LAST_ENTRY)
     with pytest.raises(StorageError, match="the log tail of n1 is corrupt"):

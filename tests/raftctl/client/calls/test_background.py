@@ -97,6 +97,7 @@ def test_reattached_future_follows_own_call(cluster: ThreadedCluster, client: Cl
     assert isinstance(abandoned.exception(TIMEOUT_S), errors.ClientClosed)
 
 
+@pytest.mark.ci
 def test_awaited_job_does_not_count_as_in_flight(cluster: ThreadedCluster) -> None:
     with Client(cluster.endpoints, max_in_flight=1) as client:
         client.future(client.enqueue(abs, 1))
@@ -126,6 +127,7 @@ def test_repeat_returns_the_original_task_until_it_is_retried(
 @pytest.mark.parametrize(
     "failure", [Failure("", after_applying=True), Failure("overloaded"), Failure("blob_not_found")]
 )
+@pytest.mark.ci
 def test_transient_failure_creates_one_task(
     cluster: ThreadedCluster, client: Client, failure: Failure
 ) -> None:
@@ -260,6 +262,7 @@ def test_last_follows_the_submissions_of_an_open_client(cluster: ThreadedCluster
         ("colour", "colour"),
     ],
 )
+@pytest.mark.ci
 def test_unknown_keyword_is_rejected_before_submission(client: Client, keyword: str, hint: str) -> None:
     with pytest.raises(TypeError, match=hint):
         client.enqueue(add, 1, 2, **{keyword: 2})

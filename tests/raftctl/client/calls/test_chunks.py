@@ -151,6 +151,7 @@ def test_sys_exit_in_call_is_logged(executor: RaftExecutor, caplog: pytest.LogCa
 
 @pytest.mark.parametrize(("chunksize", "task_of_item_4"), [(1, "t5"), (3, "t2")])
 @pytest.mark.usefixtures("task_runner")
+@pytest.mark.ci
 def test_error_identifies_item_task_and_node(
     cluster: ThreadedCluster, chunksize: int, task_of_item_4: str
 ) -> None:

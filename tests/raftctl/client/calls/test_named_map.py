@@ -206,6 +206,7 @@ def test_retry_reruns_only_chunks_with_failed_items(client: Client, tmp_path: Pa
 
 @pytest.mark.usefixtures("task_runner")
 @pytest.mark.parametrize("position", range(3))
+@pytest.mark.ci
 def test_future_argument_rejects_the_whole_map(
     cluster: ThreadedCluster, client: Client, position: int
 ) -> None:
@@ -300,6 +301,7 @@ def test_interrupted_submission_cancels_the_job(client: Client, monkeypatch: pyt
     assert client.wait_job("j1", timeout=TIMEOUT_S).cancelled == 2
 
 
+@pytest.mark.ci
 def test_calls_can_be_cancelled_before_tasks_are_materialized(
     cluster: ThreadedCluster, client: Client
 ) -> None:

@@ -61,6 +61,7 @@ async def test_parent_is_waiting_during_wait(parent_cluster: ThreadedCluster) ->
         await eventually(lambda: waiting_count(parent_cluster) == 0, TIMEOUT_S, "the task resumes")
 
 
+@pytest.mark.ci
 def test_reused_client_acts_for_current_attempt(
     parent_cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -96,6 +96,7 @@ def test_worker_cannot_obtain_certificate_for_another_store(cluster: ThreadedClu
     assert "only its own certificate" in renewal_error(cluster, worker, key=create_key())
 
 
+@pytest.mark.ci
 def test_expired_invitation_admits_only_registered_workers(cluster: ThreadedCluster, cli: CliRunner) -> None:
     token = cluster.invite("prod", "worker").token
     worker = cluster.start_worker("w1", token).serving.local

@@ -38,6 +38,7 @@ def test_add_prints_start_command_and_waits_for_node(cli: CliRunner, cluster: Th
     assert "\n  raftd run --join-file workers.join --name w1\n" in result.err
 
 
+@pytest.mark.ci
 def test_add_is_idempotent_after_lost_response(cli: CliRunner, cluster: ThreadedCluster) -> None:
     node = cluster.start_node("n2")
     cluster.nodes["n1"].failures["AddMember"] = [LOST_RESPONSE]

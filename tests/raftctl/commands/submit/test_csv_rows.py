@@ -132,6 +132,7 @@ def test_misspelled_column_placeholder_is_rejected(cli: CliRunner, extra_columns
     assert cli(*argv, "{Sample ID.}", "{print read_group}", "{r++}", '{"r": 1}').code == 0
 
 
+@pytest.mark.ci
 def test_csv_delimiter_is_detected(cli: CliRunner) -> None:
     for table in (
         "\ufeffsep=;\r\na;b\r\n1;2\r\n",  # Excel's delimiter declaration

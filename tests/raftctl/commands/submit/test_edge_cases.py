@@ -88,6 +88,7 @@ def test_backoff_accepts_fractions() -> None:
         pytest.param(90_000, False, id="exceeds-output-limit"),
     ],
 )
+@pytest.mark.ci
 def test_result_is_complete_or_fails(
     cli: CliRunner, cluster: ThreadedCluster, size: int, is_complete: bool
 ) -> None:

@@ -158,6 +158,7 @@ def test_special_files_in_directory_are_skipped(cli: CliRunner, workdir: Path) -
     assert "2 more" in cli("submit", "--in", "data", "noop").err
 
 
+@pytest.mark.ci
 def test_local_file_argument_suggests_in_option(cli: CliRunner, cluster: ThreadedCluster) -> None:
     result = cli("submit", "shell", "--", "python", "train.py")
     assert "--in train.py" in result.err
@@ -203,6 +204,7 @@ def test_small_stdin_needs_no_temporary_space(
     assert read_payload(cluster, "t1") == b"s" * MAX_PAYLOAD_BYTES
 
 
+@pytest.mark.ci
 def test_environment_is_sent_but_not_displayed(
     cli: CliRunner, cluster: ThreadedCluster, workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

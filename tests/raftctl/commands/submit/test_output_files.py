@@ -116,6 +116,7 @@ def test_files_can_be_fetched_while_the_job_runs(cli: CliRunner, cluster: Thread
     assert sorted(os.listdir("out")) == ["f2", "f3"]
 
 
+@pytest.mark.ci
 def test_outputs_are_downloaded_as_tasks_finish(cli: CliRunner, cluster: ThreadedCluster) -> None:
     command = BackgroundCommand(cli, "run", "--array", "1-4", "--out", "*.o", "--into", "built", "cc")
     cluster.finish_task("t1", files={"a.o": b"first"})

@@ -89,6 +89,7 @@ def test_follow_names_the_task_with_a_gap(cli: CliRunner, cluster: ThreadedClust
     assert result.err.startswith("t1: ")
 
 
+@pytest.mark.ci
 def test_job_is_read_in_one_rpc_and_printed_in_order(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop", "--array", "1-3")
     cluster.write_output("t2", b"finished\n")

@@ -132,6 +132,7 @@ def test_noise_differs_between_tiles_and_seeds() -> None:
     assert pixels(seed=1, number=0) != pixels(seed=1, number=1)
 
 
+@pytest.mark.ci
 def test_rendering_is_single_threaded() -> None:
     renderer = TileRenderer()
     # Warm up, so that loading Mitsuba is not measured.
