@@ -25,7 +25,7 @@ EXTERNAL_NAMES = {
     "IN_PROJECT", "IS_ADDED", "memfd", "MetaPathFinder", "Origin", "PR_SET_PDEATHSIG", "rsync", "start_state",
     "tqdm", "unpackArchive", "validate_x", "wait_for_jobs", "WITH_SUSPEND", "withhold",
     "_check_generic", "_collect_parameters", "sigcatch", "tlz", "toolz",
-    "batch_execute_tasks", "execute_task", "sizeof",
+    "batch_execute_tasks", "execute_task", "sizeof", "isolate_user_state",
 }  # fmt: skip
 
 
