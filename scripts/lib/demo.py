@@ -34,7 +34,9 @@ def main() -> None:
     OUTPUT.mkdir(parents=True, exist_ok=True)
     for path in (IMAGE, REFERENCE_IMAGE, REFERENCE_TILES):
         path.unlink(missing_ok=True)
-    with in_background(f"raftd.tasks.render {FRAME} --out {REFERENCE_TILES}"), start_cluster() as client:
+    # In our process group, the reference renderer would answer Ctrl-C with a traceback.
+    reference = in_background(f"raftd.tasks.render {FRAME} --out {REFERENCE_TILES}", process_group=0)
+    with reference, start_cluster() as client:
         render_with_faults(client)
         print("Comparing with a single-process render ... ", end="", flush=True)
     raftctl(f"render {FRAME} --assemble {REFERENCE_TILES} -o {REFERENCE_IMAGE}")
@@ -133,9 +135,9 @@ def raftctl(arguments: str) -> None:
 
 
 @contextmanager
-def in_background(command: str) -> Iterator[subprocess.Popen[bytes]]:
+def in_background(command: str, process_group: int | None = None) -> Iterator[subprocess.Popen[bytes]]:
     """Run a Python module during the block, and then wait for it to succeed."""
-    with subprocess.Popen([sys.executable, "-m", *command.split()]) as process:
+    with subprocess.Popen([sys.executable, "-m", *command.split()], process_group=process_group) as process:
         try:
             yield process
             if process.wait(TIMEOUT_S):
