@@ -98,7 +98,9 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
         return 1
 
     def _start_executor(self) -> None:
-        self._executor = raftctl.RaftExecutor(**self._options)
+        from raftctl.client.executor import SharedProcessExecutor  # lazy: nodes load this module too
+
+        self._executor = SharedProcessExecutor(**self._options)
         self._pool = self._executor._pool  # noqa: SLF001  # nodes load this module, so it cannot import an accessor
         self._pool.submitter.survives_interrupt = False  # only this `Parallel` can collect its batches
         self._pool.submitter.sends_chunks = True

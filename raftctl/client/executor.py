@@ -39,6 +39,7 @@ from raftd.errors import ClientClosed, RaftdError, Unavailable
 from raftd.errors.futures import ClusterLost
 from raftd.tasks.chunks import EachRow
 from raftd.tasks.context import FINISH_CALLBACKS
+from raftd.tasks.runtime_env import entered
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext
@@ -84,6 +85,8 @@ class RaftExecutor(concurrent.futures.Executor):
     unless they have a ``name`` or its handler submitted them. If the process is killed, its calls continue
     unless `cancel_on_disconnect` is set.
     """
+
+    _shares_processes = False
 
     @validate_call
     def __init__(
@@ -138,7 +141,8 @@ class RaftExecutor(concurrent.futures.Executor):
         endpoints = find_endpoints(cluster, address, token)
         setup = None
         imports_main = bool(max_tasks_per_child) or _imports_main(mp_context)
-        if imports_main or initializer is not None:
+        is_nested = entered()[1] is not None  # its calls need the state that their parent's initializer sets
+        if imports_main or initializer is not None or not (self._shares_processes or is_nested):
             setup = ExecutorSetup(imports_main, initializer, initargs, max_tasks_per_child)
         client_id = os.urandom(8).hex() if cancel_on_disconnect else ""
         self._pool = _Pool(
@@ -304,7 +308,7 @@ class RaftExecutor(concurrent.futures.Executor):
         """Stop accepting calls.
 
         Args:
-            wait: block until all calls finish and, with an initializer or "spawn", until the executor's processes exit.
+            wait: block until all calls finish and the executor's processes exit.
                 Otherwise the calls continue, and the interpreter waits for them at exit.
             cancel_futures: cancel calls that have not started.
 
@@ -333,6 +337,12 @@ class RaftExecutor(concurrent.futures.Executor):
             self.shutdown()
         finally:
             self._block_error = None
+
+
+class SharedProcessExecutor(RaftExecutor):
+    """Runs calls in the processes of the program's clients, which stay warm between joblib calls."""
+
+    _shares_processes = True
 
 
 class _MapAdapter(concurrent.futures.Executor):
