@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from multiprocessing.context import BaseContext
 
     from raftctl.client.calls.dask_references import GraphReferences
+    from raftd.tasks.pickles import Stamps
 else:
     BaseContext = Any  # for `validate_call`; multiprocessing is slow to import
 
@@ -267,8 +268,9 @@ class RaftExecutor(concurrent.futures.Executor):
         has_default_submit = type(self).submit is RaftExecutor.submit
         earlier_interrupt = interrupts.current_interrupt()
         with self._pool.submitter.batch():
-            chunker = self._pool.create_chunker(fn) if auto_chunk and has_default_submit else None
-            adapter = _MapAdapter(self, self._pool, chunker, progress)
+            adapter = _MapAdapter(self, self._pool, progress)
+            if auto_chunk and has_default_submit:
+                adapter.start_chunking(fn)
             try:
                 results = interrupts.iter_interruptible(
                     adapter.map(fn, *iterables, timeout=timeout, **kwargs), adapter.interrupt
@@ -278,8 +280,7 @@ class RaftExecutor(concurrent.futures.Executor):
                     adapter.interrupt()
                 raise
             finally:
-                if chunker is not None:
-                    chunker.flush()
+                adapter.flush()
         return iter_with_progress(results, CallProgress(adapter.take_futures())) if progress else results
 
     def __call__(self, graph: Any, keys: Any, /, **options: Any) -> Any:
@@ -351,22 +352,45 @@ class _MapAdapter(concurrent.futures.Executor):
     The map's iterator must keep it alive: with ``buffersize``, ``map`` stops once its executor is garbage collected.
     """
 
-    def __init__(
-        self, executor: RaftExecutor, pool: _Pool, chunker: ChunkDriver | None, is_recording: bool
-    ) -> None:
+    def __init__(self, executor: RaftExecutor, pool: _Pool, is_recording: bool) -> None:
         self._executor = executor
         self._pool = pool
-        self._chunker = chunker
+        self._chunker: ChunkDriver | None = None
+        self._generation = 0  # that of its function
+        self._chunkers = weakref.WeakSet[ChunkDriver]()  # including those of earlier generations
+        self._is_flushed = False
         self._unchunked = weakref.WeakSet[concurrent.futures.Future[Any]]()
         self._indexes = itertools.count()
         self._futures: list[Any] | None = [] if is_recording else None
+
+    def start_chunking(self, fn: Callable[..., Any]) -> None:
+        """Chunk the following items if possible. A chunk belongs to one generation, so each needs its own driver."""
+        if self._chunker is not None:
+            self._chunker.flush()
+        self._chunker = self._pool.create_chunker(fn)
+        self._generation = self._pool.submitter.runtime_env.generations.number
+        if self._chunker is not None:
+            self._chunkers.add(self._chunker)
+            if self._is_flushed:
+                self._chunker.flush()
+
+    def flush(self) -> None:
+        """See `ChunkDriver.flush`."""
+        self._is_flushed = True
+        if self._chunker is not None:
+            self._chunker.flush()
 
     def submit(
         self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> concurrent.futures.Future[T]:
         future: concurrent.futures.Future[T]
         index = next(self._indexes)
-        if self._chunker is not None and (chunked := self._chunker.create_future(index, args)) is not None:
+        stamps: Stamps = {}
+        chunked = self._chunker.create_future(index, args, stamps) if self._chunker else None
+        if stamps and self._pool.submitter.record(stamps) != self._generation:
+            self.start_chunking(fn)
+            chunked = None  # it belongs to the previous driver
+        if chunked is not None and self._chunker is not None:
             future = self._pool.track(chunked)
             self._chunker.add(chunked)
         elif type(self._executor).submit is RaftExecutor.submit:
@@ -387,9 +411,9 @@ class _MapAdapter(concurrent.futures.Executor):
     def interrupt(self) -> None:
         """Cancel this map's calls, including running ones."""
         futures = [future for future in self._unchunked if isinstance(future, Future)]
-        if self._chunker is not None:
-            self._chunker.is_cancelled = True  # first, because the event loop may be about to start a chunk
-            futures += self._chunker.tasks
+        for chunker in self._chunkers:
+            chunker.is_cancelled = True  # first, because the event loop may be about to start a chunk
+            futures += chunker.tasks
         self._pool.cancel_uncollected(futures)
 
 

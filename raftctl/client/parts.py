@@ -13,12 +13,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftctl.client import pickling
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.tasks.call_parts import PART_BYTES, Step, call_in_parts, call_with_values, load_steps
 from raftd.tasks.pickle_parts import Part, part_of
+
+if TYPE_CHECKING:
+    from raftd.tasks.pickles import Stamps
 
 MAX_PARTS = 100
 """The part size grows to stay within this count, not counting the small parts that can lie between large ones."""
@@ -75,10 +78,15 @@ NO_CALL = PickledCall([b""], {}, 0)
 
 
 def pickle_call(
-    fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, by_name: bool = False
+    fn: Any,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    *,
+    by_name: bool = False,
+    stamps: Stamps | None = None,
 ) -> PickledCall:
-    """Pickle a call, splitting it into parts if it is large. See `pickling.dump_pieces` for `by_name`."""
-    pieces = pickling.dump_pieces(fn, args, kwargs, by_name=by_name)
+    """Pickle a call, splitting it into parts if it is large. See `pickling.dump_pieces` for the options."""
+    pieces = pickling.dump_pieces(fn, args, kwargs, by_name=by_name, stamps=stamps)
     size_bytes = sum(map(len, pieces))
     if size_bytes <= MAX_PAYLOAD_BYTES:
         return PickledCall([b"".join(pieces)], {}, size_bytes, by_name)

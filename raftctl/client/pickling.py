@@ -17,11 +17,14 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from operator import is_
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftd.errors import DeserializationError
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.tasks.pickle_parts import known_part
+
+if TYPE_CHECKING:
+    from raftd.tasks.pickles import Stamps
 
 MAX_NAME_CHARS = 100
 
@@ -128,6 +131,7 @@ class _PickledFunction(NamedTuple):
         contents: everything else in the pickle, for change detection; None if changes cannot be detected.
         data: the pickle without its final STOP opcode.
         memo: the pickler's memo, which the pickled arguments may refer to.
+        stamps: see `dump_pieces`.
     """
 
     code: CodeType
@@ -138,6 +142,7 @@ class _PickledFunction(NamedTuple):
     contents: tuple[Any, ...] | None
     data: bytes = b""
     memo: Any = None
+    stamps: Stamps | None = None
 
 
 class _FunctionCache:
@@ -174,12 +179,18 @@ def dump_call(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, A
 
 
 def dump_pieces(
-    fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], *, by_name: bool = False
+    fn: Callable[..., Any],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    *,
+    by_name: bool = False,
+    stamps: Stamps | None = None,
 ) -> list[bytes]:
     """Like `dump_call`, but return the pickle in pieces. Each large value, such as an array, is a separate piece.
 
     Args:
         by_name: also pickle ``__main__`` by reference, because the remote interpreter has imported the main file.
+        stamps: receives those of the globals and imported objects in the pickle.
     """
     if not by_name and type(fn) is FunctionType and (function := _pickle_function(fn)).contents is not None:
         buffer = io.BytesIO()
@@ -192,18 +203,20 @@ def dump_pieces(
             pass
         else:
             if len(function.data) + buffer.tell() <= MAX_PAYLOAD_BYTES:
+                if stamps is not None and function.stamps:
+                    stamps |= function.stamps
                 return [function.data + _strip_header(buffer.getvalue())[: -len(_PAIR)] + _TRIPLE]
-    return dump_value((fn, args, kwargs), by_name)
+    return dump_value((fn, args, kwargs), by_name, stamps)
 
 
-def dump_arguments(args: tuple[Any, ...], *, by_name: bool) -> list[bytes]:
-    """Pickle only a call's arguments, in pieces. See `dump_pieces` for `by_name`."""
+def dump_arguments(args: tuple[Any, ...], *, by_name: bool, stamps: Stamps | None = None) -> list[bytes]:
+    """Pickle only a call's arguments, in pieces. See `dump_pieces` for the options."""
     if _ATOMIC_TYPES.issuperset(map(type, args)):
         return [pickle.dumps(args, _PROTOCOL)]  # creating a pickler takes ten times as long
-    return dump_value(args, by_name)
+    return dump_value(args, by_name, stamps)
 
 
-def dump_value(value: object, by_name: bool) -> list[bytes]:
+def dump_value(value: object, by_name: bool, stamps: Stamps | None = None) -> list[bytes]:
     """Pickle a value in pieces. Each large string or array is a separate piece."""
     from raftd.tasks.pickles import CallPickler, NamePickler  # imported lazily: it loads cloudpickle
 
@@ -218,6 +231,8 @@ def dump_value(value: object, by_name: bool) -> list[bytes]:
             f"a multiprocessing {str(error).split()[0]} cannot be sent to the cluster; try: one from "
             "multiprocessing.Manager() on a single machine, or limits={'name': 1} instead of a lock"
         ) from None
+    if stamps is not None:
+        stamps |= pickler.carried
     return writer.pieces
 
 
@@ -247,7 +262,7 @@ def _pickle_function(fn: FunctionType) -> _PickledFunction:
         pickler.dump(fn)
         data = buffer.getvalue()
         data = data[:2] + _strip_header(data)[:-1]
-        function = function._replace(contents=contents, data=data, memo=pickler.memo)
+        function = function._replace(contents=contents, data=data, memo=pickler.memo, stamps=pickler.carried)
     _FunctionCache.last = function
     return function
 

@@ -78,7 +78,7 @@ from raftd.slot.stdio import (
 from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.undeclared_files import UndeclaredFiles
 from raftd.slot.work_dirs import WorkDir
-from raftd.spec.file_names import SCHEDULED_AT_VARIABLE
+from raftd.spec.file_names import GLOBALS_VARIABLE, SCHEDULED_AT_VARIABLE
 from raftd.tasks import call_output, call_warnings, registry, runtime_env
 from raftd.tasks.context import (
     STOP_CALLBACKS,
@@ -409,7 +409,7 @@ class Interpreter:
                 from raftd.tasks import main_program  # lazy: it imports cloudpickle
 
                 copy_dir = self._project_dir or (self._modules_dir if launch.runtime.modules else None)
-                main_program.enter(launch.runtime.main, copy_dir)
+                main_program.enter(launch.runtime.main, copy_dir, request.env.get(GLOBALS_VARIABLE, ""))
                 if kind.name == call_output.KIND and (self._project_dir or not launch.runtime.is_local):
                     self._watch_files(launch, launch.runtime, is_temporary=directory is None)
             if not self._has_program:

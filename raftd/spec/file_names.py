@@ -39,7 +39,10 @@ the request digest.
 """
 
 RELOADS_VARIABLE = "RAFTD_RELOADS"
-"""Changes whenever the submitter reloads a module. Later values sort higher."""
+"""Changes whenever the submitter's calls need new processes, as after reloading a module. Later values sort higher."""
+
+GLOBALS_VARIABLE = "RAFTD_GLOBALS"
+"""Changes whenever the submitter's calls need new copies of its globals. Nodes before 1.2 ignore it."""
 
 SINGLE_CALL_VARIABLE = "RAFTD_SINGLE_CALL"
 """Marks a task whose result is one function call's, not a chunk's. Unlike a new field, it works in every format."""

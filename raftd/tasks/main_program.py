@@ -5,8 +5,9 @@ them. Its other definitions (``MainProgram.definitions``) are unpickled lazily, 
 calls do not need.
 
 Each call carries the globals that its function uses, each with a *stamp*: a fingerprint of its value. A global is
-reassigned only when its stamp changes, so mutations by a call or initializer persist until the submitter changes it.
-Copies of another module's objects are then replaced by the originals (``raftd.tasks.module_objects``).
+reassigned only when its stamp changes, so mutations by a call or initializer persist. If the submitter changes one, it
+starts a new generation (``raftctl.client.program.generations``), in which all are reassigned. Copies of another
+module's objects are then replaced by the originals (``raftd.tasks.module_objects``).
 
 With the "spawn" start method, `set_up` imports the main script instead, and functions are pickled by reference.
 
@@ -32,7 +33,7 @@ from pathlib import Path
 from traceback import walk_tb
 from types import FunctionType, ModuleType, TracebackType
 from typing import Any, BinaryIO
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from raftd.base.paths import is_file
 from raftd.tasks import (
@@ -41,11 +42,13 @@ from raftd.tasks import (
     library_settings,
     missing_files,
     module_objects,
+    random_generators,
     tracebacks,
     type_hints,
 )
 from raftd.tasks.coroutines import invoke
 from raftd.tasks.import_hooks import when_imported
+from raftd.tasks.module_index import owner_of
 from raftd.tasks.module_objects import TABLE, Link
 from raftd.tasks.runtime_env import SETUP, MainProgram, Setup, entered, note_main, submitted_source
 
@@ -57,6 +60,8 @@ _definitions: dict[str, bytes] = {}  # as in `MainProgram`
 _loading: set[tuple[str, int]] = set()  # (name, thread id) of definitions being unpickled
 _stamps: dict[str, str | None] = {}  # the latest stamp received for each name
 _pending_objects: dict[str, dict[str, bytes]] = {}  # the part of `MainProgram.module_objects` not yet applied
+_cached_functions: WeakSet[Any] = WeakSet()
+_class_attributes: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()  # those that no call has added
 
 NO_BYTECODE = "-B"
 """The only Python option that can be applied equally well after startup."""
@@ -73,14 +78,16 @@ is_original: WeakKeyDictionary[type, bool] = WeakKeyDictionary()
 """For each class that was pickled or unpickled by value, whether this process defined it."""
 
 
-def enter(program: MainProgram, directory: Path | None) -> None:
+def enter(program: MainProgram, directory: Path | None, generation: str = "") -> None:
     """Mirror the submitter's ``__main__`` and Python settings in this interpreter.
 
     Call this again when the submitter's definitions change. Where a setting is unchanged, a call's override persists.
 
     Args:
         directory: holds copies of the program's files, or None if the originals are used.
+        generation: the task's ``GLOBALS_VARIABLE``.
     """
+    _enter_generation(generation)
     previous = entered()[1] or MainProgram()
     if program is previous:
         return
@@ -127,6 +134,30 @@ def enter(program: MainProgram, directory: Path | None) -> None:
     # multiprocessing sets the same alias in its children.
     sys.modules["__main__"] = sys.modules["__mp_main__"] = MAIN
     note_main(program)
+
+
+@lru_cache(maxsize=1)  # so it runs whenever the generation changes
+def _enter_generation(_generation: str) -> None:
+    """Discard the state of the main module, because calls may have derived any of it from the value that changed.
+
+    Received variables stay bound until a call assigns them again, since threads and modules may still use them.
+    """
+    for name in _globals.keys() - _stamps.keys() - shared.keys():
+        if not name.startswith("__"):
+            del _globals[name]
+    for cls, names in list(_class_attributes.items()):
+        for name in vars(cls).keys() - names:
+            if not name.startswith("__"):
+                type.__delattr__(cls, name)
+    for name, stamp in _stamps.items():
+        if stamp and not stamp.startswith(random_generators.STAMP_PREFIX):
+            _stamps[name] = None
+    for name, value in list(shared.items()):
+        if type(value) is FunctionType:  # `set_function` restores its defaults, closure and attributes
+            _stamps[name] = None
+            del shared[name]
+    for function in _cached_functions:
+        function.cache_clear()
 
 
 def _record_source(program: MainProgram, previous: MainProgram, local_file: str) -> None:
@@ -487,11 +518,12 @@ def _select_changed(
     values: Mapping[str, Any], stamps: Mapping[str, str], namespace: Mapping[str, Any], prefix: str = ""
 ) -> dict[str, Any]:
     """Return the variables to assign: those that the submitter changed or that are missing from `namespace`."""
-    return {
-        name: value
-        for name, value in values.items()
-        if _update_stamp(prefix + name, stamps.get(name)) or name not in namespace
-    }
+    changed = {}
+    for name, value in values.items():
+        if _update_stamp(prefix + name, stamps.get(name)) or name not in namespace:
+            changed[name] = value
+            random_generators.adopt_id(owner_of(value), stamps.get(name, ""))
+    return changed
 
 
 def _set_globals(function: FunctionType, state: Any, *, is_new: bool = True) -> None:
@@ -517,6 +549,7 @@ def set_function(function: FunctionType, state: Any) -> None:
     name = state[1]["__name__"]
     _set_globals(function, state, is_new=shared.get(name) is not function)
     if shared.get(name) is not function:
+        vars(function).clear()
         cloudpickle._function_setstate(function, state)
         _globals[name] = shared[name] = function
         _load_annotations(function)
@@ -541,6 +574,7 @@ def set_class(cls: type, state: Any) -> None:
     if TABLE in stamps:
         _defer_link(Link(stamps[TABLE], cls, {name: stamps.get(name, "") for name in attributes}))
     set_attributes(cls, (attributes, {}))
+    _class_attributes.setdefault(cls, set(vars(cls))).update(attributes)
     _globals[cls.__name__] = shared[cls.__name__] = cls
     _load_annotations(cls)
 
@@ -563,4 +597,6 @@ def set_defined_function(function: FunctionType, state: tuple[Sequence[str], Any
 
 def cached_function(function: Callable[..., Any], parameters: dict[str, Any], tracker_id: str) -> Any:
     """Reconstruct an ``lru_cache`` wrapper, reusing an earlier one so that its cache survives across calls."""
-    return cloudpickle._lookup_class_or_track(tracker_id, lru_cache(**parameters)(function))
+    wrapper = cloudpickle._lookup_class_or_track(tracker_id, lru_cache(**parameters)(function))
+    _cached_functions.add(wrapper)
+    return wrapper

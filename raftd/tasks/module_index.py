@@ -18,6 +18,7 @@ from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleT
 from typing import Any, TypeAlias
 
 from raftd.tasks import cloudpickle
+from raftd.tasks.random_generators import is_generator
 from raftd.tasks.runtime_env import OF_PROJECT, own_places
 
 Home: TypeAlias = tuple[str, str]
@@ -31,15 +32,6 @@ _EXCLUDED_PACKAGES = (*OF_PROJECT, "builtins")  # which holds the REPL's ``_``
 
 _PROCESS_MODULES = ("sys", "os", "posix")
 """Their attributes, such as ``sys.path``, describe a process."""
-
-_GENERATORS = {
-    "random.Random",
-    "numpy.RandomState",
-    "numpy.Generator",
-    "numpy.BitGenerator",
-    "torch.Generator",
-}
-"""Random number generators, by top-level package and class name."""
 
 _MAX_CACHED_VALUES = 4096
 
@@ -57,11 +49,9 @@ def has_identity(value: Any) -> bool:
 
 def is_per_process(home: Home, value: Any) -> bool:
     """Return whether each process keeps its own state. A library's random generator must differ between processes."""
-    classes = (
-        f"{str(cls.__module__).partition('.')[0]}.{cls.__name__}" for cls in type(owner_of(value)).__mro__
+    return home[0] in _PROCESS_MODULES or (
+        is_generator(owner_of(value)) and not own_places(sys.modules[home[0]])
     )
-    is_generator = not _GENERATORS.isdisjoint(classes)
-    return home[0] in _PROCESS_MODULES or (is_generator and not own_places(sys.modules[home[0]]))
 
 
 def _namespace(module: object) -> dict[str, Any]:

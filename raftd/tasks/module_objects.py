@@ -1,8 +1,11 @@
 """Preserves the identity of objects that belong to an importable module, such as ``from config import CFG``.
 
 A process pool never pickles a function's globals, so they are the module's own objects. Calls do carry copies, along
-with a *table* of each copy's home (``module_index``). The interpreter merges the client's changes into its own object,
+with a *table* of each copy's home (``module_index``). The interpreter gives its own object the client's state,
 and then uses that object in place of the copy. Nodes that predate the table ignore it, and use the copies.
+
+This happens once per process: if the client changes the object, it starts new processes. Only nested calls and clients
+before 1.2 routinely send a second state.
 """
 
 from __future__ import annotations
@@ -15,10 +18,10 @@ from operator import is_not
 from types import MethodType
 from typing import Any, NamedTuple, TypeAlias
 
-from raftd.tasks import cloudpickle, object_state
+from raftd.tasks import call_warnings, cloudpickle, object_state, random_generators
 from raftd.tasks.import_hooks import when_imported
 from raftd.tasks.module_index import METHOD_TYPES, Home, has_identity, iter_attributes, owner_of
-from raftd.tasks.object_state import CONTENTS, MAX_DEPTH, SCALAR_TYPES, read_fields, write_fields
+from raftd.tasks.object_state import CONTENTS, SCALAR_TYPES, Digest, digest, read_fields, write_fields
 from raftd.tasks.runtime_env import MISMATCHED_PACKAGES
 
 Table: TypeAlias = Sequence[tuple[Home, Any, str | None]]
@@ -37,10 +40,17 @@ Originals: TypeAlias = dict[int, Any]
 """This process's own objects, by the ids of their copies."""
 
 _MAX_SHARED_ITEMS = 1000  # `_add_fields` skips larger dicts
+_MAX_SHARED_DEPTH = 5
 
 _originals: dict[Home, Any] = {}  # this process's objects
 _stamps: dict[Home, str] = {}  # the latest stamp received for each
-_received: dict[int, Any] = {}  # the fingerprint of that state, by the id of the object's `owner_of`
+_baselines: dict[int, tuple[Digest, ...]] = {}
+"""The digests of each object's state before this process changed it, by the id of its `owner_of`."""
+
+_REPLACED_WARNING = (
+    "a call's copy of {} has replaced the changes that earlier calls or the initializer made to it in this process\n"
+    "try: pass what changes as an argument, or reach the object only through its module"
+)
 
 
 def adopt(table: Table, *, is_current: bool = True) -> Originals:
@@ -67,8 +77,10 @@ def adopt(table: Table, *, is_current: bool = True) -> Originals:
         if stamp is not None or is_same_type:  # a redirected ``sys.stdout`` stays a copy
             originals.update({id(copy): original, id(owner_of(copy)): owner_of(original)})
     # Replace objects before others are linked to them.
-    for home, copy, stamp in sorted(changed, key=lambda entry: _can_merge(_originals[entry[0]], entry[1])):
-        _update(home, copy, stamp, originals)
+    for home, copy, stamp in sorted(changed, key=lambda entry: _can_assign(_originals[entry[0]], entry[1])):
+        _update(home, copy, originals)
+        random_generators.adopt_id(owner_of(_originals[home]), stamp)
+        _stamps[home] = stamp if is_current else ""  # an outdated generator has the current stamp
     return originals
 
 
@@ -82,7 +94,7 @@ def record_state(home: Home) -> None:
     original = getattr(sys.modules[home[0]], home[1], None)
     if home not in _originals and has_identity(original) and not _is_alias(home):
         _originals[home] = original
-        _received.setdefault(id(owner_of(original)), _fingerprint(owner_of(original)))
+        _baselines.setdefault(id(owner_of(original)), (digest(owner_of(original)),))
 
 
 def _import(home: Home, copy: Any) -> Any:
@@ -112,7 +124,7 @@ def _is_alias(home: Home) -> bool:
 def _replace(home: Home, copy: Any) -> Any:
     """Bind the copy in place of the original, in every module that has imported that. Return the copy."""
     original = _originals[home]
-    _received.pop(id(owner_of(original)), None)
+    _warn_if_changed(home)
     aliases = [alias for alias, _ in iter_attributes({id(original)})] if has_identity(original) else []
     for module, name in (home, *aliases):
         if module in sys.modules:
@@ -121,30 +133,36 @@ def _replace(home: Home, copy: Any) -> Any:
     return copy
 
 
-def _update(home: Home, copy: Any, stamp: str, originals: Originals) -> None:
-    """Apply what the client has changed since the last update, or since the import."""
+def _update(home: Home, copy: Any, originals: Originals) -> None:
+    """Give an object the copy's state, unless that is the state that it has or started with."""
     original = _originals[home]
     target, source = owner_of(original), owner_of(copy)
+    state = digest(source)  # before it is linked to objects that this process may have changed
     _relink_contents(source, originals, {})
-    new = _fingerprint(source)
-    if target is not source and (old := _received.get(id(target)) or _fingerprint(target)) != new:
-        if _can_merge(original, copy):
-            object_state.merge(target, source, old, new)
+    if target is not source:
+        if state in _baselines.get(id(target), ()) or state == digest(target):
+            _baselines.setdefault(id(target), (state,))
+            return
+        if _can_assign(original, copy):
+            _warn_if_changed(home)
+            object_state.assign(target, source, set(map(id, originals.values())))
         else:
-            original = _replace(home, copy)
+            target = owner_of(_replace(home, copy))
             originals.update({id(copy): copy, id(source): source})
-    _stamps[home], _received[id(owner_of(original))] = stamp, new
+    _baselines[id(target)] = state, digest(target)
 
 
-def _can_merge(original: Any, copy: Any) -> bool:
+def _warn_if_changed(home: Home) -> None:
+    """Drop the baseline of an object that is about to be overwritten, and warn if this process has changed it."""
+    target, name = owner_of(_originals[home]), ".".join(home)
+    if (baseline := _baselines.pop(id(target), ())) and digest(target) not in baseline:
+        call_warnings.print_and_warn_once(f"replacement of {name}", _REPLACED_WARNING.format(name))
+
+
+def _can_assign(original: Any, copy: Any) -> bool:
     target, source = owner_of(original), owner_of(copy)
     is_same_method = target is original or original.__name__ == getattr(copy, "__name__", None)
     return type(target) is type(source) and is_same_method and read_fields(target) is not None
-
-
-def _fingerprint(value: Any) -> Any:
-    homes = {id(owner_of(original)): home for home, original in _originals.items()}
-    return object_state.fingerprint(value, homes)
 
 
 # --- replacing copies -------------------------------------------------------------------------------------------------
@@ -201,7 +219,11 @@ def _add_fields(copy: Any, originals: Originals, copies: list[Any], depth: int =
         copies: keeps the fields alive, and so their ids unique. ``__getstate__`` may have just created them.
     """
     original = originals.get(id(copy), copy)
-    if original is copy or depth == MAX_DEPTH or (type(copy) is dict and len(copy) > _MAX_SHARED_ITEMS):
+    if (
+        original is copy
+        or depth == _MAX_SHARED_DEPTH
+        or (type(copy) is dict and len(copy) > _MAX_SHARED_ITEMS)
+    ):
         return
     current = read_fields(original) or {}
     for key, item in (read_fields(copy) or {}).items():

@@ -1,21 +1,19 @@
 """Compares and updates the state of a live object, which keeps its identity. See ``module_objects``.
 
-An object's state is what pickle would store, so whatever its ``__getstate__`` omits, such as a lock, is left alone. An
-update is a three-way merge that writes only what the client has changed. This preserves an initializer's changes,
-and the references that a library holds to the object's other parts.
+An object's state is what pickle would store, so whatever its ``__getstate__`` omits, such as a lock, is left alone.
 """
 
 from __future__ import annotations
 
 import copyreg
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Iterable, Mapping
-from pickle import PickleBuffer
-from types import FunctionType, ModuleType, SimpleNamespace
-from typing import Any, TypeAlias
+from collections.abc import Container, Iterable
+from pickle import PickleBuffer, dumps
+from types import CodeType, FunctionType, SimpleNamespace
+from typing import Any, NamedTuple, TypeAlias
 
 from raftd.tasks import cloudpickle
-from raftd.tasks.module_index import METHOD_TYPES, Home, has_identity
+from raftd.tasks.module_index import METHOD_TYPES, has_identity
 
 Fields: TypeAlias = dict[tuple[str, Any], Any]
 """An object's state, keyed by ``("item", key)``, ``("attribute", name)``, ``("slot", name)``, or one of these:"""
@@ -28,11 +26,8 @@ COLLECTION_TYPES = list, set, deque, bytearray
 _STANDARD_TYPES = OrderedDict, defaultdict, Counter, SimpleNamespace  # these have a custom ``__reduce__``
 _NEW_OBJECT = vars(copyreg)["__newobj__"]  # the default constructor in a pickle
 
-MAX_DEPTH = 5
-"""Parts that are nested more deeply are compared and replaced as a whole."""
-
-_MAX_MERGE_BYTES = 1024 * 1024
-"""So are objects with a larger pickle, because a fingerprint takes several times as much memory."""
+_MAX_COMPARED_BYTES = 4 * 1024 * 1024
+"""`assign` stops looking for equal parts after hashing this much. In a graph, each part's pickle holds all others."""
 
 
 def is_stateless(value: Any) -> bool:
@@ -121,95 +116,80 @@ def held_values(function: FunctionType) -> list[Any]:
     return [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values(), *cells]
 
 
-def fingerprint(value: Any, homes: Mapping[int, Home]) -> Any:
-    """Return a snapshot of an object's state for `merge`. Equal snapshots mean equal states.
-
-    Args:
-        homes: those of the module objects, by id. They are merged separately, so their states do not count.
-    """
-    size_bytes, digest = _measure(value)
-    return (type(value), digest) if size_bytes > _MAX_MERGE_BYTES else _fingerprint(value, homes, ())
-
-
-def _fingerprint(value: Any, homes: Mapping[int, Home], parents: tuple[int, ...]) -> Any:
-    """If the value has fields, the result is a dict of their fingerprints."""
-    cls, path = type(value), (*parents, id(value))
-    if cls in SCALAR_TYPES or issubclass(cls, type | ModuleType):
-        return repr(value) if cls is float else (cls, value)  # NaN is not equal to itself
-    if parents and id(value) in homes:
-        return homes[id(value)]
-    if id(value) in parents:
-        return parents.index(id(value))
-    if cls in METHOD_TYPES and has_identity(value):
-        return value.__name__, _fingerprint(value.__self__, homes, path)
-    if len(parents) < MAX_DEPTH:
-        if cls is FunctionType:  # a module's lambda must equal its copy, which has other globals
-            return value.__module__, value.__code__, _fingerprint(held_values(value), homes, path)
-        if cls in (set, frozenset):  # their order differs between processes
-            return cls, sorted(repr(_fingerprint(item, homes, path)) for item in value)
-        if cls in (list, tuple, deque):
-            return cls, [_fingerprint(item, homes, path) for item in value]
-        if cls is not bytearray and (fields := read_fields(value)) is not None:
-            if not all(_equals_its_copy(key, homes) for _, key in fields):
-                parts = (part for (_, key), item in fields.items() for part in (key, item))
-                return cls, [_fingerprint(part, homes, path) for part in parts]
-            return {key: _fingerprint(item, homes, path) for key, item in fields.items()} | {None: cls}
-    return cls, _measure(value)
-
-
-def _equals_its_copy(key: Any, homes: Mapping[int, Home]) -> bool:
-    """Return whether a dict key matches the client's. If not, the dict is compared and replaced as a whole."""
-    if isinstance(key, tuple | frozenset):
-        return all(_equals_its_copy(part, homes) for part in key)
-    return type(key) in SCALAR_TYPES or id(key) in homes or not has_identity(key)
-
-
 class _StatePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is untyped
-    """Pickles for hashing only. A function's globals are not part of the state, and may be large."""
+    """Pickles for hashing only, without what differs between an object and its copy from another process."""
+
+    def persistent_id(self, value: Any) -> Any:
+        if type(value) is str:  # pickle's memo would reveal which strings are interned
+            return hash(value)
+        if type(value) is set or type(value) is frozenset:  # their order depends on the hash seed
+            return type(value), sorted(value, key=repr)
+        return None
 
     def reducer_override(self, value: Any) -> Any:
-        if type(value) is FunctionType:
-            return str, (value.__qualname__, value.__code__.co_code)
+        if type(value) is FunctionType:  # a module's lambda must equal its copy, which has other globals
+            state = held_values(value), {**vars(value)}
+            return str, (value.__module__, value.__qualname__, value.__code__), state
+        if type(value) is CodeType:  # its file has another path on a remote node
+            return str, (value.co_code.hex(), [*value.co_names], [*value.co_consts])
         return super().reducer_override(value)
 
 
-def _measure(value: Any) -> tuple[int, bytes]:
-    """Return the size and digest of a value's pickle, without keeping that in memory."""
+class Digest(NamedTuple):
+    """Summarizes a state within one process. Equal digests mean equal states, but not always the reverse."""
+
+    size_bytes: int
+    value: object
+
+
+def digest(value: Any) -> Digest:
+    """Hash a value's pickle, without keeping that in memory."""
+    if type(value) in SCALAR_TYPES:
+        return Digest(0, dumps(value))  # much faster than creating a pickler
     from hashlib import sha256  # lazy: slow to import
 
-    sizes, digest = [], sha256()
+    sizes, hasher = [], sha256()
 
     def write(data: Any) -> None:
         view = PickleBuffer(data).raw()
         sizes.append(len(view))
-        digest.update(view)
+        hasher.update(view)
 
     try:
         _StatePickler(SimpleNamespace(write=write)).dump(value)
-    except Exception:  # a lock or connection. The client cannot send one, so only its presence can differ.
-        return 0, b""
-    return sum(sizes), digest.digest()
+    except Exception:  # it holds a lock or connection, so it equals nothing that a client can send
+        return Digest(sum(sizes), object())
+    return Digest(sum(sizes), hasher.digest())
 
 
-def merge(target: Any, source: Any, old: Any, new: Any) -> None:
-    """Apply the changes from the fingerprint `old` to `new`, which is that of `source`, to `target` in place."""
-    write_fields(target, _merge_fields(target, source, old, new))
+def assign(target: Any, source: Any, live_ids: Container[int]) -> None:
+    """Give `target` the whole state of `source`, a new copy.
 
+    Parts of `target` that already equal the copy's stay, because its module may refer to them elsewhere. The others are
+    replaced rather than updated, for the same reason.
 
-def _merge_fields(target: Any, source: Any, old: Any, new: Any) -> Fields:
-    fields = read_fields(source) or {}
-    if type(old) is not dict or type(new) is not dict:
-        return fields
-    current = read_fields(target) or {}
-    merged: Fields = {}
-    for key, item in fields.items():
-        before, after = old.get(key), new.get(key)
-        if before == after:
-            if key in current:
-                merged[key] = current[key]
-            continue
-        merged[key] = item
-        if type(before) is type(after) is dict and type(current.get(key)) is type(item):
-            # Merge into the copy. The client may have replaced a nested object that is still in use elsewhere.
-            write_fields(item, _merge_fields(current[key], item, before, after))
-    return merged | {key: item for key, item in current.items() if key not in old and key not in fields}
+    Args:
+        live_ids: those of the objects within `source` that are not copies, and must not change.
+    """
+    pending, seen, budget_bytes = deque([(target, source)]), {id(source)}, _MAX_COMPARED_BYTES
+    writes = []
+    while pending:
+        original, copy = pending.popleft()
+        current, fields = read_fields(original) or {}, read_fields(copy) or {}
+        equal: Fields = {}
+        for key, item in fields.items():
+            if budget_bytes < 0 or type(current.get(key)) is not type(item):
+                continue
+            if item is None or id(item) in live_ids or id(current[key]) in live_ids:
+                continue
+            old, new = digest(current[key]), digest(item)
+            budget_bytes -= old.size_bytes + new.size_bytes
+            if old == new:
+                equal[key] = current[key]
+            elif id(item) not in seen:
+                seen.add(id(item))
+                pending.append((current[key], item))
+        if equal or copy is source:
+            writes.append((target if copy is source else copy, fields | equal))
+    for value, fields in reversed(writes):  # a ``__setstate__`` may read its parts
+        write_fields(value, fields)

@@ -15,7 +15,7 @@ import pickle
 import sys
 import threading
 import warnings
-from collections import ChainMap, Counter
+from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
@@ -27,12 +27,19 @@ from typing import Any, ClassVar, ForwardRef, NamedTuple, TypeAlias, is_typeddic
 from weakref import WeakKeyDictionary
 
 from raftd.errors import InvalidArguments
-from raftd.tasks import cloudpickle, library_settings, main_program, module_index, type_hints
+from raftd.tasks import (
+    cloudpickle,
+    library_settings,
+    main_program,
+    module_index,
+    random_generators,
+    type_hints,
+)
 from raftd.tasks.module_index import INDEX, Home, has_identity, owner_of
 from raftd.tasks.module_objects import NESTED, STATELESS, TABLE, Table
 from raftd.tasks.object_state import SCALAR_TYPES, held_values, is_stateless
 from raftd.tasks.pickle_parts import known_part
-from raftd.tasks.runtime_env import own_places
+from raftd.tasks.runtime_env import ModuleObjects, own_places
 
 MAIN_NAMES = ("__main__", "__mp_main__")
 """The main module's names. multiprocessing children use the second."""
@@ -272,28 +279,55 @@ _DISPATCHED_TYPES = frozenset((CodeType, CellType, ModuleType))
 _GLOBALS = _DeferredCall(main_program.variables, (False,))
 _ALL_GLOBALS = _DeferredCall(main_program.variables, (True,))
 
-_latest_stamps: dict[Home, str] = {}
-_versions: Counter[Home] = Counter()
-"""Counts each module object's stamps. Its table in a snapshot must change if a call has sent another state since."""
-
 _MAX_MEMO_BYTES = 512 * 1024
 """A variable is searched for module objects if the pickler's memo is this small, which means about 10,000 objects."""
 
 
+class Stamp(NamedTuple):
+    """Describes a value that calls receive. Only `digest` is sent.
+
+    Attributes:
+        digest: changes whenever the value does. For a random generator, only when it is another object.
+        generator_id: that of the user's random generator that the value is, or of the first one within it.
+        generator_state: the digest of its state, if the value is a generator or a generator's method.
+    """
+
+    digest: str
+    generator_id: str = ""
+    generator_state: str = ""
+
+
+ValueKey: TypeAlias = str | Home
+"""The name of a global or class attribute, or an imported object's home."""
+
+Stamps: TypeAlias = dict[ValueKey, Stamp]
+
+
 def stamp(value: Any) -> str:
     """Return a fingerprint that changes whenever the value does. Pickling errors propagate."""
-    return _inspect(value)[0]
+    return _inspect(value)[0].digest
 
 
-def _inspect(value: Any) -> tuple[str, Mapping[Home, Any]]:
+def stamp_homes(homes: Iterable[Home]) -> Stamps:
+    """Return the current stamps of these module attributes."""
+    stamps: Stamps = {}
+    for home in homes:
+        try:
+            stamps[home] = _inspect(module_index.object_at(home))[0]
+        except (Exception, SystemExit):  # it has become unpicklable, which is a change too
+            stamps[home] = Stamp("")
+    return stamps
+
+
+def _inspect(value: Any) -> tuple[Stamp, Mapping[Home, Any]]:
     """Return a value's stamp, and the module objects within it, which may include the value itself."""
     # The first three cases are fast paths.
     if type(value) in SCALAR_TYPES and sys.getsizeof(value) < 100:
-        return repr(value), {}
+        return Stamp(repr(value)), {}
     if _is_main_function(value) and not any(_function_state(value)):
-        return _function_id(value), {}
+        return Stamp(_function_id(value)), {}
     if type(value) is ModuleType and cloudpickle._should_pickle_by_reference(value):
-        return f"module {value.__name__}", {}
+        return Stamp(f"module {value.__name__}"), {}
     from raftd.base.digests import digest_of  # lazy: a task's Python may not have blake3
 
     digests: list[str] = []
@@ -306,14 +340,17 @@ def _inspect(value: Any) -> tuple[str, Mapping[Home, Any]]:
         is_small = sys.getsizeof(pickler) <= _MAX_MEMO_BYTES  # copying a memo takes longer than pickling
         return [item for _, item in pickler.memo.copy().values()] if is_small else [value, owner_of(value)]
 
-    pickler = _FingerprintPickler(SimpleNamespace(write=write))
+    pickler = _FingerprintPickler(SimpleNamespace(write=write), owner_of(value))
     pickler.dump(value)
     digest = digest_of("".join(digests).encode())[:32]
     is_annotate = type(value) is partial and value.func is type_hints.annotate  # added by `_reduce_class`
     found = {} if is_annotate else INDEX.find_within(value, digest, list_contents)
+    generator_id, state = pickler.generator_id, ""
+    if generator_id and random_generators.is_generator(owner_of(value)):
+        digest, state = f"{generator_id} {getattr(value, '__name__', '')}", digest
     for module, name in found:  # a variable must be reassigned when its object gains or loses a home
         digest += f"{NESTED}{module}.{name}"
-    return digest, found
+    return Stamp(digest, generator_id, state), found
 
 
 def _is_main_function(value: object) -> bool:
@@ -340,6 +377,11 @@ def _function_state(function: FunctionType) -> tuple[Any, ...]:
 class _FingerprintPickler(_Pickler):
     """Pickles for hashing only. Classes and globals are omitted, because they have their own stamps."""
 
+    def __init__(self, file: Any, root: Any) -> None:
+        super().__init__(file)
+        self._root = root
+        self.generator_id = ""  # see `Stamp`
+
     def reducer_override(self, value: Any) -> Any:
         if value is str or type(value) in _DISPATCHED_TYPES:  # ``str`` is the callable of the results below
             return NotImplemented
@@ -353,6 +395,12 @@ class _FingerprintPickler(_Pickler):
             return str, (_function_id(value),), _function_state(value)
         if issubclass(type(value), type) and value.__module__ in MAIN_NAMES:
             return str, (cloudpickle._get_or_create_tracker_id(value),)
+        if random_generators.is_generator(value):
+            for home in INDEX.find([value], reread=()):
+                # A process uses its module's generator. SciPy's distributions, for example, hold NumPy's.
+                if value is not self._root or module_index.is_per_process(home, value):
+                    return str, (".".join(home),)
+            self.generator_id = self.generator_id or random_generators.get_id(value)
         return (str, (id(value),)) if _is_sentinel(value) else super().reducer_override(value)
 
 
@@ -401,7 +449,8 @@ class CallPickler(_Pickler):
     def __init__(self, file: Any) -> None:
         super().__init__(file)
         # Memoized by id, because several functions may use the same large value.
-        self._stamps: dict[int, tuple[object, str, Mapping[Home, Any]]] = {}
+        self._stamps: dict[int, tuple[object, Stamp, Mapping[Home, Any]]] = {}
+        self.carried: Stamps = {}  # the values so far that processes keep between calls
         self.homes: set[Home] = set()  # those in all tables so far
         self.main: dict[str, Any] = vars(sys.modules["__main__"])
         # cloudpickle substitutes this placeholder for the globals dict.
@@ -427,6 +476,7 @@ class CallPickler(_Pickler):
             # Skip metadata such as ``__dataclass_fields__``, which is large and never holds user state.
             stateful = {name: item for name, item in attributes.items() if name[:2] != "__" or callable(item)}
             stamps = self._fingerprint_all(stateful, "the attribute {} of the class {}", value)
+            self._record_carried(stateful, f"{value.__name__}.")
             if table := self.build_table(stateful.values()):
                 stamps[TABLE] = table
             return factory, values, (attributes, stamps), None, None, main_program.set_class
@@ -458,9 +508,13 @@ class CallPickler(_Pickler):
                 raise pickle.PicklingError(
                     _NOT_PICKLABLE.format(what=label, error=error, spawn=spawn)
                 ) from error
-        return {name: self._stamps[id(value)][1] for name, value in values.items()}
+        return {name: self._stamps[id(value)][1].digest for name, value in values.items()}
 
-    def _inspect(self, value: Any) -> tuple[object, str, Mapping[Home, Any]]:
+    def _record_carried(self, values: Mapping[str, Any], prefix: str = "") -> None:
+        for name, value in values.items():
+            self.carried[prefix + name] = self._stamps[id(value)][1]
+
+    def _inspect(self, value: Any) -> tuple[object, Stamp, Mapping[Home, Any]]:
         if id(value) not in self._stamps:
             self._stamps[id(value)] = value, *_inspect(value)
         return self._stamps[id(value)]
@@ -479,11 +533,8 @@ class CallPickler(_Pickler):
     def _stamp_state(self, home: Home, value: Any) -> str | None:
         if type(value) is object or module_index.is_per_process(home, value):
             return None
-        state = STATELESS if is_stateless(value) else self._inspect(value)[1]
-        if _latest_stamps.get(home) != state:
-            _latest_stamps[home] = state
-            _versions[home] += 1
-        return state
+        self.carried[home] = state = self._inspect(value)[1]
+        return STATELESS if is_stateless(value) else state.digest
 
     def is_attribute(self, value: Any) -> bool:
         """Return whether a function or class is an attribute of ``__main__``."""
@@ -522,17 +573,20 @@ class CallPickler(_Pickler):
         """
         if function.__globals__ is self.main:
             label = "the global variable {}, which the function {} uses,"
+            used = dict(state[1]["__globals__"])
             # Send all aliases of an object together, or they would end up bound to different copies.
             captured = state[1]["__globals__"]
             if ids := {id(item) for item in captured.values() if type(item) not in _ATOMIC_TYPES}:
                 captured.update({name: item for name, item in self.main.copy().items() if id(item) in ids})
             state[1]["_stamps"] = self._fingerprint_all(captured, label, function)
+            self._record_carried(used)
             if setter is not main_program.set_function:
                 state, setter = ((), state), main_program.set_defined_function
         if setter is main_program.set_function:
             [tracker_id] = self._fingerprint_all(
                 {"": function}, "a default or closure of {1}", function
             ).values()
+            self._record_carried({function.__name__: function})
             call = cloudpickle._lookup_class_or_track, (tracker_id, _DeferredCall(*call))
         return *call, state, None, None, setter
 
@@ -693,7 +747,7 @@ def dump_definition(value: object) -> Definition:
         pickler.dump(value)
         if not _is_code(value) and (table := pickler.build_table([value])):
             pickler.dump(table)  # with the same memo. Older nodes stop reading before it.
-        return Definition(buffer.getvalue(), pickler._inspect(value)[1], pickler.homes)
+        return Definition(buffer.getvalue(), pickler._inspect(value)[1].digest, pickler.homes)
     except (Exception, SystemExit):  # custom pickling code can raise anything
         return Definition(b"", "", pickler.homes)
 
@@ -716,19 +770,21 @@ def find_homes(variables: Iterable[Any]) -> set[Home]:
     return set(INDEX.find(values, reread=[value for value in values if type(value) is ModuleType]))
 
 
-def dump_module_objects(homes: Iterable[Home]) -> dict[str, dict[str, bytes]]:
-    """Return ``MainProgram.module_objects`` for the objects in ``__main__`` and within its definitions."""
-    tables: dict[str, dict[str, bytes]] = {}
+def dump_module_objects(homes: Iterable[Home], previous: ModuleObjects) -> tuple[ModuleObjects, Stamps]:
+    """Return ``MainProgram.module_objects``, extended by these objects, and the stamps of those that it has gained."""
+    tables = {module: dict(objects) for module, objects in previous.items()}
+    stamps: Stamps = {}
     for (module, name), value in INDEX.find(map(module_index.object_at, homes), reread=()).items():
         if type(value) is not object and not module_index.is_per_process((module, name), value):
-            tables.setdefault(module, {})[name] = _dump_table((module, name), value)
+            objects = tables.setdefault(module, {})
+            objects[name] = objects.get(name) or _dump_table((module, name), value, stamps)
     if not tables:
-        return {}
+        return {}, {}
     importers = [*INDEX.list_watched(), *(module.partition(".")[0] for module in tables)]
-    return {module: {} for module in importers} | tables
+    return {module: {} for module in importers} | tables, stamps
 
 
-def _dump_table(home: Home, value: Any) -> bytes:
+def _dump_table(home: Home, value: Any, stamps: Stamps) -> bytes:
     """Pickle a module object's table. A library's object holds settings, whereas the user's may be a slow model."""
     is_library = not own_places(sys.modules[home[0]])
     buffer = _LimitedBuffer()
@@ -737,7 +793,8 @@ def _dump_table(home: Home, value: Any) -> bytes:
         # Stamps have no size limit, so first find out whether it is large.
         _TablePickler(_LimitedBuffer(), None, is_needed=is_library).dump(value)
         pickler = _DefinitionPickler(buffer, None, is_needed=is_library)
-        pickler.dump((pickler.build_table([value]), _versions[home]))
+        pickler.dump((pickler.build_table([value]),))
     except (Exception, SystemExit):  # a call that uses the object carries it, or reports the error
         return b""
+    stamps.update(pickler.carried)
     return buffer.getvalue()

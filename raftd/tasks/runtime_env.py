@@ -20,7 +20,7 @@ from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeAlias
 
 from msgspec import Struct, ValidationError, msgpack
 from msgspec.structs import replace
@@ -53,6 +53,9 @@ class Forwarding(Struct, frozen=True):
 
     levels: dict[str, int] = {}
     has_root_handler: bool = False
+
+
+ModuleObjects: TypeAlias = dict[str, dict[str, bytes]]
 
 
 class MainProgram(Struct):
@@ -96,7 +99,7 @@ class MainProgram(Struct):
     setup: Setup = Setup()
     forwarding: Forwarding | None = None
     library_settings: dict[str, Any] = {}
-    module_objects: dict[str, dict[str, bytes]] = {}
+    module_objects: ModuleObjects = {}
     virtual_env: str = ""
 
 

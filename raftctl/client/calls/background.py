@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftctl.client import pickling, wire
 from raftctl.client.calls.core import Call
@@ -15,10 +15,20 @@ from raftctl.client.calls.requests import request_age_ms
 from raftctl.client.calls.submitter import CallSubmitter, validate_callable
 from raftctl.client.models import Accepted, Task
 from raftctl.client.parts import pickle_call
+from raftctl.client.program.generations import format_key, list_own_objects
 from raftctl.client.routing.retry import retry
 from raftctl.client.submission import EnqueueOptions, Submission, resolve_synonym
 from raftd import errors
 from raftd.spec.file_names import BACKGROUND_JOB, SINGLE_CALL_VARIABLE
+from raftd.tasks.call_warnings import issue_once
+
+if TYPE_CHECKING:
+    from raftd.tasks.pickles import Stamps
+
+_SCHEDULE_WARNING = (
+    "every run of the schedule {name!r} gets the state that these objects have now: {objects}\n"
+    "try: register it again with replace=True when they change, or read such settings inside the function"
+)
 
 
 def prepare(
@@ -35,7 +45,11 @@ def prepare(
             "enqueue cannot take a future as an argument",
             "pass future.result(), or use after= and pass its task id",
         )
-    env = submitter.runtime_env.without_forwarding().pack()
+    packer = submitter.runtime_env.without_forwarding()
+    env = packer.pack_current_objects()
+    stamps: Stamps = {}
+    pickled = pickle_call(fn, args, kwargs, by_name=env.by_name, stamps=stamps)
+    env = packer.record(stamps, env)
     name = options.name or pickling.function_name(fn)
     message = submitter.build_message(name, env, options.priority, is_chunk=False)
     message.env[SINGLE_CALL_VARIABLE] = BACKGROUND_JOB
@@ -45,7 +59,9 @@ def prepare(
         )
 
         message.fingerprint = fingerprint(fn, args, kwargs)
-    pickled = pickle_call(fn, args, kwargs, by_name=env.by_name)
+    if options.cron and (homes := list_own_objects([*stamps, *packer.generations.list_snapshot_objects()])):
+        objects = ", ".join(map(format_key, homes))
+        issue_once(f"schedule {name}", _SCHEDULE_WARNING.format(name=name, objects=objects))
     return Call(Future(), message, pickled, env.blobs, request_id=options.request_id)
 
 

@@ -11,7 +11,7 @@ import contextlib
 import contextvars
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftctl.client import parts, pickling
 from raftctl.client.calls.chunk_core import STRIPE_WIDTH, ChunkCore
@@ -33,6 +33,9 @@ from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.chunks import run_chunk, run_single
 from raftd.tasks.locations import encode_item
+
+if TYPE_CHECKING:
+    from raftd.tasks.pickles import Stamps
 
 _CONNECTION_ERRORS = ClusterLost, errors.ClientClosed
 _LIMIT_REASONS = ReasonCode.RESULT_TOO_LARGE, ReasonCode.MEMORY_LIMIT_EXCEEDED, ReasonCode.OUT_OF_MEMORY
@@ -101,10 +104,14 @@ class ChunkDriver:
         self._first_tasks: list[Future[Any]] | None = []  # None once any task is done
         self._connection_error: Exception | None = None  # fails all subsequent tasks
 
-    def create_future(self, index: int, args: tuple[Any, ...]) -> ChunkedFuture | None:
-        """Return a future for the call, or None if it cannot be chunked, for example because of large arguments."""
+    def create_future(self, index: int, args: tuple[Any, ...], stamps: Stamps) -> ChunkedFuture | None:
+        """Return a future for the call, or None if it cannot be chunked, for example because of large arguments.
+
+        Args:
+            stamps: see `pickling.dump_pieces`.
+        """
         try:
-            pieces = pickling.dump_arguments(args, by_name=self._function.pickled.by_name)
+            pieces = pickling.dump_arguments(args, by_name=self._function.pickled.by_name, stamps=stamps)
         except Exception:  # a regular call reports the error, or waits for future arguments
             return None
         if sum(map(len, pieces)) > parts.PAYLOAD_BYTES:

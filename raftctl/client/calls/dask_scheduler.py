@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Protocol, Self
+from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from raftctl.client import pickling
 from raftctl.client.calls.chunks import announce_exceeded_limit, iter_outcomes, may_succeed_individually
@@ -25,6 +25,9 @@ from raftctl.client.calls.futures import Future, add_inline_callback, set_outcom
 from raftctl.client.calls.submitter import CallSubmitter
 from raftd.errors import RaftdError
 from raftd.tasks.chunks import dask_task, run_chunk
+
+if TYPE_CHECKING:
+    from raftd.tasks.pickles import Stamps
 
 SLOT_POLL_S = 5.0
 """How often a running graph checks for added or lost slots."""
@@ -163,10 +166,13 @@ class _GraphCall:
         _, [task] = self.args
         return task
 
-    def pickle(self, by_name: bool) -> bytes:
+    def pickle(self, submitter: CallSubmitter, by_name: bool) -> bytes:
         """Return the pickled arguments, which are cached because a batch may return the call unstarted."""
         if not self.pickled:
-            self.pickled = b"".join(pickling.dump_arguments(self.args, by_name=by_name))
+            stamps: Stamps = {}
+            self.pickled = b"".join(pickling.dump_arguments(self.args, by_name=by_name, stamps=stamps))
+            if stamps:
+                submitter.record(stamps)
         return self.pickled
 
 
@@ -199,7 +205,9 @@ class _BatchDriver:
         self._hook_args: tuple[object, ...] = ()
         self._indexes: dict[object, int] = {}  # each key's position in the graph
         by_name = pool.submitter.runtime_env.pack().by_name
-        self._core = BatchCore[_GraphCall](count_slots(), lambda call: len(call.pickle(by_name)))
+        self._core = BatchCore[_GraphCall](
+            count_slots(), lambda call: len(call.pickle(pool.submitter, by_name))
+        )
         self._submitted: list[tuple[int, str, _GraphCall]] = []  # not yet passed to the core
         self._done: queue.SimpleQueue[Any] = queue.SimpleQueue()  # the futures of finished batches
         self._results: deque[object] = deque()  # not yet passed to Dask

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, count
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -24,13 +24,18 @@ from raftctl.client.calls.interrupts import current_interrupt, interrupt_for_new
 from raftctl.client.calls.named_map import MapLayout, MapRegistry, NamedMap
 from raftctl.client.map_input import MapInput
 from raftctl.client.parts import NO_CALL, pickle_call
+from raftctl.client.program.generations import format_key, list_changed
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
 from raftctl.client.reads.dependencies import find_unresolved
 from raftctl.client.submission import OPTIONS, CallOptions, EnqueueOptions, Submission, reject_unknown
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import PROJECT, SINGLE_CALL_VARIABLE
+from raftd.tasks.call_warnings import issue_once
 from raftd.tasks.chunks import EachItem, EachRow
+
+if TYPE_CHECKING:
+    from raftd.tasks.pickles import Stamps
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
@@ -43,6 +48,11 @@ _LARGE_CALL_WARNING = (
     "a call to %s is %.1f MB, including arguments and globals. Shared data is uploaded once, but every call"
     " loads it. If this is slow, load the data in the function or do more work per call. A slice of a larger buffer,"
     " such as an Arrow batch or a PyTorch view, can carry the whole buffer: pass a copy instead"
+)
+
+_CHANGED_IN_MAP_WARNING = (
+    "{} changed between the items of a named map, which cannot start over: its calls may see state that earlier ones"
+    " derived from another value\ntry: pass what changes as an argument, or omit name="
 )
 
 _TASK_OPTIONS = frozenset(name for name, option in OPTIONS.items() if option.for_calls)
@@ -126,7 +136,8 @@ class CallSubmitter:
         """
         name = self.template.name
         env, pickled = self.runtime_env.pack(), MapInput()
-        pickled.add(pickling.dump_value(fn, env.by_name))
+        stamps: Stamps = {}
+        pickled.add(pickling.dump_value(fn, env.by_name, stamps))
         consumed, item_count = [], 0
         for row in rows:
             consumed.append(row)
@@ -137,11 +148,16 @@ class CallSubmitter:
                     f"named map {name!r} cannot take a future as an argument",
                     "pass future.result(), or omit name=",
                 )
-            pickled.add(pickling.dump_value(row, env.by_name))
+            row_stamps: Stamps = {}
+            pickled.add(pickling.dump_value(row, env.by_name, row_stamps))
+            for key in list_changed(row_stamps, stamps)[:1]:
+                issue_once(f"map over {format_key(key)}", _CHANGED_IN_MAP_WARNING.format(format_key(key)))
+            stamps |= row_stamps
         if not consumed:
             raise InvalidArguments(
                 f"named map {name!r} has no items", "skip the map if its input is empty, or omit name="
             )
+        env = self.runtime_env.record(stamps, env)
         named_map = NamedMap(self.maps, name, MapLayout(item_count, chunksize, self._forward_output))
         named_map.prepare(self._get_message(name, env, is_chunk=chunksize > 1), env, pickled)
         if "multiprocessing.managers" in sys.modules:
@@ -168,6 +184,16 @@ class CallSubmitter:
             batch["env"] = self.runtime_env.pack()
         env: PackedEnv = batch["env"]
         return env
+
+    def record(self, stamps: Stamps) -> int:
+        """Record the values within separately pickled arguments, and return their generation."""
+        return self._record(stamps, self._pack_env()).generation
+
+    def _record(self, stamps: Stamps, env: PackedEnv) -> PackedEnv:
+        current = self.runtime_env.record(stamps, env)
+        if current is not env and vars(self._batch_state):
+            self._batch_state.env = current
+        return current
 
     def with_options(self, options: dict[str, Any], *, can_enqueue: bool = False) -> CallSubmitter:
         """See `Caller.with_options`."""
@@ -228,12 +254,15 @@ class CallSubmitter:
         try:
             parent = None if self.template.name else self._driver.current_attempt()
             env = self._pack_env()
+            args, kwargs, dependencies = futures.extract_futures(args, kwargs)
+            stamps: Stamps = {}
+            pickled = pickle_call(fn, args, kwargs, by_name=env.by_name, stamps=stamps)
+            if stamps:
+                env = self._record(stamps, env)
             is_chunk = is_chunk or self.sends_chunks or isinstance(fn, EachRow)
             message = self._get_message(
                 self.template.name or pickling.function_name(fn), env, is_chunk=is_chunk
             )
-            args, kwargs, dependencies = futures.extract_futures(args, kwargs)
-            pickled = pickle_call(fn, args, kwargs, by_name=env.by_name)
         except Exception as error:  # pickling runs user code, which can raise anything
             futures.fail_call(future, error)
             return Call(future, pb.Submission(), NO_CALL)

@@ -9,7 +9,7 @@ import pickle
 import sys
 import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping
-from functools import cache, cached_property
+from functools import cache
 from pathlib import Path
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
@@ -23,7 +23,8 @@ from raftd.tasks import library_settings
 from raftd.tasks.runtime_env import Forwarding, MainProgram, Setup, entered, is_installed
 
 if TYPE_CHECKING:
-    from raftd.tasks.pickles import Definition
+    from raftd.tasks.module_index import Home
+    from raftd.tasks.pickles import Definition, Stamps
 
 log = logging.getLogger(__name__)  # warnings go to stderr unless logging is configured
 
@@ -63,11 +64,18 @@ def _inherited_program() -> MainProgram | None:
 
 
 class MainTracker:
-    """Maintains a snapshot of the main program, picking up new definitions such as those from notebook cells."""
+    """Maintains a snapshot of the main program, picking up new definitions such as those from notebook cells.
+
+    Attributes:
+        version: counts the snapshots, including those that found no change.
+        homes: those of the imported objects that ``__main__`` refers to. `Generations` adds their state.
+    """
 
     def __init__(self) -> None:
-        # The size of ``__main__``, the recursion limit, the authkey, root handlers, `_epoch` and ``sys.argv``.
-        self._cache_key: tuple[int, int, bytes, bool, int, list[str]] | None = None
+        self.version = 0
+        self.homes: set[Home] = set()
+        # The size of ``__main__``, recursion limit, authkey, root handlers, `_epoch`, the cell and ``sys.argv``.
+        self._cache_key: tuple[int, int, bytes, bool, int, object, list[str]] | None = None
         self._program = MainProgram()
         # The functions and classes in `_program.definitions`. Other values can be large and must not be kept alive.
         # Nor may the program's globals be: at exit, Python would not flush the files that they hold.
@@ -82,16 +90,17 @@ class MainTracker:
         """Return the current snapshot, which is the same object as long as nothing changes.
 
         This runs for every call, and takes about a microsecond unless there are new names. A redefined function is only
-        detected with the next new name; IPython adds one for every cell.
+        detected with the next new name or notebook cell.
         """
         variables = vars(sys.modules["__main__"])
         settings = library_settings.read()
         has_handler = bool(logging.root.handlers)
-        key = len(variables), sys.getrecursionlimit(), _authkey(), has_handler, self._epoch, sys.argv
+        cell = "get_ipython" in variables and getattr(variables["get_ipython"](), "execution_count", None)
+        key = len(variables), sys.getrecursionlimit(), _authkey(), has_handler, self._epoch, cell, sys.argv
         if key != self._cache_key or not getattr(_LEVEL_PROBE, "_cache", True):
             _LEVEL_PROBE.disabled = False  # ``dictConfig`` disables existing loggers
             _LEVEL_PROBE.isEnabledFor(logging.INFO)  # refills its cache
-            key = (*key[:5], [*sys.argv])  # copied, because the program can mutate the list
+            key = (*key[:6], [*sys.argv])  # copied, because the program can mutate the list
             program = replace(
                 _inherited_program() or self._describe(variables),
                 authkey=key[2],
@@ -101,19 +110,20 @@ class MainTracker:
             if program != self._program:
                 self._program = program
             self._cache_key = key
+            self.version += 1
         if settings != self._program.library_settings:
             self._program = replace(self._program, library_settings=settings)
         return self._program
 
     def _describe(self, variables: Mapping[str, Any]) -> MainProgram:
         spec, file = variables.get("__spec__"), variables.get("__file__")
-        from raftd.tasks.pickles import OF_MODULE, dump_module_objects, find_homes  # lazy: slow to import
+        from raftd.tasks.pickles import OF_MODULE, find_homes  # lazy: slow to import
 
         excluded_names = OF_MODULE.union(("__doc__",), _ipython_names(variables))
         variables = {name: value for name, value in dict(variables).items() if name not in excluded_names}
         homes = find_homes(variables.values())
         definitions = self._dump_definitions(variables)
-        homes.update(*(definition.homes for definition in definitions.values()))
+        self.homes = homes.union(*(definition.homes for definition in definitions.values()))
         definitions = {name: definition for name, definition in definitions.items() if definition.data}
         return MainProgram(
             argv=tuple(os.fsencode(str(argument)) for argument in sys.argv),
@@ -125,7 +135,6 @@ class MainTracker:
             virtual_env=_VIRTUAL_ENV,
             definitions={name: definition.data for name, definition in definitions.items()},
             stamps={name: definition.stamp for name, definition in definitions.items()},
-            module_objects=dump_module_objects(homes),
             recursion_limit=sys.getrecursionlimit(),
             decimal_context=_decimal_context(),
             extensions=tuple(name for name in _EXTENSIONS if name in sys.modules),
@@ -163,6 +172,8 @@ class ExecutorSetup:
 
     Attributes:
         submitter_id: the submitter id for the executor's tasks.
+        runs_code: whether there is an initializer or a main file to run.
+        payload: the serialized setup and its blobs by digest, as of the last `pickle`.
     """
 
     def __init__(
@@ -177,6 +188,9 @@ class ExecutorSetup:
         inherited = (entered()[1] or MainProgram()).setup.source
         self._source = inherited or (_read_main_source() if imports_main else b"")
         self._initializer, self._initargs = initializer, tuple(initargs)
+        self.imports_main = bool(self._source)
+        self.runs_code = self.imports_main or initializer is not None
+        self.payload: tuple[Setup, dict[str, bytes]] = Setup(self._source), {}
         self.max_tasks = max_tasks
         if max_tasks:
             from raftd.tasks.main_program import set_max_tasks_per_child  # lazy: it imports cloudpickle
@@ -184,24 +198,23 @@ class ExecutorSetup:
             self._initializer = set_max_tasks_per_child
             self._initargs = max_tasks, initializer, self._initargs
 
-    @cached_property
-    def payload(self) -> tuple[Setup, dict[str, bytes]]:
-        """The serialized setup and its blobs by digest.
-
-        The initializer is pickled on the first call, when a process pool would fork, so that it sees the same globals.
-        """
-        if self._initializer is None:
-            return Setup(self._source), {}
-        call = pickle_call(self._initializer, self._initargs, {}, by_name=bool(self._source))
-        blobs = {digest: part.data for digest, part in call.parts.items()}
-        return Setup(self._source, call.payload(), tuple(blobs)), blobs
+    def pickle(self) -> Stamps:
+        """Update `payload` with the initializer's current globals, and return their stamps. Errors propagate."""
+        stamps: Stamps = {}
+        if self._initializer is not None:
+            call = pickle_call(
+                self._initializer, self._initargs, {}, by_name=self.imports_main, stamps=stamps
+            )
+            blobs = {digest: part.data for digest, part in call.parts.items()}
+            self.payload = replace(self.payload[0], initializer=call.payload(), blobs=tuple(blobs)), blobs
+        return stamps
 
     def release(self) -> None:
         """Drop the initializer after the last call. It would keep the program's globals alive at exit."""
         self._initializer, self._initargs = None, ()
 
     def add_to(self, main: MainProgram) -> MainProgram:
-        """Return `main` with this setup attached. Errors from pickling the initializer propagate."""
+        """Return `main` with this setup attached."""
         main = replace(main, setup=self.payload[0])
         return replace(main, definitions={}, stamps={}, module_objects={}) if self._source else main
 

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import field
 from msgspec.structs import replace
@@ -24,7 +24,8 @@ from msgspec.structs import replace
 from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
 from raftctl.client.process.identity import current_submitter_id
-from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup, pin_to_virtual_env
+from raftctl.client.program.generations import SHARED_GENERATIONS, Generations
+from raftctl.client.program.main_program import ExecutorSetup, pin_to_virtual_env
 from raftctl.client.program.modules import MODULE_TRACKER
 from raftctl.client.program.process_limits import process_limits
 from raftctl.client.submission import Submission, get_array
@@ -36,7 +37,6 @@ from raftd.spec.file_names import (
     PINNED_PREFIX,
     PRIVATE_CWD,
     PROJECT,
-    RELOADS_VARIABLE,
     RUNTIME_ENV,
     RUNTIME_ENV_VARIABLE,
     SHELL_VARIABLE,
@@ -44,6 +44,9 @@ from raftd.spec.file_names import (
 )
 from raftd.spec.shells import USER_SHELLS
 from raftd.tasks.runtime_env import SETUP, RuntimeEnv, encrypt
+
+if TYPE_CHECKING:
+    from raftd.tasks.pickles import Stamps
 
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
 """Never inherited, because the node sets them for each task."""
@@ -63,7 +66,7 @@ Without it, programs there would fall back to a default index. It is invalid as 
 _CACHE_SIZE = 16  # distinct `_Options` whose packed environment a client caches
 
 _program_lock = threading.RLock()
-"""Guards both trackers, which all threads and clients share. Reentrant, because pickling runs user code."""
+"""Guards both trackers and all `Generations`, which threads share. Reentrant, because pickling runs user code."""
 os.register_at_fork(
     before=_program_lock.acquire, after_in_parent=_program_lock.release, after_in_child=_program_lock.release
 )
@@ -78,6 +81,7 @@ class PackedEnv(Record):
         blobs: the blob contents by digest, which must be uploaded before submitting.
         submitter_id: the submitter id; empty for this process's own.
         by_name: whether interpreters import the main file, so that its definitions can be pickled by reference.
+        generation: see `Generations.number`.
     """
 
     env: Mapping[str, str] = field(default_factory=dict)
@@ -85,6 +89,7 @@ class PackedEnv(Record):
     blobs: Mapping[str, bytes] = field(default_factory=dict)
     submitter_id: str = ""
     by_name: bool = False
+    generation: int = 0
 
     def add_to(self, message: pb.Submission) -> None:
         """Add the variables, files and submitter id to a submission message."""
@@ -109,6 +114,7 @@ class _Options(Record):
         forward_output: whether this program receives its calls' output and log records.
         extra_env: the distinct `env` values of a batch that has job arrays, or tasks with different variables.
         setup: the executor's interpreter setup; None if the calls use the program's shared interpreters.
+        generations: what those interpreters have received.
     """
 
     kind: str = "python"
@@ -119,6 +125,7 @@ class _Options(Record):
     forward_output: bool = False
     extra_env: tuple[_Variables, ...] = ()
     setup: ExecutorSetup | None = None
+    generations: Generations = SHARED_GENERATIONS
 
 
 _DEFAULTS = _Options(forward_output=True)
@@ -200,12 +207,16 @@ def _inherited_variables(inherit: Sequence[str], *, inherit_all: bool) -> dict[b
     """
     names = [name for name in os.environ if not name.startswith("RAFTD_") and name not in _CREDENTIALS]
     check_inherited(inherit, names)
-    patterns = ("*",) if inherit_all else (*FORWARDED_VARIABLES, *inherit)
+    patterns = _inherited_patterns(inherit, inherit_all=inherit_all)
     return {
         os.fsencode(name): os.environb[os.fsencode(name)]
         for name in names
         if any(fnmatchcase(name, pattern) for pattern in patterns)
     }
+
+
+def _inherited_patterns(inherit: Sequence[str], *, inherit_all: bool) -> tuple[str, ...]:
+    return ("*",) if inherit_all else (*FORWARDED_VARIABLES, *inherit)
 
 
 def check_inherited(patterns: Sequence[str], names: Collection[str]) -> None:
@@ -251,7 +262,8 @@ class RuntimeEnvPacker:
         self._cluster = cluster
         self._options = options
         self._cache_key: tuple[object, ...] | None = None
-        self._packed = PackedEnv()
+        self.generations = options.generations
+        self._encoded = self._packed = PackedEnv()  # without and with the generation
         self._variants: dict[_Options, RuntimeEnvPacker] = {}
 
     @property
@@ -362,6 +374,28 @@ class RuntimeEnvPacker:
         with _program_lock:
             return self._refresh()
 
+    def record(self, stamps: Stamps, env: PackedEnv) -> PackedEnv:
+        """Record the values that a call carries, and return its runtime environment. Raises like `pack`.
+
+        Args:
+            env: an earlier result of `pack`. It is returned unless calls have started over since.
+        """
+        generations = self.generations
+        if generations.has_received(stamps, env.generation):
+            return env
+        with _program_lock:
+            generations.check(stamps)
+            if env.generation != generations.number:
+                env = self._refresh()
+            generations.add(stamps)
+        return env
+
+    def pack_current_objects(self) -> PackedEnv:
+        """Like `pack`, but first check all imported objects for changes, which can take milliseconds."""
+        with _program_lock:
+            self.generations.invalidate()
+            return self.pack()
+
     def _refresh(self) -> PackedEnv:
         options = self._options
         is_function = options.kind == "python"
@@ -369,17 +403,23 @@ class RuntimeEnvPacker:
         # Hot path: copying the private dict of os.environ takes 1 microsecond, whereas os.environ.copy() takes 40.
         variables = dict(getattr(os.environ, "_data", os.environb))
         limits = process_limits() if self._state_dir is not None and options.kind in PROGRAM_KINDS else None
-        main = MAIN_TRACKER.refresh() if is_function else None
-        cache_key = (MODULE_TRACKER.refresh() if is_function else 0, main, cwd, variables, limits)
+        version = (
+            MODULE_TRACKER.refresh() if is_function else 0
+        )  # first, because a reload starts a generation
+        main = self.generations.refresh(variables) if is_function else None
+        cache_key = (version, main, cwd, variables, limits)
         if cache_key != self._cache_key:
             spec = self.capture()
             if main and not options.forward_output:
                 main = replace(main, forwarding=None)
-            spec.main = options.setup.add_to(main) if main and options.setup else main
+            spec.main = main
             if limits is not None:
                 spec.umask, spec.limits = limits
             modules = b""
             if is_function:
+                self.generations.inherited_patterns.update(
+                    _inherited_patterns(options.inherit_env, inherit_all=self.is_local)
+                )
                 spec.path_modules = MODULE_TRACKER.path_modules()
             if is_function and self._state_dir is not None:
                 spec.path = tuple(pin_to_virtual_env(os.path.abspath(entry)) for entry in sys.path)
@@ -390,10 +430,17 @@ class RuntimeEnvPacker:
                 from raftd.tasks import package_versions  # imported lazily: importlib.metadata is slow
 
                 spec.packages = package_versions.imported()
-            self._packed = self._with_setup(self._encode(spec, modules), spec)
+            self._encoded = self._with_setup(self._encode(spec, modules), spec)
+            self._packed = self._with_generation() if is_function else self._encoded
             # Update the key last, so that a failure above cannot make a stale value look current.
             self._cache_key = cache_key
+        elif is_function and self._packed.generation != self.generations.number:
+            self._packed = self._with_generation()  # the same blob, so a sweep over a global uploads nothing
         return self._packed
+
+    def _with_generation(self) -> PackedEnv:
+        env = {**self._encoded.env, **self.generations.task_variables()}
+        return replace(self._encoded, env=env, generation=self.generations.number)
 
     def _with_setup(self, packed: PackedEnv, spec: RuntimeEnv) -> PackedEnv:
         """Add the executor setup and its blobs. Nested calls inherit their parent's setup."""
@@ -411,11 +458,6 @@ class RuntimeEnvPacker:
         names = {name: "" for name, _ in self._options.env}
         if self._options.kind != "python" and spec == RuntimeEnv(with_node_env=True):
             return PackedEnv()  # nothing to send
-        # Nested calls inherit their parent's reload counter.
-        reload_count = MODULE_TRACKER.reloads
-        reloads = os.environ.get(RELOADS_VARIABLE, "") + (f"{reload_count:06}" if reload_count else "")
-        if reloads and self._options.kind == "python":
-            names[RELOADS_VARIABLE] = reloads
         key, blob = encrypt(spec)
         files = {RUNTIME_ENV: digest_of(blob)}
         blobs = {files[RUNTIME_ENV]: blob}

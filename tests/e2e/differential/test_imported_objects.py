@@ -70,7 +70,7 @@ class Core:  # like loguru's
     def __setstate__(self, state): vars(self).update(state, lock=threading.Lock())
 class Logger:
     def __init__(self): self.core = Core()
-    def add(self, path): self.core.sinks[path] = open(path, "w", buffering=1)
+    def add(self, path): self.core.sinks[path] = open(path, "a", buffering=1)
     def info(self, text):
         with self.core.lock:
             self.core.seen[text] = True
@@ -153,7 +153,7 @@ PROGRAMS = {
         "print(call(read, initializer=connect))",
         "('set', 'set')",
     ),
-    "initializer's log sink survives logging in the client": Program(
+    "initializer's log sink is added again after logging in the client": Program(
         """
         from library import logger
         def set_up(): logger.add("log")
@@ -161,6 +161,7 @@ PROGRAMS = {
         def work_in_library(text): __import__("library").logger.info(text)
         """,
         """
+        open("log", "w").close()
         with Pool(initializer=set_up) as pool:
             pool.submit(work_in_library, "first").result()
             logger.info("client")

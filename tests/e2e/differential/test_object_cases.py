@@ -1,4 +1,4 @@
-"""Where the forking and the spawning process pool agree, calls agree too, or fail. `CAUSES` lists the exceptions.
+"""Compares calls with a forking and a spawning process pool. `CAUSES` lists the known silent differences.
 
 ``object_cases.py`` generates about 3,700 cases. Keep `CAUSES` consistent with ``docs/reference/differences.md``.
 """

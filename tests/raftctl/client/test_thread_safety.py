@@ -26,7 +26,7 @@ from raftctl.client.calls.futures import Completer, Future, iter_completed, wait
 from raftctl.client.calls.named_map import NamedMap
 from raftctl.client.calls.submitter import CallSubmitter
 from raftctl.client.process import identity
-from raftctl.client.program import runtime_env
+from raftctl.client.program import generations, runtime_env
 from raftctl.client.program.main_program import MainTracker
 from raftctl.client.program.modules import ModuleTracker
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
@@ -76,7 +76,7 @@ def test_concurrent_first_calls_both_send_the_main_program(
     exec("def work(): pass", vars(main))
     monkeypatch.setitem(sys.modules, "__main__", main)
     for race in races(MainTracker.refresh):
-        monkeypatch.setattr(runtime_env, "MAIN_TRACKER", MainTracker())  # as before the first call
+        monkeypatch.setattr(generations, "MAIN_TRACKER", MainTracker())  # as before the first call
         for packed in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
             program = decode(packed).main
             assert program is not None

@@ -1,4 +1,4 @@
-"""Finding the objects of a module in the client, and merging their state in an interpreter.
+"""Finding the objects of a module in the client, and assigning their state in an interpreter.
 
 `Pair` executes a module twice, as those two processes do. ``tests/e2e/differential`` has the tests on real processes.
 """
@@ -18,9 +18,9 @@ import pytest
 
 from raftctl.client.pickling import dump_call
 from raftctl.client.program.main_program import MainTracker
-from raftd.tasks import cloudpickle, module_index, module_objects
+from raftd.tasks import call_warnings, cloudpickle, module_index, module_objects
 from raftd.tasks.module_index import INDEX
-from raftd.tasks.pickles import stamp
+from raftd.tasks.pickles import dump_module_objects, stamp
 from tests.support.threads import races
 
 NAME = "settings_module"
@@ -46,7 +46,7 @@ def create_module(name: str, source: str) -> ModuleType:
 
 @pytest.fixture(autouse=True)
 def _fresh_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    for name in ("_originals", "_stamps", "_received"):
+    for name in ("_originals", "_stamps", "_baselines"):
         monkeypatch.setattr(module_objects, name, {})
     monkeypatch.setitem(sys.modules, "settings_classes", create_module("settings_classes", CLASSES))
     INDEX.reset()
@@ -89,6 +89,10 @@ class Pair:
         ("X = random.Random()", "X.seed(1)", "X.random() == random.Random(1).random()", True),
         ("X = Cached()", "X.size = 2", "X.size, X.lock.locked()", (2, False)),
         ("X = Box(); X.me = X", "X.a = 1", "X.me is X, X.a", (True, 1)),
+        ("X = dict(a=1, b=2)", "X['a'] = X.pop('a')", "list(X)", ["b", "a"]),
+        ("X = dict(f=lambda: 1)", "X['f'] = lambda: 2", "X['f']()", 2),
+        ("X = dict(f=lambda: min)", "X['f'] = lambda: max", "X['f']()", max),
+        ("X = dict(a={-1})", "X['a'] = {-2}", "X", {"a": {-2}}),
         ("X = dict(a=1)", "X['a'] = True", "repr(X)", "{'a': True}"),
         ("X = dict(a=bytes(2_000_000), b=1)", "del X['b']", "list(X)", ["a"]),
     ],
@@ -102,13 +106,37 @@ def test_client_change_is_applied_in_place(
     assert pair.evaluate(expression) == expected
 
 
-def test_later_update_keeps_unrelated_local_changes() -> None:
-    pair = Pair("X = Box(db=dict(url=None, retries=1), debug=True, seen=0)")
+@pytest.mark.parametrize(
+    ("local_change", "client_change", "expected", "warning_count"),
+    [
+        ("X.update(a=2)", "", {"a": 2, "b": 1}, 0),
+        ("X.update(a=2)", "X['a'] = 2", {"a": 2, "b": 1}, 0),
+        ("None", "X['b'] = 2", {"a": 1, "b": 2}, 0),
+        ("X.update(a=2)", "X['b'] = 2", {"a": 1, "b": 2}, 1),
+        ("X.update(a=threading.Lock())", "X['b'] = 2", {"a": 1, "b": 2}, 1),
+        ("X.update(a=2)", "X = [1]", [1], 1),
+    ],
+)
+def test_second_state_replaces_local_changes_with_a_warning(
+    monkeypatch: pytest.MonkeyPatch,
+    local_change: str,
+    client_change: str,
+    expected: object,
+    warning_count: int,
+) -> None:
+    warnings: dict[str, str] = {}
+    monkeypatch.setattr(call_warnings, "print_and_warn_once", warnings.__setitem__)
+    pair = Pair("X = dict(a=1, b=1)")
     pair.send()
-    pair.evaluate("X.db.update(url=threading.Lock()), delattr(X, 'debug'), setattr(X, 'local', 1)")
-    pair.send("X.db['retries'] = 2; X.seen = 1")
-    assert pair.evaluate("X.db['url'].locked(), X.db['retries']") == (False, 2)
-    assert pair.evaluate("sorted(vars(X)), X.seen") == (["db", "local", "seen"], 1)
+    pair.evaluate(local_change)
+    assert (pair.send(client_change), len(warnings)) == (expected, warning_count)
+
+
+def test_unchanged_lambda_within_a_changed_part_keeps_its_module() -> None:
+    pair = Pair("X = dict(model=dict(hook=lambda: N, size=1)); N = 1")
+    model = pair.send("X['model']['size'] = 2")["model"]
+    assert model["size"] == 2
+    assert model["hook"].__globals__ is vars(pair.interpreter)
 
 
 def test_unchanged_parts_keep_their_identity() -> None:
@@ -215,7 +243,9 @@ def test_many_imported_objects_need_one_search(module: Any, monkeypatch: pytest.
     monkeypatch.setitem(sys.modules, "__main__", create_module("__main__", f"from {NAME} import *"))
     searches, search = count(), module_index._search
     monkeypatch.setattr(module_index, "_search", lambda ids: (next(searches), search(ids))[1])
-    assert len(MainTracker().refresh().module_objects[NAME]) == 21
+    tracker = MainTracker()
+    tracker.refresh()
+    assert len(dump_module_objects(tracker.homes, {})[0][NAME]) == 21
     assert next(searches) == 1
 
 

@@ -1,0 +1,250 @@
+"""If a program changes a value that calls have received, later calls start over.
+
+Each program is a script with an open ``client``, whose calls share one slot. In its assertions,
+``warned`` counts the warnings that contain some words.
+"""
+
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.differential.start_methods import CLUSTER, run_program
+from tests.support.process_cluster import ProcessCluster
+from tests.support.sdk_programs import remote_environment
+
+MODULE = """
+import collections, functools, random
+class Model:
+    name = weights = None
+    def use(self, name): self.name, self.weights = name, None
+    def score(self):
+        self.weights = self.weights or self.name.upper()
+        return self.weights
+model, CFG, stats = Model(), dict(a=1, b=2), collections.Counter()
+def scaler(k): return lambda x: k * x
+def apply(function, *args): return function(*args)
+def read(): return CFG["a"]
+@functools.cache
+def load(): return open("input").read()
+"""
+
+NOISE = """
+import random
+rng = random.Random(0)
+def draw(): return rng.random()
+"""
+
+PRELUDE = """
+import random, warnings, raftctl, project
+from functools import partial
+from pathlib import Path
+messages = []
+warnings.showwarning = lambda message, *_: messages.append(str(message))
+sys.excepthook = lambda *error: (print(messages, file=sys.stderr), sys.__excepthook__(*error))
+def warned(*words): return sum(all(word in message for word in words) for message in messages)
+client = raftctl.Client()
+def call(function, *args): return client.call(function, *args).result()
+"""
+
+PROGRAMS = {
+    "imported model is loaded again": """
+        from project import model
+        def score(): return model.score()
+        with Pool() as pool:
+            for name in "abc":
+                model.use(name)
+                assert pool.submit(score).result() == name.upper()
+                assert warned("project.model", "start over") == (name != "a")
+        """,
+    "all of the main file's state is reset in the same process": """
+        MODEL = None
+        class Cache: declared = None
+        @functools.cache
+        def cached(): return name
+        def score(default={}):
+            global MODEL, UNDECLARED
+            MODEL, Cache.declared = MODEL or name, Cache.declared or name
+            Cache.added, score.added = getattr(Cache, "added", name), getattr(score, "added", name)
+            try: UNDECLARED
+            except NameError: UNDECLARED = name
+            return MODEL, UNDECLARED, Cache.declared, Cache.added, score.added, cached(), default.setdefault(0, name)
+        pid = call(os.getpid)
+        for name in "abcde":
+            assert call(score) == (name,) * 7, call(score)
+            assert warned("name", "start over") == (name >= "d")
+        assert call(os.getpid) == pid
+        """,
+    "closures and order in an imported dict arrive": """
+        from project import CFG
+        for k in 1, 2, 3:
+            CFG["transform"] = partial(project.apply, project.scaler(k))
+            assert call(lambda: CFG["transform"](10)) == 10 * k
+        del CFG["transform"]
+        CFG["a"] = CFG.pop("a")
+        assert call(lambda: list(CFG)) == ["b", "a"]
+        """,
+    "second executor has no stale cache": """
+        for text in "ab":
+            Path("input").write_text(text)
+            with Pool() as pool:
+                assert pool.submit(project.load).result() == text
+        assert not messages
+        """,
+    "initializer runs again with the current globals": """
+        def set_up(): global MODEL; MODEL = name.upper()
+        with Pool(initializer=set_up) as pool:
+            for name in "ab":
+                assert pool.submit(lambda: name + MODEL).result() == name + name.upper()
+        assert warned("name", "start over") == 1
+        """,
+    "queued calls keep their values": """
+        from project import CFG
+        futures = [client.call(lambda: (CFG["a"], project.read())) for CFG["a"] in (1, 1, 2, 2, 1)]
+        assert client.gather(futures) == [(1, 1), (1, 1), (2, 2), (2, 2), (1, 1)]
+        """,
+    "counter that no call uses costs no process": """
+        from project import stats
+        assert len({call(os.getpid) for stats["rows"] in range(6)}) == 1
+        assert not messages
+        """,
+    "new client checks the objects that no call refers to": """
+        from project import CFG
+        def call_anew(function):
+            with raftctl.Client() as other: return other.call(function).result()
+        assert [call_anew(project.read) for CFG["a"] in (5, 6)] == [5, 6]
+        assert call_anew(os.getpid) == call(os.getpid)
+        """,
+    "object that the main file imports late starts over": """
+        def read_cached(): return vars(project).setdefault("cached", project.read())
+        assert call(read_cached) == 1
+        from project import CFG
+        CFG["a"] = 2
+        assert call(read_cached) == 2
+        """,
+    "importing another module keeps the process": """
+        pid = call(os.getpid)
+        from noise import draw, rng
+        rng.seed(5)
+        assert (call(draw), call(os.getpid)) == (rng.random(), pid)
+        """,
+    "reload is not reported as a change": """
+        import importlib
+        from project import CFG
+        sys.dont_write_bytecode = True
+        with Pool() as pool:
+            assert pool.submit(lambda: CFG["a"]).result() == 1
+            Path("project.py").write_text("CFG = dict(a=7)")
+            CFG = importlib.reload(project).CFG
+            assert pool.submit(lambda: CFG["a"]).result() == 7
+        assert not messages
+        """,
+    "environment starts new processes, except in a script's executor": """
+        def read(): return os.environ["MODE"], os.getpid()
+        with Pool() as pool:
+            for submit, count in (client.call, 2), (pool.submit, 1):
+                modes, pids = zip(*[submit(read).result() for os.environ["MODE"] in "abb"])
+                assert (modes, len(set(pids))) == (("a", "b", "b"), count)
+        """,
+    "drawing in the client does not rewind a generator": """
+        from noise import rng
+        own = random.Random(1)
+        numbers = set()
+        for index in range(10):
+            numbers.update(call(lambda: [rng.random() for _ in range(5)] + [own.random() for _ in range(5)]))
+            rng.random(), own.random()
+        assert len(numbers) == 100
+        assert warned("noise.rng") == warned("generator own") == 1 and len(messages) == 2
+        """,
+    "generator survives new globals until it is rebound": """
+        for _ in range(3):
+            rng, expected = random.Random(0), random.Random(0)
+            for scale in 1, 2:
+                assert call(lambda: scale * rng.random()) == scale * expected.random()
+        assert not warned("generator")
+        """,
+    "rewinding a generator warns": """
+        import noise
+        from project import CFG
+        own, holder = random.Random(0), [random.Random(0)]
+        def draw(): return scale, CFG, own.random(), holder[0].random(), noise.draw()
+        for scale in 1, 2: call(draw)
+        assert warned("rewinds", "holder") == len(messages) == 1
+        CFG["a"] = 2
+        call(draw)
+        assert warned("rewinds", "own") == warned("rewinds", "noise.rng") == 1
+        """,
+    "library's generator within an object is no change": """
+        from project import CFG
+        CFG["draw"] = random.random
+        assert len({call(lambda _: CFG and os.getpid(), random.random()) for _ in range(4)}) == 1
+        assert not messages
+        """,
+    "functions within arguments start over": """
+        from project import model
+        MODEL = None
+        def score():
+            global MODEL
+            MODEL = MODEL or name
+            return MODEL
+        def score_imported(): return model.score().lower()
+        with Pool() as pool:
+            named = client.with_options(name="scores")
+            for run in pool.map, partial(pool.map, chunksize=5), lambda *args: client.gather(named.map(*args)):
+                for function in score, score_imported:
+                    for name in "ab":
+                        model.use(name)
+                        assert list(run(project.apply, [function] * 10)) == [name] * 10
+            def iter_functions():
+                global name
+                for name in "ccccdddd": yield score
+            assert "".join(pool.map(project.apply, iter_functions())) == "ccccdddd"
+            client.gather(named.map(project.apply, iter_functions()))
+            assert warned("name", "named map") == 1
+        """,
+    "job gets the state as of its enqueue": """
+        from project import CFG
+        jobs = [client.enqueue(project.read) for CFG["a"] in (5, 6, 5)]
+        assert [client.future(job.task_id).result() for job in jobs] == [5, 6, 5]
+        """,
+    "schedule names the objects that it freezes": """
+        def register(name): client.cancel(client.with_options(cron="@yearly", name=name).enqueue(project.read).task_id)
+        register("plain")
+        assert not messages
+        from project import CFG
+        register("frozen")
+        assert warned("frozen", "project.CFG") == 1
+        """,
+    "nested call warns when it overwrites a process's changes": """
+        from project import CFG
+        def child():
+            CFG["b"] += 1
+            return dict(CFG)
+        def parent():
+            with raftctl.Client() as nested:
+                return [nested.call(child).result() for CFG["a"] in range(10)]
+        assert call(parent) == [dict(a=a, b=3) for a in range(10)]
+        assert warned("project.CFG", "replaced") == 1
+        """,
+}
+
+
+def run(source: str, directory: Path, environment: dict[str, str]) -> None:
+    files = {"main.py": PRELUDE + textwrap.dedent(source), "project.py": MODULE, "noise.py": NOISE}
+    run_program(directory, files, CLUSTER, environment)
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_program(one_slot_cluster: ProcessCluster, tmp_path: Path, name: str) -> None:
+    run(PROGRAMS[name], tmp_path, one_slot_cluster.environment)
+
+
+def test_remote_calls_start_over_only_for_inherited_variables(
+    one_slot_cluster: ProcessCluster, tmp_path: Path
+) -> None:
+    source = """
+        caller = client.with_options(inherit_env="MODE")
+        assert len({caller.call(os.getpid).result() for os.environ["MODE"] in "ab"}) == 2
+        assert len({caller.call(os.getpid).result() for os.environ["OTHER"] in "ab"}) == 1
+        """
+    run(source, tmp_path / "program", remote_environment(one_slot_cluster, tmp_path))
