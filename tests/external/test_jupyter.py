@@ -73,3 +73,24 @@ def test_interrupt_cancels_map_but_not_futures(make_cluster: ClusterFactory) -> 
         (cluster.home / "released").touch()
         reply = notebook.execute_interactive("assert future.result() == 'call'", timeout=DEADLINE_S)
     assert reply["content"]["status"] == "ok", reply["content"]
+
+
+def test_notebook_keeps_its_process_until_an_imported_object_changes(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(1, "--slots=1")
+    (cluster.home / "config.py").write_text("CFG = {'rate': 1}\ndef rate(): return CFG['rate']")
+    cells = [
+        "import os, raftctl; from config import CFG, rate; executor = raftctl.RaftExecutor()",
+        "def call(function): return executor.submit(function).result()",
+        "pid = call(os.getpid); MODEL = None",
+        "def score(): global MODEL; MODEL = MODEL or name; return MODEL * CFG['rate']",
+        *(f"name = {name!r}; assert call(score) == name; CFG" for name in "abcde"),
+        "import json\ndef score(): return json.dumps(MODEL)",
+        "assert (call(score), call(os.getpid)) == ('null', pid)",
+        "del json; CFG['rate'] = 2; assert call(rate) == 2 and call(os.getpid) != pid",
+    ]
+    messages: list[Any] = []
+    with kernel(cluster) as notebook:
+        for cell in cells:
+            reply = notebook.execute_interactive(cell, timeout=DEADLINE_S, output_hook=messages.append)
+            assert reply["content"]["status"] == "ok", reply["content"]
+    assert not [message for message in messages if message["msg_type"] == "stream"]

@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from tests.e2e.differential.function_calls import CALLER
-from tests.support.process_cluster import ProcessCluster
+from tests.support.process_cluster import ClusterFactory, ProcessCluster
 
 pytestmark = [
     pytest.mark.check("libraries"),
@@ -69,3 +69,33 @@ def test_numba_thread_count_matches_slot_and_can_change(shared_small_cluster: Pr
     result = WITH_LIBRARIES.run_on_cluster(shared_small_cluster, NUMBA)
     assert result.exit_code == 0, result.stderr
     assert result.stdout == "True\n", result.stderr
+
+
+UNCHANGED_STATE = """
+write("tables", "import pandas; table = pandas.DataFrame({'a': range(50), 'b': 'x'})")
+write("nets", "import torch; net = torch.nn.Linear(4, 2)")
+import joblib, raftctl.joblib
+from nets import net
+from scipy.stats import norm
+from sklearn import datasets, model_selection, tree
+from tables import table
+
+def use(*_):
+    table.groupby("b").a.sum(), net(net.weight[0].detach()), norm.rvs()
+    return os.getpid()
+
+pids = set()
+for _ in range(4):
+    with raftctl.Client() as client, joblib.parallel_config(backend="raft"):
+        pids.add(client.call(use).result())
+        search = model_selection.GridSearchCV(tree.DecisionTreeClassifier(), {"max_depth": [1, 2]}, scoring=use)
+        pids.update(search.fit(*datasets.load_iris(return_X_y=True)).cv_results_["split0_test_score"])
+    use()
+print(len(pids))
+"""
+
+
+@pytest.mark.requires(modules=["pandas", "sklearn"])
+def test_imported_objects_and_repeated_searches_keep_their_process(make_cluster: ClusterFactory) -> None:
+    result = WITH_LIBRARIES.run_on_cluster(make_cluster(1, "--slots=1"), UNCHANGED_STATE)
+    assert (result.stdout.strip(), result.stderr) == ("1", "")

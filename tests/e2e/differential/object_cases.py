@@ -63,12 +63,12 @@ ACCESSES = ("import", "from", "alias", "default", "closure", "attribute", "argum
 """How a function of the main file gets the object. With "function", the object itself is submitted."""
 
 CHANGES = (
-    *((times, False) for times in ("", "top", "guard", "init", "call", "guard init", "guard call", "late")),
+    *((times, False) for times in ("", "top", "guard", "init", "call", "guard init", "guard call")),
     *((times, True) for times in ("top", "guard", "init", "call")),
 )
 """When the object changes, and whether a function of its own module changes it. The first change records "a", and the
-second "b". The times are: at the main file's top level, under its guard, in the initializer, in the client after the
-first call, and in an earlier call."""
+second "b". The times are: at the main file's top level, under its guard, in the initializer, and in
+an earlier call."""
 
 READERS = ("module", "main")
 """Each case is observed by a function of the defining module, and by one of the main file."""
@@ -134,7 +134,6 @@ def main(steps):
     failed = {{call[0] for call in steps['init'] if not can_send(call)}}
     with Pool(initializer=run_all, initargs=([call for call in steps['init'] if call[0] not in failed],)) as pool:
         pid = pool.submit(os.getpid).result()
-        run_all(steps['late'])
         results = submit_all(pool, steps['call'])
         failed.update(call[0] for call, result in zip(steps['call'], results) if result == {FAILED!r})
         observations = {{reader: submit_all(pool, steps[reader]) for reader in {READERS!r}}}
@@ -161,7 +160,7 @@ def build_program(kind: str) -> dict[str, str]:
     """Return the files of the program that runs a kind's cases."""
     lines = {module: [_PRELUDE] for module in FILES}
     lines["main"].append("import own, installed")
-    steps: dict[str, list[str]] = {step: [] for step in ("guard", "init", "late", "call", *READERS)}
+    steps: dict[str, list[str]] = {step: [] for step in ("guard", "init", "call", *READERS)}
     for number, case in enumerate(iter_cases(kind)):
         name = f"x{number}"
         prefix = "" if case.module == "main" else f"{case.module}."

@@ -86,6 +86,20 @@ def test_collections_match_process_pool(cluster: ProcessCluster) -> None:
     POOL.assert_same(cluster, with_main_guard(program))
 
 
+def test_graph_starts_over_after_a_global_changes(cluster: ProcessCluster) -> None:
+    program = """
+        MODEL = None
+        def score(_):
+            global MODEL
+            MODEL = MODEL or name
+            return MODEL
+        with Executor() as executor:
+            for name in "ab":
+                print(*set(dask.compute(*after_short_tasks(score, 60), scheduler=executor)))
+    """
+    assert run_program(cluster, program).split() == ["a", "b"]
+
+
 def test_short_tasks_are_batched(cluster: ProcessCluster) -> None:
     program = """
         task_ids = dask.compute(*independent_tasks(task_id, 400), scheduler=Executor())

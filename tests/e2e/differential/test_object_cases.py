@@ -1,6 +1,6 @@
 """Compares calls with a forking and a spawning process pool. `CAUSES` lists the known silent differences.
 
-``object_cases.py`` generates about 3,700 cases. Keep `CAUSES` consistent with ``docs/reference/differences.md``.
+``object_cases.py`` generates thousands of cases. Keep `CAUSES` consistent with ``docs/reference/differences.md``.
 """
 
 import json
@@ -68,8 +68,7 @@ def iter_differences(cluster: ProcessCluster, directory: Path, kind: str) -> Ite
             fork, spawn, ours = results.values()
             if ours == FAILED and FAILED not in (fork, spawn):
                 assert kind in ("connection", "holds a lock"), f"only unpicklable objects may fail: {case}"
-            # Unlike pools, calls see changes that the client makes after the first call.
-            elif ours not in (fork, spawn, FAILED) and not fork == spawn == FAILED and case.times != "late":
+            elif ours not in (fork, spawn, FAILED) and not fork == spawn == FAILED:
                 yield Difference(case, reader, results)
 
 
