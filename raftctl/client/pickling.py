@@ -126,7 +126,7 @@ class _PickledFunction(NamedTuple):
         names: the globals that the code may reference.
         module_count: the size of ``sys.modules`` at pickling time. A change invalidates the pickle, which lists the
             loaded submodules of each package that the function uses.
-        by_value: the modules whose functions are pickled by value. Users can register more.
+        by_value: the modules whose functions are pickled by value. They are mutable, so any disables the cache.
         by_value_count: their number at pickling time.
         contents: everything else in the pickle, for change detection; None if changes cannot be detected.
         data: the pickle without its final STOP opcode.
@@ -256,7 +256,7 @@ def _pickle_function(fn: FunctionType) -> _PickledFunction:
     contents = tuple(_iter_contents(fn, names))
     by_value = by_value_modules()
     function = _PickledFunction(fn.__code__, names, module_count, by_value, len(by_value), None)
-    if all(map(_is_constant, contents)):
+    if not by_value and all(map(_is_constant, contents)):
         buffer = io.BytesIO()
         pickler = CallPickler(buffer)
         pickler.dump(fn)
@@ -282,6 +282,7 @@ def _iter_contents(fn: FunctionType, names: tuple[str, ...]) -> Iterator[Any]:
     """Yield everything that cloudpickle stores for a function, except its code."""
     yield from (fn.__name__, fn.__qualname__, fn.__module__, fn.__doc__, fn.__defaults__, fn.__kwdefaults__)
     yield fn.__dict__ or None
+    yield fn.__globals__.get(fn.__name__) is fn  # whether the pickle may use its name
     for name in names:
         yield fn.__globals__.get(name, _ABSENT)
     for cell in fn.__closure__ or ():

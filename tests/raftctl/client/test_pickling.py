@@ -224,6 +224,29 @@ def test_register_pickle_by_value_is_honored(monkeypatch: pytest.MonkeyPatch) ->
         run_pickled(by_name)
 
 
+def test_module_registered_by_value_is_never_stale(monkeypatch: pytest.MonkeyPatch) -> None:
+    module: Any = ModuleType("settings_by_value")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    read = mark_as_main(lambda: module.rate)
+    cloudpickle.register_pickle_by_value(module)
+    try:
+        for rate in range(3):
+            module.rate = rate
+            assert round_trip(read) == rate
+    finally:
+        cloudpickle.unregister_pickle_by_value(module)
+
+
+def test_replaced_function_is_no_longer_pickled_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    module = ModuleType("redefined")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    exec("def version(): return 1", vars(module))
+    original = module.version
+    assert round_trip(original) == 1
+    exec("def version(): return 2", vars(module))
+    assert round_trip(original) == 1
+
+
 def test_pickle_keeps_filename_for_tracebacks() -> None:
     for argument in (1, ValueError()):  # only calls with plain arguments use the cache
         function, _, _ = pickle.loads(dump_call(lambda value: value, args=(argument,), kwargs={}))
