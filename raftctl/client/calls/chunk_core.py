@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import sys
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Generic, TypeVar
 
 C = TypeVar("C")
@@ -27,6 +27,9 @@ WINDOW_DOUBLING_S = 0.1
 """The window doubles at this interval until a short call finishes, so slow calls soon reach the cluster and can outlive
 the program. Sending everything up front would prevent chunking whenever an interpreter starts slowly.
 """
+
+STARTUP_S = 10.0
+"""How long interpreters may take for their imports and initializer before a map's calls count as slow."""
 
 
 class ChunkSizer:
@@ -73,6 +76,7 @@ class ChunkCore(Generic[C]):
         self._window = self._width
         self._is_measuring = True  # until the first calls finish or `WINDOW_DOUBLING_S` elapses
         self._in_flight = 0  # unfinished tasks
+        self._finished_count = 0
         self._failed_calls: list[C] = []  # from crashed or failed chunks; retried individually
 
     @property
@@ -80,6 +84,18 @@ class ChunkCore(Generic[C]):
         """Whether the window is open and enough calls are pending."""
         min_pending = 1 if self.is_flushed or self._sizer.size == 1 else self._sizer.size * self._width
         return self._in_flight < self._window and len(self.pending) >= min_pending
+
+    def awaits_startup(self, age_s: float, are_running: Iterable[bool]) -> bool:
+        """Return whether the calls may yet prove short, and a larger window would not use more slots.
+
+        One slow result proves nothing, because each interpreter's first call includes its imports.
+
+        Args:
+            age_s: the time since the map began.
+            are_running: for each unfinished task, whether it has started.
+        """
+        is_measured = self._sizer.size > 1 or self._finished_count >= STRIPE_WIDTH
+        return not is_measured and age_s < STARTUP_S and 2 * sum(are_running) < self._window
 
     def take_chunks(self, now_s: float, *, may_grow: bool) -> list[list[C]]:
         """Return the chunks to send now. The caller must report each one to `on_finished`.
@@ -115,6 +131,7 @@ class ChunkCore(Generic[C]):
             remaining: the calls to resend.
         """
         self._in_flight -= 1
+        self._finished_count += 1
         if not ran_count:
             self._failed_calls += remaining
             return

@@ -9,6 +9,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import contextvars
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -25,6 +26,7 @@ from raftctl.client.calls.futures import (
     map_items,
     output_context,
     peek_error,
+    submit_time_s,
     write_error,
 )
 from raftd import errors
@@ -150,6 +152,9 @@ class ChunkDriver:
 
         Growing the window then would send short calls individually.
         """
+        age_s = time.monotonic() - submit_time_s(self._function.future)
+        if self._core.awaits_startup(age_s, map(Future.running, self.tasks)):
+            return False
         if self._first_tasks is None:
             return True
         is_accepted = any(task.task_id for task in self._first_tasks)

@@ -68,7 +68,7 @@ def simulate(
     now_s = 0.0
 
     while True:
-        queue += core.take_chunks(now_s, may_grow=True)
+        queue += core.take_chunks(now_s, may_grow=not core.awaits_startup(now_s, [True] * len(running)))
         while queue and len(running) < min(slots, max_in_flight):
             elapsed_s, executed, remaining = run_chunk(queue.popleft(), durations_s)
             tasks.append(executed)
@@ -97,6 +97,27 @@ def test_millisecond_calls_need_few_tasks(call_s: float) -> None:
     total_work_s = 10
     _, tasks = simulate([call_s] * round(total_work_s / call_s), slots=3)
     assert len(tasks) < 200  # at up to 10 ms per task, under 20% overhead on 10 s of work
+
+
+@pytest.mark.parametrize("slots", [1, 4, 18, 64])
+def test_slow_imports_do_not_prevent_chunking(slots: int) -> None:
+    _, tasks = simulate([3.0] * slots + [FAST_CALL_S] * 5000, slots)
+    assert len(tasks) < 500
+
+
+@pytest.mark.parametrize("slots", [18, 40, 200])
+def test_slow_calls_promptly_use_all_slots(slots: int) -> None:
+    elapsed_s, _ = simulate([2.0] * 2 * slots, slots)
+    assert elapsed_s < 4.5
+
+
+def test_startup_ends_once_the_probes_prove_slow() -> None:
+    """The cluster does not report that such calls are running, so they could otherwise leave slots idle."""
+    core = make_core(count=1000)
+    for _ in core.take_chunks(now_s=0.0, may_grow=True):
+        assert core.awaits_startup(0.0, [])
+        core.on_finished(ran_count=1, elapsed_s=2 * SHORT_CALL_S)
+    assert not core.awaits_startup(0.0, [])
 
 
 def test_slow_calls_are_not_chunked() -> None:

@@ -20,7 +20,8 @@ from typing import Any
 
 import pytest
 
-from raftctl.client.calls.chunk_core import ChunkCore
+from raftctl.client.calls import chunk_core
+from raftctl.client.calls.chunk_core import STRIPE_WIDTH, ChunkCore
 from raftctl.client.executor import RaftExecutor
 from raftctl.client.pickling import dump_arguments, load_value
 from raftctl.client.sync_client import Client
@@ -100,6 +101,34 @@ def test_fast_calls_share_tasks_by_default(cluster: ThreadedCluster, task_runner
         assert list(executor.map(abs, range(0, -1000, -1))) == list(range(1000))
     assert len(cluster.tasks) < 500
     assert {task.name for task in cluster.tasks.values()} == {"abs"}
+
+
+@pytest.mark.ci
+def test_map_holds_back_calls_while_its_first_tasks_are_queued(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    take_chunks = ChunkCore.take_chunks
+    rounds: list[list[Any]] = []
+
+    def record_round(core: ChunkCore[Any], now_s: float, *, may_grow: bool) -> list[Any]:
+        rounds.append(take_chunks(core, now_s, may_grow=may_grow))
+        return rounds[-1]
+
+    monkeypatch.setattr(ChunkCore, "take_chunks", record_round)
+    monkeypatch.setattr(chunk_core, "STARTUP_S", float("inf"))
+    cluster.pause_scheduling()
+    executor = RaftExecutor(cluster=cluster.endpoints)
+    try:
+        executor.map(abs, range(2 * STRIPE_WIDTH))
+        wait_until(lambda: len(cluster.tasks) >= STRIPE_WIDTH, TIMEOUT_S, "the first tasks")
+        round_count = len(rounds)
+        wait_until(lambda: len(rounds) >= round_count + 4, TIMEOUT_S, "several chances to grow")
+        assert sum(map(len, rounds)) < 2 * STRIPE_WIDTH  # the last stripe can overshoot the window
+
+        monkeypatch.setattr(chunk_core, "STARTUP_S", 0)
+        wait_until(lambda: len(cluster.tasks) == 2 * STRIPE_WIDTH, TIMEOUT_S, "the other tasks")
+    finally:
+        executor.shutdown(cancel_futures=True)
 
 
 @pytest.mark.ci
@@ -326,8 +355,9 @@ def test_shutdown_cancels_unstarted_chunks(
 
 
 def test_all_calls_are_submitted_even_if_none_finishes(
-    cluster: ThreadedCluster, executor: RaftExecutor
+    cluster: ThreadedCluster, executor: RaftExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(chunk_core, "STARTUP_S", 0)
     cluster.pause_scheduling()
     executor.map(abs, range(70))  # the initial window of 32 tasks must double twice
     wait_until(lambda: len(cluster.tasks) == 70, TIMEOUT_S, "each call is a task")

@@ -129,6 +129,7 @@ def test_map_does_not_mistake_slow_output_for_slow_calls(
         return chunks
 
     monkeypatch.setattr(ChunkCore, "take_chunks", grow_only_while_reading)
+    monkeypatch.setattr("raftctl.client.calls.chunk_core.STARTUP_S", 0)
     # Output is read only once a task finishes, and that read neither succeeds nor times out.
     monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", NEVER_S)
     monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", NEVER_S)
