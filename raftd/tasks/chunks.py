@@ -10,6 +10,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from raftd.spec.attempt_ids import ATTEMPT_ID_VARIABLE
@@ -123,13 +124,13 @@ def run_single(load_function: Loader, arguments: bytes) -> tuple[Any, float]:
 
     locations.set_running_item(arguments)
     start_s = time.monotonic()
-    return invoke(load_function()[0], *load(arguments)), time.monotonic() - start_s
+    return invoke(_reusing(load_function)(), *load(arguments)), time.monotonic() - start_s
 
 
 def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[bool, bytes]], float]:
     """Run calls sequentially until `SLOW_CALL_S`, `LIMIT_S` or `RESULTS_BYTES` is exceeded.
 
-    Results must not depend on chunk boundaries, so each call uses a fresh copy of the function, and the chunk stops
+    Results must not depend on chunk boundaries, so each call gets a stateful callable afresh, and the chunk stops
     after any call that changes `_process_state`, or fails and leaves something running.
 
     Args:
@@ -145,13 +146,14 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
 
     outcomes: list[tuple[bool, bytes]] = []
     pid, start_s, size_bytes = os.getpid(), time.monotonic(), 0
+    get_function = _reusing(load_function)
     initial_state = _process_state()
     now_s, context = start_s, current_context()
     for arguments in () if context.crashes else rows:
         locations.set_running_item(arguments)
         context._leftovers.begin_call()
         try:
-            function = load_function()[0]
+            function = get_function()
             outcomes.append((True, call_warnings.add_to(dump_result(invoke(function, *load(arguments))))))
         except BaseException as error:  # including SystemExit: the submitter is waiting for a result
             if isinstance(error, NotStarted) and outcomes:
@@ -183,6 +185,15 @@ def dask_task(execute: Callable[[Any], Any], task: object) -> tuple[Any, float]:
     """Run a Dask task and return its result and the elapsed seconds. A chunk mixes functions, so each is timed."""
     start_s = time.monotonic()
     return execute(task), time.monotonic() - start_s
+
+
+def _reusing(load_function: Loader) -> Callable[[], Any]:
+    """Return a getter for the function that unpickles it only if necessary."""
+    from raftd.tasks.map_function import load_once  # lazy: it imports cloudpickle
+
+    # Clients send ``partial(load_steps, steps)``, whose arguments are equal in all of a map's tasks.
+    key = getattr(load_function, "args", load_function)
+    return partial(load_once, key, lambda: load_function()[0])
 
 
 def _process_state() -> object:

@@ -278,6 +278,12 @@ def load(data: bytes | BinaryIO, *, is_call: bool = True) -> Any:
             _discard_link(link)
 
 
+def installed_state() -> tuple[list[object], object]:
+    """Return all that decides what `load` assigns: objects to compare by identity, and stamps to compare by value."""
+    stamps = _stamps.copy(), module_objects._stamps.copy(), list(_globals)
+    return [entered()[1], *shared.values()], stamps
+
+
 def _load_with_table(data: bytes) -> Any:
     file = io.BytesIO(data)
     unpickler = pickle.Unpickler(file)

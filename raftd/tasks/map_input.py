@@ -33,6 +33,7 @@ def _read_small_blob(digest: str) -> bytes | None:
 def run_row(digests: Mapping[int, str], table: int) -> Any:
     """Run the call at this task's array index. `digests` maps offsets to blobs; `table` is the span table's offset."""
     from raftd.tasks.main_program import load
+    from raftd.tasks.map_function import load_once
 
     context = current_context()
     assert context.array_index is not None, "a named map is an array"
@@ -50,5 +51,5 @@ def run_row(digests: Mapping[int, str], table: int) -> Any:
         spans = read(*SPAN.unpack(read(table + index * SPAN.size, SPAN.size)))
         return load(b"".join(read(*span) for span in SPAN.iter_unpack(spans)))
 
-    function = unpickle(0)
+    function = load_once((digests, table), lambda: unpickle(0))
     return function(*unpickle(context.array_index + 1))

@@ -46,7 +46,7 @@ LARGE_CALL_BYTES = 1_000_000
 
 _LARGE_CALL_WARNING = (
     "a call to %s is %.1f MB, including arguments and globals. Shared data is uploaded once, but every call"
-    " loads it. If this is slow, load the data in the function or do more work per call. A slice of a larger buffer,"
+    " may load it. If this is slow, load the data in the function or do more work per call. A slice of a larger buffer,"
     " such as an Arrow batch or a PyTorch view, can carry the whole buffer: pass a copy instead"
 )
 
