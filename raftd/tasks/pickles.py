@@ -14,6 +14,7 @@ import io
 import pickle
 import sys
 import threading
+import time
 import warnings
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -32,6 +33,7 @@ from raftd.tasks import (
     library_settings,
     main_program,
     module_index,
+    pickling_time,
     random_generators,
     type_hints,
 )
@@ -498,6 +500,9 @@ class CallPickler(_Pickler):
     def _fingerprint_all(self, values: Mapping[str, Any], label: str, owner: Any) -> dict[str, Any]:
         """Return each variable's stamp by name. Raises a ``PicklingError`` that names any unpicklable variable."""
         for name, value in values.items():
+            if id(value) in self._stamps:
+                continue
+            start_s = time.thread_time()
             try:
                 self._inspect(value)
             except InvalidArguments:  # it already has a better hint
@@ -508,6 +513,7 @@ class CallPickler(_Pickler):
                 raise pickle.PicklingError(
                     _NOT_PICKLABLE.format(what=label, error=error, spawn=spawn)
                 ) from error
+            pickling_time.record(name, label, owner.__qualname__, time.thread_time() - start_s)
         return {name: self._stamps[id(value)][1].digest for name, value in values.items()}
 
     def _record_carried(self, values: Mapping[str, Any], prefix: str = "") -> None:
