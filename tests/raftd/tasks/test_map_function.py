@@ -42,6 +42,7 @@ def make_attribute_counter():
     return counter
 class Counter(list):
     __call__ = append
+def remember(items=[]): return items.append(0) or len(items)
 def helper(): return "old"
 def read(): return RATE, helper()
 def delete():
@@ -60,6 +61,7 @@ functions = {
     "partial with list": functools.partial(append, items=[]),
     "instance": Counter(),
     "global list": lambda: append(SEEN),
+    "top-level default": remember,
     "read": read,
     "delete": delete,
 }
@@ -89,6 +91,10 @@ def count_loads(name):
 def run_around_call(name, other):
     run_item(name)
     main_program.load(calls[other])[0]()
+    return run_item(name)
+
+def run_in_generation(name, generation):
+    main_program.enter(runtime_env.entered()[1], None, name + generation)
     return run_item(name)
 
 expression = sys.argv[1]
@@ -125,3 +131,9 @@ def test_callable_with_state_is_copied_for_each_item(calls: Any) -> None:
 def test_item_gets_its_globals_back_after_another_call(calls: Any) -> None:
     names = ["new value", "new helper", "delete"]
     assert evaluate(calls, "run_around_call('read', name)", names) == dict.fromkeys(names, (1, "old"))
+
+
+def test_new_generation_resets_the_state_of_a_reused_function(calls: Any) -> None:
+    names = ["global list", "top-level default"]
+    counts = evaluate(calls, "tuple(map(partial(run_in_generation, name), 'aabb'))", names)
+    assert counts == dict.fromkeys(names, (1, 2, 1, 2))
