@@ -153,19 +153,19 @@ with Pool(initializer=setup, initargs=(10, bytes(400_000))) as pool, Pool() as o
     assert other.submit(has_alias).result()
 """
 
-# Continues the `with` block above. When the program changes a variable, its value replaces the worker's.
+# Continues the `with` block above. When the program changes a variable, calls start over.
 CHANGES = """
     COUNT = Holder.loads = 50
-    assert pool.submit(count).result()[-1] == (51, 51, 4)  # the worker keeps its own CACHE
+    assert pool.submit(count).result() == [(51, 51, 1)]
 
-    # Now the program's one-item CACHE replaces it, and the worker keeps its counters.
     CACHE["more"] = MISSING
     another_name = 1  # resends the runtime environment
-    assert pool.submit(count).result()[-1] == (52, 52, 2)
+    assert pool.submit(count).result() == [(51, 51, 2)]
 
     # Earlier values, redefined functions and new sentinels reach the worker too.
     for MODEL in ("new", None, "new"):
-        assert pool.submit(model).result() == MODEL
+        assert other.submit(model).result() == MODEL
+    assert pool.submit(model).result() == [10]  # the initializer has run again
     def model():
         return "defined again"
     assert pool.submit(model).result() == "defined again"
