@@ -149,13 +149,21 @@ def _enter_generation(_generation: str) -> None:
         for name in vars(cls).keys() - names:
             if not name.startswith("__"):
                 type.__delattr__(cls, name)
+    loaded, defined = [], (entered()[1] or MainProgram()).stamps
     for name, stamp in _stamps.items():
-        if stamp and not stamp.startswith(random_generators.STAMP_PREFIX):
+        if not stamp or stamp.startswith(random_generators.STAMP_PREFIX):
+            continue
+        if name in shared and not callable(shared[name]) and stamp == defined.get(name):
+            loaded.append(name)  # from a definition, so no call may carry it
+            del shared[name]
+            _globals.pop(name, None)
+        else:
             _stamps[name] = None
     for name, value in list(shared.items()):
         if type(value) is FunctionType:  # `set_function` restores its defaults, closure and attributes
             _stamps[name] = None
             del shared[name]
+    load_if_possible(loaded)
     for function in _cached_functions:
         function.cache_clear()
 

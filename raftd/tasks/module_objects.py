@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, TypeAlias
 from raftd.tasks import call_warnings, cloudpickle, object_state, random_generators
 from raftd.tasks.import_hooks import when_imported
 from raftd.tasks.module_index import METHOD_TYPES, Home, has_identity, iter_attributes, owner_of
-from raftd.tasks.object_state import CONTENTS, SCALAR_TYPES, Digest, digest, read_fields, write_fields
+from raftd.tasks.object_state import CONTENTS, SCALAR_TYPES, Digest, read_fields, write_fields
 from raftd.tasks.runtime_env import MISMATCHED_PACKAGES
 
 Table: TypeAlias = Sequence[tuple[Home, Any, str | None]]
@@ -94,7 +94,7 @@ def record_state(home: Home) -> None:
     original = getattr(sys.modules[home[0]], home[1], None)
     if home not in _originals and has_identity(original) and not _is_alias(home):
         _originals[home] = original
-        _baselines.setdefault(id(owner_of(original)), (digest(owner_of(original)),))
+        _baselines.setdefault(id(owner_of(original)), (_digest(owner_of(original)),))
 
 
 def _import(home: Home, copy: Any) -> Any:
@@ -137,25 +137,25 @@ def _update(home: Home, copy: Any, originals: Originals) -> None:
     """Give an object the copy's state, unless that is the state that it has or started with."""
     original = _originals[home]
     target, source = owner_of(original), owner_of(copy)
-    state = digest(source)  # before it is linked to objects that this process may have changed
     _relink_contents(source, originals, {})
+    state = _digest(source)
     if target is not source:
-        if state in _baselines.get(id(target), ()) or state == digest(target):
+        if state in _baselines.get(id(target), ()) or state == _digest(target):
             _baselines.setdefault(id(target), (state,))
             return
         if _can_assign(original, copy):
             _warn_if_changed(home)
-            object_state.assign(target, source, set(map(id, originals.values())))
+            object_state.assign(target, source, _homes_by_id())
         else:
             target = owner_of(_replace(home, copy))
             originals.update({id(copy): copy, id(source): source})
-    _baselines[id(target)] = state, digest(target)
+    _baselines[id(target)] = state, _digest(target)
 
 
 def _warn_if_changed(home: Home) -> None:
     """Drop the baseline of an object that is about to be overwritten, and warn if this process has changed it."""
     target, name = owner_of(_originals[home]), ".".join(home)
-    if (baseline := _baselines.pop(id(target), ())) and digest(target) not in baseline:
+    if (baseline := _baselines.pop(id(target), ())) and _digest(target) not in baseline:
         call_warnings.print_and_warn_once(f"replacement of {name}", _REPLACED_WARNING.format(name))
 
 
@@ -163,6 +163,14 @@ def _can_assign(original: Any, copy: Any) -> bool:
     target, source = owner_of(original), owner_of(copy)
     is_same_method = target is original or original.__name__ == getattr(copy, "__name__", None)
     return type(target) is type(source) and is_same_method and read_fields(target) is not None
+
+
+def _digest(value: Any) -> Digest:
+    return object_state.digest(value, _homes_by_id())
+
+
+def _homes_by_id() -> dict[int, Home]:
+    return {id(owner_of(original)): home for home, original in _originals.items() if has_identity(original)}
 
 
 # --- replacing copies -------------------------------------------------------------------------------------------------

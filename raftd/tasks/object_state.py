@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import copyreg
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Container, Iterable
+from collections.abc import Iterable, Mapping
 from pickle import PickleBuffer, dumps
 from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any, NamedTuple, TypeAlias
 
 from raftd.tasks import cloudpickle
-from raftd.tasks.module_index import METHOD_TYPES, has_identity
+from raftd.tasks.module_index import METHOD_TYPES, Home, has_identity
 
 Fields: TypeAlias = dict[tuple[str, Any], Any]
 """An object's state, keyed by ``("item", key)``, ``("attribute", name)``, ``("slot", name)``, or one of these:"""
@@ -119,7 +119,15 @@ def held_values(function: FunctionType) -> list[Any]:
 class _StatePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is untyped
     """Pickles for hashing only, without what differs between an object and its copy from another process."""
 
+    def __init__(self, file: Any, homes: Mapping[int, Home]) -> None:
+        super().__init__(file)
+        self._homes = homes
+        self._is_root = True
+
     def persistent_id(self, value: Any) -> Any:
+        is_root, self._is_root = self._is_root, False
+        if id(value) in self._homes and not is_root:
+            return list(self._homes[id(value)])
         if type(value) is str:  # pickle's memo would reveal which strings are interned
             return hash(value)
         if type(value) is set or type(value) is frozenset:  # their order depends on the hash seed
@@ -142,8 +150,12 @@ class Digest(NamedTuple):
     value: object
 
 
-def digest(value: Any) -> Digest:
-    """Hash a value's pickle, without keeping that in memory."""
+def digest(value: Any, homes: Mapping[int, Home]) -> Digest:
+    """Hash a value's pickle, without keeping that in memory.
+
+    Args:
+        homes: those of the module objects, by id. Within `value`, their identities count instead of their states.
+    """
     if type(value) in SCALAR_TYPES:
         return Digest(0, dumps(value))  # much faster than creating a pickler
     from hashlib import sha256  # lazy: slow to import
@@ -156,20 +168,20 @@ def digest(value: Any) -> Digest:
         hasher.update(view)
 
     try:
-        _StatePickler(SimpleNamespace(write=write)).dump(value)
+        _StatePickler(SimpleNamespace(write=write), homes).dump(value)
     except Exception:  # it holds a lock or connection, so it equals nothing that a client can send
         return Digest(sum(sizes), object())
     return Digest(sum(sizes), hasher.digest())
 
 
-def assign(target: Any, source: Any, live_ids: Container[int]) -> None:
+def assign(target: Any, source: Any, homes: Mapping[int, Home]) -> None:
     """Give `target` the whole state of `source`, a new copy.
 
     Parts of `target` that already equal the copy's stay, because its module may refer to them elsewhere. The others are
     replaced rather than updated, for the same reason.
 
     Args:
-        live_ids: those of the objects within `source` that are not copies, and must not change.
+        homes: see `digest`.
     """
     pending, seen, budget_bytes = deque([(target, source)]), {id(source)}, _MAX_COMPARED_BYTES
     writes = []
@@ -180,9 +192,9 @@ def assign(target: Any, source: Any, live_ids: Container[int]) -> None:
         for key, item in fields.items():
             if budget_bytes < 0 or type(current.get(key)) is not type(item):
                 continue
-            if item is None or id(item) in live_ids or id(current[key]) in live_ids:
+            if item is None or id(item) in homes or id(current[key]) in homes:
                 continue
-            old, new = digest(current[key]), digest(item)
+            old, new = digest(current[key], homes), digest(item, homes)
             budget_bytes -= old.size_bytes + new.size_bytes
             if old == new:
                 equal[key] = current[key]

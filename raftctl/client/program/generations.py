@@ -35,7 +35,7 @@ _IGNORED_VARIABLES = {"PYTEST_CURRENT_TEST"}
 """Their changes start no processes. Otherwise, each of a user's tests would repeat all imports."""
 
 _RESTART_WARNING = (
-    "{name} changed after calls had received it, so later calls start over {how}\n"
+    "your program changed or newly bound {name} after earlier calls, so later calls start over {how}\n"
     "try: pass what changes as an argument; if calls do not need it, keep it in a function's local variable"
 )
 _GENERATOR_HINT = "try: pass a seed as an argument, and create the generator in the function"
@@ -226,6 +226,8 @@ class Generations:
         is_pool = self._runs_setup() or (self._setup is not None and _is_script())
         if self.restart_counts[name] == (1 if is_pool else WARNING_RESTARTS):
             how = "in new processes" if new_processes else "with new copies of all globals"
+            if self._runs_setup():
+                how += ", which run the initializer again"
             issue_once(f"change to {name}", _RESTART_WARNING.format(name=name, how=how))
 
     def _warn_about_generators(self, stamps: Stamps) -> None:

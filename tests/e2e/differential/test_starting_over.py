@@ -22,6 +22,8 @@ class Model:
         self.weights = self.weights or self.name.upper()
         return self.weights
 model, CFG, stats = Model(), dict(a=1, b=2), collections.Counter()
+FAST, EXACT, TRAIN, TEST = object(), object(), [], []
+MODE = dict(mode=FAST, outputs=[TRAIN])
 def scaler(k): return lambda x: k * x
 def apply(function, *args): return function(*args)
 def read(): return CFG["a"]
@@ -83,6 +85,22 @@ PROGRAMS = {
         del CFG["transform"]
         CFG["a"] = CFG.pop("a")
         assert call(lambda: list(CFG)) == ["b", "a"]
+        """,
+    "reference to another imported object with equal state arrives": """
+        from project import EXACT, MODE, TEST
+        MODE.update(mode=EXACT, outputs=[TEST])
+        assert call(lambda: (MODE["mode"] is project.EXACT, MODE["outputs"][0] is project.TEST)) == (True, True)
+        """,
+    "globals that are reached dynamically start over too": """
+        LOADED = False
+        def load():
+            global LOADED, MODEL
+            if not LOADED: LOADED, MODEL = True, name
+        def score():
+            globals()["load"]()
+            return name + MODEL
+        for name in "abc":
+            assert call(score) == 2 * name
         """,
     "second executor has no stale cache": """
         for text in "ab":
