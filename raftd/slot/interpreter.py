@@ -88,6 +88,7 @@ from raftd.tasks.context import (
     run_finish_callbacks,
     set_current_context,
 )
+from raftd.tasks.env_changes import EnvChanges
 from raftd.tasks.failure import NotStarted
 from raftd.tasks.kind import TaskKind, check_env
 from raftd.tasks.locations import NO_ITEM
@@ -129,6 +130,7 @@ class Interpreter:
         self._tmp_dir = tmp_dir
         self._modules_dir = tmp_dir / "code" / "modules"
         self._environment = environment
+        self._env_changes: EnvChanges | None = None
         self._threads = threads
         workdir = WorkDir(tmp_dir, project_dir, keep=project_dir is not None)
         self._link = AttemptLink(channel, tmp_dir, workdir)
@@ -396,7 +398,7 @@ class Interpreter:
         if numba_threads := getattr(sys.modules.get("numba.core.config"), "NUMBA_NUM_THREADS", None):
             # Numba rereads the variable whenever it compiles, and raises if it changed after its threads started.
             launch.env[b"NUMBA_NUM_THREADS"] = b"%d" % numba_threads
-        self._environment.set(launch.env_in(os.getcwd()))
+        self._set_variables(launch)
         if launch.runtime is not None:
             runtime_env.enter(
                 launch.runtime,
@@ -428,6 +430,18 @@ class Interpreter:
 
                 in_project = self._project_dir is not None
                 compare(launch.runtime.packages, os.environ["RAFTD_NODE"], in_project=in_project)
+
+    def _set_variables(self, launch: Launch) -> None:
+        """Apply the attempt's environment variables and, for a call, the changes that persist in this process."""
+        env = submitted = launch.env_in(os.getcwd())
+        if launch.runtime is not None and launch.runtime.main is not None:
+            if self._env_changes is None:
+                from raftd.tasks.main_program import ENV_CHANGES  # lazy: it imports cloudpickle
+
+                self._env_changes = ENV_CHANGES
+                ENV_CHANGES.install()
+            env = self._env_changes.begin_attempt(submitted, launch.runtime, launch.fixed_variables())
+        self._environment.set(env, submitted)
 
     def _watch_files(self, launch: Launch, runtime: runtime_env.RuntimeEnv, *, is_temporary: bool) -> None:
         """Prepare the hints for a call on a remote node or in a project. `is_temporary` describes its directory."""

@@ -104,7 +104,8 @@ class Launch:
             self.env[flags] = re.sub(_JOBSERVER, b"", self.env[flags])
         # Python buffers 8 KiB when writing to a pipe, which would stall `raftctl logs -f`.
         self.env.setdefault(b"PYTHONUNBUFFERED", b"1")
-        for name, value in request.environment(submitter_env).items():
+        self._attempt_env = request.environment(submitter_env)
+        for name, value in self._attempt_env.items():
             self.env[os.fsencode(name)] = os.fsencode(value)
         for variable in _THREAD_VARIABLES:
             self.env.setdefault(variable, b"%d" % threads)
@@ -112,6 +113,11 @@ class Launch:
         self.env.setdefault(b"VECLIB_MAXIMUM_THREADS", self.env[b"OMP_NUM_THREADS"])
         if request.gpus:
             self.env = with_gpus(self.env, request, node_env)
+
+    def fixed_variables(self) -> set[str]:
+        """Return the names of the variables that describe this attempt or were set with ``env=``."""
+        gpu_variables = (*capacity.GPU_VARIABLES, capacity.GPU_ORDER) if self.request.gpus else ()
+        return {*self._attempt_env, *self.request.env, *gpu_variables}
 
     def env_in(self, directory: str) -> dict[bytes, bytes]:
         """Return the environment for a process running in ``directory``, an absolute path.
@@ -203,8 +209,12 @@ class Environment:
         self.original = dict(self._data)
         self._locale_values = tuple([self._data.get(name) for name in _LOCALE_VARIABLES])
 
-    def set(self, env: dict[bytes, bytes]) -> None:
-        """Replace the process environment with ``env``."""
+    def set(self, env: dict[bytes, bytes], submitted: dict[bytes, bytes] | None = None) -> None:
+        """Replace the process environment with ``env``.
+
+        Args:
+            submitted: ``env`` without the tasks' own changes, which must not switch the locale or time zone.
+        """
         os.environ = self._environ  # noqa:B003  # a task may have replaced the object
         data = self._data
         get = data.get
@@ -216,7 +226,7 @@ class Environment:
             for name in data.keys() - env.keys():
                 os.unsetenv(name)
                 del data[name]
-        locale_values = tuple([data.get(name) for name in _LOCALE_VARIABLES])
+        locale_values = tuple(map((submitted or env).get, _LOCALE_VARIABLES))
         if locale_values != self._locale_values:
             # Python and libc read these variables only at startup.
             self._locale_values = locale_values

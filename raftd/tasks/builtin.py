@@ -221,7 +221,7 @@ def python(ctx: TaskContext, args: Args) -> bytes:
 
     function: Any = None
     try:
-        is_first_call = SETUP.env is None
+        is_first_call = not SETUP.is_done
         begin_call(set_up)
         if is_first_call:
             ctx._leftovers.reset()  # what the initializer started is meant to last

@@ -47,6 +47,7 @@ from raftd.tasks import (
     type_hints,
 )
 from raftd.tasks.coroutines import invoke
+from raftd.tasks.env_changes import EnvChanges
 from raftd.tasks.import_hooks import when_imported
 from raftd.tasks.module_index import owner_of
 from raftd.tasks.module_objects import TABLE, Link
@@ -193,23 +194,18 @@ def _find_copy(file: str, directory: Path | None) -> str:
 def set_up() -> None:
     """Import the main script and run the initializer, if configured. Call this before every call.
 
-    Both run only once. Their changes to the working directory and environment are replayed each time, because the slot
-    resets those between calls.
+    Both run only once. Their working directory is restored each time, because the slot resets it between calls.
 
     Raises:
         BrokenProcessPool: setup failed, now or earlier. The original exception is chained.
     """
-    if SETUP.env is None and SETUP.error is None:
+    if not SETUP.is_done and SETUP.error is None:
         _run_setup((entered()[1] or MainProgram()).setup)
     if (error := SETUP.error) is not None:
         from concurrent.futures.process import BrokenProcessPool  # lazy: costs 20 ms
 
         message = "the executor is broken, because an interpreter cannot be set up"
         raise BrokenProcessPool(f"{message}: {type(error).__name__}: {error}") from error
-    if SETUP.env:
-        os.environ.update(SETUP.env)
-    for name in SETUP.unset:
-        os.environ.pop(name, None)
     if SETUP.cwd:
         os.chdir(SETUP.cwd)
 
@@ -226,7 +222,7 @@ def set_max_tasks_per_child(
 
 
 def _run_setup(setup: Setup) -> None:
-    env, cwd = dict(os.environ), os.getcwd()
+    cwd = os.getcwd()
     SETUP.is_running = True
     try:
         if setup.source:
@@ -239,8 +235,7 @@ def _run_setup(setup: Setup) -> None:
         add_advice(error)
         SETUP.error = error
     else:
-        SETUP.env = dict(os.environ.items() - env.items())
-        SETUP.unset = tuple(env.keys() - os.environ.keys())
+        SETUP.is_done = True
         SETUP.cwd = "" if os.getcwd() == cwd else os.getcwd()
     finally:
         SETUP.is_running = False
@@ -251,6 +246,8 @@ def _run_setup(setup: Setup) -> None:
 
 _links: ContextVar[list[Link] | None] = ContextVar("links", default=None)
 """The links of the pickle being loaded. They wait until its end, because objects in a cycle are incomplete before."""
+
+ENV_CHANGES = EnvChanges(is_unpickling=lambda: _links.get() is not None)
 
 
 def load(data: bytes | BinaryIO, *, is_call: bool = True) -> Any:
@@ -282,6 +279,7 @@ def load(data: bytes | BinaryIO, *, is_call: bool = True) -> Any:
         raise ImportError(f"{name} called sys.exit({error.code!r}) on import") from error
     finally:
         _links.reset(token)
+        ENV_CHANGES.revert()
         for link in links:  # there are none unless it failed
             _discard_link(link)
 

@@ -41,11 +41,13 @@ class Setup(Struct, frozen=True):
         source: the main script to import. If empty, calls carry their code by value.
         initializer: the pickled initializer call, if any.
         blobs: the digests of the blobs that a large initializer call depends on.
+        keeps_env: whether a call's changes to ``os.environ`` persist, as in a process pool.
     """
 
     source: bytes = b""
     initializer: bytes = b""
     blobs: tuple[str, ...] = ()
+    keeps_env: bool = False
 
 
 class Forwarding(Struct, frozen=True):
@@ -124,6 +126,7 @@ class RuntimeEnv(Struct):
         encoding: the submitter's filesystem encoding; empty if the task does not share its files.
         packages: see ``raftd.tasks.package_versions.imported``; empty if the task uses the submitter's own packages.
         path_modules: the modules that the submitter loaded by path, by name.
+        deleted_env: the variables that the submitter has deleted since its first call.
     """
 
     cwd: str = ""
@@ -142,6 +145,7 @@ class RuntimeEnv(Struct):
     encoding: str = ""
     packages: dict[str, tuple[str, str]] = {}
     path_modules: dict[str, PathModule] = {}
+    deleted_env: tuple[bytes, ...] = ()
 
     @property
     def is_local(self) -> bool:
@@ -348,8 +352,7 @@ class _SetupProgress(Struct):
     """The status and side effects of this process's `Setup`.
 
     Attributes:
-        env: the variables set by the main script and initializer; None until both have succeeded.
-        unset: the variables that they removed.
+        is_done: whether the main script and initializer have both succeeded.
         cwd: the new working directory, if they changed it.
         max_tasks: how many tasks this process may run, or 0 for no limit.
         runs_jobs: whether this process runs background jobs, which cannot have an initializer.
@@ -357,8 +360,7 @@ class _SetupProgress(Struct):
 
     is_running: bool = False
     error: BaseException | None = None
-    env: dict[str, str] | None = None
-    unset: tuple[str, ...] = ()
+    is_done: bool = False
     cwd: str = ""
     max_tasks: int = 0
     runs_jobs: bool = False

@@ -190,7 +190,7 @@ class ExecutorSetup:
         self._initializer, self._initargs = initializer, tuple(initargs)
         self.imports_main = bool(self._source)
         self.runs_code = self.imports_main or initializer is not None
-        self.payload: tuple[Setup, dict[str, bytes]] = Setup(self._source), {}
+        self.payload: tuple[Setup, dict[str, bytes]] = Setup(self._source, keeps_env=True), {}
         self.max_tasks = max_tasks
         if max_tasks:
             from raftd.tasks.main_program import set_max_tasks_per_child  # lazy: it imports cloudpickle

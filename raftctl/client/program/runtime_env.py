@@ -65,6 +65,8 @@ Without it, programs there would fall back to a default index. It is invalid as 
 
 _CACHE_SIZE = 16  # distinct `_Options` whose packed environment a client caches
 
+_sent_variables: set[bytes] = set()  # the names in `os.environ` that calls have inherited
+
 _program_lock = threading.RLock()
 """Guards both trackers and all `Generations`, which threads share. Reentrant, because pickling runs user code."""
 os.register_at_fork(
@@ -421,6 +423,8 @@ class RuntimeEnvPacker:
                     _inherited_patterns(options.inherit_env, inherit_all=self.is_local)
                 )
                 spec.path_modules = MODULE_TRACKER.path_modules()
+                _sent_variables.update(spec.env.keys() & variables.keys())
+                spec.deleted_env = tuple(sorted(_sent_variables - variables.keys()))
             if is_function and self._state_dir is not None:
                 spec.path = tuple(pin_to_virtual_env(os.path.abspath(entry)) for entry in sys.path)
                 spec.sources = MODULE_TRACKER.sources()
