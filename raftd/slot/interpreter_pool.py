@@ -31,6 +31,7 @@ from raftd.slot.stdio import task_fds
 from raftd.slot.syscalls import HASH_SEED
 from raftd.slot.work_dirs import remove_tree
 from raftd.spec.file_names import PROJECT
+from raftd.spec.submitter_ids import MAX_VARIANTS, with_variant
 from raftd.tasks.failure import AttemptFailed
 from raftd.tasks.runtime_env import MainProgram
 
@@ -226,10 +227,15 @@ class InterpreterPool:
         now_ms = syscalls.boottime_ms()
         by_age = sorted(self._by_owner.values(), key=lambda process: process.idle_since_ms, reverse=True)
         max_idle = 1 if len(by_age) > 1 and syscalls.is_memory_low() else MAX_IDLE
+        variants: dict[str, set[str]] = {}  # by program
         for position, process in enumerate(by_age):
+            is_surplus = position >= max_idle
+            if (program := with_variant(process.owner.submitter_id, "")) != process.owner.submitter_id:
+                variants.setdefault(program, set()).add(process.owner.submitter_id)
+                is_surplus |= len(variants[program]) > MAX_VARIANTS
             if self._children.has_exited(process.pid):
                 self.remove(process)
-            elif now_ms - process.idle_since_ms >= self._keep_alive_ms or position >= max_idle:
+            elif now_ms - process.idle_since_ms >= self._keep_alive_ms or is_surplus:
                 self._children.request_exit(process.pid)
 
     def timeout_ms(self) -> int | None:

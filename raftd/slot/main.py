@@ -144,6 +144,7 @@ class Slot:
             self._interpreters.remove(process)
             process = None
         if process is None:
+            self._interpreters.evict_idle()  # a busy slot may never return to `_next_request`
             threads = self._thread_budget.threads_for(request.slots)
             result = self._try_launch(request, lambda launch: self._interpreters.start(launch, threads))
             if isinstance(result, AttemptReport):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process_cluster import ProcessCluster, plain_cluster
+from tests.support.process_cluster import ProcessCluster, new_home
 from tests.support.sdk_programs import DEADLINE_S, remote_environment
 
 SETTINGS = """
@@ -34,7 +34,9 @@ def assign(name, value):
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ProcessCluster]:
-    with plain_cluster(size=1) as cluster:
+    with new_home() as home:
+        cluster = ProcessCluster("test", home)
+        cluster.up(1, "--slots=1")
         yield cluster
 
 
@@ -120,9 +122,31 @@ with RaftExecutor(initializer=initialize, env={"MODE": "explicit"}) as executor:
 
     for value in "ba":
         os.environ.update(LEVEL=value, DEVICE=value)
-        assert list(executor.map(os.getenv, ["LEVEL", "NEW", "DEVICE"])) == [value, "call", "initializer"]
+        values = list(executor.map(os.getenv, ["LEVEL", "NEW", "DEVICE"]))
+        assert values == [value, "call", "initializer"], values
 """
 
 
 def test_executor_process_keeps_what_calls_set(cluster: ProcessCluster, tmp_path: Path) -> None:
     run(cluster, tmp_path, OWN_PROCESSES)
+
+
+SHARING = """
+def connect():
+    return vars(os).setdefault("cached_database", os.getenv("DATABASE"))
+
+def connect_nested():
+    with Client() as client:
+        return client.call(connect).result()
+
+with Client() as client:
+    for name in "ab":
+        caller = client.with_options(env={"DATABASE": name})
+        assert caller.call(connect).result() == name
+        assert client.future(caller.enqueue(connect).task_id).result() == name
+        assert caller.call(connect_nested).result() == name
+"""
+
+
+def test_cached_state_does_not_reach_calls_with_another_env(cluster: ProcessCluster, tmp_path: Path) -> None:
+    run(cluster, tmp_path, SHARING)

@@ -107,3 +107,9 @@ def _treat_checkout_as_installed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep each client from uploading the whole test suite as local modules, which takes most of a second."""
     directories = (*runtime_env._install_dirs(), os.path.join(ROOT, ""))
     monkeypatch.setattr(runtime_env, "_install_dirs", lambda: directories)
+
+
+@pytest.fixture(autouse=True)
+def _reset_variants(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep earlier tests' ``env=`` values from counting towards a warning."""
+    monkeypatch.setattr("raftctl.client.process.identity._variants", set())

@@ -295,6 +295,9 @@ class CallSubmitter:
         message = wire.encode_submission(replace(self.template, priority=priority))
         message.name = name  # not validated: a function may be called `all` or `t1`
         env.add_to(message)
+        if not env.submitter_id:
+            owner = None if self.template.owner == DEFAULT_TEMPLATE.owner else self.template.owner
+            message.submitter_id = self.runtime_env.shared_submitter_id(owner)
         if not is_chunk:
             message.env[SINGLE_CALL_VARIABLE] = ""
         message.require_same_python = self.runtime_env.is_local

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 import threading
 
 from raftctl.client.process.grpc_fork import FORK_HINT
 from raftd import errors
+from raftd.base.digests import digest_of
+from raftd.spec.submitter_ids import MAX_VARIANTS, with_variant
 from raftd.tasks import runtime_env
 
+log = logging.getLogger(__name__)  # warnings go to stderr by default
+
+_VARIANT_KEY = os.urandom(32)
+"""Never sent. Without it, the variant in a task record cannot confirm a guess at a secret variable."""
+
 _ids: dict[int, str] = {}  # keyed by pid, so that a forked child has its own id
+_variants: set[str] = set()  # those used before the warning
 
 
 def new_submitter_id() -> str:
@@ -26,6 +35,20 @@ def current_submitter_id() -> str:
     pid = os.getpid()
     # Unlike `functools.cache`, `setdefault` gives concurrent first callers the same value.
     return runtime_env.entered()[0] or _ids.get(pid) or _ids.setdefault(pid, new_submitter_id())
+
+
+def submitter_id_for(options: object) -> str:
+    """Return the id for this program's calls with these options, which are compared by ``repr``."""
+    variant = digest_of(_VARIANT_KEY + repr(options).encode())[:16]
+    if len(_variants) <= MAX_VARIANTS:
+        _variants.add(variant)
+        if len(_variants) > MAX_VARIANTS:
+            log.warning(
+                "calls have used more than %d combinations of env=, inherit_env= and owner=. Each needs its own"
+                " processes, which repeat the imports\ntry: pass values that change as arguments",
+                MAX_VARIANTS,
+            )
+    return with_variant(current_submitter_id(), variant)
 
 
 class ForkGuard:

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
-from raftctl.client.process.identity import current_submitter_id
+from raftctl.client.process.identity import current_submitter_id, submitter_id_for
 from raftctl.client.program.generations import SHARED_GENERATIONS, Generations
 from raftctl.client.program.main_program import ExecutorSetup, pin_to_virtual_env
 from raftctl.client.program.modules import MODULE_TRACKER
@@ -43,7 +43,8 @@ from raftd.spec.file_names import (
     input_files,
 )
 from raftd.spec.shells import USER_SHELLS
-from raftd.tasks.runtime_env import SETUP, RuntimeEnv, encrypt
+from raftd.spec.submitter_ids import with_variant
+from raftd.tasks.runtime_env import SETUP, RuntimeEnv, encrypt, entered
 
 if TYPE_CHECKING:
     from raftd.tasks.pickles import Stamps
@@ -288,6 +289,19 @@ class RuntimeEnvPacker:
         variant = RuntimeEnvPacker(self._state_dir, self._cluster, replace(self._options, **changes))
         variant._add_directory(RuntimeEnv())  # raises InvalidRequest if the directory does not exist
         return variant
+
+    def shared_submitter_id(self, owner: str | None) -> str:
+        """Return the id for calls without an executor's own processes. `owner` is None for the default.
+
+        A process caches what it derives from its variables, so calls with other options get another id.
+        """
+        env = sorted(self._options.env)
+        patterns = [] if self.is_local else sorted(self._options.inherit_env)
+        if env or patterns or owner is not None:
+            return submitter_id_for((env, patterns, owner))
+        if entered()[1] is not None and not self.is_local:  # it does not inherit its parent's variables
+            return with_variant(current_submitter_id(), "nested")
+        return current_submitter_id()
 
     def without_forwarding(self) -> RuntimeEnvPacker:
         """Return the cached packer for calls whose output stays on the nodes."""

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 from raftd.slot import interpreter_pool, syscalls
+from raftd.spec.submitter_ids import MAX_VARIANTS, with_variant
 from raftd.tasks.runtime_env import MainProgram, RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment
 from tests.raftd.executor.slot_processes import interpreters
@@ -139,6 +140,21 @@ async def test_idle_interpreter_count_is_limited(tmp_path: Path) -> None:
             lambda: len(interpreters(harness)) <= interpreter_pool.MAX_IDLE, WAIT_S, "the oldest to exit"
         )
         assert interpreters(harness) <= set(pids[1:])
+
+
+async def test_program_keeps_few_idle_variants(tmp_path: Path) -> None:
+    async with make_harness(tmp_path) as harness:
+        ids = [
+            "a.x",
+            with_variant("b.x", "0"),
+            *(with_variant("a.x", str(n)) for n in range(MAX_VARIANTS + 2)),
+        ]
+        pids = [
+            await run_call(harness, python_task(task_id, os.getpid), submitter_id=submitter_id)
+            for task_id, submitter_id in enumerate(ids, start=1)
+        ]
+        await eventually(lambda: pids[2] not in interpreters(harness), WAIT_S, "the oldest variant to exit")
+        assert syscalls.is_memory_low() or interpreters(harness) >= {*pids[:2], *pids[-MAX_VARIANTS:]}
 
 
 @pytest.mark.parametrize("options", [(), ("-O",)], ids=["forked", "spawned because of an option"])

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from functools import partial
+from typing import Any
 
 import pytest
 
+from raftctl.client.process import identity
 from raftctl.client.process.identity import current_submitter_id
 from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
+from raftd.spec.submitter_ids import MAX_VARIANTS
 from raftd.tasks import runtime_env
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
@@ -66,3 +70,51 @@ def test_forked_child_gets_new_submitter_id() -> None:
     # Local nodes use the pid to detect that the submitter has exited.
     assert child_id.endswith(f".{child_pid}")
     assert parent_id.endswith(f".{parent_pid}")
+
+
+def find_submitter_id(cluster: ThreadedCluster, client: Client, **options: Any) -> str:
+    return cluster.spec(client.with_options(**options).enqueue(int).task_id).submitter_id
+
+
+def test_only_calls_with_equal_options_share_submitter_id(cluster: ThreadedCluster) -> None:
+    with Client(cluster.endpoints) as client:
+        find = partial(find_submitter_id, cluster, client)
+        assert find(env={}, retries=1) == find()
+        assert find(env={"A": "1", "B": "2"}) == find(env={"B": "2", "A": "1"})
+        ids = [
+            find(),
+            find(env={"A": "1"}),
+            find(env={"A": "2"}),
+            find(owner="ann"),
+            find(inherit_env="PATH"),
+        ]
+        assert len(set(ids)) == len(ids)
+
+
+def test_submitter_id_cannot_be_derived_from_env(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with Client(cluster.endpoints) as client:
+        original = find_submitter_id(cluster, client, env={"PIN": "1234"})
+        monkeypatch.setattr(identity, "_VARIANT_KEY", b"an attacker's")
+        assert find_submitter_id(cluster, client, env={"PIN": "1234"}) != original
+
+
+def test_many_distinct_options_warn_once(cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture) -> None:
+    with Client(cluster.endpoints) as client:
+        for count in range(1, MAX_VARIANTS + 3):
+            for _ in range(2):
+                find_submitter_id(cluster, client, owner=f"user{count}")
+            assert len([record for record in caplog.records if record.name == identity.__name__]) == (
+                count > MAX_VARIANTS
+            )
+
+
+def test_remote_nested_call_does_not_share_parent_process(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It lacks the parent's ``env=``, and the parent's executor must not wait for it at shutdown."""
+    monkeypatch.setattr(runtime_env._program, "name", "program.7")
+    monkeypatch.setattr(runtime_env._program, "main", runtime_env.MainProgram())
+    with Client(cluster.endpoints) as client:
+        assert find_submitter_id(cluster, client) != "program.7"
