@@ -460,7 +460,6 @@ class _Pool:
         self._pending: set[Future[Any]] = set()
         self._is_shut_down = False
         self._setup = setup
-        self._was_used = False
         self._error: BaseException | None = None
         self._closer: threading.Thread | None = None
         self._interrupted = False
@@ -526,7 +525,6 @@ class _Pool:
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             self._pending.add(future)
-            self._was_used = True
             if self._client_id and self._keepalive_thread is None:
                 self._keepalive_thread = threading.Thread(
                     target=self._send_keepalives, name="raftctl-alive", daemon=True
@@ -629,13 +627,19 @@ class _Pool:
 
     def _stop_interpreters(self) -> None:
         """Stop this executor's dedicated interpreters, so that they flush their files."""
-        if self._setup and self._was_used and not (self._interrupted or isinstance(self._error, ClusterLost)):
+        connection, setup = self._connection, self._setup
+        nodes = connection.driver.used_nodes - {""}
+        has_retries = bool(self.submitter.template.retries)
+        if setup and nodes and not (self._interrupted or isinstance(self._error, ClusterLost)):
             try:
-                self._connection.thread.run(
-                    stop_interpreters(self._connection.sender, self._setup.submitter_id)
+                connection.thread.run(
+                    stop_interpreters(connection.router, setup.submitter_id, nodes, has_retries=has_retries)
                 )
             except RaftdError as error:
-                log.warning(
+                # Processes that cannot be reached exit later. Without setup code, they rarely keep files open.
+                is_minor = isinstance(error, Unavailable) and not setup.runs_code
+                log.log(
+                    logging.INFO if is_minor else logging.WARNING,
                     "executor processes may not have closed their files: %s\ntry: %s",
                     error.message,
                     error.hint or self._endpoints.command("status"),

@@ -63,6 +63,7 @@ def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend probe timeouts, so that a slow node on a busy machine is not considered down."""
     monkeypatch.setattr(timeouts, "INITIAL_PROBE_S", 5.0)
     monkeypatch.setattr(timeouts, "CLUSTER_PROBE_S", 10.0)
+    monkeypatch.setattr(timeouts, "STOP_INTERPRETERS_S", 10.0)
     monkeypatch.setattr(timeouts, "OUTPUT_IDLE_S", 10.0)
     monkeypatch.setattr(messages, "EXPLAIN_TIMEOUT_S", 10.0)
     monkeypatch.setattr("raftctl.client.reads.explanations.EXPLAIN_TIMEOUT_S", 10.0)

@@ -69,6 +69,7 @@ class CallDriver:
     Attributes:
         loop: the client's event loop. Defaults to the loop that makes the first call.
         on_lost: called when the unreachable timeout expires, before the futures fail.
+        used_nodes: the nodes on which calls have finished, and an empty name if one never started.
     """
 
     def __init__(
@@ -111,6 +112,7 @@ class CallDriver:
         self.wait_monitor.sources.append(lambda: self.unfinished)
         self._close_lock = threading.RLock()  # keeps calls from starting during `close`
         self.on_lost: Callable[[ClusterLost], None] | None = None
+        self.used_nodes: set[str] = set()
         self._handlers: dict[type[Action], Callable[[Any], object]] = {
             call_core.Send: lambda action: self._stream.write(action.message),
             call_core.UploadBlobs: lambda action: self._spawn(self._upload(action.calls)),
@@ -588,6 +590,7 @@ class CallDriver:
 
     def _finish_call(self, action: call_core.FinishCall) -> None:
         """Complete a call's future, first fetching the result if it is a blob."""
+        self.used_nodes.add(action.end.node)
         if not action.call.is_attached:
             self._on_finished(action.call, action.end)
         if action.call.stage is Stage.FETCHING:

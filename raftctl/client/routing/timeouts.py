@@ -45,3 +45,6 @@ REFRESH_INTERVAL_S = 5.0
 
 REFRESH_S = 1.0
 """The timeout for a membership refresh, which delays the caller."""
+
+STOP_INTERPRETERS_S = 1.5
+"""How long an executor's shutdown looks for a responsive member. Its processes eventually exit without the request."""

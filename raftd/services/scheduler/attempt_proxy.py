@@ -86,21 +86,29 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
     async def StopInterpreters(
         self, request: pb.StopInterpretersRequest, context: Context
     ) -> pb.StopInterpretersResponse:
-        """Shut down a program's idle interpreters on all live nodes."""
+        """Shut down a program's idle interpreters here, and on the requested nodes that are up."""
         member = self._member
         request.submitter_id = ownership.scope_id(request.submitter_id)
-        has_more = [self._executor.stop_interpreters(request.submitter_id)]
+        has_more: dict[str, bool | None] = {
+            member.local.name: self._executor.stop_interpreters(request.submitter_id)
+        }
         if not was_forwarded(context):
-            live = {name for name, node in member.state.nodes.items() if node.health is Health.UP} - {
-                member.local.name
-            }
-            has_more += await asyncio.gather(
-                *(self._end_remote(node, request) for node in member.members.all_nodes() if node.name in live)
+            live = {name for name, node in member.state.nodes.items() if node.health is Health.UP}
+            names = live.intersection(request.nodes or live) - {member.local.name}
+            nodes = {node.name: node for node in member.members.all_nodes() if node.name in names}
+            replies = await asyncio.gather(
+                *(self._end_remote(node, request.submitter_id) for node in nodes.values())
             )
-        return pb.StopInterpretersResponse(has_more=any(has_more), grace_ms=member.config.stop_grace_ms)
+            has_more.update(zip(nodes, replies, strict=True))
+        response = pb.StopInterpretersResponse(has_more=True, grace_ms=member.config.stop_grace_ms)
+        if not any(has_more.values()):
+            response.unresponsive.extend(name for name, reply in has_more.items() if reply is None)
+            response.has_more = bool(response.unresponsive)
+        return response
 
-    async def _end_remote(self, node: MemberView, request: pb.StopInterpretersRequest) -> bool:
-        """Forward the request, and return whether the node may still have such interpreters."""
+    async def _end_remote(self, node: MemberView, submitter_id: str) -> bool | None:
+        """Forward the request. Return whether the node still has such interpreters, or None if it does not respond."""
+        request = pb.StopInterpretersRequest(submitter_id=submitter_id)
         method, data = SERVICE + "StopInterpreters", request.SerializeToString()
         try:
             with sanitize_errors(node):
@@ -113,7 +121,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         except (RaftdError, RpcFailed):
             return False  # the node is down; its interpreters exit when its lease expires
         except TimeoutError:
-            return True
+            return None
 
     async def _proxy(
         self, name: str, method: str, request: Message, response_type: type[M], context: Context
