@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
+from functools import wraps
 from traceback import walk_stack
 from typing import Any, Literal, NamedTuple
 
@@ -38,7 +39,7 @@ class EnvChanges:
         self._set, self._delete = os.environb.__setitem__, os.environb.__delitem__  # these are not recorded
 
     def install(self) -> None:
-        """Start recording. Comparing snapshots could not tell a call's changes from those of a module that it imports."""
+        """Start recording. Snapshots could not tell a call's changes from those of a module that it imports."""
         cls: Any = type(os.environb)
         cls.__setitem__, cls.__delitem__ = self._wrap(cls.__setitem__), self._wrap(cls.__delitem__)
 
@@ -62,7 +63,7 @@ class EnvChanges:
         return env
 
     def revert(self) -> None:
-        """Undo what setup and unpickling must not override, so that the first call sees the same values as later ones."""
+        """Undo what setup and unpickling must not override, so that the first call agrees with later ones."""
         while self._to_revert:
             name, value = self._to_revert.popitem()
             if value is not None:
@@ -71,6 +72,7 @@ class EnvChanges:
                 self._delete(name)
 
     def _wrap(self, method: Callable[..., None]) -> Callable[..., None]:
+        @wraps(method)
         def change_variable(environ: Any, key: str | bytes, *value: str | bytes) -> None:
             name = environ.encodekey(key)
             previous = os.environb.get(name)
