@@ -79,7 +79,7 @@ from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.undeclared_files import UndeclaredFiles
 from raftd.slot.work_dirs import WorkDir
 from raftd.spec.file_names import GLOBALS_VARIABLE, SCHEDULED_AT_VARIABLE
-from raftd.tasks import call_output, call_warnings, registry, runtime_env
+from raftd.tasks import call_output, call_warnings, registry, runtime_env, unsent_state
 from raftd.tasks.context import (
     STOP_CALLBACKS,
     AttemptCancelled,
@@ -418,6 +418,9 @@ class Interpreter:
                 self._has_program = True
                 if launch.runtime.main is not None:
                     call_warnings.collect()
+                    added = [os.fsdecode(name) for name, _ in launch.env.items() - launch.runtime.env.items()]
+                    is_local = launch.runtime.is_local and self._project_dir is None
+                    unsent_state.configure([*request.env, *added], is_local=is_local)
                     # In the other cases, the call uses the caller's packages.
                     if self._project_dir or not launch.runtime.path:
                         import_module("raftd.tasks.package_versions")  # an upgrade may replace it meanwhile

@@ -27,7 +27,7 @@ from typing import Any
 from raftd import __version__
 from raftd.errors import InvalidArguments
 from raftd.spec.file_names import from_utf8
-from raftd.tasks import call_output, call_warnings, render
+from raftd.tasks import call_output, call_warnings, render, unsent_state
 from raftd.tasks.context import AttemptCancelled, AttemptFailed, TaskContext
 from raftd.tasks.coroutines import invoke
 from raftd.tasks.failure import NotStarted
@@ -226,7 +226,12 @@ def python(ctx: TaskContext, args: Args) -> bytes:
         if is_first_call:
             ctx._leftovers.reset()  # what the initializer started is meant to last
         function, positional, keywords = load(ctx.payload)
-        return call_warnings.add_to(dump_result(invoke(function, *positional, **keywords)))
+        try:
+            result = invoke(function, *positional, **keywords)
+        finally:
+            if unsent_state.UNCHECKED:
+                unsent_state.check()
+        return call_warnings.add_to(dump_result(result))
     except (NotStarted, AttemptCancelled):
         raise
     except BaseException as error:  # including SystemExit: the submitter is waiting for a result

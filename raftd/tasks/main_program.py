@@ -45,6 +45,7 @@ from raftd.tasks import (
     random_generators,
     tracebacks,
     type_hints,
+    unsent_state,
 )
 from raftd.tasks.coroutines import invoke
 from raftd.tasks.env_changes import EnvChanges
@@ -118,6 +119,7 @@ def enter(program: MainProgram, directory: Path | None, generation: str = "") ->
             if module not in sys.modules and module not in _pending_objects:
                 when_imported(module, partial(_on_import, module))
             _pending_objects[module] = tables
+    unsent_state.expect(program.checksums)
     library_settings.apply(program.library_settings, previous.library_settings)
     for name in program.extensions:
         with suppress(ImportError):  # not installed here; calls that need it will fail anyway

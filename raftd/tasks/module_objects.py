@@ -89,6 +89,11 @@ def accepts_state(module: str) -> bool:
     return not any(f"{module}.".startswith(f"{name}.") for name in MISMATCHED_PACKAGES)
 
 
+def has_received(value: object) -> bool:
+    """Return whether this is an object that has been given the client's state."""
+    return any(_originals[home] is value for home in list(_stamps))
+
+
 def record_state(home: Home) -> None:
     """Note an object's state after its import, so that the client's first copy does not undo later changes."""
     original = getattr(sys.modules[home[0]], home[1], None)

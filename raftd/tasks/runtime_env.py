@@ -84,6 +84,7 @@ class MainProgram(Struct):
             refers to, by module and name. It is empty if the object is too expensive to pickle. Modules without tables
             are those whose import may have changed these objects.
         virtual_env: the real path of the virtual environment, if any.
+        checksums: those of the variables in the user's modules, by module and name (``raftd.tasks.unsent_state``).
     """
 
     argv: tuple[bytes, ...] = (b"",)
@@ -103,6 +104,7 @@ class MainProgram(Struct):
     library_settings: dict[str, Any] = {}
     module_objects: ModuleObjects = {}
     virtual_env: str = ""
+    checksums: dict[str, dict[str, int]] = {}
 
 
 class RuntimeEnv(Struct):

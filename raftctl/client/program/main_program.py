@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from raftctl.client.parts import pickle_call
 from raftctl.client.process.identity import new_submitter_id
+from raftctl.client.program.modules import MODULE_TRACKER
 from raftd.base.paths import is_file
 from raftd.tasks import library_settings
 from raftd.tasks.runtime_env import Forwarding, MainProgram, Setup, entered, is_installed
@@ -138,6 +139,7 @@ class MainTracker:
             recursion_limit=sys.getrecursionlimit(),
             decimal_context=_decimal_context(),
             extensions=tuple(name for name in _EXTENSIONS if name in sys.modules),
+            checksums=MODULE_TRACKER.checksums(),
         )
 
     def _dump_definitions(self, variables: Mapping[str, Any]) -> dict[str, Definition]:
@@ -216,7 +218,11 @@ class ExecutorSetup:
     def add_to(self, main: MainProgram) -> MainProgram:
         """Return `main` with this setup attached."""
         main = replace(main, setup=self.payload[0])
-        return replace(main, definitions={}, stamps={}, module_objects={}) if self._source else main
+        return (
+            replace(main, definitions={}, stamps={}, module_objects={}, checksums={})
+            if self._source
+            else main
+        )
 
 
 def _read_main_source() -> bytes:

@@ -10,6 +10,7 @@ import logging
 import os
 import struct
 import sys
+import time
 from collections.abc import Iterator
 from importlib import import_module
 from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES, SourceFileLoader
@@ -19,6 +20,7 @@ from types import ModuleType
 from raftd.base.digests import digest_of
 from raftd.base.paths import is_dir, is_file
 from raftd.errors import InvalidRequest
+from raftd.tasks.checksums import checksum_module
 from raftd.tasks.files import iter_files
 from raftd.tasks.path_modules import FINDER, PathModule, search_meta_path
 from raftd.tasks.runtime_env import (
@@ -33,6 +35,10 @@ from raftd.tasks.runtime_env import (
 
 MAX_MODULES_BYTES = 32 * 1024 * 1024
 """The maximum total size of the local modules sent to other machines."""
+
+# A checksum takes about 30 microseconds, and a server may create a client for every request.
+_MAX_FRESH_CHECKSUMS = 100
+_CHECKSUM_LIFETIME_S = 1.0
 
 _SUFFIXES = tuple(SOURCE_SUFFIXES + EXTENSION_SUFFIXES)
 
@@ -57,6 +63,7 @@ class ModuleTracker:
         self._module_count = 0
         self._version = 0
         self._archive = (-1, "", b"")  # cache for `modules`: (version, digest, data)
+        self._checksums: tuple[int, float, dict[str, dict[str, int]]] = (-1, 0.0, {})
 
     def refresh(self) -> int:
         """Read newly imported or reloaded modules. Return a version number that increases whenever there are any.
@@ -114,6 +121,15 @@ class ModuleTracker:
             return is_patched
 
         reloader.maybe_reload_module = patch_and_read
+
+    def checksums(self) -> dict[str, dict[str, int]]:
+        """Return ``MainProgram.checksums``. A large project reuses recent ones, unless it has imported more modules."""
+        version, expires_at, checksums = self._checksums
+        is_small = sum(map(len, checksums.values())) <= _MAX_FRESH_CHECKSUMS
+        if self.refresh() != version or is_small or time.monotonic() > expires_at:
+            checksums = {name: checksum_module(name, self._loaded) for name in self._loaded}
+            self._checksums = self._version, time.monotonic() + _CHECKSUM_LIFETIME_S, checksums
+        return checksums
 
     def sources(self) -> dict[str, bytes]:
         """Return the source of the imported local modules and, for tracebacks, of the main file, by path."""

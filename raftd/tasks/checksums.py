@@ -1,0 +1,113 @@
+"""Rough checksums of the variables in the user's modules, for the warning in ``unsent_state``.
+
+They must be cheap and run no user code, so they sample large values and ignore the state of most library objects.
+"""
+
+from __future__ import annotations
+
+import sys
+from binascii import crc_hqx
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from enum import EnumType
+from itertools import islice
+from types import FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
+from typing import Any
+
+_MAX_ITEMS = 100  # per variable; a container divides its budget among its items
+_MIN_ITEMS = 8
+_MAX_DEPTH = 4
+_MAX_CHARACTERS = 200
+
+_CODE_TYPES = FunctionType, ModuleType
+_COLLECTION_TYPES: tuple[Any, ...] = dict, list, tuple, set, frozenset
+_PRINTABLE_CLASSES = ("PosixPath", "date", "timedelta", "Decimal")
+_RECORD_CLASSES = ("Namespace", "SimpleNamespace", "partial")
+
+_class_attribute = type.__getattribute__  # bypasses a metaclass's own
+
+
+def checksum_module(module: str, own_modules: Collection[str]) -> dict[str, int]:
+    """Return a checksum for each variable and class of a module. With 16 bits, it cannot identify a secret."""
+    checksums = {}
+    for name, value in read_variables(module).items():
+        if name[:2] == "__" or issubclass(type(value), _CODE_TYPES):
+            continue
+        # Another thread may resize a container, for example. A missing checksum only means that there is no warning.
+        with suppress(Exception):
+            is_class = issubclass(type(value), type)
+            state = _class_settings(value, module) if is_class else value
+            if (not is_class or state) and not _is_cache(name, value):
+                checksums[name] = crc_hqx(ascii(_outline(state, own_modules, _MAX_ITEMS, 0)).encode(), 0)
+    return checksums
+
+
+def read_variables(name: str) -> dict[str, Any]:
+    """Return a module's variables. Lazy modules and proxies have none, because reading them runs code."""
+    module = sys.modules.get(name)
+    return vars(module).copy() if type(module) is ModuleType else {}
+
+
+def _class_settings(cls: type, module: str) -> dict[str, Any]:
+    """Return a class's public data attributes, if this module defines it."""
+    if _class_attribute(cls, "__module__") != module or issubclass(type(cls), EnumType):
+        return {}
+    attributes = _class_attribute(cls, "__dict__").items()
+    return {name: item for name, item in attributes if name[0] != "_" and not callable(item)}
+
+
+def _is_cache(name: object, value: object) -> bool:
+    return issubclass(type(value), dict) and type(name) is str and "cache" in name.lower()
+
+
+def _outline(value: Any, own_modules: Collection[str], budget: int, depth: int) -> object:
+    """Return plain data that is equal for equal values, in any process."""
+    cls = type(value)
+    if cls is str or cls is bytes:
+        return value[:_MAX_CHARACTERS], len(value)
+    if value is None or cls is int or cls is bool or cls is float:
+        return value
+    label, contents = _read_contents(value, own_modules)
+    items = list(islice(contents, max(budget, _MIN_ITEMS))) if budget and depth < _MAX_DEPTH else []
+    outlines = [(key, _outline(item, own_modules, budget // len(items), depth + 1)) for key, item in items]
+    return label, outlines
+
+
+def _read_contents(value: Any, own_modules: Collection[str]) -> tuple[object, Iterable[tuple[object, Any]]]:
+    """Return a value's size or name, and its parts with their keys."""
+    cls = type(value)
+    if issubclass(cls, dict):
+        return dict.__len__(value), _iter_items(value)
+    if issubclass(cls, _COLLECTION_TYPES):
+        base = next(base for base in _COLLECTION_TYPES if issubclass(cls, base))
+        is_ordered = base in (list, tuple)
+        return base.__len__(value), enumerate(base.__iter__(value)) if is_ordered else ()
+    if cls is FunctionType:
+        cells = value.__closure__ if value.__globals__.get("__name__") in own_modules else None
+        return value.__name__, enumerate(cell.cell_contents for cell in cells or ())
+    name, module = _class_attribute(cls, "__name__"), _class_attribute(cls, "__module__")
+    if (module in own_modules and not issubclass(cls, ModuleType)) or name in _RECORD_CLASSES:
+        return name, _iter_attributes(value)
+    if name in _PRINTABLE_CLASSES and module.partition(".")[0] in sys.stdlib_module_names:
+        return str(value), ()
+    if (module, name) == ("numpy", "ndarray"):
+        return value.shape, enumerate(value.flat[:_MAX_ITEMS].tolist())
+    return name, ()
+
+
+def _iter_items(mapping: dict[Any, Any]) -> Iterator[tuple[object, Any]]:
+    for key, item in dict.items(mapping):
+        if not _is_cache(key, item):
+            yield key if type(key) is str or type(key) is int else None, item
+
+
+def _iter_attributes(value: object) -> Iterator[tuple[object, Any]]:
+    """Read an instance's dict and slots through their built-in descriptors."""
+    for cls in _class_attribute(type(value), "__mro__")[:-1]:
+        for name, descriptor in _class_attribute(cls, "__dict__").items():
+            is_slot = type(descriptor) is MemberDescriptorType
+            if name == "__dict__" and (is_slot or type(descriptor) is GetSetDescriptorType):
+                yield from _iter_items(descriptor.__get__(value))
+            elif is_slot and name[:2] != "__":
+                with suppress(AttributeError):  # an empty slot
+                    yield name, descriptor.__get__(value)
