@@ -65,8 +65,17 @@ class Call:
         return changes[-1] if changes and self.variable.kind != "drawn generator" else -1
 
     @property
+    def first_call(self) -> int:
+        """The step of the first call that shares processes with this one."""
+        return min(self.pools.keys() - {-1})
+
+    @property
+    def matching_pools(self) -> list[int]:
+        return [start for start, result in self.pools.items() if result == self.result]
+
+    @property
     def verdict(self) -> Verdict:
-        starts = [start for start, result in self.pools.items() if result == self.result]
+        starts = self.matching_pools
         if not starts:
             return Verdict.IMPOSSIBLE
         if self.is_random and self.is_repeat:
@@ -74,10 +83,9 @@ class Call:
         is_current = max(starts) >= self.changed_at
         if self.step.api != "executor":
             return Verdict.RIGHT if is_current else Verdict.STALE
-        first_call = min(self.pools.keys() - {-1})
-        if not is_current and (self.refers_to_object or max(starts) < first_call):
+        if not is_current and (self.refers_to_object or max(starts) < self.first_call):
             return Verdict.STALE
-        return Verdict.RIGHT if min(starts) <= first_call else Verdict.RESTARTED
+        return Verdict.RIGHT if min(starts) <= self.first_call else Verdict.RESTARTED
 
     @property
     def is_silent_difference(self) -> bool:
@@ -111,7 +119,46 @@ class Call:
         )
 
 
-CAUSES: dict[str, Callable[[Call], bool]] = {}
+def _is_unsent_generator(call: Call) -> bool:
+    is_unsent = not any(map(call.variable.is_global_of, call.variable.readers))
+    return call.is_random and is_unsent and call.verdict is not Verdict.REWOUND
+
+
+def _is_environment_in_executor(call: Call) -> bool:
+    is_open = call.step.api == "executor" and call.changed_at > call.first_call
+    return call.variable.kind == "environment" and is_open
+
+
+def _is_sent_late(call: Call) -> bool:
+    """Whether the result is that of a pool that started before the first call that carried the object."""
+    earlier = call.program.steps[call.first_call : min(call.matching_pools, default=0)]
+    was_sent = any(
+        step.action == "call"
+        and step.variable == call.variable.name
+        and call.variable.is_global_of(step.code)
+        for step in earlier
+    )
+    return call.verdict is Verdict.RESTARTED and not was_sent
+
+
+def _is_unchecked(call: Call) -> bool:
+    """Whether a call reads an object through its module, and the client has taken no snapshot since the change."""
+    before, since = (
+        call.program.steps[: call.changed_at],
+        call.program.steps[call.changed_at : call.number + 1],
+    )
+    has_snapshot = any(step.api == "joblib" or (step.action == "run" and not step.variable) for step in since)
+    has_snapshot |= call.step.api == "executor" or not any(step.api for step in before)
+    return call.verdict is Verdict.STALE and not call.refers_to_object and not has_snapshot
+
+
+CAUSES: dict[str, Callable[[Call], bool]] = {
+    "a module's generator does not travel, and has no checksum": _is_unsent_generator,
+    "a script's open executor gets new environment variables in its old processes": _is_environment_in_executor,
+    "a value travels with the first call that refers to it, not with the executor's first": _is_sent_late,
+    "a module's state is checked only with the next snapshot": _is_unchecked,
+}
+"""Keep these consistent with ``docs/reference/python.md``."""
 
 
 def judge(programs: list[Program], pool_runs: Runs, cluster_runs: Runs) -> list[Call]:
