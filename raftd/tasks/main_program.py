@@ -274,6 +274,9 @@ def load(data: bytes | BinaryIO, *, is_call: bool = True) -> Any:
             _apply_pending_objects()
         while links:
             links[0].apply(is_current=is_call)
+            if is_call and _imported_pending_modules():  # the link has just imported their module
+                _apply_pending_objects()
+                links[0].apply(is_current=True)  # its copies may be newer
             del links[0]
         return value
     except SystemExit as error:
