@@ -24,7 +24,11 @@ _COLLECTION_TYPES: tuple[Any, ...] = dict, list, tuple, set, frozenset
 _PRINTABLE_CLASSES = ("PosixPath", "date", "timedelta", "Decimal")
 _RECORD_CLASSES = ("Namespace", "SimpleNamespace", "partial")
 
-_class_attribute = type.__getattribute__  # bypasses a metaclass's own
+# These bypass any code in a metaclass.
+_class_dict = vars(type)["__dict__"].__get__
+_class_module = vars(type)["__module__"].__get__
+_class_mro = vars(type)["__mro__"].__get__
+_class_name = vars(type)["__name__"].__get__
 
 
 def checksum_module(module: str, own_modules: Collection[str]) -> dict[str, int]:
@@ -50,9 +54,9 @@ def read_variables(name: str) -> dict[str, Any]:
 
 def _class_settings(cls: type, module: str) -> dict[str, Any]:
     """Return a class's public data attributes, if this module defines it."""
-    if _class_attribute(cls, "__module__") != module or issubclass(type(cls), EnumType):
+    if _class_module(cls) != module or issubclass(type(cls), EnumType):
         return {}
-    attributes = _class_attribute(cls, "__dict__").items()
+    attributes = _class_dict(cls).items()
     return {name: item for name, item in attributes if name[0] != "_" and not callable(item)}
 
 
@@ -85,7 +89,7 @@ def _read_contents(value: Any, own_modules: Collection[str]) -> tuple[object, It
     if cls is FunctionType:
         cells = value.__closure__ if value.__globals__.get("__name__") in own_modules else None
         return value.__name__, enumerate(cell.cell_contents for cell in cells or ())
-    name, module = _class_attribute(cls, "__name__"), _class_attribute(cls, "__module__")
+    name, module = _class_name(cls), _class_module(cls)
     if (module in own_modules and not issubclass(cls, ModuleType)) or name in _RECORD_CLASSES:
         return name, _iter_attributes(value)
     if name in _PRINTABLE_CLASSES and module.partition(".")[0] in sys.stdlib_module_names:
@@ -103,8 +107,8 @@ def _iter_items(mapping: dict[Any, Any]) -> Iterator[tuple[object, Any]]:
 
 def _iter_attributes(value: object) -> Iterator[tuple[object, Any]]:
     """Read an instance's dict and slots through their built-in descriptors."""
-    for cls in _class_attribute(type(value), "__mro__")[:-1]:
-        for name, descriptor in _class_attribute(cls, "__dict__").items():
+    for cls in _class_mro(type(value))[:-1]:
+        for name, descriptor in _class_dict(cls).items():
             is_slot = type(descriptor) is MemberDescriptorType
             if name == "__dict__" and (is_slot or type(descriptor) is GetSetDescriptorType):
                 yield from _iter_items(descriptor.__get__(value))

@@ -1,6 +1,6 @@
 """Warns about changes to the user's modules that never reach a call, such as ``config.LR = 0.1``.
 
-The client sends a checksum of each variable (``checksums``). An interpreter warns if that matches neither the variable's
+The client sends a checksum of each variable (``checksums``). A process warns if that matches neither the variable's
 value after the import nor its value after the call. The first keeps the process's own changes from warning. The second
 accepts what an initializer, a lazy load or another import has set up in the same way as in the client.
 """
@@ -25,6 +25,9 @@ _PROCESS_NAMES = """time time_ns monotonic perf_counter now utcnow today getpid 
     randn randint tempfile mkdtemp isatty get_terminal_size stdin stdout stderr cuda getcwd cwd"""
 _MACHINE_NAMES = """__file__ __path__ abspath realpath resolve home expanduser which environ getenv env gethostname
     platform getuser getuid cpu_count executable version_info"""
+
+LOST = -1
+"""Replaces the checksum of an object that a restart has left behind, because only calls that refer to it carry it."""
 
 UNCHECKED: list[str] = []
 """The imported modules that have new checksums."""
@@ -75,6 +78,7 @@ def _warn(module: str, differences: dict[str, int]) -> None:
     # A reload leaves deleted variables behind in the client. Using a missing variable fails anyway.
     names = {name for name in differences if name in variables and not has_received(variables[name])}
     volatile = names & find_volatile(variables, _volatile_names) if names else set()
+    volatile = {name for name in volatile if differences[name] != LOST}
     _volatile_names.update(volatile)  # for the modules that import them
     for name in sorted(names - volatile):
         path = f"{module}.{name}"

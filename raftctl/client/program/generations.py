@@ -24,6 +24,7 @@ from raftd.spec.file_names import GLOBALS_VARIABLE, RELOADS_VARIABLE
 from raftd.tasks import random_generators
 from raftd.tasks.call_warnings import issue_once
 from raftd.tasks.runtime_env import MainProgram, ModuleObjects, entered, own_modules, own_places
+from raftd.tasks.unsent_state import LOST
 
 if TYPE_CHECKING:
     from raftd.tasks.pickles import Stamps, ValueKey
@@ -70,6 +71,7 @@ class Generations:
         self._received: Stamps = {}
         self._generators: dict[ValueKey, tuple[str, int]] = {}  # each id, and the generation that copied it
         self._tables: ModuleObjects = {}
+        self._abandoned: set[tuple[str, str]] = set()  # the user's objects that earlier processes received
         self._is_started = False  # whether a call may have reached the current processes
         # The program as of the last check.
         self._checked: tuple[object, ...] = ()
@@ -136,12 +138,21 @@ class Generations:
             main = MAIN_TRACKER.refresh()  # a restart takes a new snapshot
             self._start()
         program = replace(main, module_objects=self._tables) if self._tables else main
+        program = self._mark_lost_objects(program)
         program = self._setup.add_to(program) if self._setup else program
         if program != self._program:
             self._program = program
         self._environ, self._reloads, self._modules = environ, MODULE_TRACKER.reloads, set(sys.modules)
         self._checked = main, MAIN_TRACKER.version, self._reloads, environ
         return self._program
+
+    def _mark_lost_objects(self, program: MainProgram) -> MainProgram:
+        """Make new processes warn if they lack an object that the old ones had. A checksum could miss that."""
+        for module, name in self._abandoned:
+            if module in program.checksums and self._tables.get(module, {}).get(name) == b"":
+                variables = program.checksums[module] | {name: LOST}
+                program = replace(program, checksums=program.checksums | {module: variables})
+        return program
 
     def _start(self) -> None:
         """Capture what new processes start with, as a process pool does when it forks."""
@@ -205,6 +216,7 @@ class Generations:
         self.number += 1
         if new_processes:
             self._process_number, self._is_started = self.number, False
+            self._abandoned.update(list_own_objects(self._received))
             self._received, self._tables, self._checked = {}, {}, ()
             MAIN_TRACKER.invalidate()
         else:

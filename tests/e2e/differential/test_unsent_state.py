@@ -1,0 +1,109 @@
+"""Changes to a module that a forking pool would see, but that never reach a call, cause a warning."""
+
+import textwrap
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.differential.start_methods import CLUSTER, run_program
+from tests.support.process_cluster import ProcessCluster
+from tests.support.sdk_programs import remote_environment
+
+CONFIG = """
+import os, time
+LR, MODEL, DEVICE, CALLS, SETTINGS, TABLE = 1.0, None, "cuda", [], {"depth": 1}, list(range(50_000))
+START = time.time()
+DEADLINE = START + 60
+ROOT = os.path.dirname(__file__)
+DATABASE = os.getenv("DATABASE")
+def use():
+    global MODEL
+    MODEL = "loaded"
+    CALLS.append(1)
+def set_rate():
+    global LR
+    LR = 0.1
+"""
+
+PRELUDE = r"""
+import importlib, re, warnings, raftctl, config
+def show(message, *_):
+    assert "secret" not in str(message)
+    print(*re.findall(r"value of (\S+):", str(message)))
+warnings.showwarning = show
+warnings.simplefilter("always")
+def use_lazily(): importlib.import_module("model").config.use()
+"""
+
+MODEL = "import config\nfrom config import ROOT, SETTINGS\nWEIGHTS = ROOT + '/weights'"
+
+
+def run(environment: Mapping[str, str], directory: Path, program: str) -> list[str]:
+    """Return the words that a program prints, and among them the variables that it is warned about."""
+    main = f"{PRELUDE}if __name__ == '__main__':{textwrap.indent(program, ' ')}"
+    files = {"main.py": main, "config.py": CONFIG, "model.py": MODEL}
+    return run_program(directory, files, CLUSTER, environment).split()
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_only_the_programs_changes_warn_and_each_once(
+    one_slot_cluster: ProcessCluster, tmp_path: Path, is_remote: bool
+) -> None:
+    program = """
+        import model
+        def call():
+            with raftctl.Client() as client: client.with_options(env={"DATABASE": "b"}).call(use_lazily).result()
+            print("called")
+        config.MODEL = "loaded"
+        call()
+        config.DEVICE = config.SETTINGS["depth"] = "secret"
+        call()
+        importlib.reload(config)
+        config.DEVICE = "cpu"
+        call()
+    """
+    environment = (
+        remote_environment(one_slot_cluster, tmp_path) if is_remote else one_slot_cluster.environment
+    )
+    assert run(environment, tmp_path, program) == [
+        "called",
+        "config.DEVICE",
+        "config.SETTINGS",
+        "called",
+        "called",
+    ]
+
+
+def test_initializer_and_spawn_do_not_warn(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
+    program = """
+        config.set_rate()
+        for options in {"initializer": config.set_rate}, {"mp_context": multiprocessing.get_context("spawn")}, {}:
+            with Pool(**options) as pool: pool.submit(config.use).result()
+            print("called")
+    """
+    assert run(one_slot_cluster.environment, tmp_path, program) == ["called", "called", "config.LR", "called"]
+
+
+def test_restart_that_loses_a_large_object_warns(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
+    program = """
+        from config import SETTINGS, TABLE
+        TABLE[25_000] = SETTINGS["depth"] = 2
+        with Pool() as pool:
+            print(pool.submit(lambda: TABLE[25_000]).result())
+            SETTINGS["depth"] = 3
+            print(pool.submit(lambda: SETTINGS.pop("depth")).result())
+    """
+    assert run(one_slot_cluster.environment, tmp_path, program) == ["2", "config.TABLE", "3"]
+
+
+def test_job_warns_on_its_stderr(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
+    program = """
+        config.LR = 2
+        with raftctl.Client() as client:
+            task_id = client.enqueue(lambda: config.LR).task_id
+            assert client.future(task_id).result() == 1
+        print(task_id)
+    """
+    logs = one_slot_cluster.run("logs", run(one_slot_cluster.environment, tmp_path, program)[-1])
+    assert "value of config.LR" in logs.stdout + logs.stderr
