@@ -72,6 +72,8 @@ def _outline(value: Any, own_modules: Collection[str], budget: int, depth: int) 
     if value is None or cls is int or cls is bool or cls is float:
         return value
     label, contents = _read_contents(value, own_modules)
+    if depth and issubclass(cls, dict):  # an index is often built from a set, whose order varies
+        contents = sorted(islice(contents, _MAX_ITEMS), key=lambda item: str(item[0]))
     items = list(islice(contents, max(budget, _MIN_ITEMS))) if budget and depth < _MAX_DEPTH else []
     outlines = [(key, _outline(item, own_modules, budget // len(items), depth + 1)) for key, item in items]
     return label, outlines
@@ -92,11 +94,20 @@ def _read_contents(value: Any, own_modules: Collection[str]) -> tuple[object, It
     name, module = _class_name(cls), _class_module(cls)
     if (module in own_modules and not issubclass(cls, ModuleType)) or name in _RECORD_CLASSES:
         return name, _iter_attributes(value)
-    if name in _PRINTABLE_CLASSES and module.partition(".")[0] in sys.stdlib_module_names:
-        return str(value), ()
-    if (module, name) == ("numpy", "ndarray"):
-        return value.shape, enumerate(value.flat[:_MAX_ITEMS].tolist())
-    return name, ()
+    return _describe_library_object(value, module.partition(".")[0], name), ()
+
+
+def _describe_library_object(value: Any, package: str, name: str) -> object:
+    if name in _PRINTABLE_CLASSES and package in sys.stdlib_module_names:
+        return str(value)
+    match package, name:
+        case "numpy", "ndarray" if not value.dtype.hasobject:
+            return value.shape, value.flat[:_MAX_ITEMS].tolist()
+        case "numpy", "Generator":
+            return _outline(value.bit_generator.state, (), _MAX_ITEMS, 0)
+        case "random", "Random":
+            return hash(value.getstate()[1])
+    return name
 
 
 def _iter_items(mapping: dict[Any, Any]) -> Iterator[tuple[object, Any]]:

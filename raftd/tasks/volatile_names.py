@@ -27,6 +27,8 @@ def _iter_used_names(node: ast.AST) -> Iterator[str]:
     match node:
         case ast.Name(id=name, ctx=ast.Load()) | ast.Attribute(attr=name, ctx=ast.Load()):
             yield name
+        case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name), args=[], keywords=[]):
+            yield f"{name}()"  # such as a random generator without a seed
         case ast.Constant(value=str(text)) if text.isupper():  # it may name an environment variable
             yield text
     for child in ast.iter_child_nodes(node):

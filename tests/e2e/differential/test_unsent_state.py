@@ -11,9 +11,10 @@ from tests.support.process_cluster import ProcessCluster
 from tests.support.sdk_programs import remote_environment
 
 CONFIG = """
-import os, time
+import os, random, time
 LR, MODEL, DEVICE, CALLS, SETTINGS, TABLE = 1.0, None, "cuda", [], {"depth": 1}, list(range(50_000))
 START = time.time()
+RNG = random.Random()
 DEADLINE = START + 60
 ROOT = os.path.dirname(__file__)
 DATABASE = os.getenv("DATABASE")

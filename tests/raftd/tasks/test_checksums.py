@@ -8,7 +8,7 @@ import pytest
 from raftd.tasks.checksums import checksum_module
 
 CLASSES = """
-import argparse, enum, functools, pathlib
+import argparse, enum, functools, pathlib, random
 class Box:
     def __init__(self, value): self.value = value
 class Slots:
@@ -35,6 +35,7 @@ def compute(monkeypatch: pytest.MonkeyPatch, source: str) -> dict[str, int]:
         "X = [0] * (1000 + N)",
         "X = [N]; X.append(X)",
         "X = Box(N)",
+        "X = random.Random(N)",
         "X = Slots(N)",
         "X = Mode(N)",
         "X = argparse.Namespace(rate=N)",

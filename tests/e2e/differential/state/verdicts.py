@@ -119,11 +119,6 @@ class Call:
         )
 
 
-def _is_unsent_generator(call: Call) -> bool:
-    is_unsent = not any(map(call.variable.is_global_of, call.variable.readers))
-    return call.is_random and is_unsent and call.verdict is not Verdict.REWOUND
-
-
 def _is_environment_in_executor(call: Call) -> bool:
     is_open = call.step.api == "executor" and call.changed_at > call.first_call
     return call.variable.kind == "environment" and is_open
@@ -148,12 +143,13 @@ def _is_unchecked(call: Call) -> bool:
         call.program.steps[call.changed_at : call.number + 1],
     )
     has_snapshot = any(step.api == "joblib" or (step.action == "run" and not step.variable) for step in since)
+    if call.variable.kind != "large" and any(map(call.variable.is_global_of, call.variable.readers)):
+        has_snapshot |= call.step.api == "enqueue"  # it checks the objects that every call carries
     has_snapshot |= call.step.api == "executor" or not any(step.api for step in before)
     return call.verdict is Verdict.STALE and not call.refers_to_object and not has_snapshot
 
 
 CAUSES: dict[str, Callable[[Call], bool]] = {
-    "a module's generator does not travel, and has no checksum": _is_unsent_generator,
     "a script's open executor gets new environment variables in its old processes": _is_environment_in_executor,
     "a value travels with the first call that refers to it, not with the executor's first": _is_sent_late,
     "a module's state is checked only with the next snapshot": _is_unchecked,
