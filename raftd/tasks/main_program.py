@@ -365,7 +365,7 @@ def _apply_objects(module: str) -> None:
         except Exception as error:
             # The call may not use the object. If it refers to it, its own copy fails too.
             call_warnings.warn_once(
-                f"state of {module}.{name}",
+                f"value of {module}.{name}",  # as in ``unsent_state``, which would repeat it
                 f"calls do not see your program's changes to {module}.{name}, because it cannot be unpickled:"
                 f" {type(error).__name__}: {error}\n"
                 "try: make any changes in the function, or in RaftExecutor(initializer=FUNCTION)",
