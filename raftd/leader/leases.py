@@ -145,6 +145,11 @@ class NodeLeases:
         """The lease renewal interval."""
         return self._policy.heartbeat_ms
 
+    @property
+    def response_timeout_s(self) -> float:
+        """See ``LeasePolicy.response_timeout_s``."""
+        return self._policy.response_timeout_s
+
     def is_revoked(self, name: str, incarnation: int) -> bool:
         """Return whether this leader has already proposed to declare this incarnation and all its attempts lost."""
         return (name, incarnation) in self._revoked

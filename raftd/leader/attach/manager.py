@@ -48,7 +48,6 @@ from raftd.spec.resources import MIB
 log = logging.getLogger(__name__)
 
 MAX_HEALTH_ERROR_CHARS = 200
-HELLO_TIMEOUT_S = 5.0
 PAYLOADS_TIMEOUT_S = 0.5
 OOM_REPORT_INTERVAL_MS = 20_000
 """How often an executor's ongoing out-of-memory condition is recorded in the Raft log."""
@@ -193,14 +192,22 @@ class SessionManager:
             session.push_starts(batch)
         # Stops follow starts, because one entry may both place and cancel a task.
         for session, stop in stops:
-            session.push(AttachDown(stop=(stop,)))
+            session.push_stop(stop)
 
     def _apply_lease_setting(self) -> None:
-        """Adopt a raised ``lease_ms``. Executors learn it only from a Welcome, so make them reconnect."""
+        """Adopt a raised ``lease_ms``. Executors learn it only from a Welcome, so send them another."""
         if (lease_ms := self._member.state.settings.lease_ms) > self._leases.lease_ms:
             self._leases.lengthen(lease_ms)
             for session in self._sessions.values():
-                session.close(Unavailable(f"the lease was raised to {lease_ms} ms; attach again"))
+                session.push_welcome(partial(self._repeat_welcome, session))
+
+    def _repeat_welcome(self, session: Session) -> Welcome:
+        """Return a Welcome that confirms the attempts that this stream has delivered."""
+        queued = session.queued_tokens()
+        sent = (
+            assignment for assignment in self._desired_assignments(session) if assignment.token not in queued
+        )
+        return Welcome(self._leases.lease_ms, self._leases.heartbeat_ms, tuple(map(_strip_spec, sent)))
 
     def _on_removed(self, stores: set[int]) -> None:
         for session in self._sessions.values():
@@ -219,7 +226,7 @@ class SessionManager:
 
     async def _open(self, incoming: AsyncIterator[AttachUp]) -> Session:
         try:
-            async with asyncio.timeout(HELLO_TIMEOUT_S):
+            async with asyncio.timeout(self._leases.response_timeout_s):
                 hello = (await anext(incoming)).hello
         except (TimeoutError, StopAsyncIteration):
             hello = None
@@ -258,8 +265,7 @@ class SessionManager:
         size = 0
         for assignment in self._desired_assignments(session):
             if assignment.token in running:
-                ids = assignment.task_id, assignment.attempt, assignment.token, assignment.slot
-                initial.append(Assignment(*ids, assignment.kind, (), stop=assignment.stop))
+                initial.append(_strip_spec(assignment))
                 continue
             size += assignment_bytes(assignment)
             (initial if size <= MESSAGE_BYTES else overflow).append(assignment)
@@ -372,7 +378,7 @@ class SessionManager:
         # ``read_barrier`` would not do, because it also succeeds under another leader. The confirmation can ride on the
         # next Raft heartbeat. That delay does not extend the lease, which runs from ``received_ms``. Nor does it hold
         # up a new executor's first task, since slot processes take longer to start.
-        await self._member.node.read_index(timeout=self._leases.lease_ms / 1000, urgent=False)
+        await self._member.node.read_index(timeout=self._leases.response_timeout_s, urgent=False)
         if session.error is not None:
             return  # an unreachable node must re-register first
         attempts = self._leases.renew(session.hello.name, session.hello.incarnation, received_ms)
@@ -415,3 +421,9 @@ class SessionManager:
         if self._leases.active:
             self.attached = frozenset(name for name, session in self._sessions.items() if session.attached)
             self._plan_soon()
+
+
+def _strip_spec(assignment: Assignment) -> Assignment:
+    """Return only what identifies an attempt that the executor already has."""
+    ids = assignment.task_id, assignment.attempt, assignment.token, assignment.slot
+    return Assignment(*ids, assignment.kind, (), stop=assignment.stop)

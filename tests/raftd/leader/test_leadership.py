@@ -287,15 +287,14 @@ async def test_raised_lease_applies_without_a_new_leader() -> None:
         task_id = await submit_task(leader, "a")
         await eventually(lambda: executor.started, WAIT_S, "assignment")
 
-        # Only a Welcome tells an executor its lease, so it has to reconnect.
-        await leader.node.propose([SetSettings((("lease_ms", 600_000),))], timeout=WAIT_S)
-        await eventually(lambda: executor.error, WAIT_S, "the stream to close")
-        assert isinstance(executor.error, Unavailable)
         messages: list[AttachDown] = []
         executor.on_message = messages.append
-        executor.attach(leader)
+        await leader.node.propose([SetSettings((("lease_ms", 600_000),))], timeout=WAIT_S)
+        await eventually(lambda: messages, WAIT_S, "a second Welcome")
+        executor.heartbeat()
         await eventually(lambda: len(executor.renewals) == 2, WAIT_S, "another renewal")
 
+        assert executor.error is None
         welcome = messages[0].welcome
         assert welcome is not None
         assert welcome.lease_ms == 600_000

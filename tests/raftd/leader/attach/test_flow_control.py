@@ -140,33 +140,36 @@ async def test_queued_messages_are_coalesced_in_order() -> None:
     over_half = MESSAGE_BYTES * 6 // 10
     session = Session(HELLO)
     welcome = AttachDown(welcome=Welcome(lease_ms=6000, heartbeat_ms=2000, desired=()))
-    stop = AttachDown(stop=(Stop(FencingToken(epoch=1, counter=1), StopReason.CANCELLED),))
-    for message in (
-        welcome,
-        AttachDown(renewal=Renewal(sequence=1)),
-        AttachDown(start=(make_assignment(1),)),
-        stop,
-        stop,
-        AttachDown(start=(make_assignment(2),)),
-        AttachDown(renewal=Renewal(sequence=2)),
-        AttachDown(renewal=Renewal(sequence=3)),
-        AttachDown(start=(make_assignment(3, size=over_half),)),
-        AttachDown(start=(make_assignment(4, size=over_half),)),
-        AttachDown(start=(make_assignment(5, size=2 * MESSAGE_BYTES),)),
-        AttachDown(recorded=(FencingToken(epoch=1, counter=9),)),
-    ):
-        session.push(message)
+    starts = [make_assignment(number, over_half) for number in range(4)]
+    stops = [Stop(start.token, StopReason.CANCELLED) for start in starts]
+    recorded = (FencingToken(epoch=1, counter=9),)
+    session.push(welcome)
+    session.push_starts(starts[:3])
+    session.push(AttachDown(renewal=Renewal(sequence=1)))
+    assert await session.next() == replace(welcome, renewal=Renewal(sequence=1), start=(starts[0],))
 
-    # A start that follows a stop must not overtake it.
-    assert await session.next() == replace(
-        welcome, renewal=Renewal(sequence=1), start=(make_assignment(1),), stop=stop.stop * 2
-    )
-    # A message has at most one renewal.
-    assert await session.next() == AttachDown(renewal=Renewal(sequence=2), start=(make_assignment(2),))
-    # The size limit separates the rest.
+    # Renewals overtake Starts, but neither each other nor the Stop of a delivered attempt.
+    session.push_stop(stops[0])
+    session.push_stop(stops[2])
+    session.push(AttachDown(renewal=Renewal(sequence=2)))
+    session.push(AttachDown(renewal=Renewal(sequence=3)))
+    session.push(AttachDown(recorded=recorded))
+    assert await session.next() == AttachDown(stop=(stops[0],))
+    assert await session.next() == AttachDown(renewal=Renewal(sequence=2))
     assert await session.next() == AttachDown(
-        renewal=Renewal(sequence=3), start=(make_assignment(3, size=over_half),)
+        renewal=Renewal(sequence=3), start=(starts[1],), recorded=recorded
     )
-    assert await session.next() == AttachDown(start=(make_assignment(4, size=over_half),))
-    assert await session.next() == AttachDown(start=(make_assignment(5, size=2 * MESSAGE_BYTES),))
-    assert await session.next() == AttachDown(recorded=(FencingToken(epoch=1, counter=9),))
+
+    # A second Welcome follows earlier Starts and all queued renewals. A Stop travels with its queued Start.
+    longer = Welcome(lease_ms=9000, heartbeat_ms=3000, desired=())
+    session.push_welcome(lambda: longer)
+    session.push_starts(starts[3:])
+    assert await session.next() == AttachDown(start=(starts[2],), stop=(stops[2],))
+    session.push(AttachDown(renewal=Renewal(sequence=4)))
+    assert await session.next() == AttachDown(renewal=Renewal(sequence=4))
+    assert await session.next() == AttachDown(welcome=longer)
+    assert await session.next() == AttachDown(start=(starts[3],))
+
+    oversized = make_assignment(5, size=2 * MESSAGE_BYTES)
+    session.push_starts([oversized])
+    assert await session.next() == AttachDown(start=(oversized,))
