@@ -167,12 +167,19 @@ class AttachStream(Protocol):
 class AttachTransport(Protocol):
     """Opens streams to leaders."""
 
-    async def connect(self, leader_name: str, address: str, /) -> AttachStream:
+    async def connect(self, leader_name: str, address: str, timeout_s: float, /) -> AttachStream:
         """Open a stream. May return before the leader responds.
+
+        Args:
+            timeout_s: how long the network may fail to deliver data before the connection breaks.
 
         Raises:
             RaftdError: the stream cannot be opened.
         """
+        ...
+
+    async def check_health(self, leader_name: str, address: str, timeout_s: float, /) -> bool:
+        """Return whether the leader responds on a new connection in time. This does not affect an open stream."""
         ...
 
 
@@ -194,5 +201,5 @@ class LeaderWatcher(Protocol):
         Raft.
         """
 
-    def report_success(self, leader: Leader, /) -> None:
-        """Report that this leader renewed the lease, which confirms its leadership."""
+    def report_success(self, leader: Leader, lease_ms: int, /) -> None:
+        """Report that this leader renewed the lease for ``lease_ms``, which confirms its leadership."""

@@ -74,5 +74,5 @@ class MemberLeaderWatch:
     def report_failure(self, leader: Leader, /) -> None:
         """Do nothing: Raft detects an unresponsive leader."""
 
-    def report_success(self, leader: Leader, /) -> None:
+    def report_success(self, leader: Leader, lease_ms: int, /) -> None:
         """Do nothing: unlike a worker, a member learns the leader from Raft."""

@@ -6,17 +6,21 @@ The protocol logic is in ``raftd.executor.attach_loop``, and the server side in
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
 
 import grpc
 
 from raftd.codec.attach_messages import DOWN, UP
+from raftd.errors import PeerUnreachable
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.scheduler.state.attach import AttachDown, AttachUp
 from raftd.transport.channels import Metadata, RemoteNode
 from raftd.transport.peer_client import PeerClient, wrap_rpc_error
 from raftd.wire.stream import Stream
+
+_HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 
 
 class GrpcAttachStream:
@@ -63,9 +67,25 @@ class GrpcAttachTransport:
     def __init__(self, client: PeerClient) -> None:
         self._client = client
 
-    async def connect(self, leader_name: str, address: str) -> GrpcAttachStream:
+    async def connect(self, leader_name: str, address: str, timeout_s: float) -> GrpcAttachStream:
         """Open a stream to the leader. Raises ``PeerUnreachable`` if it cannot be reached."""
         leader, tls = RemoteNode(leader_name, 0, address), self._client.local.tls
         check_keys = partial(tls.check_keys, *tls.keys)
-        channel = await self._client.open_connected(leader, bulk=False)
+        channel = await self._client.open_connected(leader, timeout_s, bulk=False)
         return GrpcAttachStream(channel, self._client.metadata(leader), check_keys)
+
+    async def check_health(self, leader_name: str, address: str, timeout_s: float) -> bool:
+        """Return whether the leader's event loop responds. gRPC's own threads accept a connection without it."""
+        leader = RemoteNode(leader_name, 0, address)
+        try:
+            async with (
+                asyncio.timeout(timeout_s),
+                await self._client.open_connected(leader, timeout_s) as channel,
+            ):
+                await channel.unary_unary(_HEALTH_CHECK)(b"", metadata=self._client.metadata(leader))
+        except grpc.aio.AioRpcError as error:
+            # A rejection is a response too, and a new stream will report it.
+            return not isinstance(wrap_rpc_error(error).error(), PeerUnreachable)
+        except (PeerUnreachable, TimeoutError):
+            return False
+        return True

@@ -21,6 +21,8 @@ RECONNECT_MAX_MS = 500
 CONNECT_TIMEOUT_MS = 2_000
 """The timeout per connection attempt. Without it, gRPC may give up after 100 ms, too soon on a busy machine."""
 
+_ACK_TIMEOUT_MS = 5_000
+
 FROM_NAME = "raftd-from"
 FROM_STORE = "raftd-from-store"
 TO_STORE = "raftd-to-store"
@@ -112,16 +114,7 @@ def caller_identity(metadata: Mapping[str, str | bytes]) -> CallerIdentity:
     )
 
 
-_SHORT_PING_TIMEOUT: list[tuple[str, int | str]] = [
-    # The ping timeout defaults to one minute and is not affected by `grpc.keepalive_timeout_ms`.
-    ("grpc.http2.ping_timeout_ms", 5_000),
-    # Disable bandwidth probing, which sends pings while data is arriving. On a slow link, the ack can queue behind that
-    # data for longer than the timeout above, and gRPC would close a healthy connection.
-    ("grpc.http2.bdp_probe", 0),
-]
-
-
-def channel_options(*, bulk: bool = False) -> list[tuple[str, int | str]]:
+def channel_options(*, bulk: bool = False, timeout_s: float = 0) -> list[tuple[str, int | str]]:
     """Return the options for a node-to-node channel.
 
     Keepalive detects half-open connections. The local subchannel pool disables connection sharing between channels, so
@@ -130,17 +123,27 @@ def channel_options(*, bulk: bool = False) -> list[tuple[str, int | str]]:
     Args:
         bulk: the channel carries large transfers. These can delay ping acks, so the ping timeout stays at one minute
             and the sender must detect stalls itself. Other channels drop an unresponsive peer after 15 s.
+        timeout_s: raises the timeouts for connecting and for acknowledgements to at least this.
     """
+    timeout_ms = min(round(1000 * timeout_s), 2**31 - 1)  # gRPC takes a C int
+    ack_timeout_ms = max(_ACK_TIMEOUT_MS, timeout_ms)
+    ping_options = [
+        # The ping timeout defaults to one minute and is not affected by `grpc.keepalive_timeout_ms`.
+        ("grpc.http2.ping_timeout_ms", ack_timeout_ms),
+        # Disable bandwidth probing, which sends pings while data is arriving. On a slow link, the ack can queue behind
+        # that data for longer than the timeout above, and gRPC would close a healthy connection.
+        ("grpc.http2.bdp_probe", 0),
+    ]
     return [
-        *([] if bulk else _SHORT_PING_TIMEOUT),
+        *([] if bulk else ping_options),
         ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
         ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
         ("grpc.initial_reconnect_backoff_ms", 100),
         # Despite its name, this is the timeout per connection attempt.
-        ("grpc.min_reconnect_backoff_ms", CONNECT_TIMEOUT_MS),
+        ("grpc.min_reconnect_backoff_ms", max(CONNECT_TIMEOUT_MS, timeout_ms)),
         ("grpc.max_reconnect_backoff_ms", RECONNECT_MAX_MS),
         ("grpc.keepalive_time_ms", 10_000),
-        ("grpc.keepalive_timeout_ms", 5_000),  # how long data may stay unacknowledged
+        ("grpc.keepalive_timeout_ms", ack_timeout_ms),  # how long data may stay unacknowledged
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.use_local_subchannel_pool", 1),
@@ -149,12 +152,12 @@ def channel_options(*, bulk: bool = False) -> list[tuple[str, int | str]]:
 
 
 def open_channel(
-    address: str, tls_config: TlsConfig, store_id: int = 0, *, bulk: bool = False
+    address: str, tls_config: TlsConfig, store_id: int = 0, *, bulk: bool = False, timeout_s: float = 0
 ) -> grpc.aio.Channel:
     """Open a channel on a dedicated connection. The caller must close it.
 
     Args:
         address, tls_config, store_id: see ``raftd.security.tls.open_channel``.
-        bulk: see ``channel_options``.
+        bulk, timeout_s: see ``channel_options``.
     """
-    return tls.open_channel(address, channel_options(bulk=bulk), tls_config, store_id)
+    return tls.open_channel(address, channel_options(bulk=bulk, timeout_s=timeout_s), tls_config, store_id)

@@ -6,8 +6,9 @@ member if the current one
 
 - does not respond,
 - knows no leader,
-- reports a leader from a stale term, or
-- reports an unresponsive leader, as both may be on the wrong side of a partition.
+- reports a leader from a stale term,
+- reports an unresponsive leader, as both may be on the wrong side of a partition, or
+- is the leader, which could not name its successor if it fell silent.
 """
 
 from __future__ import annotations
@@ -21,14 +22,15 @@ from contextlib import aclosing
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.cancellation import cancel_and_wait
 from raftd.errors import RaftdError, StoreRemoved
+from raftd.scheduler.state.attach import LeasePolicy
 from raftd.scheduler.state.members import Leader, Member
 from raftd.transport.channels import RemoteNode
 from raftd.transport.member_client import MemberReport
 
 log = logging.getLogger(__name__)
 
-NO_LEADER_TIMEOUT_S = 1.0
-"""Fail over after the watched member has reported no usable leader for this long. Elections take less time."""
+MIN_NO_LEADER_TIMEOUT_S = 1.0
+"""The least time that the watched member has to report a usable leader. Elections take less."""
 
 INITIAL_BACKOFF_S = 0.05
 MAX_BACKOFF_S = 0.5
@@ -47,7 +49,7 @@ class LeaderDiscovery:
 
     def __init__(
         self,
-        open_watch: Callable[[RemoteNode], AsyncGenerator[MemberReport, None]],
+        open_watch: Callable[[RemoteNode, float], AsyncGenerator[MemberReport, None]],
         get_seeds: Callable[[], Sequence[str]],
         members: Iterable[Member],
         persist: Callable[[Sequence[Member]], None],
@@ -62,6 +64,10 @@ class LeaderDiscovery:
         """The latest leader's term."""
         self._is_confirmed = False
         self._unconfirmed_at_s = 0.0
+        self._elected_at_s = 0.0  # when this worker learned of the latest leader
+        self._policy = LeasePolicy()
+        self._reporter = ""  # the watched member's name, once it has responded
+        self._left_leader_term = 0  # only once per term, because the followers may be unreachable
         self._changed = asyncio.Event()
         self._wake = asyncio.Event()
 
@@ -85,8 +91,9 @@ class LeaderDiscovery:
         if leader == self._leader:
             self._mark_unconfirmed()
 
-    def report_success(self, leader: Leader) -> None:
-        """Mark the leader as confirmed, because it has renewed this node's lease."""
+    def report_success(self, leader: Leader, lease_ms: int) -> None:
+        """Mark the leader as confirmed, because it has renewed this node's lease. Timeouts follow that lease."""
+        self._policy = LeasePolicy(lease_ms)
         if leader == self._leader and not self._is_confirmed:
             self._mark_confirmed()
 
@@ -142,6 +149,7 @@ class LeaderDiscovery:
                 if remote in self._candidates() and await self._watch(remote):
                     backoff.reset()
                     idle_rounds = 0
+                    break  # the rest of this pass ends with the leader
             if idle_rounds == 1:
                 addresses = ", ".join(remote.address for remote in self._candidates())
                 log.info("no leader found through %s; retrying", addresses)
@@ -151,52 +159,60 @@ class LeaderDiscovery:
         """Return the members in random order with the leader last, followed by any other seed addresses.
 
         ``run`` stays with the first member that knows the leader. A follower is preferable, because it can report the
-        successor when the leader fails.
+        successor when the leader fails. The one that was just watched comes after the other followers.
         """
         remotes = [RemoteNode(member.name, member.store_id, member.address) for member in self._members]
         seen = {remote.address for remote in remotes}
         random.shuffle(remotes)
-        remotes.sort(key=lambda remote: self._leader is not None and remote.name == self._leader[0])
-        return remotes + [RemoteNode("", 0, address) for address in self._get_seeds() if address not in seen]
+        remotes.sort(key=lambda remote: (self._is_leader(remote.name), remote.name == self._reporter))
+        seeds = [RemoteNode("", 0, address) for address in self._get_seeds() if address not in seen]
+        random.shuffle(seeds)
+        return remotes + seeds
+
+    def _is_leader(self, name: str) -> bool:
+        return self._leader is not None and name == self._leader[0]
 
     async def _watch(self, remote: RemoteNode) -> bool:
-        """Watch one member until it fails or reports no usable leader for ``NO_LEADER_TIMEOUT_S``.
-
-        Return whether it ever reported a usable leader.
-        """
-        self._unconfirmed_at_s = 0.0
-        self._mark_unconfirmed()
+        """Watch one member until the worker should move on. Return whether it ever reported a usable leader."""
+        self._reporter = ""
         self._wake.clear()
         was_confirmed = False
         # Awaited below.
         reader = asyncio.create_task(self._read_reports(remote), name=f"ask {remote.name or remote.address}")
         reader.add_done_callback(lambda _: self._wake.set())
-        loop = asyncio.get_running_loop()
+        started_s, jitter = asyncio.get_running_loop().time(), random.random()
         try:
             while not reader.done():
-                was_confirmed = was_confirmed or self._is_confirmed
-                wait_s = (
-                    None if self._is_confirmed else self._unconfirmed_at_s + NO_LEADER_TIMEOUT_S - loop.time()
-                )
-                if wait_s is not None and wait_s <= 0:
-                    break
-                try:
-                    async with asyncio.timeout(wait_s):
-                        await self._wake.wait()
-                except TimeoutError:
-                    continue
+                async with asyncio.timeout_at(self._deadline_s(started_s, jitter)):
+                    await self._wake.wait()
                 self._wake.clear()
+                was_confirmed = was_confirmed or (self._is_confirmed and bool(self._reporter))
+        except TimeoutError:
+            if self._is_confirmed and self._is_leader(self._reporter):
+                self._left_leader_term = self.term
         finally:
             await cancel_and_wait(reader)
-            self._mark_unconfirmed()
         if not reader.cancelled():
+            self._mark_unconfirmed()
             reader.result()
         return was_confirmed
+
+    def _deadline_s(self, started_s: float, jitter: float) -> float | None:
+        """Return when to leave the watched member, if ever. `jitter`, from 0 to 1, spreads out the workers' moves."""
+        if not self._reporter:
+            return started_s + self._policy.connect_timeout_s
+        heartbeat_s = self._policy.heartbeat_ms / 1000
+        if not self._is_confirmed:
+            # A late renewal is reported with a third of the lease left.
+            return self._unconfirmed_at_s + max(MIN_NO_LEADER_TIMEOUT_S, heartbeat_s / 2)
+        if self._is_leader(self._reporter) and self._left_leader_term < self.term and len(self._members) > 1:
+            return self._elected_at_s + jitter * heartbeat_s
+        return None
 
     async def _read_reports(self, remote: RemoteNode) -> None:
         peer = f"{remote.name or 'the node'} at {remote.address}"
         try:
-            async with aclosing(self._open_watch(remote)) as reports:
+            async with aclosing(self._open_watch(remote, self._policy.connect_timeout_s)) as reports:
                 async for report in reports:
                     await self._handle_report(report)
         except StoreRemoved:
@@ -208,6 +224,8 @@ class LeaderDiscovery:
             log.exception("unexpected error in leader discovery through %s", peer)
 
     async def _handle_report(self, report: MemberReport) -> None:
+        if not self._reporter:
+            self._reporter, self._unconfirmed_at_s = report.node, asyncio.get_running_loop().time()
         self._removed_stores = report.removed_stores
         if report.members and report.members != self._members and report.term >= self.term:
             self._members = report.members
@@ -221,6 +239,7 @@ class LeaderDiscovery:
                 "%s is the leader of term %d, according to %s", report.leader[0], report.term, report.node
             )
             self._leader, self.term = report.leader, report.term
+            self._elected_at_s = asyncio.get_running_loop().time()
         self._mark_confirmed()
 
     async def _save_members(self, members: Sequence[Member]) -> None:
@@ -235,8 +254,8 @@ class LeaderDiscovery:
         self._notify()
 
     def _mark_unconfirmed(self) -> None:
-        """Record that leadership may have changed. Repeated calls do not restart ``NO_LEADER_TIMEOUT_S``."""
-        if self._is_confirmed or self._unconfirmed_at_s == 0.0:
+        """Record that leadership may have changed. Repeated calls do not restart the timeout."""
+        if self._is_confirmed:
             self._unconfirmed_at_s = asyncio.get_running_loop().time()
         self._is_confirmed = False
         self._notify()

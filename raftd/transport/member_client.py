@@ -185,15 +185,17 @@ class MemberReport:
     removed_stores: frozenset[int]
 
 
-async def watch_members(client: PeerClient, remote: RemoteNode) -> AsyncGenerator[MemberReport, None]:
-    """Yield a member's current view, and then an update on every change.
+async def watch_members(
+    client: PeerClient, remote: RemoteNode, timeout_s: float
+) -> AsyncGenerator[MemberReport, None]:
+    """Yield a member's current view, and then an update on every change. The timeout applies to the connection.
 
     Raises:
         PeerUnreachable: the member is unreachable, possibly because of an injected partition.
         RaftdError: the member rejected the RPC.
     """
     keys = client.local.tls.keys
-    async with await client.open_connected(remote) as channel:
+    async with await client.open_connected(remote, timeout_s) as channel:
         request = admin_pb2.WatchMembersRequest()
         call = AdminStub(channel).WatchMembers(request, metadata=client.metadata(remote))
         try:

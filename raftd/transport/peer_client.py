@@ -179,9 +179,9 @@ class PeerClient:
                 del self._retired[channel]
                 await channel.close()
 
-    def open(self, remote: RemoteNode, *, bulk: bool = False) -> grpc.aio.Channel:
-        """Open an unpooled channel, which the caller must close. See ``channel_options`` for ``bulk``."""
-        return open_channel(remote.address, self.local.tls, remote.store_id, bulk=bulk)
+    def open(self, remote: RemoteNode, *, bulk: bool = False, timeout_s: float = 0) -> grpc.aio.Channel:
+        """Open an unpooled channel, which the caller must close. See ``channel_options`` for the options."""
+        return open_channel(remote.address, self.local.tls, remote.store_id, bulk=bulk, timeout_s=timeout_s)
 
     def metadata(self, remote: RemoteNode, *extra: tuple[str, str]) -> Metadata:
         """Return the metadata for an RPC to ``remote``."""
@@ -201,7 +201,7 @@ class PeerClient:
         """
         self._check_partition(remote)
         channel = await self._get_channel(purpose, remote)
-        await self._wait_connected(channel, remote, timeout)
+        await self._wait_connected(channel, remote, min(timeout, CONNECT_TIMEOUT_S))
         return channel
 
     async def open_connected(
@@ -210,10 +210,10 @@ class PeerClient:
         """Like ``connect``, but return an unpooled channel, which the caller must close.
 
         Args:
-            bulk: see ``channel_options``.
+            timeout, bulk: see ``channel_options``.
         """
         self._check_partition(remote)
-        channel = self.open(remote, bulk=bulk)
+        channel = self.open(remote, bulk=bulk, timeout_s=timeout)
         try:
             await self._wait_connected(channel, remote, timeout)
         except BaseException:
@@ -223,7 +223,7 @@ class PeerClient:
 
     async def _wait_connected(self, channel: grpc.aio.Channel, remote: RemoteNode, timeout: float) -> None:
         try:
-            async with asyncio.timeout(min(timeout, CONNECT_TIMEOUT_S)):
+            async with asyncio.timeout(timeout):
                 while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
                     if state in (
                         grpc.ChannelConnectivity.TRANSIENT_FAILURE,
@@ -284,7 +284,7 @@ class PeerClient:
 
         This bypasses gRPC's reconnect backoff, so it can reach a node that has just started.
         """
-        async with await self.open_connected(remote, timeout) as channel:
+        async with await self.open_connected(remote, min(timeout, CONNECT_TIMEOUT_S)) as channel:
             try:
                 return await self._invoke(channel, remote, method, request, timeout)
             except RpcFailed as failure:

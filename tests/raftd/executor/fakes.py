@@ -72,7 +72,7 @@ class FakeLeaderWatcher:
     def report_failure(self, leader: tuple[str, str], /) -> None:
         self.reports.append(("failed", leader))
 
-    def report_success(self, leader: tuple[str, str], /) -> None:
+    def report_success(self, leader: tuple[str, str], lease_ms: int, /) -> None:
         self.reports.append(("succeeded", leader))
 
 
@@ -185,7 +185,7 @@ class FakeNetwork:
         self._leaders = {leader.name: leader for leader in leaders}
         self.dials = 0
 
-    async def connect(self, leader_name: str, address: str, /) -> FakeStream:
+    async def connect(self, leader_name: str, address: str, timeout_s: float, /) -> FakeStream:
         self.dials += 1
         leader = self._leaders.get(leader_name)
         if leader is None:
@@ -193,6 +193,9 @@ class FakeNetwork:
         stream = FakeStream(leader)
         leader.streams.append(stream)
         return stream
+
+    async def check_health(self, leader_name: str, address: str, timeout_s: float, /) -> bool:
+        return leader_name in self._leaders
 
 
 class FakeStore:

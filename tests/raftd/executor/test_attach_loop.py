@@ -132,7 +132,8 @@ async def test_executor_reconnects_to_unresponsive_leader() -> None:
         assert harness.slots.calls == []
 
 
-async def test_executor_reconnects_if_no_welcome_arrives() -> None:
+async def test_executor_reconnects_if_no_welcome_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftd.scheduler.state.attach.LeasePolicy.response_timeout_s", 0.2)
     async with start_harness() as harness:
         harness.n1.welcoming = False
         await eventually(lambda: len(harness.n1.streams) > 1, WAIT_S, "another stream")

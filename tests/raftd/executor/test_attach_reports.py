@@ -91,11 +91,11 @@ async def test_large_results_are_sent_in_several_messages() -> None:
     async with start_harness() as harness:
         await harness.wait_until_attached()
         for task_id in range(1, 21):
-            harness.loop.on_finished(replace(make_report(task_id), result=bytes(256 * 1024)))
+            harness.loop.on_finished(replace(make_report(task_id), result=bytes(64 * 1024)))
         await leave_once_reports_are_acknowledged(harness)
         counts = [len(message.finished) for message in harness.n1.received]
         assert sum(counts) == 20
-        assert max(counts) == 4  # 1 MiB per message
+        assert max(counts) == 4  # 256 KiB per message
 
 
 async def test_reports_to_busy_leader_are_batched() -> None:

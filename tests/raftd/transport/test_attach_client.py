@@ -59,7 +59,7 @@ def make_hosts(path: Path) -> tuple[Host, Host, FakeLeader]:
 
 
 async def attach(executor: Host, leader: Host) -> GrpcAttachStream:
-    return await GrpcAttachTransport(executor.peer_client).connect("n2", leader.address)
+    return await GrpcAttachTransport(executor.peer_client).connect("n2", leader.address, timeout_s=10)
 
 
 async def assert_renews(stream: GrpcAttachStream, sequence: int) -> None:
@@ -82,6 +82,17 @@ async def test_stream_exchanges_messages_until_closed(tmp_path: Path) -> None:
         with pytest.raises(PeerUnreachable):
             await stream.send(make_heartbeat(sequence=4))
         await eventually(lambda: service.finished_count, TIMEOUT_S, "the handler to exit")
+
+
+async def test_health_check_needs_a_response_and_spares_the_stream(tmp_path: Path) -> None:
+    executor, leader, _ = make_hosts(tmp_path)
+    transport = GrpcAttachTransport(executor.peer_client)
+    async with serving(executor, leader):
+        stream = await attach(executor, leader)
+        assert await transport.check_health("n2", leader.address, TIMEOUT_S)
+        assert not await transport.check_health("n2", f"127.0.0.1:{free_port()}", TIMEOUT_S)
+        await assert_renews(stream, sequence=1)
+        await stream.close()
 
 
 async def test_cancelling_a_reader_raises_cancelled_error(tmp_path: Path) -> None:
@@ -112,7 +123,9 @@ async def test_connect_to_closed_port_raises_peer_unreachable(tmp_path: Path) ->
     executor, _, _ = make_hosts(tmp_path)
     async with serving(executor):
         with pytest.raises(PeerUnreachable):
-            await GrpcAttachTransport(executor.peer_client).connect("n2", f"127.0.0.1:{free_port()}")
+            await GrpcAttachTransport(executor.peer_client).connect(
+                "n2", f"127.0.0.1:{free_port()}", timeout_s=10
+            )
 
 
 @pytest.mark.ci

@@ -43,7 +43,7 @@ class FakeMembers:
         """The last report of each member. Every stream begins with it, as on a real node."""
         self.dialed: list[str] = []
 
-    async def reports(self, remote: RemoteNode) -> AsyncGenerator[MemberReport, None]:
+    async def reports(self, remote: RemoteNode, _timeout_s: float) -> AsyncGenerator[MemberReport, None]:
         address = remote.address
         self.dialed.append(address)
         if address not in self.up:
@@ -81,6 +81,8 @@ class FakeMembers:
 class DiscoveryHarness:
     """A worker's leader discovery with fake members."""
 
+    lease_ms = 10**12  # so that no timeout expires
+
     def __init__(
         self, fake_members: FakeMembers, *, seeds: tuple[str, ...] = (), stored: Sequence[Member] = ()
     ) -> None:
@@ -93,6 +95,7 @@ class DiscoveryHarness:
             members=stored,
             persist=self._persist,
         )
+        self.discovery.report_success(("", ""), self.lease_ms)
 
     def _persist(self, members: Sequence[Member]) -> None:
         if self.disk_full:
@@ -132,7 +135,8 @@ async def running_discovery(harness: DiscoveryHarness) -> AsyncIterator[Discover
 @pytest.fixture
 def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the worker give up quickly on a member that reports no usable leader."""
-    monkeypatch.setattr(leader_discovery, "NO_LEADER_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(leader_discovery, "MIN_NO_LEADER_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(DiscoveryHarness, "lease_ms", 300)
 
 
 async def test_leader_and_members_are_discovered_from_seeds() -> None:
@@ -190,6 +194,25 @@ async def test_leader_change_arrives_on_existing_stream() -> None:
         assert len(harness.members.dialed) == 1
 
 
+async def test_worker_moves_from_the_leader_to_a_follower(short_timeout: None) -> None:
+    async with running_discovery(DiscoveryHarness(FakeMembers(up=[A, B, C]), seeds=(A.address,))) as harness:
+        await harness.wait_for_watch(A)
+        harness.members.report(A, leader=A, term=1)
+        follower = await harness.wait_for_watch(B, C)
+        assert harness.discovery.leader_known
+
+        harness.members.report(follower, leader=follower, term=2)
+        await harness.wait_for_watch(A, B, C, other_than=follower.name)
+
+
+async def test_worker_returns_to_the_leader_if_no_follower_responds(short_timeout: None) -> None:
+    async with running_discovery(DiscoveryHarness(FakeMembers(up=[A]), seeds=(A.address,))) as harness:
+        await harness.wait_for_watch(A)
+        harness.members.report(A, leader=A, term=1)
+        await eventually(lambda: len(harness.members.dialed) == 4, TIMEOUT_S, "a pass over all members")
+        await harness.wait_for_watch(A)
+
+
 async def test_leader_from_older_term_is_ignored(short_timeout: None) -> None:
     async with running_discovery(DiscoveryHarness(FakeMembers(up=[A, B, C]), stored=(A, B, C))) as harness:
         first = await harness.wait_for_watch(A, B, C)
@@ -226,7 +249,7 @@ async def test_success_confirms_leader_after_failure() -> None:
         await harness.wait_for_leader(C)
 
         harness.discovery.report_failure(("c", C.address))
-        harness.discovery.report_success(("c", C.address))
+        harness.discovery.report_success(("c", C.address), harness.lease_ms)
         assert harness.discovery.leader_known
 
 

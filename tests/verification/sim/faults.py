@@ -43,6 +43,7 @@ class FaultInjector:
             "corrupt WAL": self._corrupt_log,
             "corrupt blob": self._corrupt_blob,
             "disk full": lambda: self._fail_disk_operations({"write": errno.ENOSPC, "create": errno.ENOSPC}),
+            "dropped stream": lambda: world.network.drop_streams(self._choose_machine().store_id),
             "fsync": lambda: self._fail_disk_operations({"sync": errno.EIO, "fsync_dir": errno.EIO}),
             "install": self._replace_installation,
             "isolate leader": self._isolate_leader,
@@ -61,6 +62,8 @@ class FaultInjector:
             "snapshot": world.operator.snapshot,
             "transfer": lambda: self._spawn(world.operator.transfer),
             "slow disk": lambda: self._slow_down_disk((20, 300), self._rng.choice((0.5, 3.0))),
+            "slow leader": lambda: self._spawn(self._throttle_leader),
+            "slow link": self._slow_down_link,
             "stalled disk": lambda: self._slow_down_disk((2_500, 6_000), 1.0),
             "stop": self._stop,
             "unreadable blobs": self._fail_blob_reads,
@@ -192,6 +195,24 @@ class FaultInjector:
                 host.process.resume()
 
         self._world.call_later(self._rng.choice((0.05, 0.3, 1.0, 3.0, 8.0)), resume)
+
+    async def _throttle_leader(self) -> None:
+        """Let the leader run only in short bursts for a few seconds, as under a CPU quota."""
+        world = self._world
+        pause_s, until_s = self._rng.choice((0.1, 0.3, 0.6)), world.loop.time() + self._rng.choice((2, 6))
+        for process in [host.process for host in world.hosts if host.node.is_leader]:
+            while world.loop.time() < until_s and not (
+                world.faults_ended or process.fenced or process.paused
+            ):
+                process.pause()
+                await sleep(pause_s)
+                process.resume()
+                await sleep(0.002)
+
+    def _slow_down_link(self) -> None:
+        slow_links_s, store_id = self._world.network.conditions.slow_links_s, self._choose_machine().store_id
+        slow_links_s[store_id] = self._rng.choice((0.05, 0.2, 0.6))
+        self._world.call_later(self._rng.choice((2.0, 8.0)), lambda: slow_links_s.update({store_id: 0}))
 
     def _partition(self) -> None:
         network = self._world.network

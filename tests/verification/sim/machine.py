@@ -49,6 +49,7 @@ from raftd.storage.snapshot_files import SnapshotStore as Store
 from raftd.storage.writer_thread import LogStore
 from raftd.transport.channels import RemoteNode
 from tests.support.certificates import simulated_node
+from tests.verification.sim.attach_invariants import OrderCheckedStream
 from tests.verification.sim.blobs import BlobDisk, NodeBlobs
 from tests.verification.sim.clock import MachineClock
 from tests.verification.sim.disk import SimulatedDisk
@@ -470,14 +471,15 @@ class SimulatedNode:
         self.node.loop.report_exited(store_id)
 
     async def serve_attach(self, stream: AttachPipe) -> None:
+        checked = OrderCheckedStream(self, stream)
         try:
-            await self.sessions.serve(stream, stream.write)
+            await self.sessions.serve(checked, checked.write)
         except RaftdError as error:
             stream.abort(error)
 
     # Methods of ``raftd.executor.config.AttachTransport``.
 
-    async def connect(self, _leader_name: str, address: str, /) -> AttachPipe:
+    async def connect(self, _leader_name: str, address: str, _timeout_s: float, /) -> AttachPipe:
         network = self.world.network
         server_id = self.world.by_name(address.partition(":")[0]).store_id
         await sleep(network.delay_s())
@@ -488,6 +490,18 @@ class SimulatedNode:
         if self.process.fenced:
             raise Unavailable("this process has exited")
         return network.open_pipe(self, server_id)
+
+    async def check_health(self, _leader_name: str, address: str, timeout_s: float, /) -> bool:
+        network = self.world.network
+        server_id = self.world.by_name(address.partition(":")[0]).store_id
+        self.world.trace.count("health check")
+        try:
+            async with asyncio.timeout(timeout_s):
+                await sleep(3 * network.link_delay_s(self.store_id, server_id))
+                await network.call_peer(self, server_id, lambda _: sleep(0))
+        except (RaftdError, TimeoutError):
+            return False
+        return True
 
     async def _run_blocking(self, work: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run a blocking disk operation after a short delay (implements ``raftd.node.snapshots.ThreadRunner``)."""

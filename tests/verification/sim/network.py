@@ -59,6 +59,7 @@ class NetworkConditions:
         reorder: whether messages can be reordered.
         late: messages per thousand that are delayed by seconds.
         drop_responses: dropped RPC responses per thousand.
+        slow_links_s: by store id, the extra time that a node's link needs for each message, and for each Start.
     """
 
     def __init__(self) -> None:
@@ -73,6 +74,7 @@ class NetworkConditions:
         self.reorder = False
         self.late = 0
         self.drop_responses = 0
+        self.slow_links_s: dict[int, float] = {}
 
 
 class Network:
@@ -129,7 +131,7 @@ class Network:
 
     def _transmit(self, message: Message) -> None:
         conditions = self.conditions
-        when = self.loop.time() + self.delay_s()
+        when = self.loop.time() + self.delay_s() + self.link_delay_s(message.sender, message.receiver)
         if conditions.late and self._rng.randrange(1000) < conditions.late:
             when += self._rng.random() * 3
             self._trace.count("reordered")
@@ -163,7 +165,18 @@ class Network:
         conditions = self.conditions
         return conditions.min_delay_s + self._rng.random() * (conditions.max_delay_s - conditions.min_delay_s)
 
+    def link_delay_s(self, sender: int, receiver: int) -> float:
+        """Return the extra latency if either node has a slow link."""
+        slow_s = self.conditions.slow_links_s
+        return max(slow_s.get(sender, 0), slow_s.get(receiver, 0)) if slow_s and sender != receiver else 0
+
     # Partitions.
+
+    def drop_streams(self, store_id: int) -> None:
+        """Silently drop an executor's open connections, as a firewall does. New ones work."""
+        for pipe in self._pipes:
+            if pipe.client.store_id == store_id:
+                pipe.lost_data = True
 
     def partition(self, sender: int, receiver: int) -> None:
         """Create a one-way partition from sender to receiver."""
@@ -304,6 +317,7 @@ class Network:
             raise Unavailable("connection refused")
         pipe = AttachPipe(self, client, server)
         self._pipes[pipe] = None
+        self._trace.count("stream opened")
         server.process.start(lambda: server.serve_attach(pipe))
         return pipe
 
@@ -377,6 +391,10 @@ class AttachPipe:
         return message
 
     async def write(self, message: AttachDown) -> None:
+        if busy_s := len(message.start) * self._network.link_delay_s(
+            self.server.store_id, self.client.store_id
+        ):
+            await sleep(busy_s)  # flow control: later messages queue up in the session
         self._transmit("down", lambda: self._down.put(message))
 
     def abort(self, error: RaftdError) -> None:
@@ -408,7 +426,8 @@ class AttachPipe:
         self.lost_data = self.lost_data or self._network.is_partitioned(sender.store_id, receiver.store_id)
         if self.lost_data:
             return
-        when = max(self._network.loop.time() + self._network.delay_s(), self._last_s[direction])
+        delay_s = self._network.delay_s() + self._network.link_delay_s(sender.store_id, receiver.store_id)
+        when = max(self._network.loop.time() + delay_s, self._last_s[direction])
         self._last_s[direction] = when
         self._network.loop.call_at(when, self._arrive, receiver, deliver, context=NO_PROCESS)
 

@@ -56,6 +56,9 @@ The other types in ``faults``, such as "long partition", occur only in runs that
 REPLICA_FAULTS = ("corrupt blob", "lost disk", "members", "no space for blobs", "unreadable blobs")
 """Fault types for the "lost replicas" focus."""
 
+OVERLOAD_FAULTS = ("dropped stream", "slow leader", "slow link")
+"""Fault types that a quarter of all seeds add."""
+
 FOCUSES = (
     "",
     "",
@@ -170,6 +173,8 @@ def generate_plan(seed: int, focus: str | None = None) -> Plan:
     plan = _apply_focus(_generate_base_plan(seed), default_focus if focus is None else focus)
     if seed % 16 == 12:
         plan = replace(plan, faults=tuple(sorted({"install", *plan.faults})))
+    if seed % 16 in (6, 7, 11, 13):
+        plan = replace(plan, faults=tuple(sorted({*OVERLOAD_FAULTS, *plan.faults})))
     if seed % 8 == 6:
         plan = replace(plan, faults=tuple(sorted({"raise lease", *plan.faults})))
     return _with_long_retries(plan) if plan.job_control and seed % 3 == 2 else plan

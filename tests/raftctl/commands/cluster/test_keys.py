@@ -229,7 +229,7 @@ def test_rotation_closes_outgoing_connections_to_old_key(cluster: ThreadedCluste
 
         # n1 opens each kind of connection: unary RPC, attach stream and Raft stream.
         await n1.peer_client.unary(attacker_node, NODE_INFO, request=b"", timeout=TIMEOUT_S)
-        attach = await GrpcAttachTransport(n1.peer_client).connect("n2", attacker.address)
+        attach = await GrpcAttachTransport(n1.peer_client).connect("n2", attacker.address, timeout_s=10)
         sender = RaftSender(
             n1.local,
             incarnation=lambda: 1,

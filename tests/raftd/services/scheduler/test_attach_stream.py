@@ -31,7 +31,7 @@ async def attach_worker(leader: GrpcMember) -> AsyncIterator[GrpcAttachStream]:
     """Attach an executor and wait for its Welcome."""
     await leader.member.node.propose((INVITE_WORKERS,), timeout=10)
     client = PeerClient(worker_node(CLUSTER_ID, store_id=9, name="w9"), FaultTable("w9", file=None))
-    stream = await GrpcAttachTransport(client).connect(leader.member.name, leader.address)
+    stream = await GrpcAttachTransport(client).connect(leader.member.name, leader.address, timeout_s=10)
     try:
         await stream.send(AttachUp(hello=HELLO))
         assert (await stream.receive()).welcome is not None
