@@ -6,6 +6,8 @@ fake leader. Their Welcome lists the attempts in ``desired``. They respond to He
 ``harness.clock`` moves only when a test sets it. ``token(n)`` identifies the attempt of task n.
 """
 
+import pytest
+
 from raftd.errors import (
     NotLeader,
     WrongIdentity,

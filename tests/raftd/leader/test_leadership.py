@@ -291,7 +291,7 @@ async def test_raised_lease_applies_without_a_new_leader() -> None:
         executor.on_message = messages.append
         await leader.node.propose([SetSettings((("lease_ms", 600_000),))], timeout=WAIT_S)
         await eventually(lambda: messages, WAIT_S, "a second Welcome")
-        executor.heartbeat()
+        executor.heartbeat(2)
         await eventually(lambda: len(executor.renewals) == 2, WAIT_S, "another renewal")
 
         assert executor.error is None
