@@ -98,7 +98,7 @@ def type_name(info: inspect.Type) -> str:
 
 @contextmanager
 def previous_format(*newer_fields: str) -> Iterator[None]:
-    """Pretend that this version also reads format ``FORMAT - 1``, which lacks ``UseFormat`` and ``Cancel.by``.
+    """Pretend that every format before ``FORMAT`` lacks ``UseFormat`` and ``Cancel.by``.
 
     Args:
         newer_fields: more fields that it lacks, as "Record.field" or "Enum.VALUE". It also lacks all that follow them.
@@ -110,8 +110,9 @@ def previous_format(*newer_fields: str) -> Iterator[None]:
         position = [text.split()[0] for text in records[name]].index(field)
         del records[name][position:]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(released_formats, "OLDER_SCHEMAS", {formats.FORMAT - 1: records})
-        patch.setattr(formats, "BASE_FORMAT", formats.FORMAT - 1)
+        patch.setattr(
+            released_formats, "OLDER_SCHEMAS", dict.fromkeys(released_formats.OLDER_SCHEMAS, records)
+        )
         _clear_caches()
         try:
             yield
