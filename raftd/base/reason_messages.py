@@ -26,6 +26,9 @@ _CLAUSES: Mapping[str, list[str]] = {
     ReasonCode.QUEUE_TIMEOUT: ["it did not start within its queue timeout of {timeout}"],
     ReasonCode.RUN_TIMEOUT: ["exceeded its run timeout", " of {timeout}"],
     ReasonCode.CRASH_LIMIT: ["its process or node died {count} times"],
+    ReasonCode.LEASE_EXPIRY_LIMIT: [
+        "its node's lease expired {count} times; reduce the load, or raise the setting lease_ms"
+    ],
     ReasonCode.REPEATED_CRASH: ["it crashed repeatedly in the same way on {nodes}"],
     ReasonCode.OUT_OF_MEMORY_LIMIT: ["nodes {nodes} ran out of memory and were lost while running this task"],
     ReasonCode.NODE_LOST: ["node {node} was lost"],

@@ -95,6 +95,9 @@ class ReasonCode(StrEnum):
     # Since format 9
     PARENT_FAILED = auto()
 
+    # Since format 10
+    LEASE_EXPIRY_LIMIT = auto()
+
 
 PROCESS_CRASH_CODES = (ReasonCode.PROCESS_DIED, ReasonCode.OUT_OF_MEMORY)
 """An attempt's process died on a healthy node. Clients warn of these before the task reruns."""

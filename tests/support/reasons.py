@@ -3,6 +3,7 @@
 from raftd.base.reasons import Reason, ReasonCode
 
 SEGFAULT = Reason.of(ReasonCode.KILLED_BY_SIGNAL, signal=11).wrapped(ReasonCode.PROCESS_DIED)
+LEASE_EXPIRED = Reason.of(ReasonCode.LEASE_EXPIRED)
 OOM_KILL = Reason.of(ReasonCode.KILLED_BY_SIGNAL, signal=9).wrapped(ReasonCode.OUT_OF_MEMORY)
 
 

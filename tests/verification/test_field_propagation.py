@@ -110,6 +110,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         Step.STORAGE | Step.CLIENT: ["not_before_ms", "after"],
         Step.STORAGE | Step.PACKED: [
             "uncharged_attempts", "upstream_failed", "attempts_before_retry", "input_waits", "oom_limits",
+            "lease_expiries",
         ],
         Step.STORAGE: ["pinned_blobs"],
     },

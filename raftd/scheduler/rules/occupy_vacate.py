@@ -110,6 +110,7 @@ class Charge(IntEnum):
     FAILURE = 1
     CRASH = 2
     REQUEUE = 3
+    EXPIRY = 4
 
 
 CHARGES: Mapping[AttemptOutcome, Charge] = MappingProxyType(
@@ -133,6 +134,9 @@ MAX_NODES_OUT_OF_MEMORY = 2
 
 OOM_ALONE_CRASH_LIMIT = 2
 """The crash limit for an OOM victim that had its machine to itself."""
+
+MAX_LEASE_EXPIRIES = 20
+"""Bounds the reruns of a task that causes the expiries itself, for example by starving its node."""
 
 OOM_BACKOFF_FIRST_MS = 1_000
 REQUEUE_BACKOFF_FIRST_MS = 200
@@ -199,6 +203,9 @@ def settle(
         delay_ms = backoff_ms(failures, backoff.first_ms, backoff.max_ms, splitmix64(random_u64, task.id))
         return Settlement(TaskState.PENDING, charge, delay_ms)
     if charge is Charge.CRASH:
+        is_expiry = outcome is AttemptOutcome.LOST and code_of(reason) == ReasonCode.LEASE_EXPIRED
+        if is_expiry and ctx.state.format >= 10:
+            return _settle_expiry(task)
         return _settle_crash(ctx.state, task, outcome, reason or Reason.of(ReasonCode.PROCESS_DIED))
     if code_of(reason) in (ReasonCode.NODE_SHUTTING_DOWN, ReasonCode.NODE_STOPPED):
         # The node receives no more tasks, so there is no retry loop to slow down.
@@ -210,6 +217,15 @@ def settle(
         splitmix64(random_u64, task.id),
     )
     return Settlement(TaskState.PENDING, charge, delay_ms)
+
+
+def _settle_expiry(task: Task) -> Settlement:
+    """Settle a lease expiry that the node reported. The node has survived, so the renewal was merely late."""
+    count = task.lease_expiries + 1
+    if count < MAX_LEASE_EXPIRIES:
+        return Settlement(TaskState.PENDING, Charge.EXPIRY, 0)
+    failure = Reason.of(ReasonCode.LEASE_EXPIRY_LIMIT, count=count)
+    return Settlement(TaskState.FAILED, Charge.EXPIRY, 0, failure)
 
 
 def _settle_crash(state: State, task: Task, outcome: AttemptOutcome, reason: Reason) -> Settlement:
@@ -533,6 +549,7 @@ def _apply_settlement(
         attempts=(*task.attempts[:-1], finished),
         failures=task.failures + 1 if charge is Charge.FAILURE else task.failures,
         crashes=task.crashes + 1 if charge is Charge.CRASH else task.crashes,
+        lease_expiries=task.lease_expiries + 1 if charge is Charge.EXPIRY else task.lease_expiries,
         uncharged_attempts=task.uncharged_attempts + 1
         if charge is Charge.REQUEUE
         else task.uncharged_attempts,

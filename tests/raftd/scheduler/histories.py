@@ -94,7 +94,7 @@ from tests.raftd.scheduler.world import (
     submission,
     task_retry,
 )
-from tests.support.reasons import OOM_KILL, SEGFAULT, task_error
+from tests.support.reasons import LEASE_EXPIRED, OOM_KILL, SEGFAULT, task_error
 
 SMALL_LIMITS = Settings(
     max_queue=10,
@@ -503,6 +503,7 @@ class HistoryGenerator:
                     task_error("boom"),
                     OOM_KILL,
                     SEGFAULT,
+                    LEASE_EXPIRED,
                     Reason("c" * 99, (("item", "{"),) * 99, "\x00" * 2_000),
                 )
             ),

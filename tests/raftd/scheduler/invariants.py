@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 
 from raftd.codec.snapshot import encode_snapshot
+from raftd.scheduler.rules.occupy_vacate import MAX_LEASE_EXPIRIES
 from raftd.scheduler.state.indexes import Indexes, blob_key, referenced_blobs, task_key
 from raftd.scheduler.state.members import MemberStatus
 from raftd.scheduler.state.model import (
@@ -323,6 +324,14 @@ def _check_tasks(state: State, tasks: Tasks) -> None:
     for key, task in tasks.items():
         _require(key == task.id < state.next_task_id, "TasksConserved", "t{} is at {}", task.id, key)
         _check_task(task)
+        max_expiries = MAX_LEASE_EXPIRIES if task.state is TaskState.FAILED else MAX_LEASE_EXPIRIES - 1
+        _require(
+            task.lease_expiries <= (max_expiries if state.format >= 10 else 0),
+            "TasksConserved",
+            "t{} has {} lease expiries",
+            task.id,
+            task.lease_expiries,
+        )
     for record in request_records(state.requests):
         _require(
             record.first_task_id + record.count <= state.next_task_id,

@@ -16,7 +16,7 @@ from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskSpec, Ta
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 from tests.support import ROOT
-from tests.support.reasons import OOM_KILL, SEGFAULT, task_error
+from tests.support.reasons import LEASE_EXPIRED, OOM_KILL, SEGFAULT, task_error
 
 KINDS = ("noop", "python")
 MISSING_MODULE = Reason.of(ReasonCode.TASK_ERROR, module="numpy")
@@ -121,6 +121,7 @@ SCENARIOS: dict[str, Scenario] = {
     "External kill": reported(AttemptOutcome.CRASHED, SEGFAULT.with_fields(signal=9)),
     "OOM kill": reported(AttemptOutcome.FAILED, OOM_KILL),
     "Repeated OOM kill": kill_twice,
+    "Lease expiry": reported(AttemptOutcome.LOST, LEASE_EXPIRED),
     "Node loss": lose_node,
     "Node loss after OOM": lambda world: lose_node(world, out_of_memory=True),
     "Node loss while prefetched": lose_prefetched,
@@ -180,6 +181,7 @@ def test_outcome_and_charge(row: Row) -> None:
     # Earlier attempts only prepare the scenario, and are requeues.
     requeues = task.uncharged_attempts - len(task.attempts[:-1])
     charges = ["failure"] * task.failures + ["crash"] * task.crashes + ["requeue"] * requeues
+    charges += ["expiry"] * task.lease_expiries
     assert (charges or ["nothing"]) == [row.charge]
 
 
@@ -216,6 +218,7 @@ def test_placement(row: Row) -> None:
         pytest.param(AttemptOutcome.CANCELLED, SHUTDOWN, id="shutdown"),
         pytest.param(AttemptOutcome.CANCELLED, Reason.of(ReasonCode.RESTART_REQUIRED), id="upgrade"),
         pytest.param(AttemptOutcome.NOT_STARTED, DISK_ERROR, id="disk error"),
+        pytest.param(AttemptOutcome.LOST, LEASE_EXPIRED, id="lease expiry"),
         pytest.param(AttemptOutcome.CRASHED, OOM_KILL, id="OOM kill"),
     ],
 )

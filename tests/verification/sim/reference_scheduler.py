@@ -21,6 +21,7 @@ from typing import Any
 
 from msgspec import structs
 
+from raftd.base.formats import BASE_FORMAT
 from raftd.base.reasons import ReasonCode, code_of
 from raftd.scheduler.rules.crashes import MAX_OOM_MACHINES
 from raftd.scheduler.state.commands import (
@@ -38,6 +39,7 @@ from raftd.scheduler.state.commands import (
     SetSettings,
     Submit,
     SubmitGraph,
+    UseFormat,
     Vacate,
 )
 from raftd.scheduler.state.model import (
@@ -92,7 +94,7 @@ class _Task:
 
     Attributes:
         started: whether the task has already started on a slot.
-        costs: the expected values of ``Task.failures``, ``Task.crashes`` and ``Task.uncharged_attempts``.
+        costs: the expected values of ``Task.failures``, ``crashes``, ``uncharged_attempts`` and ``lease_expiries``.
         released_ms: when its latest dependency was met, or it was requeued.
         oom_limits: its concurrency limits by machine, when its latest attempt was assigned.
         attempt_count, failed_attempts: how many attempts it was assigned, and which of them did not succeed.
@@ -106,7 +108,7 @@ class _Task:
     job_id: int | None = None
     state: TaskState = TaskState.PENDING
     started: bool = False
-    costs: tuple[int, int, int] = (0, 0, 0)
+    costs: tuple[int, int, int, int] = (0, 0, 0, 0)
     finished_ms: int = 0
     purged: bool = False
     paused: bool = False
@@ -154,6 +156,7 @@ class ReferenceScheduler:
         """The files that a retry in progress gives to each task."""
         self._allowed_requeues: Counter[int] = Counter()
         """Task -> pending retries of the task or its job, minus its requeues. Empty if no retry is pending."""
+        self._format = BASE_FORMAT
         # Per-entry state, cleared before each entry.
         self._finished: list[_Task] = []
         self._affected: dict[int, _Task] = {}
@@ -162,6 +165,8 @@ class ReferenceScheduler:
         """Tasks with an attempt that finished in this entry."""
         self._cancelled: list[_Task] = []
         """Tasks that this entry cancelled without finishing an attempt."""
+        self._expiries: set[FencingToken] = set()
+        """Attempts whose lease expiry this entry reports, from format 10 on."""
 
     def on_applied(
         self, results: CommandResults, effects: Sequence[object], cluster_time_ms: int, state: State
@@ -176,6 +181,8 @@ class ReferenceScheduler:
         self._affected.clear()
         self._freed.clear()
         self._cancelled.clear()
+        self._find_expiries(results)
+        self._format = state.format
         self._apply_effects(results, effects, state)
         replies = [reply for _, reply in results]
         for command, reply in results:
@@ -198,6 +205,16 @@ class ReferenceScheduler:
         return self._tasks[task_id].purged
 
     # Effects.
+
+    def _find_expiries(self, results: CommandResults) -> None:
+        self._expiries.clear()
+        for command, reply in results:
+            match command:
+                case UseFormat():  # the switch can happen in the middle of an entry
+                    self._format = max(self._format, command.format)
+                case Vacate() if self._format >= 10 and not isinstance(reply, Rejection):
+                    if code_of(command.reason) == ReasonCode.LEASE_EXPIRED:
+                        self._expiries.add(command.token)
 
     def _apply_effects(self, results: CommandResults, effects: Iterable[object], state: State) -> None:
         vacated = {
@@ -245,7 +262,7 @@ class ReferenceScheduler:
         return parent is not None and task.spec.parent_attempt in parent.failed_attempts
 
     def _charge_attempt(self, effect: SlotFreed, command: Vacate | None) -> None:
-        """Charge a finished attempt as a failure, a crash or a penalty-free requeue."""
+        """Charge a finished attempt as a failure, a crash, a lease expiry or a penalty-free requeue."""
         task = self._tasks[effect.task_id]
         self._freed.add(task.id)
         stop = self._stops.pop(effect.token, None)
@@ -262,7 +279,7 @@ class ReferenceScheduler:
             task.state = TaskState.PENDING
         if command is not None and command.started_at_ms:
             task.started = True
-        failures, crashes, uncharged_attempts = task.costs
+        failures, crashes, uncharged_attempts, expiries = task.costs
         if outcome in (AttemptOutcome.SUCCEEDED, AttemptOutcome.RETRACTED) or stop is StopReason.CANCELLED:
             return
         if stop is StopReason.DRAINED:
@@ -273,11 +290,13 @@ class ReferenceScheduler:
             self._trace.count("lost while prefetched")
         elif command is not None and self._lowers_oom_limit(task, effect.node, command):
             uncharged_attempts += 1
+        elif outcome is AttemptOutcome.LOST and effect.token in self._expiries:
+            expiries += 1
         elif outcome in (AttemptOutcome.CRASHED, AttemptOutcome.LOST):
             crashes += 1
         else:
             uncharged_attempts += 1
-        task.costs = failures, crashes, uncharged_attempts
+        task.costs = failures, crashes, uncharged_attempts, expiries
 
     def _lowers_oom_limit(self, task: _Task, node: str, command: Vacate) -> bool:
         if (
@@ -294,11 +313,11 @@ class ReferenceScheduler:
             self._tasks[actual.id] = _Task(actual.id, actual.spec, self._now_ms, actual.after)
             return
         task = self._tasks[actual.id]
-        if (actual.failures, actual.crashes, actual.uncharged_attempts) != task.costs:
+        costs = actual.failures, actual.crashes, actual.uncharged_attempts, actual.lease_expiries
+        if costs != task.costs:
             raise ModelViolation(
                 "ChargesCorrect",
-                f"t{task.id} has {(actual.failures, actual.crashes, actual.uncharged_attempts)} "
-                "failures, crashes and uncharged attempts, "
+                f"t{task.id} has {costs} failures, crashes, uncharged attempts and lease expiries, "
                 f"but should have {task.costs}",
             )
         if effect.change is TaskChange.RUNNING:
@@ -455,7 +474,7 @@ class ReferenceScheduler:
             is_kept = dependency in actual.after or self._has_succeeded(dependency)
             if dependency.condition is Condition.OK and not is_kept:
                 raise ModelViolation("DependenciesHold", f"t{task.id} was requeued without {dependency}")
-        task.state, task.costs, task.started, task.finished_ms = TaskState.PENDING, (0, 0, 0), False, 0
+        task.state, task.costs, task.started, task.finished_ms = TaskState.PENDING, (0, 0, 0, 0), False, 0
         if task.id in self._new_files:
             task.spec = structs.replace(task.spec, files=self._new_files[task.id])
             self._trace.count("upload replaced")
