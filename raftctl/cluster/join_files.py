@@ -47,6 +47,7 @@ def prepare(
     backup: Backup | None = None,
     *,
     names: Sequence[str] = (),
+    lease_ms: int = 0,
     force: bool = False,
 ) -> dict[Path, JoinFile]:
     """Write ``NAME.join`` for each member of a new cluster, and return the contents by path.
@@ -55,6 +56,7 @@ def prepare(
         allow: the permitted task kinds, or None for all that a machine supports.
         backup: the backup to restore. Each member expects a file of the same name next to its join file.
         names: the member names, derived from the addresses by default.
+        lease_ms: the initial lease; 0 for the default.
         force: overwrite existing files instead of raising RaftdError.
     """
     source = ""
@@ -62,7 +64,7 @@ def prepare(
         from raftd.wire.backup_archive import RestoreSource
 
         source = str(RestoreSource(now_ms(), backup.checksum, Path(backup.path.name)))
-    members = join_file.prepare(cluster, addresses, allow, source, names)
+    members = join_file.prepare(cluster, addresses, allow, source, names, lease_ms)
     files = {directory / f"{member.name}.join": member for member in members}
     check_overwrite(files, force=force)
     for path, content in files.items():

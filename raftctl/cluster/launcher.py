@@ -138,7 +138,13 @@ class Launcher:
             names = [node.name for node in nodes if not node.worker]
             addresses = [node.address for node in nodes if not node.worker]
             files = join_files.prepare(
-                directory.path, directory.name, addresses, options.allow, backup, names=names
+                directory.path,
+                directory.name,
+                addresses,
+                options.allow,
+                backup,
+                names=names,
+                lease_ms=overrides.lease_ms,
             )
             store_ids = {file.name: f"{file.store_id:016x}" for file in files.values()}
             cluster_id, now = next(iter(files.values())).cluster_id, format_iso(1000 * time.time())

@@ -40,6 +40,7 @@ class UpOptions:
         backup: the backup to restore into a new cluster.
         hosts: the nodes to start over ssh, from `raftctl.cluster.hosts.parse_hosts`.
         raftd: the raftd executable on those hosts.
+        lease_ms: the lease of a new cluster on those hosts; 0 for the default.
     """
 
     size: int | None = None
@@ -54,12 +55,19 @@ class UpOptions:
     backup: Backup | None = None
     hosts: tuple[NodeRecord, ...] = ()
     raftd: str | None = None
+    lease_ms: int = 0
 
     def __post_init__(self) -> None:
+        if self.lease_ms and not self.hosts:
+            raise InvalidRequest("--lease requires --hosts", self._lease_hint)
         if self.log_format not in (None, *LOG_FORMATS):
             raise InvalidRequest(
                 f"invalid --log-format '{self.log_format}'", f"one of: {', '.join(LOG_FORMATS)}"
             )
+
+    @property
+    def _lease_hint(self) -> str:
+        return f"omit it, then run: {prog()} settings lease_ms={self.lease_ms}ms"
 
     def resolve(self) -> ClusterOptions:
         """Fill in the defaults for a new cluster. Raises OSError or InvalidRequest if the config file is unreadable."""
@@ -113,6 +121,8 @@ class UpOptions:
         new_cluster = f"choose another NAME, or raftctl cluster down {record.name}"
         if self.backup is not None:
             problem, hint = "but --from requires a new cluster", "choose another NAME for the new cluster"
+        elif self.lease_ms:
+            problem, hint = "but --lease requires a new cluster", self._lease_hint
         elif self.hosts and (diff := _placements(self.hosts) ^ _placements(record.nodes)):
             problem = f"and differs in {', '.join(sorted({ssh or 'this machine' for ssh, *_ in diff}))}"
             hint = f"raftctl cluster start {record.name}; to change its nodes: {hint}"

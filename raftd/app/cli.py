@@ -143,7 +143,8 @@ def run(
         settings = load(context.obj, os.environ, config, join.node_settings(join_file), join.nodes_dir)
         from raftd.app.process import serve
 
-        code = serve(replace(settings, error_file=error_file), join)
+        lease_ms = join.initial_lease_ms(single_host=settings.single_host)
+        code = serve(replace(settings, error_file=error_file, initial_lease_ms=lease_ms), join)
     except Exception as error:
         last_error.write(error_file, error)
         raise

@@ -82,6 +82,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         shutdown_at_ms: the worker's shutdown deadline (``raftd.slot.syscalls.boottime_ms``), or 0 for none.
         error_file: where to record a fatal error (``raftd.base.last_error``).
         cluster_dir: set for a node of a local cluster, which passes large blobs as files (``raftd.base.blob_files``).
+        initial_lease_ms: the lease to commit if this member writes a new cluster's first commands; 0 for none.
     """
 
     data_dir: Annotated[Path, Meta(description="Directory for the Raft log, blobs and task output.")]
@@ -120,6 +121,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     shutdown_at_ms: int = 0
     error_file: Path | None = None
     cluster_dir: Path | None = None
+    initial_lease_ms: int = 0
     peers: Annotated[
         tuple[str, ...],
         Meta(

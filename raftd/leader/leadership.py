@@ -26,7 +26,7 @@ from raftd.scheduler.planning.planner import (
     plan,
 )
 from raftd.scheduler.planning.prefetch import Prefetcher, plan_retractions
-from raftd.scheduler.state.commands import Command, NodeLost, Occupy, OccupyNew
+from raftd.scheduler.state.commands import Command, NodeLost, Occupy, OccupyNew, SetSettings
 from raftd.scheduler.state.indexes import key_order
 from raftd.scheduler.state.model import TaskState
 from raftd.scheduler.state.replicated import prefetched_on
@@ -173,7 +173,13 @@ class Leadership:
         self._full_plan_ms = self.next_plan_ms = self.wake_ms = 0
 
     def extra_commands(self, batch: Sequence[Command]) -> Sequence[Command]:
-        """Place new tasks in the same entry that creates them (``planner.place_new_tasks``)."""
+        """Place new tasks in the same entry that creates them (``planner.place_new_tasks``).
+
+        A new cluster's first command entry, which starts the cluster time, sets the initial lease instead. No leader
+        change can then separate the two.
+        """
+        if not self._member.state.cluster_time_ms and (lease_ms := self._member.config.initial_lease_ms):
+            return (SetSettings((("lease_ms", lease_ms),)),)
         if not self.leases.active or self.last_plan.wasted_probes >= MIN_COOLDOWN_MS * PROBES_PER_COOLDOWN_MS:
             return ()
         view = PlanningView(self._member.state, self._in_flight, memo=self.last_plan)

@@ -62,6 +62,12 @@ WORKER = "worker"
 INVITED_ROLES = (WORKER, "submitter", "viewer", "operator")
 """The roles that an invitation can grant (``raftd.rpc.permissions``). All but the first are for users."""
 
+MULTI_HOST_LEASE_MS = 20_000
+"""The default lease of a new cluster that spans machines. It outlasts a failover under load."""
+
+MIN_LEASE_MS, MAX_LEASE_MS = 6_000, 600_000
+"""The range of a new cluster's lease. The setting starts at the minimum, and can only be raised."""
+
 _RECOPY_HINT = "copy the file to this machine again"
 
 
@@ -83,6 +89,8 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             each member reads ``NAME`` from the join file's directory.
         address: the ``HOST:PORT`` of a member that joins a running cluster. It is not listed in ``members`` and
             generates its own store id, so after losing its disk it returns as a new, non-voting store.
+        lease_ms: the lease that the cluster's creator chose, if any. The default is not written, because 1.1 rejects
+            this key.
     """
 
     role: str
@@ -96,6 +104,7 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     signing_key: str = ""
     backup: str = ""
     address: str = ""
+    lease_ms: int = 0
 
     def __repr__(self) -> str:
         return f"JoinFile({self.role} {self.name} of {self.cluster})"  # omit the secrets
@@ -127,6 +136,10 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             hint=f"raftctl --join-file {shlex.quote(str(path))} status. "
             "For workers: raftctl cluster invite NAME --role worker",
         )
+
+    def initial_lease_ms(self, *, single_host: bool) -> int:
+        """Return the lease to commit if the cluster is new, or 0 to keep the default setting."""
+        return self.lease_ms or (0 if single_host else MULTI_HOST_LEASE_MS)
 
     def _member_settings(self) -> dict[str, Any]:
         address = self.address or dict(self.addresses)[self.name]
@@ -200,6 +213,7 @@ def prepare(
     allow: Sequence[str] | None = None,
     backup: str = "",
     names: Sequence[str] = (),
+    lease_ms: int = 0,
 ) -> tuple[JoinFile, ...]:
     """Create the join files for a new cluster's initial members.
 
@@ -207,7 +221,7 @@ def prepare(
         cluster: the cluster name.
         addresses: each member's ``HOST:PORT``.
         allow: the allowed task kinds; None allows all.
-        backup: see ``JoinFile``.
+        backup, lease_ms: see ``JoinFile``.
         names: the member names; derived from the addresses by default.
 
     Raises:
@@ -242,9 +256,18 @@ def prepare(
             signing_certificates=signer.certificate.decode(),
             signing_key=signer.key.decode(),
             backup=backup,
+            lease_ms=lease_ms,
         )
         for name in names
     )
+
+
+def check_lease(lease_ms: int) -> None:
+    """Raise ``ConfigError`` if a new cluster cannot have this lease."""
+    if not MIN_LEASE_MS <= lease_ms <= MAX_LEASE_MS:
+        raise ConfigError(
+            f"invalid lease of {lease_ms} ms", hint=f"{MIN_LEASE_MS // 1000}s to {MAX_LEASE_MS // 1000}s"
+        )
 
 
 def allow_list(kinds: Sequence[str] | None) -> tuple[str, ...]:
@@ -351,6 +374,8 @@ def _check_fields(content: JoinFile) -> None:
     names = [name for name, _ in content.addresses]
     if not names:
         raise ConfigError("no members listed")
+    if content.lease_ms:
+        check_lease(content.lease_ms)
     if content.address:
         split_reachable_address("address", content.address)
     if content.role == MEMBER and not (content.signing_key and (content.address or content.name in names)):

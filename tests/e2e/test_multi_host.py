@@ -5,6 +5,7 @@ the shell setup that later commands need (such as exports) and the last output. 
 """
 
 import asyncio
+import json
 import re
 import shutil
 from pathlib import Path
@@ -21,6 +22,11 @@ from tests.support.waiting import wait_until
 
 OPERATIONS = ROOT / "docs/deployment/operations.md"
 BACKUP = ROOT / "docs/deployment/backup.md"
+
+
+def lease_ms(host: Host) -> int:
+    settings = json.loads(host.run("raftctl --join-file m1.join settings -o json"))
+    return next(int(setting["value"]) for setting in settings if setting["name"] == "lease_ms")
 
 
 def add_host(hosts: dict[str, Host], command: str, new_host: str) -> str:
@@ -40,6 +46,7 @@ def test_manual_deployment_adds_members_users_and_workers(tmp_path: Path) -> Non
     with network(*INITIAL_MEMBERS, "m4", "laptop", "w1", directory=tmp_path) as hosts:
         shell_setup, output = replay_commands(hosts, documented_commands(PAGE, "Manual deployment"))
         assert re.search(r"^m[123]$", output, re.MULTILINE), output
+        assert lease_ms(hosts["m1"]) == 20_000
 
         # Add a member.
         (add,) = [line for _, line in documented_commands(PAGE, "Adding members") if "node add m4" in line]
@@ -121,3 +128,4 @@ def test_backup_restores_on_multiple_hosts(tmp_path: Path) -> None:
         assert "new nodes now accept tasks" in output
         shell_setup = "export RAFTCTL_JOIN_FILE=m1.join"
         assert "succeeded" in hosts["m1"].run(f"{shell_setup}; raftctl task wait t{task_id}")
+        assert lease_ms(hosts["m1"]) == 6_000

@@ -39,7 +39,7 @@ def shared_nothing_cluster(directory: Path, size: int = 2) -> Iterator[SharedNot
         for host in hosts.values():
             host.isolate_files()
         *nodes, client = hosts.values()
-        client.run("raftctl cluster prepare farm " + " ".join(f"{name}:7411" for name in names))
+        client.run("raftctl cluster prepare farm --lease 6s " + " ".join(f"{name}:7411" for name in names))
         for node in nodes:
             shutil.copy2(client.home / f"{node.name}.join", node.home)
             node.start(f"exec raftd run --join-file {node.name}.join --label host={node.name}")

@@ -97,6 +97,7 @@ async def up(
     hosts: MemberHosts = None,
     worker_hosts: WorkerHosts = None,
     raftd: Raftd = None,
+    lease: join_files.Lease = None,
     slots: Slots = None,
     allow: Allow = None,
     fault_injection: FaultInjection = None,
@@ -143,6 +144,7 @@ async def up(
         backup=backup,
         hosts=_parse_host_options(hosts, worker_hosts),
         raftd=raftd,
+        lease_ms=join_files.parse_lease(lease, from_),
     )
     restore_s = 0.0 if from_ is None else from_.stat().st_size / MIN_RESTORE_BYTES_PER_S
     with open_launcher(options, TIMEOUT_S + WORKER_TIMEOUT_S * (workers or 0) + restore_s) as launcher:

@@ -33,6 +33,9 @@ AllowOnly = Annotated[
     typer.Option(metavar="KIND", help="Allow only shell, python or none. [default: all kinds]"),
 ]
 Force = Annotated[bool, typer.Option("--force", help="Replace existing files.")]
+Lease = Annotated[
+    str | None, typer.Option(metavar="20s", help="Multi-host lease, 6s to 10m. It cannot be lowered later.")
+]
 InvitationName = Annotated[str, typer.Argument(metavar="NAME", help="Invitation name.")]
 
 
@@ -44,6 +47,7 @@ async def prepare(
     from_: Annotated[
         Path | None, typer.Option("--from", metavar="FILE", help="Restore a backup; copy it to every host.")
     ] = None,
+    lease: Lease = None,
     force: Force = False,
 ) -> None:
     """Write the join files for a multi-host cluster.
@@ -57,8 +61,9 @@ async def prepare(
       raftctl cluster prepare farm m1:7411 m2:7411 m3:7411 --from monday.backup
     """
     validate_cluster_name(name)
+    lease_ms = parse_lease(lease, from_)
     kinds, backup = _parse_allow(allow), verify_backup(options, from_, remote=True)
-    contents = join_files.prepare(Path(), name, addresses, kinds, backup, force=force)
+    contents = join_files.prepare(Path(), name, addresses, kinds, backup, lease_ms=lease_ms, force=force)
     files, members = list(contents), list(contents.values())
     rows = [
         {"name": member.name, "address": address, "file": str(file)}
@@ -75,6 +80,18 @@ async def prepare(
         backup_hint = "" if from_ is None else f", and {from_} into the same directory"
         command = members[0].command(str(files[0]))
         notify(options, f"try: copy each file to its machine{backup_hint}, and run there: {command}")
+
+
+def parse_lease(text: str | None, backup: Path | None) -> int:
+    """Parse ``--lease`` into milliseconds. Return 0 if it was omitted."""
+    if text is None:
+        return 0
+    if backup is not None:
+        hint = f"omit --lease, and after the restore run: {prog()} settings lease_ms={text}"
+        raise UsageError("a restored cluster keeps the lease of its backup", hint)
+    lease_ms = parse_duration_ms(text)
+    join_file.check_lease(lease_ms)
+    return lease_ms
 
 
 def verify_backup(options: GlobalOptions, path: Path | None, *, remote: bool) -> Backup | None:

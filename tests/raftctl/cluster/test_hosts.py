@@ -102,7 +102,8 @@ def cluster_state(raftctl: Raftctl) -> object:
 
 def test_remote_node_lifecycle(hosts: Path, raftctl: Raftctl) -> None:
     (hosts / "failing.example.error").write_text("ssh: No route to host")
-    raftctl(f"cluster up --hosts anna@a:{free_port()} --slots 0")
+    raftctl(f"cluster up --hosts anna@a:{free_port()} --slots 0 --lease 7s")
+    assert "7000" in raftctl("settings -o json").out
     assert " serving on " in raftctl("node logs a").out
     (join_file,) = hosts.glob("home/.local/state/raftd/c-*/a/node.join")
 

@@ -370,6 +370,7 @@ def test_options_become_settings(raftd: Raftd, tmp_path: Path, monkeypatch: pyte
     assert first.tick_ms == 7
     assert first.allow == ("shell",)
     assert first.single_host is True
+    assert first.initial_lease_ms == 0
     assert second.allow == ()
 
 

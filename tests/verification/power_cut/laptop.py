@@ -60,7 +60,9 @@ class Laptop:
         self._machines = {name: Machine(directory / name) for name in ADDRESSES}
         self._ledger = LedgerFile(directory)
         self._cli = ProcessCluster("power", self._home)
-        self._cli.run("cluster", "prepare", self._cli.name, *(f"{name}:7411" for name in ADDRESSES))
+        self._cli.run(
+            "cluster", "prepare", self._cli.name, "--lease=6s", *(f"{name}:7411" for name in ADDRESSES)
+        )
         self._join_file = self._home / "m1.join"
 
     def run(self, scenario: str) -> None:

@@ -54,6 +54,20 @@ def test_prepare_records_allowed_task_kinds(kinds: list[str], allow: tuple[str, 
 
 
 @pytest.mark.ci
+@pytest.mark.parametrize(("flags", "lease_ms"), [([], 20_000), (["--lease=6s"], 6_000)])
+def test_prepare_records_only_a_chosen_lease(flags: list[str], lease_ms: int) -> None:
+    assert run(["cluster", "prepare", "prod", *HOSTS, *flags]) == ExitCode.OK
+    path = Path("m1.join")
+    assert join_file.read(path).initial_lease_ms(single_host=False) == lease_ms
+    assert ("lease_ms" in path.read_text()) == bool(flags), "1.1 rejects the key"
+
+
+@pytest.mark.parametrize("flags", ["--lease=0", "--lease=5s", "--lease=11m", "--lease=30s --from=a.backup"])
+def test_prepare_rejects_a_lease_that_would_not_apply(flags: str) -> None:
+    assert run(["cluster", "prepare", "prod", *HOSTS, *flags.split()]) == ExitCode.USAGE
+    assert not list(Path().glob("*.join"))
+
+
 def test_prepare_validates_and_records_backup(capsys: pytest.CaptureFixture[str]) -> None:
     Path("old").mkdir()
     Path("old/monday.backup").write_bytes(VALID_ARCHIVE[:-1])
