@@ -75,13 +75,16 @@ def _canonical_converter(cls: type) -> Callable[[Any], object] | None:
     base_count = len(cls.__struct_fields__) - len(newer)
     defaults = tuple(default for _, default in newer)
     tags = [] if cls.__struct_config__.tag is None else [cls.__struct_config__.tag]
+    is_flat = not nested and not tags
 
     def convert_sparse(record: Struct) -> Struct:
         # Its encoding already omits defaults.
         return replace(record, **{name: _to_canonical(getattr(record, name)) for _, name in nested})
 
-    def convert_array(record: Struct) -> list[object]:
+    def convert_array(record: Struct) -> Sequence[object]:
         values = astuple(record)
+        if is_flat and values[base_count:] == defaults:  # the fast path for tasks
+            return values[:base_count]
         parts = list(values)
         for position, _ in nested:
             parts[position] = _to_canonical(values[position])

@@ -149,4 +149,5 @@ class FinishedSizes:
 def records_bytes(tasks: Sequence[Task]) -> int:
     """Return the total size of task records, counting equal specs once."""
     specs = set(map(_get_spec, tasks))
-    return canonical_bytes(*specs, *map(_without_spec, tasks)) + sum(map(_overhead_bytes, specs))
+    specs_bytes = canonical_bytes(*specs) + sum(map(_overhead_bytes, specs))
+    return specs_bytes + canonical_bytes(*map(_without_spec, tasks))
