@@ -59,6 +59,8 @@ class NodeInfo(Record):
         election_timeout_ms: its minimum election timeout; 0 if unknown.
         has_oom_group: whether its cgroup's `memory.oom.group` makes an OOM kill end the whole node.
         has_memory_high: whether its cgroup's `memory.high` throttles it before any hard limit is reached.
+        lease_ms: the duration of its lease; 0 if unknown.
+        has_late_renewals: whether, in the last hour, its lease was renewed shortly before or after it expired.
     """
 
     name: str
@@ -99,6 +101,8 @@ class NodeInfo(Record):
     election_timeout_ms: int = 0
     has_oom_group: bool = False
     has_memory_high: bool = False
+    lease_ms: int = 0
+    has_late_renewals: bool = False
 
 
 class Member(Record):

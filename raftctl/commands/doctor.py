@@ -28,7 +28,7 @@ from rich.text import Text
 
 import raftctl
 from raftctl.base.hints import prog
-from raftctl.base.text import format_size, sanitize
+from raftctl.base.text import format_size, join_names, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
@@ -64,6 +64,7 @@ from raftd.base.durability import full_fsync
 from raftd.base.extras import install_hint
 from raftd.base.paths import exists
 from raftd.errors import CorruptState, ExitCode, NotFound, RaftdError
+from raftd.security.join_file import MAX_LEASE_MS, MULTI_HOST_LEASE_MS
 from raftd.tasks.render import PACKAGE
 
 MIN_FREE_BYTES = 200 * 1024**2
@@ -119,6 +120,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
                 findings.append(structs.replace(finding, message=cause.message, hint=cause.hint))
             else:
                 findings.append(finding)
+        findings += _check_renewals(view)
         findings += _check_cgroups(view)
         if has_leader(view) and (await client.admin.members()).certificates.count("BEGIN") > 1:
             message = "key rotation is incomplete: the old signing key is still accepted"
@@ -347,6 +349,15 @@ def _describe_cluster(view: ClusterView) -> Iterator[Finding]:
             f"raftctl has version {raftctl.__version__}, but the nodes have {', '.join(sorted(versions))}"
         )
         yield Finding(Code.VERSION_MISMATCH, WARNING, None, message, upgrade_hint(view))
+
+
+def _check_renewals(view: ClusterView) -> Iterator[Finding]:
+    """Suggest a longer lease if renewals have come close to its expiry."""
+    if names := sorted(name for name, info in view.infos.items() if info.has_late_renewals):
+        message = f"the lease of {join_names(names)} expired or nearly expired in the last hour"
+        lease_s = min(max(2 * view.lease_ms, MULTI_HOST_LEASE_MS), MAX_LEASE_MS) // 1000
+        hint = f"reduce the load, or raise the lease permanently: {prog()} settings lease_ms={lease_s}s"
+        yield Finding(Code.LATE_RENEWALS, WARNING, None, message, hint)
 
 
 def _check_cgroups(view: ClusterView) -> Iterator[Finding]:

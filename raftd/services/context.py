@@ -60,6 +60,8 @@ class ServingNode:
             restart_required=self.executor.slots.restart_required,
             overdue_certificate_expires_at_ms=overdue_certificate_expires_at_ms(self.local),
             clock_ms=time.time_ns() // 1_000_000,
+            lease_ms=self.executor.attach.lease_ms,
+            has_late_renewals=self.executor.attach.has_late_renewals,
             # Not cached, because `systemctl set-property` changes a running node's cgroup.
             has_oom_group=capacity.find_oom_group() is not None,
             has_memory_high=capacity.find_throttling_group() is not None,

@@ -56,6 +56,11 @@ class ClusterView(Record):
     is_local: bool = False
 
     @property
+    def lease_ms(self) -> int:
+        """The lease duration according to the members; 0 if unknown."""
+        return max((info.lease_ms for info in self.infos.values() if info.raft_role != "worker"), default=0)
+
+    @property
     def stale(self) -> bool:
         """Whether the status may be out of date."""
         return self.status.read.stale

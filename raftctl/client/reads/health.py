@@ -77,6 +77,7 @@ class Code(StrEnum):
     CHECK_PASSED = auto()
     CHECK_FAILED = auto()
     KEY_ROTATION_INCOMPLETE = auto()
+    LATE_RENEWALS = auto()
     CGROUP_OOM_GROUP = auto()
     CGROUP_MEMORY_HIGH = auto()
     RENDERER_UNAVAILABLE = auto()

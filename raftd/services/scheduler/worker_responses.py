@@ -72,6 +72,8 @@ def sanitize_info(node: MemberView, cluster_id: int, info: pb.NodeInfoResponse) 
         ],
         slots_ready=info.slots_ready,
         restart_required=info.restart_required,
+        lease_ms=min(info.lease_ms, MAX_TIME_MS),
+        has_late_renewals=info.has_late_renewals,
         started_at_ms=min(info.started_at_ms, MAX_TIME_MS),
         overdue_certificate_expires_at_ms=min(info.overdue_certificate_expires_at_ms, MAX_TIME_MS),
         clock_ms=min(info.clock_ms, MAX_TIME_MS),

@@ -101,6 +101,21 @@ def test_cgroup_settings_are_warnings_for_members_and_workers(
     assert cli("status", "--check").code == 0
 
 
+@pytest.mark.ci
+def test_late_renewals_suggest_a_longer_lease(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.start_worker("w1")
+    monkeypatch.setattr("raftd.executor.attach_loop.Lease.has_late_renewals", True)
+
+    result = cli("doctor", "-o", "json")
+
+    (finding,) = [finding for finding in result.json() if finding["code"] == "late_renewals"]
+    assert "n1 and w1" in finding["message"]
+    assert cli("settings", finding["hint"].split()[-1]).code == 0
+    assert result.code == 0
+
+
 def cordon_all(cluster: ThreadedCluster) -> None:
     cluster.propose(*(SetEligibility(name, Eligibility.CORDONED) for name in cluster.nodes))
 

@@ -64,6 +64,34 @@ def test_reconciliation(case: ReconcileCase) -> None:
     assert plan == ReconcilePlan(case.kill, case.stop, case.start)
 
 
+def renew_after(lease: Lease, clock: FakeClock, delay_ms: int) -> None:
+    clock.now_ms += delay_ms
+    lease.renew(lease.next_heartbeat())
+
+
+@pytest.mark.parametrize(
+    ("delay_ms", "is_late"), [(2_000, False), (4_000, False), (5_000, True), (9_000, True), (60_000, False)]
+)
+def test_renewal_close_to_the_expiry_is_reported_for_an_hour(delay_ms: int, is_late: bool) -> None:
+    clock = FakeClock()
+    lease = Lease(clock, lease_ms=6_000)
+    for step_ms in (0, delay_ms, 2_000):
+        renew_after(lease, clock, step_ms)
+    assert lease.has_late_renewals == is_late
+    clock.now_ms += 3_600_000
+    assert not lease.has_late_renewals
+
+
+def test_raising_the_lease_clears_late_renewals() -> None:
+    clock = FakeClock()
+    lease = Lease(clock, lease_ms=6_000)
+    renew_after(lease, clock, 0)
+    renew_after(lease, clock, 5_000)
+    lease.lease_ms = 60_000
+    renew_after(lease, clock, 5_000)
+    assert not lease.has_late_renewals
+
+
 def test_lease_starts_at_send_time_and_never_shrinks() -> None:
     clock = FakeClock()
     lease = Lease(clock, lease_ms=1_000)

@@ -68,6 +68,8 @@ class RecordingExecutor:
 
     incarnation = 4
     attached_to = "n1"
+    lease_ms = 6_000
+    has_late_renewals = False
     slots_ready = 1
     health_error = ""
     restart_required = False
