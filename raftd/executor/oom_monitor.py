@@ -9,7 +9,7 @@ from raftd.executor.config import Clock
 OOM_WINDOW_MS = 10_000
 """A failure this soon after an OOM kill is attributed to it.
 
-Heartbeats report whether a kill occurred within this window, so it must exceed the heartbeat interval.
+Heartbeats report whether a kill occurred within this window, so it must exceed ``executor.REPORT_POLL_S``.
 """
 
 NO_KILLS = range(0)

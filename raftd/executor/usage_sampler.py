@@ -16,7 +16,7 @@ MIN_RUN_TIME_MS = 1_000
 """Shorter attempts are not sampled, so they never cause a scan of /proc."""
 
 _INTERVAL_S = 1.0
-_IDLE_INTERVAL_S = 2.0  # coincides with the default heartbeat, so an idle node has no extra wakeups
+_IDLE_INTERVAL_S = 2.0  # coincides with the executor's other polls, so an idle node has no extra wakeups
 
 
 class UsageSampler:
@@ -24,6 +24,9 @@ class UsageSampler:
 
     Args:
         find_processes: returns the processes of the running attempts that had started by the given time.
+
+    Attributes:
+        sampled_count: the number of attempts that have been sampled at least once.
     """
 
     def __init__(
@@ -32,6 +35,7 @@ class UsageSampler:
         self._clock = clock
         self._find_processes = find_processes
         self._meters: dict[AttemptState, UsageMeter] = {}
+        self.sampled_count = 0
 
     async def run(self) -> None:
         """Sample periodically until cancelled."""
@@ -49,6 +53,8 @@ class UsageSampler:
         self._meters = {attempt: self._meters.get(attempt) or UsageMeter() for attempt in slots}
         if slots:
             for attempt, usage in (await asyncio.to_thread(self._measure, slots)).items():
+                if attempt.usage is None:
+                    self.sampled_count += 1
                 attempt.usage, attempt.sampled_at_ms = usage, now_ms
 
     def _measure(self, slots: Mapping[AttemptState, SlotProcesses]) -> dict[AttemptState, UsageSample]:

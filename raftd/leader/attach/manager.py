@@ -50,6 +50,11 @@ log = logging.getLogger(__name__)
 MAX_HEALTH_ERROR_CHARS = 200
 PAYLOADS_TIMEOUT_S = 0.5
 OOM_REPORT_INTERVAL_MS = 20_000
+NAME_IN_USE_MS = 4_000
+"""A claim to a name is fatal only this soon after a message from its owner, however long the heartbeat interval.
+
+Otherwise the claimant retries, until the owner either sends another message or loses its lease.
+"""
 """How often an executor's ongoing out-of-memory condition is recorded in the Raft log."""
 
 
@@ -70,7 +75,7 @@ class SessionManager:
         self.attached: frozenset[str] = frozenset()
         self._sessions: dict[str, Session] = {}
         self._last_contact_ms: dict[str, int] = {}
-        self._admission = AdmissionControl(member, leases, self.is_responsive)
+        self._admission = AdmissionControl(member, leases, self._is_name_in_use)
         self.results = ResultRecorder(member)
 
     def session(self, name: str) -> Session | None:
@@ -102,6 +107,9 @@ class SessionManager:
         return (
             name in self._sessions and elapsed_ms is not None and elapsed_ms < 2 * self._leases.heartbeat_ms
         )
+
+    def _is_name_in_use(self, name: str) -> bool:
+        return self.is_responsive(name) and (self.since_contact_ms(name) or 0) < NAME_IN_USE_MS
 
     def last_contact_ms(self, node: Node) -> int:
         """Return the cluster time of the last Attach or Raft message from a node, or 0 if there was none."""

@@ -40,10 +40,11 @@ from raftd.scheduler.state.replies import (
     WaitingChanged,
 )
 from raftd.spec.limits import MAX_LABELS, MAX_TIME_MS
+from raftd.spec.settings import Settings
 
 OUT_OF_MEMORY_WINDOW_MS = 60_000
 """A node loss within this window after an out-of-memory report from its host is attributed to that event. The window
-covers the lease plus the time the host spends thrashing."""
+covers the default lease plus the time the host spends thrashing. From format 10, a longer lease extends it."""
 
 LOST_WORKER_TTL_MS = 3_600_000
 """How long a lost temporary worker stays listed. It may only be partitioned, and reconnect."""
@@ -160,7 +161,7 @@ def declare_dead(ctx: ApplyContext, command: DeclareDead) -> Reply:
         return Rejection(
             "rejected",
             f"the lease of node {node.name} has not expired",
-            "if the node is down, retry in a few seconds",
+            f"if the node is down, retry in {ctx.state.settings.lease_ms // 1000 + 1} s",
             retryable=True,
         )
     if node.health is Health.UNREACHABLE:
@@ -308,7 +309,10 @@ def _finish_attempts(
     """
     task_ids = [task_id for task_id in node.task_ids if task_id not in exclude]
     oom_at_ms = node.out_of_memory_at_ms
-    recent_oom = oom_at_ms > 0 and ctx.now_ms - oom_at_ms < OUT_OF_MEMORY_WINDOW_MS
+    window_ms = OUT_OF_MEMORY_WINDOW_MS
+    if ctx.state.format >= 10:
+        window_ms += max(0, ctx.state.settings.lease_ms - Settings().lease_ms)
+    recent_oom = oom_at_ms > 0 and ctx.now_ms - oom_at_ms < window_ms
     for task_id in task_ids:
         # Read each task inside the loop: ending one attempt can modify other tasks in its job.
         task = ctx.state.tasks[task_id]

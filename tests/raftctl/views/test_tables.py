@@ -202,6 +202,14 @@ def test_sizes_are_shown_with_units(size_bytes: int, expected: str) -> None:
     assert format_size(size_bytes) == expected
 
 
+@pytest.mark.parametrize(("lease_ms", "is_overdue"), [(0, True), (6_000, True), (20_000, False)])
+def test_last_seen_follows_the_lease(lease_ms: int, is_overdue: bool) -> None:
+    view = make_view()
+    view = replace(view, infos={name: replace(info, lease_ms=lease_ms) for name, info in view.infos.items()})
+    (row,) = status.render_nodes(view, [make_node_row("n1", since_contact_ms=5_000)]).rows
+    assert ("last seen" in row[-1]) == is_overdue
+
+
 def test_last_seen_is_shown_only_when_overdue() -> None:
     rows = [make_node_row("n1", since_contact_ms=ms) for ms in (None, 100, 10**10)]
     unknown, recent, overdue = (row[-1] for row in status.render_nodes(make_view(), rows).rows)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from raftd.base import capacity
 from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
@@ -145,10 +146,26 @@ async def test_working_directory_is_private_and_removed(tmp_path: Path) -> None:
         assert not list((tmp_path / "work").rglob("file"))
 
 
+def without_periodic_heartbeats(directory: Path) -> ExecutorHarness:
+    harness = ExecutorHarness(directory, lease_ms=3 * 10**9)
+    harness.leader.heartbeat_ms = 10**9
+    return harness
+
+
+async def test_oom_kill_reaches_the_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(capacity, "count_oom_kills", lambda: 0)
+    async with without_periodic_heartbeats(tmp_path) as harness:
+        await eventually(lambda: harness.leader.heartbeats, WAIT_S, "the first heartbeat")
+        monkeypatch.setattr(capacity, "count_oom_kills", lambda: 1)
+        await eventually(
+            lambda: any(beat.out_of_memory for beat in harness.leader.heartbeats), WAIT_S, "the OOM report"
+        )
+
+
 @pytest.mark.requires(files=["/proc/self/smaps_rollup"])
 async def test_usage_reaches_the_leader(tmp_path: Path) -> None:
-    async with ExecutorHarness(tmp_path) as harness:
-        harness.leader.start(make_assignment(1, "sleep", "1000"))
+    async with without_periodic_heartbeats(tmp_path) as harness:
+        harness.leader.start(program_task(1, "import signal; signal.pause()"))  # it reports no progress
 
         def has_sample() -> bool:
             samples = (report.usage for beat in harness.leader.heartbeats for report in beat.progress)

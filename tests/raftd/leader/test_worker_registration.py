@@ -64,6 +64,22 @@ async def test_new_worker_can_reuse_name_of_stopped_worker() -> None:
         await new.detach()
 
 
+async def test_name_of_silent_worker_is_not_refused_for_good() -> None:
+    """A machine that loses power leaves its stream open, and the next heartbeat is not yet due."""
+    async with MemberCluster(1) as cluster:
+        leader = await cluster.leader()
+        old = make_worker(store_id=101)
+        old.auto_heartbeat = False
+        old.attach(leader)
+        await eventually(lambda: old.renewals, WAIT_S, "a renewal")
+        leader.clock.shift_ms += 5_000
+
+        replacement = make_worker(store_id=102).attach(leader)
+        await eventually(lambda: replacement.error, WAIT_S, "the rejection")
+        assert type(replacement.error) is Unavailable
+        await old.detach()
+
+
 async def test_new_worker_can_reuse_name_only_after_lease_expires() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()

@@ -341,6 +341,20 @@ def test_task_fails_after_two_of_its_nodes_run_out_of_memory() -> None:
     assert task.reason == Reason.of(ReasonCode.OUT_OF_MEMORY_LIMIT, nodes="n1, n2")
 
 
+@pytest.mark.parametrize(
+    ("version", "outcome"), [(9, AttemptOutcome.LOST), (10, AttemptOutcome.OUT_OF_MEMORY)]
+)
+def test_oom_window_grows_with_the_lease(version: int, outcome: AttemptOutcome) -> None:
+    world = SchedulerWorld(("n1",), format=version)
+    world.state.change_settings(replace(world.state.settings, lease_ms=120_000))
+    task_id = world.submit()
+    world.occupy(task_id)
+    run_out_of_memory(world, "n1")
+    world.advance(125_000)
+    world.lose_node("n1")
+    assert world.attempt(task_id).outcome is outcome
+
+
 def test_node_loss_without_recent_oom_does_not_count_as_oom() -> None:
     world = SchedulerWorld(("n1", "n2", "n3"))
     task_id = world.submit()
