@@ -27,7 +27,15 @@ from raftd.codec.api import (
     encode_rejection,
     encode_submit_reply,
 )
-from raftd.errors import DiskFull, InvalidRequest, OutcomeUnknown, Overloaded, QueueFull, RaftdError
+from raftd.errors import (
+    DiskFull,
+    InvalidRequest,
+    OutcomeUnknown,
+    Overloaded,
+    QueueFull,
+    RaftdError,
+    Unavailable,
+)
 from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context, remaining_s, to_rejection
@@ -48,6 +56,7 @@ from raftd.scheduler.state.task_class import classify
 from raftd.scheduler.validation.commands import validate_command
 from raftd.services import ownership
 from raftd.services.member_service import MemberService, ServingMember, on_leader
+from raftd.services.scheduler.load_shedding import MAX_SMALL_TASKS, TaskLimiter
 from raftd.services.scheduler.validation import (
     MAX_TASKS,
     Request,
@@ -70,10 +79,11 @@ from raftd.spec.placeholders import fill, has_placeholder
 from raftd.spec.records import BlobRef
 
 MAX_CONCURRENT_SUBMITS = 1_000
-"""Submit RPCs beyond this limit are rejected immediately (load shedding).
+"""Submit RPCs beyond this limit are rejected immediately (load shedding). Small and bulk ones count separately.
 
 Without it, latency would grow without bound under overload, until clients time out and resend, wasting the work already
 done. A follower forwards several clients' requests in one RPC, so the leader can have this many pending per node.
+Of those, it works only on the ones that a ``TaskLimiter`` has admitted.
 """
 CHECKS_PER_YIELD = 32
 """Yield to the event loop after validating this many submissions. Larger RPCs are also serialized; see ``_submit``."""
@@ -88,7 +98,8 @@ class SubmissionHandler(MemberService):
     def __init__(self, member: ServingMember) -> None:
         super().__init__(member)
         self._checks_since_yield = 0
-        self._in_flight = 0
+        self._small, self._bulk = TaskLimiter(), TaskLimiter()
+        self._request_counts = {self._small: 0, self._bulk: 0}
         self._pending_ids: Counter[str] = Counter()
         """The number of in-flight proposals per request id."""
         self._large_lock = asyncio.Lock()
@@ -102,17 +113,22 @@ class SubmissionHandler(MemberService):
         Args:
             request_count: how many client requests the batch merges. Each counts towards ``MAX_CONCURRENT_SUBMITS``.
         """
-        if self._in_flight >= MAX_CONCURRENT_SUBMITS:
+        check_count(request.submissions, "submissions")
+        task_count = count_tasks(self._member.state, request.submissions)
+        check_task_count(task_count)
+        limiter = self._limiter(task_count)
+        if self._request_counts[limiter] >= MAX_CONCURRENT_SUBMITS:
             raise Overloaded("the leader is overloaded: too many pending requests", hint="retry shortly")
-        self._in_flight += request_count
+        self._request_counts[limiter] += request_count
         try:
-            check_count(request.submissions, "submissions")
-            check_task_count(count_tasks(self._member.state, request.submissions))
             self._assign_ids(request.submissions)
             ownership.assign_owner(request.submissions)
             return await self._submit(request, context)
         finally:
-            self._in_flight -= request_count
+            self._request_counts[limiter] -= request_count
+
+    def _limiter(self, task_count: int) -> TaskLimiter:
+        return self._small if task_count <= MAX_SMALL_TASKS else self._bulk
 
     async def submit_graph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
         """Accept or reject a task graph atomically."""
@@ -129,6 +145,20 @@ class SubmissionHandler(MemberService):
 
     @on_leader()
     async def _submit_graph(self, request: pb.SubmitGraphRequest, context: Context) -> pb.SubmitGraphResponse:
+        task_count = len(request.graph.tasks)
+        limiter = self._limiter(task_count)
+        try:
+            await limiter.acquire(task_count, context)
+        except Overloaded as error:  # clients resend a graph only after Unavailable
+            raise Unavailable(error.message, hint=error.hint) from None
+        try:
+            return await self._propose_graph(request, context)
+        finally:
+            limiter.release(task_count)
+
+    async def _propose_graph(
+        self, request: pb.SubmitGraphRequest, context: Context
+    ) -> pb.SubmitGraphResponse:
         graph = request.graph
         command = decode_graph(graph, self._created_ms(graph, self._member.cluster_clock.now_ms()))
         for task in command.tasks:
@@ -203,27 +233,38 @@ class SubmissionHandler(MemberService):
         tasks would start first.
         """
         large_lock = self._large_lock if len(request.submissions) > CHECKS_PER_YIELD else nullcontext()
-        submitter_id = current_principal().owner, request.submissions[0].submitter_id
-        async with self._submitter_locks.setdefault(submitter_id, asyncio.Lock()):
+        owner, submitter_id = current_principal().owner, request.submissions[0].submitter_id
+        task_count = count_tasks(self._member.state, request.submissions)
+        limiter, is_admitted = self._limiter(task_count), False
+        try:
+            if not submitter_id:  # unrelated clients share its lock, and must not wait for its admission
+                await limiter.acquire(task_count, context)
+                is_admitted = True
+            async with self._submitter_locks.setdefault((owner, submitter_id), asyncio.Lock()):
+                if not is_admitted:
+                    await limiter.acquire(task_count, context)
+                    is_admitted = True
+                async with large_lock:
+                    submits, early_replies = await self._decode(request)
+                rejected = await self._check_state(submits)
+            size = request.ByteSize() + 64 * task_count
+            replies = await self._propose(submits, rejected, size, remaining_s(context))
             async with large_lock:
-                size, submits, early_replies = await self._decode(request)
-            rejected = await self._check_state(submits)
-        replies = await self._propose(submits, rejected, size, remaining_s(context))
-        async with large_lock:
-            return await self._build_response(early_replies, submits, replies)
+                return await self._build_response(early_replies, submits, replies)
+        finally:
+            if is_admitted:
+                limiter.release(task_count)
 
     async def _decode(
         self, request: pb.SubmitRequest
-    ) -> tuple[int, list[commands.Submit], list[pb.SubmitReply | None]]:
+    ) -> tuple[list[commands.Submit], list[pb.SubmitReply | None]]:
         """Decode and validate a request's submissions.
 
         Returns:
-            The estimated log size in bytes, the commands for the valid submissions, and each submission's rejection
-            (None if it is valid).
+            The commands for the valid submissions, and each submission's rejection (None if it is valid).
         """
         early_replies: list[pb.SubmitReply | None] = []
         submits: list[commands.Submit] = []
-        size = request.ByteSize() + 64 * count_tasks(self._member.state, request.submissions)
         searched, now_ms = 0, self._member.cluster_clock.now_ms()
         for submission in request.submissions:
             try:
@@ -246,7 +287,7 @@ class SubmissionHandler(MemberService):
             else:
                 early_replies.append(None)
                 submits.append(command)
-        return size, submits, early_replies
+        return submits, early_replies
 
     def _prepare_fingerprinted(self, submission: pb.Submission) -> None:
         """Scope the request id to the owner, so that a service with the cluster token and its tasks share their ids.

@@ -71,7 +71,7 @@ MUTANTS = (
         (
             Edit(
                 "raftd/services/scheduler/submissions.py",
-                "            self._in_flight -= request_count\n",
+                "            self._request_counts[limiter] -= request_count\n",
                 "            pass\n",
             ),
         ),
