@@ -94,6 +94,7 @@ class Leadership:
     def begin(self, term: int) -> None:
         """Reset the volatile state for a new term."""
         self.leases.begin()
+        self.sessions.begin()
         self._clients = ClientLeases()
         self._in_flight = InFlight()
         self._prefetcher = Prefetcher(self._member.state.nodes)
@@ -233,7 +234,7 @@ class Leadership:
             self._plan_soon()
 
     def _detached_nodes(self) -> frozenset[str]:
-        return frozenset(self._member.state.nodes) - self.sessions.attached
+        return frozenset(self.sessions.detached)
 
     def _plan_retractions(self, now_ms: int, cluster_ms: int) -> Sequence[Command]:
         state = self._member.state

@@ -92,22 +92,14 @@ class MemberDirectory:
         """Return the member with this name, or None."""
         return next((member for member in self.all() if member.name == name), None)
 
-    def all_nodes(self) -> tuple[MemberView, ...]:
-        """Return all members, followed by the registered workers that are not locked out."""
-        members = self.all()
-        names = {member.name for member in members}
-        return (
-            *members,
-            *(
-                MemberView(node.name, node.store_id, node.address, voter=False, is_worker=True)
-                for node in self._machine.state.nodes.values()
-                if node.name not in names and node.address and not node.is_locked_out
-            ),
-        )
-
     def node(self, name: str) -> MemberView | None:
-        """Return the member or worker with this name, or None."""
-        return next((node for node in self.all_nodes() if node.name == name), None)
+        """Return the member or worker with this name, or None if it is unknown or locked out."""
+        if (member := self.by_name(name)) is not None:
+            return member
+        node = self._machine.state.nodes.get(name)
+        if node is None or not node.address or node.is_locked_out:
+            return None
+        return MemberView(node.name, node.store_id, node.address, voter=False, is_worker=True)
 
     def name_of(self, store_id: int) -> str:
         """Return a member's name, or an empty string if unknown."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -56,6 +57,8 @@ NAME_IN_USE_MS = 4_000
 Otherwise the claimant retries, until the owner either sends another message or loses its lease.
 """
 """How often an executor's ongoing out-of-memory condition is recorded in the Raft log."""
+NODES_PRUNED_PER_CLOSE = 8
+"""The amortized cost of pruning: with 800 nodes, every hundredth closed session triggers a scan."""
 
 
 class SessionManager:
@@ -66,17 +69,25 @@ class SessionManager:
 
     Attributes:
         attached: names of the nodes that are connected and can start tasks.
+        detached: names of all other registered nodes. It may still include deleted ones.
     """
 
     def __init__(self, member: MemberContext, leases: NodeLeases, plan_soon: Callable[[], None]) -> None:
         self._member = member
         self._leases = leases
         self._plan_soon = plan_soon
-        self.attached: frozenset[str] = frozenset()
+        self.attached: set[str] = set()
+        self.detached: set[str] = set()
+        self._formats: Counter[int] = Counter()  # the number of sessions by their newest supported format
+        self._closes_since_prune = 0
         self._sessions: dict[str, Session] = {}
         self._last_contact_ms: dict[str, int] = {}
         self._admission = AdmissionControl(member, leases, self._is_name_in_use)
         self.results = ResultRecorder(member)
+
+    def begin(self) -> None:
+        """Start a term, in which no executor has attached yet."""
+        self.detached = set(self._member.state.nodes)
 
     def session(self, name: str) -> Session | None:
         """Return a node's session, if any."""
@@ -128,11 +139,15 @@ class SessionManager:
         format would be rejected on reconnect, and exit along with its tasks.
         """
         state = self._member.state
-        required = {member.store_id for member in state.members}
-        required |= {node.store_id for node in state.nodes.values() if node.health is not Health.LOST}
-        if not required <= {session.hello.store_id for session in self._sessions.values()}:
+        if not all(self._is_connected(member.name, member.store_id) for member in state.members):
             return 0
-        return min((session.hello.format for session in self._sessions.values()), default=0)
+        for node in filter(None, map(state.nodes.get, self.detached)):
+            if node.health is not Health.LOST and not self._is_connected(node.name, node.store_id):
+                return 0
+        return min(self._formats, default=0)
+
+    def _is_connected(self, name: str, store_id: int) -> bool:
+        return name in self._sessions and self._sessions[name].hello.store_id == store_id
 
     async def serve(
         self,
@@ -174,7 +189,7 @@ class SessionManager:
             session.handlers.cancel()
             if self._sessions.get(name) is session:
                 self._remove_session(name, session)
-            self._update_attached()
+            self._update_attached(name)
 
     def on_effects(self, _index: int, effects: Sequence[Effect]) -> None:
         """Dispatch an applied entry's effects to the affected executors."""
@@ -192,6 +207,7 @@ class SessionManager:
                         stops.append((session, Stop(effect.token, effect.reason)))
                 case NodeChanged():
                     self._on_node(effect)
+                    self._update_attached(effect.node.name)
                 case MembersChanged():
                     self._on_removed({member.store_id for member in effect.removed})
                 case ClusterChanged():
@@ -224,7 +240,8 @@ class SessionManager:
 
     def close_all(self, error: RaftdError) -> None:
         """Close all sessions after losing leadership."""
-        self.attached = frozenset()
+        self.attached.clear()
+        self.detached.clear()
         self._last_contact_ms.clear()
         self._admission.start_ids.clear()
         for session in self._sessions.values():
@@ -249,9 +266,11 @@ class SessionManager:
             self._last_contact_ms.get(hello.name) if old is None else old.last_contact_ms
         )
         self._sessions[hello.name] = session
+        self._formats[hello.format] += 1
         if old is not None:
             old.close(Unavailable("the executor has opened another stream"))
-            self._admission.prune_start_ids(self._sessions.values())
+            self._formats -= Counter([old.hello.format])
+            self._prune()
         if hello.remaining_ms:
             session.expires_at_ms = self._member.cluster_clock.now_ms() + min(
                 hello.remaining_ms, MAX_DURATION_MS
@@ -285,10 +304,20 @@ class SessionManager:
     def _remove_session(self, name: str, session: Session) -> None:
         """Remove a session, keeping its last contact time while this term lasts and the node is registered."""
         del self._sessions[name]
+        self._formats -= Counter([session.hello.format])
         if isinstance(session.error, NoLeader):
             return
         self._last_contact_ms[name] = session.last_contact_ms
+        self._prune()
+
+    def _prune(self) -> None:
+        """Count a closed session, and occasionally delete the entries of executors that are no longer registered."""
         nodes = self._member.state.nodes
+        self._closes_since_prune += 1
+        if self._closes_since_prune * NODES_PRUNED_PER_CLOSE < len(nodes):
+            return
+        self._closes_since_prune = 0
+        self.detached.intersection_update(nodes)
         self._last_contact_ms = {node: ms for node, ms in self._last_contact_ms.items() if node in nodes}
         self._admission.prune_start_ids(self._sessions.values())
 
@@ -319,10 +348,10 @@ class SessionManager:
                     await self._admission.register(session)
                 session.confirmed = True
                 session.leaving = message.leaving
-                self._update_attached()
+                self._update_attached(session.hello.name)
             elif message.leaving and not session.leaving:
                 session.leaving = True
-                self._update_attached()
+                self._update_attached(session.hello.name)
             now_ms = self._member.cluster_clock.now_ms()
             reports = self.results.accept(session, message)
             finished = [to_cluster_time(end, message.clock_ms, now_ms) for end in reports]
@@ -425,10 +454,16 @@ class SessionManager:
             return session
         return None
 
-    def _update_attached(self) -> None:
-        if self._leases.active:
-            self.attached = frozenset(name for name, session in self._sessions.items() if session.attached)
-            self._plan_soon()
+    def _update_attached(self, name: str) -> None:
+        if not self._leases.active:
+            return
+        if name in self._sessions and self._sessions[name].attached:
+            self.attached.add(name)
+            self.detached.discard(name)
+        else:
+            self.attached.discard(name)
+            self.detached.add(name)
+        self._plan_soon()
 
 
 def _strip_spec(assignment: Assignment) -> Assignment:

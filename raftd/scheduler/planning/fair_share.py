@@ -250,7 +250,7 @@ class FairShareQueue:
         amounts = [(owner, *amount) for owner, amount in state.indexes.occupied.items()]
         amounts += [(item.spec.owner, item.spec.slots, _milli_gpus(item.spec)) for item in placing]
         # Discount tasks that are blocked on other tasks, or their children could starve.
-        for node in [node for node in state.nodes.values() if node.waiting]:
+        for node in [state.nodes[name] for name in state.indexes.waiting_nodes]:
             for spec in [state.tasks[item].spec for item in node.waiting if item in node.executing]:
                 amounts.append((spec.owner, -spec.slots, -_milli_gpus(spec)))
         for owner, slots, milli_gpus in amounts:

@@ -387,6 +387,8 @@ def still_leaving_error(node: Node) -> Rejection:
 
 def _conflicting_nodes(state: State, command: RegisterNode) -> tuple[Node, ...]:
     """Return the nodes that match the registration's name or store id, but not both."""
+    if state.nodes.get(command.name) is state.node_by_store(command.store_id):
+        return ()
     return tuple(
         node
         for node in state.nodes.values()

@@ -95,7 +95,7 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         if not was_forwarded(context):
             live = {name for name, node in member.state.nodes.items() if node.health is Health.UP}
             names = live.intersection(request.nodes or live) - {member.local.name}
-            nodes = {node.name: node for node in member.members.all_nodes() if node.name in names}
+            nodes = {node.name: node for node in map(member.members.node, sorted(names)) if node}
             replies = await asyncio.gather(
                 *(self._end_remote(node, request.submitter_id) for node in nodes.values())
             )

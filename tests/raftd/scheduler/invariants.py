@@ -657,6 +657,9 @@ def _check_indexes(state: State, tasks: Tasks) -> None:
     _check_name_index(state, tasks.values())
 
     _require(actual.labelled == expected.labelled, "IndexesDerived", "labelled: {}", actual.labelled)
+    _require_same_index("waiting nodes", [actual.waiting_nodes], [expected.waiting_nodes])
+    node_names = {node.store_id: node.name for node in state.nodes.values()}
+    _require_same_index("node names", [actual.node_names], [node_names])
     _require(actual.job_limits == expected.job_limits, "IndexesDerived", "job limits: {}", actual.job_limits)
     _require(actual.limits == expected.limits, "IndexesDerived", "limits: {}", actual.limits)
     _require_same_index("limits by owner", [actual.limits_by_owner], [expected.limits_by_owner])
