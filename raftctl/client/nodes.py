@@ -61,6 +61,7 @@ class NodeInfo(Record):
         has_memory_high: whether its cgroup's `memory.high` throttles it before any hard limit is reached.
         lease_ms: the duration of its lease; 0 if unknown.
         has_late_renewals: whether, in the last hour, its lease was renewed shortly before or after it expired.
+        low_priority_slots: how many slots run at nice 19, because CPU starvation cost the node its lease.
     """
 
     name: str
@@ -103,6 +104,7 @@ class NodeInfo(Record):
     has_memory_high: bool = False
     lease_ms: int = 0
     has_late_renewals: bool = False
+    low_priority_slots: int = 0
 
 
 class Member(Record):

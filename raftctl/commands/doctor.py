@@ -122,6 +122,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
                 findings.append(finding)
         findings += _check_renewals(view)
         findings += _check_cgroups(view)
+        findings += _check_slot_priority(view)
         if has_leader(view) and (await client.admin.members()).certificates.count("BEGIN") > 1:
             message = "key rotation is incomplete: the old signing key is still accepted"
             findings.append(
@@ -369,6 +370,16 @@ def _check_cgroups(view: ClusterView) -> Iterator[Finding]:
         if info.has_memory_high:
             message = f"{name}'s cgroup {capacity.MEMORY_HIGH_PROBLEM}"
             yield Finding(Code.CGROUP_MEMORY_HIGH, WARNING, name, message, capacity.MEMORY_HIGH_HINT)
+
+
+def _check_slot_priority(view: ClusterView) -> Iterator[Finding]:
+    for name, info in sorted(view.infos.items()):
+        if count := info.low_priority_slots:
+            message = (
+                f"{name} lost its lease while starved of CPU time, and runs {count} of its slots at nice 19"
+            )
+            hint = "start fewer threads per task, or request their cores with --cpus"
+            yield Finding(Code.CPU_STARVED, WARNING, name, message, hint)
 
 
 async def _list_unavailable_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:

@@ -418,6 +418,15 @@ class SlotCore:
                         attempt, AttemptOutcome.NOT_STARTED, self._validate_assignment(attempt.assignment)
                     )
 
+    def replace_if_idle(self, index: int) -> None:
+        """Replace a slot's process unless it has attempts, including those whose result files are still needed."""
+        slot = self._slots[index]
+        if slot.process is not SlotProcessState.READY or slot.attempt_count:
+            return
+        if all(attempt.assignment.slot != index for attempt in self._attempts.values()):
+            slot.process = SlotProcessState.DYING
+            self._port.kill(index)
+
     def on_stored(self, attempt: AttemptState, result: BlobRef | str) -> None:
         """Complete ``SlotPort.store_result`` with the stored blob, or with the message of a permanent error."""
         report = attempt.report

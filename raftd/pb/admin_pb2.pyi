@@ -120,6 +120,7 @@ class NodeInfoResponse(_message.Message):
     HAS_MEMORY_HIGH_FIELD_NUMBER: _builtins.int
     LEASE_MS_FIELD_NUMBER: _builtins.int
     HAS_LATE_RENEWALS_FIELD_NUMBER: _builtins.int
+    LOW_PRIORITY_SLOTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     cluster_id: _builtins.str
     store_id: _builtins.str
@@ -179,6 +180,8 @@ class NodeInfoResponse(_message.Message):
     """the duration of its lease; 0 = unknown"""
     has_late_renewals: _builtins.bool
     """in the last hour, its lease was renewed shortly before or after it expired"""
+    low_priority_slots: _builtins.int
+    """slots at nice 19, because CPU starvation cost the node its lease"""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerProgress]:
         """only from the leader"""
@@ -235,10 +238,11 @@ class NodeInfoResponse(_message.Message):
         has_memory_high: _builtins.bool = ...,
         lease_ms: _builtins.int = ...,
         has_late_renewals: _builtins.bool = ...,
+        low_priority_slots: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "blocked_links", b"blocked_links", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "disk_full", b"disk_full", "diverged_members", b"diverged_members", "election_timeout_ms", b"election_timeout_ms", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "has_late_renewals", b"has_late_renewals", "has_memory_high", b"has_memory_high", "has_oom_group", b"has_oom_group", "health_error", b"health_error", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "leader", b"leader", "leader_address", b"leader_address", "lease_ms", b"lease_ms", "loop_lag_ms", b"loop_lag_ms", "membership", b"membership", "name", b"name", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "raft_role", b"raft_role", "restart_required", b"restart_required", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "blocked_links", b"blocked_links", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "disk_full", b"disk_full", "diverged_members", b"diverged_members", "election_timeout_ms", b"election_timeout_ms", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "has_late_renewals", b"has_late_renewals", "has_memory_high", b"has_memory_high", "has_oom_group", b"has_oom_group", "health_error", b"health_error", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "leader", b"leader", "leader_address", b"leader_address", "lease_ms", b"lease_ms", "loop_lag_ms", b"loop_lag_ms", "low_priority_slots", b"low_priority_slots", "membership", b"membership", "name", b"name", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "raft_role", b"raft_role", "restart_required", b"restart_required", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

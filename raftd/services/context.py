@@ -62,6 +62,7 @@ class ServingNode:
             clock_ms=time.time_ns() // 1_000_000,
             lease_ms=self.executor.attach.lease_ms,
             has_late_renewals=self.executor.attach.has_late_renewals,
+            low_priority_slots=len(self.executor.priority.lowered),
             # Not cached, because `systemctl set-property` changes a running node's cgroup.
             has_oom_group=capacity.find_oom_group() is not None,
             has_memory_high=capacity.find_throttling_group() is not None,

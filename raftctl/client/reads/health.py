@@ -80,6 +80,7 @@ class Code(StrEnum):
     LATE_RENEWALS = auto()
     CGROUP_OOM_GROUP = auto()
     CGROUP_MEMORY_HIGH = auto()
+    CPU_STARVED = auto()
     RENDERER_UNAVAILABLE = auto()
     LOW_DISK_SPACE = auto()
     LOW_FILE_LIMIT = auto()

@@ -79,6 +79,7 @@ def sanitize_info(node: MemberView, cluster_id: int, info: pb.NodeInfoResponse) 
         clock_ms=min(info.clock_ms, MAX_TIME_MS),
         has_oom_group=info.has_oom_group,
         has_memory_high=info.has_memory_high,
+        low_priority_slots=info.low_priority_slots,
     )
 
 

@@ -116,6 +116,20 @@ def test_late_renewals_suggest_a_longer_lease(
     assert result.code == 0
 
 
+@pytest.mark.ci
+def test_low_priority_slots_are_a_warning(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cluster.start_worker("w1")
+    priority = cluster.nodes["w1"].serving.executor.priority
+    priority._lower_until_ms = 1 << 60
+    priority.lowered.add(0)
+
+    findings = cli("doctor", "-o", "json").json()
+
+    assert [(item["severity"], item["node"]) for item in findings if item["code"] == "cpu_starved"] == [
+        ("warning", "w1")
+    ]
+
+
 def cordon_all(cluster: ThreadedCluster) -> None:
     cluster.propose(*(SetEligibility(name, Eligibility.CORDONED) for name in cluster.nodes))
 

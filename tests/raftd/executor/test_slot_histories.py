@@ -65,6 +65,7 @@ class RandomSlots(SlotWorld):
             self.crash_some,
             self.discard_some,
             self.store_next_result,
+            self.replace_some,
             self.renew,
             self.expire_lease,
             lambda: self.advance_time(rng.choice((1, 100, 1_500))),
@@ -192,6 +193,12 @@ class RandomSlots(SlotWorld):
                 self.waited.add(process.running.task_id)
                 self.begin_waiting(process.running.task_id)
                 return
+
+    def replace_some(self) -> None:
+        for slot in self.processes:
+            if self.rng.random() < 0.5:
+                self.core.replace_if_idle(slot)
+                self.check()
 
     def store_next_result(self) -> None:
         for task_id in self.storing[:1]:

@@ -73,11 +73,12 @@ class RecordingExecutor:
     slots_ready = 1
     health_error = ""
     restart_required = False
+    lowered = ()
 
     def __init__(self, path: Path) -> None:
         self.calls: list[tuple[object, ...]] = []
         self.logs = RecordingOutputStore(path, self.calls)
-        self.slots = self.attach = self
+        self.slots = self.attach = self.priority = self
 
     def has_token(self, token: FencingToken, access_token: str) -> bool:
         return False

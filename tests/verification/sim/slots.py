@@ -19,6 +19,7 @@ from raftd.executor.oom_monitor import NO_KILLS, OomMonitor
 from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_link import BlobTransfers, SlotLink
 from raftd.executor.slot_pool import SlotPool
+from raftd.executor.slot_priority import SlotPriority
 from raftd.executor.slot_states import AttemptState
 from raftd.output.store import OutputStore
 from raftd.scheduler.state.attach import Assignment, AttemptFinished
@@ -41,6 +42,7 @@ EVENTS = (
     "shut_down",
     "set_health_error",
     "set_restart_required",
+    "replace_if_idle",
     "on_stored",
 )
 """Core events that come from neither a slot process nor a timer."""
@@ -192,6 +194,8 @@ class SimulatedPool(SlotPool):
         self.core = TrackingCore(self, config, self._accepted)
         for event in EVENTS:
             setattr(self.core, event, self._check_after(getattr(self.core, event)))
+        # The real detector would inspect the machine that runs the test.
+        self.priority = SlotPriority(self.now_ms, lambda: False, self.core.replace_if_idle)
         self._started: set[FencingToken] = set()
         self._is_busy = False
 

@@ -1,0 +1,99 @@
+"""Slots get the lowest priority after a lease expires under CPU starvation, and their normal one later."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from raftd.executor import slot_priority
+from raftd.executor.slot_priority import QUIET_MS, STARVATION_WINDOW_MS, SlotPriority, StarvationDetector
+from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
+from tests.raftd.executor.slot_world import SlotWorld
+from tests.support.waiting import eventually
+
+
+@pytest.mark.parametrize(
+    ("run_ms", "wait_ms", "is_starved"),
+    [(10, 1_900, True), (400, 1_600, False), (1, 100, False), (0, 0, False)],
+    ids=["starved", "busy", "idle", "suspended"],
+)
+def test_starvation_is_measured_since_the_last_sample(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_ms: int, wait_ms: int, is_starved: bool
+) -> None:
+    file = tmp_path / "schedstat"
+    monkeypatch.setattr(slot_priority, "SCHEDSTAT", file)
+    file.write_text(f"{10**12} {10**12} 1\n")
+    detector = StarvationDetector()
+    file.write_text(f"{10**12 + run_ms * 10**6} {10**12 + wait_ms * 10**6} 2\n")
+    assert detector.sample() == is_starved
+    assert not detector.sample()
+
+
+@pytest.mark.parametrize("content", [None, "", "0 0 0\n"])
+def test_load_average_is_the_fallback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str | None
+) -> None:
+    monkeypatch.setattr(slot_priority, "SCHEDSTAT", tmp_path / "schedstat")
+    if content is not None:
+        slot_priority.SCHEDSTAT.write_text(content)
+    monkeypatch.setattr(os, "getloadavg", iter([(2, 0, 0), (100_000, 0, 0)]).__next__)
+    detector = StarvationDetector()
+    assert [detector.sample(), detector.sample()] == [False, True]
+
+
+@pytest.mark.parametrize("elapsed_ms", [0, STARVATION_WINDOW_MS])
+def test_only_an_expiry_soon_after_starvation_lowers_the_priority(elapsed_ms: int) -> None:
+    world = SlotWorld()
+    priority = SlotPriority(lambda: world.now_ms, iter([True, False]).__next__, world.core.replace_if_idle)
+    priority.poll()
+    assert not priority.should_lower
+    world.advance_time(elapsed_ms)
+    priority.on_lease_expired()
+    assert priority.should_lower == (elapsed_ms == 0)
+
+
+def test_only_idle_lowered_slots_are_replaced_after_the_quiet_period() -> None:
+    world = SlotWorld(slots=4)
+    priority = SlotPriority(lambda: world.now_ms, lambda: True, world.core.replace_if_idle)
+    priority.on_lease_expired()
+    priority.lowered.update((0, 1, 2))
+    world.assign(1, slot=0)
+    world.assign(2, slot=1)
+    world.start_next(slot=1)
+    world.finish(slot=1, result="file")  # it is in the slot's directory until it is stored
+    world.deliver(slot=1)
+    priority.poll()
+    assert world.calls == []
+
+    world.advance_time(QUIET_MS)
+    priority.poll()
+    priority.poll()
+    assert world.calls == ["kill slot 2"]
+
+
+@pytest.mark.ci
+async def test_replacement_slot_is_lowered_and_later_restored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The system call is faked, because a process at nice 19 barely runs on a busy machine."""
+    priorities: dict[int, int] = {}
+    monkeypatch.setattr(StarvationDetector, "sample", lambda _: True)
+    monkeypatch.setattr(os, "setpriority", lambda _, pid, nice: priorities.update({pid: nice}))
+    async with ExecutorHarness(tmp_path) as harness:
+        executor = harness.executor
+        await harness.run(make_assignment(1))
+
+        def expire_lease() -> bool:
+            if not executor.priority.should_lower:  # a renewal may override the deadline
+                executor.supervisor.set_lease(1)
+            return bool(executor.priority.lowered)
+
+        await eventually(expire_lease, 30, "a lowered slot")
+        assert set(priorities.values()) == {19}
+
+        executor.priority._lower_until_ms = 0
+        executor.priority.poll()
+        await eventually(
+            lambda: not executor.priority.lowered and executor.slots.slots_ready, 30, "a new slot"
+        )
+        assert executor._pool._links[0].pid not in priorities
