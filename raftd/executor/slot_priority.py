@@ -108,9 +108,8 @@ class SlotPriority:
     def lower(self, slot: int, pid: int) -> None:
         """Give a slot process the lowest priority, before its first attempt."""
         try:
-            os.setpriority(
-                os.PRIO_PGRP, pid, LOWEST_PRIORITY
-            )  # on Linux, PRIO_PROCESS affects only one thread
+            # On Linux, PRIO_PROCESS would affect only one thread.
+            os.setpriority(os.PRIO_PGRP, pid, LOWEST_PRIORITY)
         except OSError as error:
             log.warning("cannot lower the priority of slot %d: %s", slot, error)
         else:

@@ -83,10 +83,8 @@ def _warn(module: str, differences: dict[str, int]) -> None:
     _volatile_names.update(volatile)  # for the modules that import them
     for name in sorted(names - volatile):
         path = f"{module}.{name}"
-        keys = (
-            path,
-            (name, id(variables[name]), differences[name]),
-        )  # the second matches wherever it is imported
+        # The second key matches the variable wherever it is imported.
+        keys = path, (name, id(variables[name]), differences[name])
         if _reported.isdisjoint(keys):
             call_warnings.print_and_warn_once(f"value of {path}", _WARNING.format(path))
         _reported.update(keys)

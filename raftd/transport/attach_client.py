@@ -82,7 +82,8 @@ class GrpcAttachTransport:
                 asyncio.timeout(timeout_s),
                 await self._client.open_connected(leader, timeout_s) as channel,
             ):
-                await channel.unary_unary(_HEALTH_CHECK)(b"", metadata=self._client.metadata(leader))
+                check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(_HEALTH_CHECK)
+                await check(b"", metadata=self._client.metadata(leader))
         except grpc.aio.AioRpcError as error:
             # A rejection is a response too, and a new stream will report it.
             return not isinstance(wrap_rpc_error(error).error(), PeerUnreachable)

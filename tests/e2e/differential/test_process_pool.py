@@ -423,19 +423,6 @@ KNOWN_DIFFERENCES = {
         "BrokenProcessPool",
         "None",
     ),
-    "process survives shutdown": (
-        """
-        def work():
-            return os.getpid()
-
-        def main():
-            with Executor(1) as pool:
-                pid = pool.submit(work).result()
-            print(try_call(os.kill, pid, 0))
-        """,
-        "ProcessLookupError",
-        "None",
-    ),
     "parent process": (
         """
         def work():
@@ -597,4 +584,4 @@ def test_shutdown_does_not_wait_for_unreachable_node(
     actual = POOL.run_on_cluster(cluster, with_main_guard(program))
     cluster.run("node", repair, "w1")
     assert actual.exit_code == 0, actual.stderr
-    assert "may not have closed" not in actual.stderr  # the warning after a failed wait
+    assert "did not exit within" not in actual.stderr  # the warning after the whole grace period
