@@ -66,6 +66,7 @@ class LeaderDiscovery:
         self._unconfirmed_at_s = 0.0
         self._elected_at_s = 0.0  # when this worker learned of the latest leader
         self._policy = LeasePolicy()
+        self._idle_rounds = 0  # passes over the members since one knew the leader, including this pass
         self._reporter = ""  # the watched member's name, once it has responded
         self._left_leader_term = 0  # only once per term, because the followers may be unreachable
         self._changed = asyncio.Event()
@@ -141,16 +142,15 @@ class LeaderDiscovery:
     async def run(self) -> None:
         """Watch one member at a time until cancelled. Raises ``StoreRemoved`` if this worker was removed."""
         backoff = ExponentialBackoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S)
-        idle_rounds = 0
         while True:
-            idle_rounds += 1
+            self._idle_rounds += 1
             for remote in self._candidates():
                 # Skip members that were removed during this pass.
                 if remote in self._candidates() and await self._watch(remote):
                     backoff.reset()
-                    idle_rounds = 0
+                    self._idle_rounds = 0
                     break  # the rest of this pass ends with the leader
-            if idle_rounds == 1:
+            if self._idle_rounds == 1:
                 addresses = ", ".join(remote.address for remote in self._candidates())
                 log.info("no leader found through %s; retrying", addresses)
             await asyncio.sleep(backoff.next_delay() * random.uniform(0.5, 1.0))
@@ -199,12 +199,14 @@ class LeaderDiscovery:
 
     def _deadline_s(self, started_s: float, jitter: float) -> float | None:
         """Return when to leave the watched member, if ever. `jitter`, from 0 to 1, spreads out the workers' moves."""
-        if not self._reporter:
-            return started_s + self._policy.connect_timeout_s
         heartbeat_s = self._policy.heartbeat_ms / 1000
+        # A late renewal is reported with a third of the lease left, which must suffice to ask two members.
+        search_s = max(MIN_NO_LEADER_TIMEOUT_S, heartbeat_s / 2)
+        if not self._reporter:
+            is_urgent = self._leader is not None and not self._is_confirmed and self._idle_rounds == 1
+            return started_s + (search_s if is_urgent else self._policy.connect_timeout_s)
         if not self._is_confirmed:
-            # A late renewal is reported with a third of the lease left.
-            return self._unconfirmed_at_s + max(MIN_NO_LEADER_TIMEOUT_S, heartbeat_s / 2)
+            return self._unconfirmed_at_s + search_s
         if self._is_leader(self._reporter) and self._left_leader_term < self.term and len(self._members) > 1:
             return self._elected_at_s + jitter * heartbeat_s
         return None

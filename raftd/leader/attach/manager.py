@@ -51,12 +51,12 @@ log = logging.getLogger(__name__)
 MAX_HEALTH_ERROR_CHARS = 200
 PAYLOADS_TIMEOUT_S = 0.5
 OOM_REPORT_INTERVAL_MS = 20_000
+"""How often an executor's ongoing out-of-memory condition is recorded in the Raft log."""
 NAME_IN_USE_MS = 4_000
 """A claim to a name is fatal only this soon after a message from its owner, however long the heartbeat interval.
 
 Otherwise the claimant retries, until the owner either sends another message or loses its lease.
 """
-"""How often an executor's ongoing out-of-memory condition is recorded in the Raft log."""
 NODES_PRUNED_PER_CLOSE = 8
 """The amortized cost of pruning: with 800 nodes, every hundredth closed session triggers a scan."""
 

@@ -134,8 +134,11 @@ async def test_executor_reconnects_to_unresponsive_leader() -> None:
         assert harness.slots.calls == []
 
 
-async def test_executor_reconnects_if_no_welcome_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.scheduler.state.attach.LeasePolicy.response_timeout_s", 0.2)
+@pytest.mark.parametrize(
+    "limit", ["response_timeout_s", "connect_timeout_s"], ids=["timeout", "health check"]
+)
+async def test_executor_reconnects_if_no_welcome_arrives(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"raftd.scheduler.state.attach.LeasePolicy.{limit}", 0.2)
     async with start_harness() as harness:
         harness.n1.welcoming = False
         await eventually(lambda: len(harness.n1.streams) > 1, WAIT_S, "another stream")

@@ -146,7 +146,8 @@ async def test_queued_messages_are_coalesced_in_order() -> None:
     session.push(welcome)
     session.push_starts(starts[:3])
     session.push(AttachDown(renewal=Renewal(sequence=1)))
-    assert await session.next() == replace(welcome, renewal=Renewal(sequence=1), start=(starts[0],))
+    assert await session.next() == replace(welcome, renewal=Renewal(sequence=1))
+    assert await session.next() == AttachDown(start=(starts[0],))
 
     # Renewals overtake Starts, but neither each other nor the Stop of a delivered attempt.
     session.push_stop(stops[0])
@@ -156,15 +157,14 @@ async def test_queued_messages_are_coalesced_in_order() -> None:
     session.push(AttachDown(recorded=recorded))
     assert await session.next() == AttachDown(stop=(stops[0],))
     assert await session.next() == AttachDown(renewal=Renewal(sequence=2))
-    assert await session.next() == AttachDown(
-        renewal=Renewal(sequence=3), start=(starts[1],), recorded=recorded
-    )
+    assert await session.next() == AttachDown(renewal=Renewal(sequence=3), recorded=recorded)
+    assert await session.next() == AttachDown(start=(starts[1],))
 
     # A second Welcome follows earlier Starts and all queued renewals. A Stop travels with its queued Start.
     longer = Welcome(lease_ms=9000, heartbeat_ms=3000, desired=())
     session.push_welcome(lambda: longer)
     session.push_starts(starts[3:])
-    assert await session.next() == AttachDown(start=(starts[2],), stop=(stops[2],))
+    assert await session.next() == AttachDown(start=(replace(starts[2], stop=StopReason.CANCELLED),))
     session.push(AttachDown(renewal=Renewal(sequence=4)))
     assert await session.next() == AttachDown(renewal=Renewal(sequence=4))
     assert await session.next() == AttachDown(welcome=longer)

@@ -88,9 +88,6 @@ class FakeMemberDirectory(MemberDirectory):
     def all(self) -> tuple[MemberView, ...]:
         return self._cluster.members
 
-    def all_nodes(self) -> tuple[MemberView, ...]:
-        return self._cluster.members
-
 
 class FakePeerClient:
     """A ``raftd.transport.peer_client.PeerClient`` for a ``LogCluster``."""
