@@ -27,6 +27,13 @@ factor = 2
 offsets = [1]
 
 
+@pytest.fixture(autouse=True)
+def _enable_function_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another test module registers itself for pickling by value, which disables the cache."""
+    monkeypatch.setattr("cloudpickle.cloudpickle._PICKLE_BY_VALUE_MODULES", set())
+    monkeypatch.setattr("raftctl.client.pickling._FunctionCache.last", None)
+
+
 def run_pickled(data: bytes) -> Any:
     """Run a pickled call."""
     fn, args, kwargs = pickle.loads(data)

@@ -88,6 +88,9 @@ class FakeMemberDirectory(MemberDirectory):
     def all(self) -> tuple[MemberView, ...]:
         return self._cluster.members
 
+    def node(self, name: str) -> MemberView | None:
+        return self.by_name(name)
+
 
 class FakePeerClient:
     """A ``raftd.transport.peer_client.PeerClient`` for a ``LogCluster``."""
