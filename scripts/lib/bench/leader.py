@@ -1,17 +1,18 @@
 """Leader scalability benchmarks: many workers, watchers and task classes.
 
-Members run no tasks, and workers are simulated (see `workers`).
+Members run no tasks, and workers are simulated (see `fleet`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from statistics import median
 
 from raftctl import AsyncClient, Submission
@@ -19,16 +20,16 @@ from raftctl.client import diagnostics
 from raftctl.client.routing.router import Router
 from raftctl.discovery.find import find_endpoints
 from raftd.pb import scheduler_pb2 as pb
-from scripts.lib.bench.clusters import RAFTCTL, print_result, raftctl
+from scripts.lib.bench.clusters import print_result, raftctl
+from scripts.lib.bench.fleet import BUSY_TASK_S, SLOTS, simulate_workers
 from scripts.lib.bench.processes import cpu_ms
 from scripts.lib.bench.timing import percentile
 
-SLOTS = 8
-WORKERS_PER_PROCESS = 250
+LEASE_MS = 20_000
+"""The default lease of a cluster that spans machines."""
 WARM_UP_S = 4.0
 MEASURE_S = 12.0
 TIMEOUT_S = 60.0
-REGISTRATION_TIMEOUT_S = 300.0  # 1,000 workers need over a minute on two slow cores
 DELAYED_TASK = Submission("noop", delay=3600)
 """Delayed by an hour, so it is committed but never runs."""
 
@@ -41,39 +42,6 @@ def slotless_cluster(count: int = 3) -> Iterator[None]:
         yield
     finally:
         raftctl("cluster", "down", "--purge", "-q")
-
-
-@asynccontextmanager
-async def simulate_workers(client: AsyncClient, count: int, task_s: float) -> AsyncIterator[None]:
-    """Run simulated workers for the duration of the block, which is entered once all have registered."""
-    with tempfile.TemporaryDirectory() as scratch:
-        invite = (RAFTCTL, "cluster", "invite", "workers", "--role", "worker", "-q")
-        await asyncio.to_thread(subprocess.run, invite, cwd=scratch, check=True, capture_output=True)
-        program = (sys.executable, "-m", "scripts.lib.bench.workers", f"{scratch}/workers.join")
-        children = []
-        try:
-            for first in range(0, count, WORKERS_PER_PROCESS):
-                arguments = first, min(WORKERS_PER_PROCESS, count - first), SLOTS, task_s
-                children.append(await asyncio.create_subprocess_exec(*program, *map(str, arguments)))
-            await _wait_for_workers(client, count)
-            yield
-        finally:
-            for child in children:
-                with suppress(ProcessLookupError):
-                    child.kill()
-                await child.wait()
-
-
-async def _wait_for_workers(client: AsyncClient, count: int) -> None:
-    deadline_s = time.monotonic() + REGISTRATION_TIMEOUT_S
-    while True:
-        status = await client.status()
-        worker_count = sum(node.name.startswith("w") for node in status.nodes)
-        if worker_count >= count:
-            return
-        if time.monotonic() > deadline_s:
-            sys.exit(f"only {worker_count} of {count} simulated workers registered. Is the machine busy?")
-        await asyncio.sleep(1)
 
 
 async def find_leader(client: AsyncClient) -> tuple[int, int]:
@@ -101,7 +69,7 @@ def run_array(count: int, task_s: float = 0.0) -> None:
     """Run a large job array on `count` workers while another client submits five tasks per second."""
 
     async def measure() -> None:
-        async with AsyncClient(timeout=TIMEOUT_S) as client, simulate_workers(client, count, task_s):
+        async with AsyncClient(timeout=TIMEOUT_S) as client, simulate_workers(count, task_s) as fleet:
             pid, term = await find_leader(client)
             job_id = (await client.submit(Submission("noop", array=range(1, 900_001)))).job_id or ""
             await asyncio.sleep(WARM_UP_S + task_s)
@@ -114,30 +82,62 @@ def run_array(count: int, task_s: float = 0.0) -> None:
             elapsed_s = time.monotonic() - start_s
             used_ms = cpu_ms([pid]) - start_cpu_ms
             status = await client.status()
+            counts = await fleet.counts()
 
-        lost_count = sum(node.health != "up" for node in status.nodes)
         print_result(
             f"{count:,} workers with {SLOTS} slots, tasks of {task_s:g} s",
             f"{task_count / elapsed_s:,.0f} tasks per second",
-            f"{status.term - term} elections, {lost_count} nodes lost; the leader uses "
-            f"{used_ms / elapsed_s / 10:.0f} % of a core, {used_ms / max(task_count, 1):.2f} ms per task",
+            f"{status.term - term} elections, {counts.lost} workers lost, {counts.killed} attempts killed; "
+            f"the leader uses {used_ms / elapsed_s / 10:.0f} % of a core, "
+            f"{used_ms / max(task_count, 1):.2f} ms per task",
         )
         print_result("  concurrent `submit` latency", _format_latencies(times_ms), f"{len(times_ms)} calls")
 
     with slotless_cluster():
+        raftctl("settings", f"lease_ms={LEASE_MS}")
+        asyncio.run(measure())
+
+
+def run_failover(count: int, lease_ms: int = LEASE_MS) -> None:
+    """Kill the leader of `count` busy workers, and count the attempts that are killed as a result."""
+
+    async def measure() -> None:
+        async with AsyncClient(timeout=TIMEOUT_S) as client, simulate_workers(count, BUSY_TASK_S) as fleet:
+            pid, term = await find_leader(client)
+            await client.submit(Submission("noop", array=range(100_000)))
+            await fleet.wait_until_steady(lease_ms)
+
+            before = await fleet.counts()
+            os.kill(pid, signal.SIGKILL)
+            recovery_s = await fleet.wait_until_steady(lease_ms)
+            after = await fleet.counts()
+            overlap_count = await fleet.count_overlaps()
+            status = await client.status()
+
+        print_result(
+            f"failover of {count:,} busy workers, {lease_ms / 1000:g} s lease",
+            f"{after.killed - before.killed:,} of {before.running:,} attempts killed",
+            f"steady after {recovery_s:.0f} s; {status.term - term} elections, "
+            f"{after.lost - before.lost} workers lost, {overlap_count} overlapping attempts",
+        )
+
+    with slotless_cluster():
+        raftctl("settings", f"lease_ms={lease_ms}")
         asyncio.run(measure())
 
 
 def bench_workers() -> None:
-    """No-op task throughput and `submit` latency with 10 and 200 simulated workers."""
+    """No-op task throughput and `submit` latency with 10 and 200 simulated workers, and a failover."""
     run_array(10)
     run_array(200)
+    run_failover(200)
 
 
 def bench_thousand() -> None:
     """Like `workers`, with 1,000 workers and tasks of 0 s and 10 s."""
     run_array(1_000)
     run_array(1_000, 10.0)
+    run_failover(1_000)
 
 
 async def _compare_latency(client: AsyncClient, scenario: str, baseline_ms: list[float]) -> None:
@@ -196,7 +196,7 @@ def bench_labels(count: int = 10_000) -> None:
     """Commit latency with 10,000 pending tasks that each require a different label."""
 
     async def measure() -> None:
-        async with AsyncClient(timeout=TIMEOUT_S) as client, simulate_workers(client, 10, 0.0):
+        async with AsyncClient(timeout=TIMEOUT_S) as client, simulate_workers(10, 0.0):
             baseline_ms = await time_submits_ms(client, MEASURE_S / 2)
             tasks = [Submission("noop", require={"rack": str(rack)}, owner="eve") for rack in range(count)]
             rejected_count = sum(isinstance(reply, Exception) for reply in await client.submit_many(tasks))
