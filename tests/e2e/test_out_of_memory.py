@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from raftd.errors import ExitCode
-from tests.support.cgroups import writable_memory_cgroup
+from tests.support.cgroups import writable_cgroup
 from tests.support.process_cluster import ProcessCluster, new_home
 from tests.support.sdk_programs import run_python
 
-pytestmark = [pytest.mark.nightly, pytest.mark.cgroup, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.nightly, pytest.mark.cgroup("memory"), pytest.mark.timeout(300)]
 
 LIMIT_BYTES = 1_100 * 2**20  # two tasks of 400 MB, and the interpreters
 
@@ -45,7 +45,7 @@ with Client() as client:
 @pytest.fixture
 def cgroup() -> Iterator[Path]:
     """A child of this process's memory cgroup (v1), limited to ``LIMIT_BYTES``."""
-    parent = writable_memory_cgroup()
+    parent = writable_cgroup("memory")
     assert parent is not None
     group = parent / f"raftd-test-{os.getpid()}"
     group.mkdir()

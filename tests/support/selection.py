@@ -13,7 +13,7 @@ import pytest
 
 from tests.support import ROOT
 from tests.support.browser import find_chromium
-from tests.support.cgroups import writable_memory_cgroup
+from tests.support.cgroups import writable_cgroup
 from tests.verification.budget.measurement import BUDGET_PYTHON
 
 PORTABLE_DIRECTORIES = (
@@ -78,9 +78,9 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     if any(map(item.get_closest_marker, ("hosts", "root"))) and not _can_create_namespaces():
         item.stash[_SKIP_IS_EXPECTED] = True
         pytest.skip("requires root and Linux namespaces")
-    if item.get_closest_marker("cgroup") and not writable_memory_cgroup():
+    if (cgroup := item.get_closest_marker("cgroup")) and not writable_cgroup(*cgroup.args):
         item.stash[_SKIP_IS_EXPECTED] = True
-        pytest.skip("requires a writable v1 memory cgroup")
+        pytest.skip(f"requires a writable v1 {cgroup.args[0]} cgroup")
     if requirements := ", ".join(_find_missing_requirements(item)):
         pytest.skip(f"requires {requirements}")
 

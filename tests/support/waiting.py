@@ -55,6 +55,11 @@ async def eventually(
         await asyncio.sleep(max(poll_s, 2 * (time.monotonic() - start)))
 
 
+async def hold_fault(duration_s: float) -> None:
+    """Let time pass where the duration defines a fault, such as a stall of 7 s. Never use it to wait for a result."""
+    await asyncio.sleep(duration_s)
+
+
 def _check_deadline(deadline: float, timeout_s: float, what: str) -> None:
     if time.monotonic() >= deadline:
         raise AssertionError(f"timed out after {timeout_s} s waiting for: {what}")
