@@ -31,9 +31,11 @@ from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor import attach_loop
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.config import ExecutorConfig
+from raftd.executor.executor import REPORT_POLL_S
 from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_states import AttemptState
-from raftd.scheduler.state.attach import Assignment, UsageSample
+from raftd.executor.usage_sampler import MIN_RUN_TIME_MS
+from raftd.scheduler.state.attach import Assignment, LeasePolicy, UsageSample
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.security import join_file
 from raftd.security.tls import TlsConfig
@@ -235,7 +237,18 @@ class SimulatedWorker:
     async def run(self) -> None:
         """Run until cancelled."""
         _clock_offset_s.set(random.uniform(0, 3_600))
-        await asyncio.gather(self._discovery.run(), self.loop.run())
+        await asyncio.gather(self._discovery.run(), self.loop.run(), self._send_early_heartbeats())
+
+    async def _send_early_heartbeats(self) -> None:
+        """Report each attempt's first usage sample promptly, as `Executor` does."""
+        reported: set[AttemptState] = set()
+        while True:
+            await asyncio.sleep(_until_next_multiple_s(REPORT_POLL_S))
+            cutoff_ms = boottime_ms() - MIN_RUN_TIME_MS
+            sampled = {attempt for attempt in self.slots.running() if attempt.started_at_ms <= cutoff_ms}
+            if sampled - reported and LeasePolicy(self.loop.lease_ms).heartbeat_ms > 1000 * REPORT_POLL_S:
+                self.loop.on_progress()
+            reported = sampled
 
     def counts(self) -> dict[str, int]:
         """Return this worker's share of `fleet.Counts`."""
