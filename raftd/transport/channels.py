@@ -133,6 +133,9 @@ def channel_options(*, bulk: bool = False, timeout_s: float = 0) -> list[tuple[s
         # Disable bandwidth probing, which sends pings while data is arriving. On a slow link, the ack can queue behind
         # that data for longer than the timeout above, and gRPC would close a healthy connection.
         ("grpc.http2.bdp_probe", 0),
+        # The flow control window is then fixed. The default of 64 KiB starves a distant worker of large arguments, but
+        # a lease renewal cannot overtake what is in the window: this much takes 1.4 s at 3 Mbit/s.
+        ("grpc.http2.lookahead_bytes", 512 * 1024),
     ]
     return [
         *([] if bulk else ping_options),
