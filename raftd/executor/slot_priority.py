@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -110,10 +111,12 @@ class SlotPriority:
         try:
             # On Linux, PRIO_PROCESS would affect only one thread.
             os.setpriority(os.PRIO_PGRP, pid, LOWEST_PRIORITY)
+            self.lowered.add(slot)
+            if sys.platform == "linux":
+                # Hundreds of threads at nice 19 still outweigh the node. This policy has a fifth of that weight.
+                os.sched_setscheduler(pid, os.SCHED_IDLE, os.sched_param(0))
         except OSError as error:
             log.warning("cannot lower the priority of slot %d: %s", slot, error)
-        else:
-            self.lowered.add(slot)
 
     def _sample(self) -> None:
         if self._is_starved():

@@ -75,10 +75,11 @@ def test_only_idle_lowered_slots_are_replaced_after_the_quiet_period() -> None:
 async def test_replacement_slot_is_lowered_and_later_restored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The system call is faked, because a process at nice 19 barely runs on a busy machine."""
+    """The system calls are faked, because a process at nice 19 barely runs on a busy machine."""
     priorities: dict[int, int] = {}
     monkeypatch.setattr(StarvationDetector, "sample", lambda _: True)
     monkeypatch.setattr(os, "setpriority", lambda _, pid, nice: priorities.update({pid: nice}))
+    monkeypatch.setattr(os, "sched_setscheduler", lambda *_: None, raising=False)
     async with ExecutorHarness(tmp_path) as harness:
         executor = harness.executor
         await harness.run(make_assignment(1))
