@@ -15,7 +15,7 @@ from raftctl import AsyncClient, Submission
 from scripts.lib.bench import leader
 
 async def main():
-    async with AsyncClient(timeout=60) as client, leader.simulate_workers(client, 1, 0.0):
+    async with AsyncClient(timeout=60) as client, leader.simulate_workers(1, 0.0):
         accepted = await client.submit(Submission("noop"))
         await client.wait(accepted.task_id, timeout=60)
 
