@@ -14,7 +14,7 @@ from tests.support.links import Link, Shape, emulated_link
 from tests.support.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.check("overload"),
+    pytest.mark.check("network"),
     pytest.mark.hosts,
     pytest.mark.parametrize("lease_s", [6, 20]),
 ]
