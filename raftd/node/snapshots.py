@@ -154,6 +154,8 @@ class SnapshotManager:
         """The in-flight transfer to each follower, whose outcome the core is waiting for."""
         self._backoffs: dict[NodeId, ExponentialBackoff[float]] = {}
         """Retry backoff for the followers whose last transfer failed."""
+        self._sent_indexes: dict[NodeId, int] = {}
+        """The index of each follower's snapshot, if it was in flight at any time since the last compaction."""
         self._closed = False
 
     @property
@@ -229,10 +231,19 @@ class SnapshotManager:
                     return newest
             raise
         log.info("saved snapshot at index %d (%d bytes)", snapshot.index, snapshot.size_bytes)
-        self._host.snapshot_taken(
-            snapshot, self._config.snapshot_catchup_entries, self._config.snapshot_log_bytes
-        )
+        self._compact_log(snapshot)
         return snapshot
+
+    def _compact_log(self, snapshot: Snapshot) -> None:
+        """Compact the log, but keep the entries that follow a recently sent snapshot, up to the size limit.
+
+        Its receiver would otherwise need the next snapshot too, and on a slow link would never catch up. etcd likewise
+        postpones compaction during a transfer.
+        """
+        needed_count = snapshot.index - min(self._sent_indexes.values(), default=snapshot.index)
+        kept_count = max(needed_count, self._config.snapshot_catchup_entries)
+        self._host.snapshot_taken(snapshot, kept_count, self._config.snapshot_log_bytes)
+        self._sent_indexes = {peer: self._sent_indexes[peer] for peer in self._transfers}
 
     def _on_saved(self, task: asyncio.Task[Snapshot]) -> None:
         self._save_task = None
@@ -255,6 +266,7 @@ class SnapshotManager:
         self._backoffs = {peer: backoff for peer, backoff in self._backoffs.items() if peer in members}
         if receiver in self._transfers:
             self._transfers[receiver][1].cancel()
+        self._sent_indexes[receiver] = announcement.snapshot.index
         self._transfers[receiver] = (announcement, self._tasks.spawn(self._send(announcement)))
 
     async def _send(self, announcement: InstallSnapshot) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 
@@ -96,6 +97,7 @@ class MemorySnapshotTransport:
     Attributes:
         break_after: the number of chunks after which a stream breaks, or None.
         sent: the announcement of each started stream.
+        gate: streams complete only while this is set.
     """
 
     def __init__(
@@ -104,6 +106,8 @@ class MemorySnapshotTransport:
         self._find_receiver = find_receiver
         self.break_after: int | None = None
         self.sent: list[InstallSnapshot] = []
+        self.gate = asyncio.Event()
+        self.gate.set()
 
     async def send(self, announcement: InstallSnapshot, chunks: AsyncIterator[bytes]) -> None:
         self.sent.append(announcement)
@@ -118,6 +122,7 @@ class MemorySnapshotTransport:
                     raise Unavailable("the stream broke")
                 await incoming.write(chunk)
                 count += 1
+            await self.gate.wait()
             await incoming.finish()
         finally:
             await incoming.abort()

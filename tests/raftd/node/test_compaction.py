@@ -96,6 +96,30 @@ async def test_lagging_follower_catches_up_by_snapshot(break_after: int | None) 
         )
 
 
+async def test_log_is_kept_during_slow_snapshot_transfer() -> None:
+    async with MemberCluster(3, snapshot_config=FREQUENT_SNAPSHOTS) as cluster:
+        leader, transport = await cluster.leader(), cluster.network.snapshot_transport
+        follower = next(member for member in cluster.members if member is not leader)
+        await follower.stop()
+        await submit_many(cluster, request_prefix="r", count=25)
+        await leader.snapshots.take_snapshot()
+        transport.gate.clear()
+        restarted = cluster.start(follower.store_id)
+        await eventually(lambda: bool(restarted.files.created), WAIT_S, "a transfer")
+        sent = list(transport.sent)
+
+        await submit_many(cluster, request_prefix="s", count=25)
+        await leader.snapshots.take_snapshot()
+        transport.gate.set()
+        await cluster.converge()
+
+        assert transport.sent == sent
+        for prefix in "tu":
+            await submit_many(cluster, request_prefix=prefix, count=1)
+            await leader.snapshots.take_snapshot()
+        assert leader.view.first_index > sent[-1].snapshot.index + 1, "compaction resumes"
+
+
 async def test_corrupt_snapshot_halts_sender() -> None:
     async with MemberCluster(3, snapshot_config=FREQUENT_SNAPSHOTS) as cluster:
         leader = await cluster.leader()
