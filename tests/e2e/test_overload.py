@@ -35,7 +35,6 @@ MEMBERS = ("n1", "n2", "n3")
 CLIENT_TIMEOUT_S = 180.0
 DELAYED_TASK = Submission("noop", delay=3600)
 STORM_S = 20.0
-CHAIN_LENGTH = 16_000
 GRAPH_SIZE = 2_000
 
 # The lock fails a task whose previous attempt is still alive. Hashing releases the GIL; the alarm needs no CPU time.
@@ -72,12 +71,16 @@ def connect(cluster: ProcessCluster) -> AsyncClient:
 
 @asynccontextmanager
 async def surviving_job(
-    cluster: ProcessCluster, lease_ms: int, worker_count: int = 60, cores: float = 0.15
+    cluster: ProcessCluster,
+    lease_ms: int,
+    worker_count: int = 60,
+    cores: float = 0.15,
+    may_kill: bool = False,
 ) -> AsyncIterator[AsyncClient]:
     """Keep workers busy on throttled members while the block injects a fault, and then verify the outcome.
 
     The cluster must recover while it is still throttled. No task may fail, and no attempts may overlap. With the long
-    lease, no attempt may be killed.
+    lease, no attempt may be killed, unless `may_kill` is set.
     """
     async with (
         connect(cluster) as client,
@@ -104,7 +107,7 @@ async def surviving_job(
         f"{election_count} elections, steady {recovery_s:.0f} s after the fault"
     )
     assert (job.failed, job.cancelled, overlap_count) == (0, 0, 0)
-    if lease_ms == LONG_LEASE_MS:
+    if lease_ms == LONG_LEASE_MS and not may_kill:
         assert after.killed == 0
     for name in MEMBERS:
         assert "Traceback" not in (cluster.directory / name / "raftd.log").read_text()
@@ -130,14 +133,18 @@ async def test_job_survives_8000_submissions_in_flight(members: ProcessCluster, 
         print(f"\nsubmissions accepted per client: {counts}", end="")
 
 
-async def test_job_survives_cancellation_of_long_chain(members: ProcessCluster, lease_ms: int) -> None:
+@pytest.mark.parametrize(("length", "may_kill"), [(8_000, False), (16_000, True)])
+async def test_job_survives_cancellation_of_long_chain(
+    members: ProcessCluster, lease_ms: int, length: int, may_kill: bool
+) -> None:
+    """The longer chain blocks each member for over half a lease: the limit in docs/reference/tasks.md."""
     async with connect(members) as client:
         root = last = (await client.submit(DELAYED_TASK)).task_id
-        for _ in range(CHAIN_LENGTH // GRAPH_SIZE):
+        for _ in range(length // GRAPH_SIZE):
             links = {f"k{i}": Submission("noop", after=f"k{i - 1}" if i else last) for i in range(GRAPH_SIZE)}
             last = (await client.submit(Graph(links))).task_ids[-1]
 
-    async with surviving_job(members, lease_ms) as client:
+    async with surviving_job(members, lease_ms, may_kill=may_kill) as client:
         await client.cancel(root)
         assert (await client.task(last)).state == "cancelled"
 
