@@ -85,8 +85,9 @@ def site(tmp_path: Path, lease_s: int) -> Iterator[Site]:
         yield Site(client, hosts["w1"], link)
 
 
-def test_large_arguments_reach_worker_on_slow_link(site: Site) -> None:
-    site.link.shape = SLOW_LINK
+@pytest.mark.parametrize("shape", [Shape(), SLOW_LINK], ids=["control", "slow"])
+def test_large_arguments_reach_worker_on_slow_link(site: Site, shape: Shape) -> None:
+    site.link.shape = shape
     site.start_worker()
 
     calls = site.start_calls()
@@ -125,8 +126,9 @@ def test_silently_dropped_connections_kill_no_attempt(site: Site, lease_s: int) 
     assert site.finish() == {"succeeded": 2}
 
 
-def test_distant_worker_joins_and_runs_tasks(site: Site, lease_s: int) -> None:
-    site.link.shape = Shape(rtt_ms=350)
+@pytest.mark.parametrize("shape", [Shape(), Shape(rtt_ms=350)], ids=["control", "distant"])
+def test_distant_worker_joins_and_runs_tasks(site: Site, lease_s: int, shape: Shape) -> None:
+    site.link.shape = shape
 
     site.start_worker()
 
