@@ -84,10 +84,16 @@ def explain_unready(info: NodeInfo | None, leader: NodeInfo | None, index: int) 
         return f"follows {info.leader}, which is not the leader" if info.leader else NO_LEADER
     if info.leader != leader.name or info.term != leader.term:
         return f"does not follow {leader.name}"
-    if info.raft_role != WORKER and info.last_applied < index:
-        return f"has applied {info.last_applied} of {index} log entries"
+    if lag := explain_lag(info, index):
+        return lag
     # A node that requires a restart cannot replace a dead slot, so waiting would block that very restart.
     return "" if info.slots_ready or info.restart_required else STARTING_SLOTS
+
+
+def explain_lag(info: NodeInfo, index: int) -> str:
+    """Return how far a member is from having applied `index`, as a verb phrase. "" if it has, or is a worker."""
+    is_behind = info.raft_role != WORKER and info.last_applied < index
+    return f"has applied {info.last_applied} of {index} log entries" if is_behind else ""
 
 
 def is_partitioned(

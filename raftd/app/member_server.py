@@ -242,6 +242,7 @@ class MemberServer:
                 from raftd.monitoring.metrics import MemberMetrics  # slow to import
 
                 metrics = MemberMetrics(member, self._storage, self._raft_events, self._leader_stats)
+                common.spawn(metrics.track_catch_up())
                 common.serve_metrics(member.executor, metrics.collect)
 
     async def finished(self) -> str:

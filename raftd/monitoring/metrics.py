@@ -5,6 +5,7 @@ Scheduler metrics are cluster-wide. Only the leader exports them, so that sums a
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -16,6 +17,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from raftd import __version__
 from raftd.blobs.local import LocalBlobs
+from raftd.errors import RaftdError
 from raftd.executor.executor import Executor
 from raftd.monitoring.measurements import LeaderStats
 from raftd.monitoring.metrics_server import counter, gauge, gauges, histograms
@@ -33,6 +35,9 @@ MAX_KIND_LABELS = 50
 """The cardinality limit for the ``kind`` label. Additional kinds are aggregated as ``OTHER``."""
 
 OTHER = "other"
+
+_CATCH_UP_TIMEOUT_S = 60.0
+_CATCH_UP_RETRY_S = 0.5
 
 
 def cap_kinds(kinds: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]:
@@ -94,7 +99,7 @@ def certificate_metrics(certificate: bytes) -> Iterator[Metric]:
     yield gauge("raftd_certificate_expiry_timestamp_seconds", "Expiry time of the node certificate.", expires)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class MemberMetrics:
     """Raft, log and scheduler metrics, which only members export."""
 
@@ -102,6 +107,19 @@ class MemberMetrics:
     storage: StorageThread
     raft_events: RaftEventLog
     stats: LeaderStats
+    has_caught_up: bool = False
+
+    async def track_catch_up(self) -> None:
+        """Set ``has_caught_up`` once this member has applied everything that was committed before it started.
+
+        Its own commit index cannot tell, because that never exceeds its own log.
+        """
+        while not self.has_caught_up:
+            try:
+                await self.member.node.read_barrier(timeout=_CATCH_UP_TIMEOUT_S)
+                self.has_caught_up = True
+            except RaftdError:  # no leader yet, or still behind
+                await asyncio.sleep(_CATCH_UP_RETRY_S)
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics. Must run on the event loop."""
@@ -116,6 +134,9 @@ class MemberMetrics:
         yield gauge("raftd_raft_term", "Current Raft term.", status.term)
         yield gauge("raftd_raft_is_leader", "1 if this node is the leader.", status.role is Role.LEADER)
         yield gauge("raftd_raft_has_leader", "1 if this node knows a leader.", self.member.node.leader_known)
+        yield gauge(
+            "raftd_raft_caught_up", "1 once this node has caught up after starting.", self.has_caught_up
+        )
         elections = counts[RaftEventKind.REQUESTED_VOTES]
         yield counter("raftd_raft_elections", "Elections started by this node.", elections)
         yield counter("raftd_raft_leader_changes", "Leader changes seen by this node.", leaders)

@@ -46,7 +46,8 @@ livenessProbe:
   timeoutSeconds: 5
   failureThreshold: 6
   terminationGracePeriodSeconds: 30
-# Ready means that the node is connected to a leader. A rolling update waits for this before it stops the next member.
+# Ready means that the node is connected to a leader and, if it is a member, has caught up since it started.
+# A rolling update waits for this before it stops the next member.
 readinessProbe:
   exec:
     command:
@@ -56,6 +57,7 @@ readinessProbe:
         from http.client import HTTPConnection
         node = HTTPConnection("127.0.0.1", 7413)
         node.request("GET", "/metrics")
-        raise SystemExit(b"\nraftd_executor_attached 1" not in node.getresponse().read())
+        metrics = node.getresponse().read()
+        raise SystemExit(b"\nraftd_executor_attached 1" not in metrics or b"\nraftd_raft_caught_up 0" in metrics)
   timeoutSeconds: 5
 {{- end }}

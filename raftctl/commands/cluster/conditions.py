@@ -13,6 +13,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import ERROR, Code, Finding, diagnose, has_leader, summarize
 from raftctl.client.routing.polling import Poller
+from raftctl.cluster.readiness import explain_lag, format_reasons
 from raftctl.commands.cluster.local import Name
 from raftctl.errors import UsageError
 from raftd.errors import WaitTimedOut
@@ -31,7 +32,7 @@ async def wait(
 ) -> None:
     """Wait for a leader, or a healthy or idle cluster.
 
-    Exits with code 124 after --timeout.
+    In a healthy cluster, every member has also caught up with the log. Exits with code 124 after --timeout.
 
     Examples:
       raftctl cluster wait
@@ -40,11 +41,17 @@ async def wait(
     if for_ not in CONDITIONS:
         raise UsageError(f"invalid --for '{for_}'", f"one of: {', '.join(CONDITIONS)}")
     latest: list[ClusterView] = []
+    target_index = 0
 
     async def poll() -> str:
+        nonlocal target_index
         latest.clear()  # if the cluster becomes unreachable, the previous view's hints no longer apply
         latest.append(await diagnostics.cluster_view(client, timeout=PROBE_TIMEOUT_S))
-        return CONDITIONS[for_](latest[0])
+        view = latest[0]
+        if for_ == "healthy" and not view.stale:
+            # Followers always lag under load, so wait only for the first commit index observed.
+            target_index = target_index or view.status.read.applied_index
+        return CONDITIONS[for_](view) or _check_applied(view, target_index)
 
     timeout_s = options.timeout_s(TIMEOUT_S)
     try:
@@ -80,6 +87,11 @@ def _check_healthy(view: ClusterView) -> str:
     # Slots also restart in a healthy cluster, but a script that waits is about to use them.
     blockers = _list_errors(view) or [finding for finding in diagnose(view) if finding.code is Code.NOT_READY]
     return "; ".join(finding.message for finding in blockers)
+
+
+def _check_applied(view: ClusterView, index: int) -> str:
+    members = [row.name for row in view.status.nodes if row.is_member and row.name in view.infos]
+    return format_reasons({name: lag for name in members if (lag := explain_lag(view.infos[name], index))})
 
 
 def _check_idle(view: ClusterView) -> str:
