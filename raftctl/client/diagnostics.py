@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -33,19 +33,26 @@ async def cluster_view(
     recent_count: int = RECENT_COUNT,
     stale: bool = False,
     leader_timeout: Duration = LEADER_TIMEOUT_S,
+    must_probe: Callable[[str], bool] = lambda _: False,
 ) -> ClusterView:
-    """Query every node and combine the responses. Without a leader, the view is marked stale.
+    """Query the nodes and combine the responses. Without a leader, the view is marked stale.
 
     Args:
         timeout: seconds to wait for the leader's response.
         recent_count: the maximum number of recently finished tasks to include.
         stale: do not query the leader.
         leader_timeout: seconds to wait for an election if there is no leader.
+        must_probe: selects, by name, the workers to probe even in a large cluster.
     """
     sender = get_connection(client).sender
     timeout_s = sender.resolve_timeout(timeout)
     return await view_cluster(
-        sender.router, timeout_s, recent_count, stale=stale, leader_timeout_s=to_s(leader_timeout)
+        sender.router,
+        timeout_s,
+        recent_count,
+        stale=stale,
+        leader_timeout_s=to_s(leader_timeout),
+        must_probe=must_probe,
     )
 
 

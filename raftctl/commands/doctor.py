@@ -112,7 +112,9 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
             is_optional = options.target.is_default and isinstance(error, NotFound)
             return [*findings, _failed(error, INFO if is_optional else ERROR)]
     try:
-        view = await wait_for_repairs(lambda: diagnostics.cluster_view(client, recent_count=0))
+        view = await wait_for_repairs(
+            lambda: diagnostics.cluster_view(client, recent_count=0, must_probe=lambda _: True)
+        )
         findings += _describe_cluster(view)
         for finding in diagnose(view):
             if finding.code.is_leaderless:

@@ -47,7 +47,7 @@ async def _fetch_node_infos(options: GlobalOptions, client: AsyncClient) -> dict
     try:
         # The cluster view also covers workers.
         view = await diagnostics.cluster_view(
-            client, timeout=options.timeout_s(1.0), recent_count=0, stale=True
+            client, timeout=options.timeout_s(1.0), recent_count=0, stale=True, must_probe=lambda _: True
         )
     except NodeUnreachable:
         return {}  # all nodes are down

@@ -254,7 +254,7 @@ class Feed:
                 self._state = state
                 self._broadcast({"type": "state", "state": state})
             self._poll_soon.clear()
-            await asyncio.sleep(POLL_DELAY_PER_NODE_S * len(view.infos))
+            await asyncio.sleep(POLL_DELAY_PER_NODE_S * (len(view.infos) + len(view.presumed_up)))
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_INTERVAL_S):
                     await self._poll_soon.wait()

@@ -71,7 +71,7 @@ def _dump_node(view: ClusterView, row: NodeRow, codes: Sequence[Code]) -> Data:
         "role": row.role,
         "state": next((code.label for code in codes if code.is_node_state), ""),
         "notes": [code.label for code in codes if not code.is_node_state],
-        "responsive": row.name in view.infos,
+        "responsive": view.is_responsive(row.name),
         "eligibility": row.eligibility,
         "slots": row.slots,
         "slots_free": row.slots_free,

@@ -253,7 +253,7 @@ def dump_status(view: ClusterView, cluster: str) -> Data:
             for row in occupancy.unavailable
         ],
         "blocked_links": [{"from": sender, "to": receiver} for sender, receiver in view.blocked_links],
-        "nodes": [dump_node(row, responsive=row.name in view.infos) for row in status.nodes],
+        "nodes": [dump_node(row, responsive=view.is_responsive(row.name)) for row in status.nodes],
     }
 
 

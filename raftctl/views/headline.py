@@ -50,7 +50,7 @@ def build_headline(view: ClusterView, leaderless_ms: int = 0) -> tuple[Text, str
         return health, f"Electing a new leader. {STALE_NOTICE}"
     stale_notice = " Data may be stale." if view.stale else ""
     if not errors:
-        count = sum(node.name in view.infos and not node.is_removed for node in status.nodes)
+        count = sum(view.is_responsive(node.name) and not node.is_removed for node in status.nodes)
         if count <= 1:
             return health, f"{status.leader} is up and is the leader.{stale_notice}"
         health = Text(f"All {count} nodes are up.", "bold")

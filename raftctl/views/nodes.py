@@ -14,7 +14,7 @@ from raftctl.views import data, status, style
 from raftctl.views.data import Data
 from raftctl.views.occupancy import list_node_codes
 
-_INFO_KEYS = ("leader", "term", "commit_index", "last_applied", "slots_ready", "fault_injection", "version")
+_INFO_KEYS = ("leader", "term", "commit_index", "last_applied", "slots_ready", "fault_injection")
 """Row keys that come from the node's own `NodeInfo`."""
 
 _WIDE_COLUMNS = {
@@ -49,15 +49,16 @@ def build_rows(view: ClusterView | None, directory: ClusterDirectory | None) -> 
 
 
 def _build_cluster_rows(view: ClusterView) -> dict[str, Data]:
-    rows = {}
+    rows, versions = {}, view.versions
     for node in view.status.nodes:
         info = view.infos.get(node.name)
-        row = data.dump_node(node, responsive=info is not None)
-        if info is None and node.health == "up":
+        row = data.dump_node(node, responsive=view.is_responsive(node.name))
+        if not row["responsive"] and node.health == "up":
             row["health"] = "unresponsive"  # the replicated state remains `up` until the lease expires
         row |= {"stale": view.stale, "process": "unknown", "started_at": None}
         row["is_leader"] = node.name == view.status.leader
-        rows[node.name] = row | {key: None if info is None else getattr(info, key) for key in _INFO_KEYS}
+        row |= {key: None if info is None else getattr(info, key) for key in _INFO_KEYS}
+        rows[node.name] = row | {"version": versions.get(node.name)}
     return rows
 
 
@@ -75,7 +76,9 @@ def _build_placeholder(node: NodeRecord) -> Data:
         "kinds": [],
         "is_leader": False,
         **dict.fromkeys(("memory_mib", "memory_free_mib", "gpus", "gpus_free")),
-        **dict.fromkeys(("incarnation", "slots", "slots_free", "since_contact_ms", *_INFO_KEYS, "stale")),
+        **dict.fromkeys(
+            ("incarnation", "slots", "slots_free", "since_contact_ms", *_INFO_KEYS, "version", "stale")
+        ),
     }
 
 

@@ -85,7 +85,7 @@ class Frame:
 
     @property
     def _node_view(self) -> ClusterView:
-        return replace(self.view, infos={}) if self.problem else self.view
+        return replace(self.view, infos={}, presumed_up=frozenset()) if self.problem else self.view
 
     @property
     def _cluster_now(self) -> int:

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from msgspec import field
 from msgspec.structs import replace
 
 from raftctl.base.record import Record
+from raftctl.base.text import sanitize
 from raftctl.client.models import NodeRow, Quorum, Status
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.routing import probe, timeouts
@@ -27,7 +28,7 @@ from raftd.pb import scheduler_pb2 as pb
 LEADER_TIMEOUT_S = 0.3  # how long `view_cluster` waits for a leader election
 RECENT_COUNT = 10  # the default number of finished tasks in a status
 POLL_DELAY_PER_NODE_S = 0.02
-"""A cluster view queries every node, so larger clusters are polled less often."""
+"""A cluster view has a row for every node, so larger clusters are polled less often."""
 
 
 class ClusterView(Record):
@@ -35,7 +36,7 @@ class ClusterView(Record):
 
     Attributes:
         status: the leader's status or, without a leader, another node's, marked as stale.
-        infos: the `NodeInfo` of each reachable node, by name.
+        infos: the `NodeInfo` of each node that responded to a probe, by name.
         unresponsive: the names (or addresses) of unreachable nodes, excluding pool workers.
         problem: why the leader's status is unavailable; None if it was received or not requested.
         blocked_links: injected partitions, as ``(sender, receiver)`` pairs whose messages are dropped.
@@ -43,6 +44,7 @@ class ClusterView(Record):
         clocks_ahead_ms: each node's clock offset from this machine, by name; negative if the node is behind.
         failed_entries: the errors of local members that exited because they could not apply a log entry, by name.
         is_local: whether ``raftctl`` manages the nodes' processes.
+        presumed_up: the workers that were not probed, hold a lease, and are not known to have disconnected.
     """
 
     status: Status
@@ -54,6 +56,18 @@ class ClusterView(Record):
     clocks_ahead_ms: Mapping[str, float] = field(default_factory=dict)
     failed_entries: Mapping[str, str] = field(default_factory=dict)
     is_local: bool = False
+    presumed_up: frozenset[str] = frozenset()
+
+    def is_responsive(self, name: str) -> bool:
+        """Return whether a node is up, according to its probe or, if it was not probed, to the cluster."""
+        return name in self.infos or name in self.presumed_up
+
+    @property
+    def versions(self) -> dict[str, str]:
+        """The responsive nodes' versions by name, where known."""
+        rows = (row for row in self.status.nodes if row.name in self.presumed_up)
+        reported = {row.name: sanitize(row._version) for row in rows if row._version}
+        return reported | {name: info.version for name, info in self.infos.items()}
 
     @property
     def lease_ms(self) -> int:
@@ -67,13 +81,20 @@ class ClusterView(Record):
 
 
 async def view_cluster(
-    router: Router, timeout_s: float, recent_count: int, *, stale: bool, leader_timeout_s: float
+    router: Router,
+    timeout_s: float,
+    recent_count: int,
+    *,
+    stale: bool,
+    leader_timeout_s: float,
+    must_probe: Callable[[str], bool],
 ) -> ClusterView:
-    """Fetch every node's `NodeInfo` and, unless `stale` is set, the leader's status.
+    """Fetch the nodes' `NodeInfo` and, unless `stale` is set, the leader's status.
 
     Args:
         timeout_s: the timeout for the leader's response.
         leader_timeout_s: how long to wait for an election if there is no leader.
+        must_probe: selects, by name, the workers to probe even in a large cluster.
 
     Raises:
         NodeUnreachable: no node is reachable.
@@ -99,17 +120,23 @@ async def view_cluster(
     await prober.query_new()
     # Workers are queried separately. In the address book, they would receive requests that only members can serve.
     workers = [row.name for row in status.nodes if row.role == "worker" and row.health == "up"]
-    await prober.query_workers(workers, proxy=status.read.served_by)
+    probed = workers if len(workers) <= probe.MAX_PROBED_WORKERS else list(filter(must_probe, workers))
+    await prober.query_workers(probed, proxy=status.read.served_by)
     process_states = {
         name: reason for name, reason in prober.process_states.items() if name not in prober.infos
     }
+    # A new leader has had no contact with the workers that are still looking for it.
+    disconnected = (
+        row.name for row in status.nodes if row._connected is False and row.since_contact_ms is not None
+    )
+    presumed_up = frozenset(workers).difference(probed, disconnected, process_states)
     pool_workers = {row.name for row in status.nodes if row.is_in_pool}
     unreachable = tuple(name for name in prober.unreachable_names() if name not in pool_workers)
     if prober.status is not None:
         # An outdated join file can list replaced members that the leader no longer reports.
         current_nodes = {*router.nodes.addresses, *(row.name for row in status.nodes if not row.is_removed)}
         unreachable = tuple(name for name in unreachable if name in current_nodes)
-    status = _discount_unavailable(_merge_infos(status, prober.infos), process_states)
+    status = _discount_unavailable(_merge_infos(status, prober.infos, presumed_up), process_states)
     blocked_links = tuple(sorted(prober.blocked_links))
     return ClusterView(
         status,
@@ -121,6 +148,7 @@ async def view_cluster(
         prober.clocks_ahead_ms,
         failed_entries=router.endpoints.failed_entries() if process_states else {},
         is_local=bool(router.endpoints.cluster),
+        presumed_up=presumed_up,
     )
 
 
@@ -151,13 +179,13 @@ def select_stale_status(statuses: Iterable[Status], infos: Mapping[str, NodeInfo
     return replace(best, leader=leader, quorum=quorum, read=replace(best.read, stale=True))
 
 
-def _merge_infos(status: Status, infos: Mapping[str, NodeInfo]) -> Status:
+def _merge_infos(status: Status, infos: Mapping[str, NodeInfo], presumed_up: frozenset[str]) -> Status:
     """Add the fields that only each node itself knows, such as its pid and Raft role."""
 
     def merge(node: NodeRow) -> NodeRow:
         info = infos.get(node.name)
         if info is None:
-            return replace(node, pid=None, raft_role="unknown")
+            return replace(node, pid=None, raft_role="worker" if node.name in presumed_up else "unknown")
         role = info.raft_role
         if role == "leader" and node.name != status.leader:
             role = "unknown"  # a deposed leader that has not yet learned of its successor

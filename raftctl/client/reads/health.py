@@ -132,6 +132,8 @@ def diagnose(view: ClusterView) -> list[Finding]:
         if code := _get_node_state(view, node, voters):
             finding = _describe_node_state(view, node, code)
             findings.append(replace(finding, hint=None) if node.name in unusable else finding)
+        if view.is_responsive(node.name):
+            findings += _check_readiness(view, node)
         if node.name in view.infos:
             findings += _check_self_report(view, node, view.infos[node.name])
     findings += _check_connectivity(view, voters)
@@ -244,11 +246,11 @@ def _describe_throttle(throttle: Throttle) -> Finding:
 
 
 def _check_versions(view: ClusterView) -> Iterator[Finding]:
-    versions = sorted(info.version for info in view.infos.values())
-    newest = max(versions, key=version_key, default="")
-    for name, info in sorted(view.infos.items()):
-        if info.version != newest:
-            message = sanitize(f"{name} has version {info.version}, but other nodes have {newest}")
+    versions = view.versions
+    newest = max(sorted(set(versions.values())), key=version_key, default="")
+    for name, version in sorted(versions.items()):
+        if version != newest:
+            message = sanitize(f"{name} has version {version}, but other nodes have {newest}")
             yield Finding(Code.VERSION_MISMATCH, WARNING, name, message, upgrade_hint(view))
 
 
@@ -307,16 +309,17 @@ def _get_node_state(view: ClusterView, node: NodeRow, voters: Sequence[str]) -> 
         return Code.NODE_DOWN
     if view.blocked_links and _count_linked(view, node.name, voters) <= len(voters) // 2:
         return Code.NODE_PARTITIONED
-    if info is None:
+    if not view.is_responsive(node.name):
         return Code.NODE_LOST if node.health == "lost" else Code.NODE_UNREACHABLE
     if node.health_error:
         return Code.NODE_UNHEALTHY
     if not has_leader(view):
         return None  # the rest is the leader's knowledge
     # A voter with a full disk cannot acknowledge log entries, but is connected and still runs tasks.
-    is_connected = info.leader == view.status.leader if view.stale else node.reachable
-    if node.role == "voter" and not is_connected and not info.disk_full:
-        return Code.NODE_PARTITIONED
+    if node.role == "voter" and info is not None and not info.disk_full:
+        is_connected = info.leader == view.status.leader if view.stale else node.reachable
+        if not is_connected:
+            return Code.NODE_PARTITIONED
     return {"up": None, "lost": Code.NODE_LOST, "unreachable": Code.NODE_UNREACHABLE}.get(
         node.health, Code.NODE_STARTING
     )
@@ -354,8 +357,21 @@ def _min_outage_ms(status: Status, node: NodeRow) -> int:
     return max(down_ms, node.since_contact_ms or 0)
 
 
+def _check_readiness(view: ClusterView, node: NodeRow) -> Iterator[Finding]:
+    """Check whether a responsive node can start tasks."""
+    name, info = node.name, view.infos.get(node.name)
+    is_ready = info.slots_ready if info else node._connected is not False
+    if (info or node).restart_required:
+        message = f"restart required: the installed version changed, so no new tasks start on {name}"
+        yield Finding(
+            Code.RESTART_REQUIRED, INFO if node.is_in_pool else ERROR, name, message, _restart_hint(view)
+        )
+    elif not is_ready:
+        yield Finding(Code.NOT_READY, INFO, name, f"{name} is not ready for tasks yet")
+
+
 def _check_self_report(view: ClusterView, node: NodeRow, info: NodeInfo) -> Iterator[Finding]:
-    """Check a responsive node's disk, installation, certificate, load and clock."""
+    """Check a probed node's disk, certificate, load and clock."""
     name = node.name
     fsync = f"{name}'s last fsync took {info.fsync_ms:.0f} ms"
     if info.disk_full:
@@ -366,13 +382,6 @@ def _check_self_report(view: ClusterView, node: NodeRow, info: NodeInfo) -> Iter
         yield Finding(Code.SLOW_DISK, WARNING, name, message, hint)
     elif info.fsync_ms > SLOW_FSYNC_MS:
         yield Finding(Code.SLOW_DISK, INFO, name, fsync, "if this persists, use a faster disk")
-    if info.restart_required:
-        message = f"restart required: the installed version changed, so no new tasks start on {name}"
-        yield Finding(
-            Code.RESTART_REQUIRED, INFO if node.is_in_pool else ERROR, name, message, _restart_hint(view)
-        )
-    elif not info.slots_ready:
-        yield Finding(Code.NOT_READY, INFO, name, f"{name} is not ready for tasks yet")
     if info.overdue_certificate_expires_at_ms is not None:
         expires_at = datetime.fromtimestamp(info.overdue_certificate_expires_at_ms / 1000).astimezone()
         message = f"{name}'s certificate expires at {expires_at:%Y-%m-%d %H:%M}, and renewal is overdue"

@@ -15,6 +15,9 @@ from raftd import errors
 from raftd.pb import admin_pb2 as admin
 from raftd.pb import scheduler_pb2 as pb
 
+MAX_PROBED_WORKERS = 16
+"""How many workers are probed concurrently. If there are more, a cluster view relies on the leader by default."""
+
 
 class ClusterProbe:
     """Queries nodes concurrently and accumulates their responses.
@@ -81,7 +84,8 @@ class ClusterProbe:
         """
         self._proxy_address = self._nodes.address_of(proxy) if proxy in self.infos else None
         self._worker_names |= {name: name for name in names}
-        await self.query(names)
+        for start in range(0, len(names), MAX_PROBED_WORKERS):
+            await self.query(names[start : start + MAX_PROBED_WORKERS])
 
     async def query_new(self, request: pb.StatusRequest | None = None, timeout_s: float = 0.0) -> None:
         """Query the known nodes that were not queried yet. With ``--address``, only some are known initially."""

@@ -42,7 +42,7 @@ async def info(options: GlobalOptions, client: AsyncClient, node: Node) -> None:
       raftctl node info n1
       raftctl node info leader -o json
     """
-    _, rows = await _fetch_nodes(options, client)
+    _, rows = await _fetch_nodes(options, client, probed=node)
     name = await resolve_node(client, node)
     if name not in rows:
         raise CliError(f"node {name!r} not found", f"one of: {', '.join(rows)}, leader", ExitCode.NOT_FOUND)
@@ -50,7 +50,7 @@ async def info(options: GlobalOptions, client: AsyncClient, node: Node) -> None:
 
 
 async def _fetch_nodes(
-    options: GlobalOptions, client: AsyncClient
+    options: GlobalOptions, client: AsyncClient, probed: str = ""
 ) -> tuple[ClusterView | None, dict[str, dict[str, Any]]]:
     """Return the cluster view (None if a local cluster is unreachable) and the node rows by name."""
     directory = ClusterDirectory(options.cluster_name()) if options.target.is_local else None
@@ -59,6 +59,7 @@ async def _fetch_nodes(
             client,
             timeout=options.timeout_s(PROBE_TIMEOUT_S),
             leader_timeout=options.timeout_s(LEADER_TIMEOUT_S),
+            must_probe=lambda name: name == probed,
         )
     except Unavailable:
         if directory is None:

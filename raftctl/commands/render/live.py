@@ -51,7 +51,7 @@ async def _poll_health(client: AsyncClient, preview: Preview) -> None:
             preview.record_error(error.message)
         else:
             preview.record_view(view, round((time.monotonic() - start_s) * 1000))
-            await asyncio.sleep(POLL_DELAY_PER_NODE_S * len(view.infos))
+            await asyncio.sleep(POLL_DELAY_PER_NODE_S * (len(view.infos) + len(view.presumed_up)))
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
