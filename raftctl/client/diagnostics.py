@@ -11,10 +11,11 @@ from msgspec.structs import replace
 
 from raftctl.base.arguments import Duration, to_ms, to_s
 from raftctl.base.hints import prog
+from raftctl.base.identifiers import parse_id
 from raftctl.client import nodes as n
 from raftctl.client import wire
 from raftctl.client.connection import Connected, get_connection
-from raftctl.client.models import ExecutingRow, Task, TaskState
+from raftctl.client.models import ExecutingRow, Status, Task, TaskState
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, RECENT_COUNT, ClusterView, view_cluster
 from raftctl.client.reads.history import AttemptHistory, read_history
 from raftctl.client.reads.pagination import list_tasks
@@ -34,6 +35,7 @@ async def cluster_view(
     stale: bool = False,
     leader_timeout: Duration = LEADER_TIMEOUT_S,
     must_probe: Callable[[str], bool] = lambda _: False,
+    max_executing: int | None = 0,
 ) -> ClusterView:
     """Query the nodes and combine the responses. Without a leader, the view is marked stale.
 
@@ -43,6 +45,7 @@ async def cluster_view(
         stale: do not query the leader.
         leader_timeout: seconds to wait for an election if there is no leader.
         must_probe: selects, by name, the workers to probe even in a large cluster.
+        max_executing: how many tasks to list in `Status.executing`; None for all.
     """
     sender = get_connection(client).sender
     timeout_s = sender.resolve_timeout(timeout)
@@ -53,7 +56,16 @@ async def cluster_view(
         stale=stale,
         leader_timeout_s=to_s(leader_timeout),
         must_probe=must_probe,
+        max_executing=max_executing,
     )
+
+
+async def brief_status(client: Connected, task_ids: Iterable[str] = (), *, stale: bool = False) -> Status:
+    """Return a status with the counts, and either the *Executing* rows of `task_ids` or, by default, the nodes."""
+    request = pb.StatusRequest(
+        options=pb.ReadOptions(stale=stale), max_executing=0, task_ids=map(parse_id, task_ids)
+    )
+    return await probe.fetch_status(get_connection(client).sender.call, request)
 
 
 async def executing_rows(
@@ -63,10 +75,7 @@ async def executing_rows(
     attempts = {(task.task_id, task.attempts[-1].number) for task in tasks if task.state is TaskState.RUNNING}
     if not attempts:
         return {}
-    request = pb.StatusRequest(options=pb.ReadOptions(stale=stale), recent_count=0)
-    status = wire.decode_status(
-        await get_connection(client).sender.call(lambda s: s.scheduler.Status, request)
-    )
+    status = await brief_status(client, (task_id for task_id, _ in attempts), stale=stale)
     return {row.task_id: row for row in status.executing if (row.task_id, row.attempt) in attempts}
 
 

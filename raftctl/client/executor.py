@@ -26,6 +26,7 @@ from raftctl.client.calls.interpreters import stop_interpreters
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
 from raftctl.client.calls.unretrieved import mark_retrieved
 from raftctl.client.connection import IDLE_POLL_S, get_connection
+from raftctl.client.diagnostics import brief_status
 from raftctl.client.pickling import function_name
 from raftctl.client.process import weak_sets
 from raftctl.client.process.exit import register_exit_hook
@@ -486,7 +487,7 @@ class _Pool:
 
     def slot_count(self) -> int:
         """Return the total slots on healthy nodes, or 0 after `shut_down`."""
-        nodes = () if self._is_shut_down else self._client.status().nodes
+        nodes = () if self._is_shut_down else self._connection.thread.run(brief_status(self._client)).nodes
         return sum(node.slots for node in nodes if node.health == "up")
 
     def create_references(self, output_keys: set[object]) -> GraphReferences | None:

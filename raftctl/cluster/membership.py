@@ -69,7 +69,7 @@ async def probe_node(client: AsyncClient, node: str, timeout_s: float = PROBE_TI
 
 async def is_worker(client: AsyncClient, name: str) -> bool:
     """Return whether `name` is a registered worker."""
-    nodes = (await client.status(recent_count=0, stale=True)).nodes
+    nodes = (await diagnostics.brief_status(client, stale=True)).nodes
     return any(node.name == name and node.role == "worker" for node in nodes)
 
 
@@ -393,7 +393,7 @@ async def wait_for_name_release(client: AsyncClient, poller: Poller, name: str) 
     """Wait until a removed member's node and task leases expire, which frees its name."""
 
     async def poll() -> str:
-        nodes = (await client.status(recent_count=0)).nodes
+        nodes = (await diagnostics.brief_status(client)).nodes
         is_listed = any(node.name == name for node in nodes)
         return f"{name} is removed, but its tasks may run until their leases expire" if is_listed else ""
 

@@ -23,11 +23,23 @@ class UnavailableNode(Record):
 
 
 class Occupancy(Record):
-    """The *Executing* and *Free Nodes* rows, and the nodes that appear in neither table."""
+    """The *Executing* and *Free Nodes* rows, and the nodes that appear in neither table.
+
+    Attributes:
+        omitted_count: how many more tasks `executing` would have without a row limit.
+    """
 
     executing: tuple[ExecutingRow, ...]
     free: tuple[FreeNodeRow, ...]
     unavailable: tuple[UnavailableNode, ...]
+    omitted_count: int
+
+
+def list_task_ids(status: Status, node: NodeRow) -> tuple[str, ...]:
+    """Return a node's running tasks, including those that a row limit omits from `Status.executing`."""
+    if node._running_ids:
+        return tuple(f"t{number}" for number in node._running_ids)
+    return tuple(dict.fromkeys(row.task_id for row in status.executing if row.node == node.name))
 
 
 def find_busy_nodes(status: Status) -> set[str]:
@@ -35,27 +47,31 @@ def find_busy_nodes(status: Status) -> set[str]:
 
     Free slots prove nothing, because a task that waits for other tasks releases its slot.
     """
-    return {row.node for row in status.executing} | {node.name for node in status.nodes if node.prefetched}
+    return {row.node for row in status.executing} | {
+        node.name for node in status.nodes if node.prefetched or node._running_ids
+    }
 
 
 def classify_nodes(view: ClusterView) -> Occupancy:
     """Separate unavailable nodes from the *Executing* and *Free Nodes* rows."""
     status, codes = view.status, list_node_codes(view)
-    busy = {row.node for row in status.executing}
+    busy = {row.node for row in status.executing} | {node.name for node in status.nodes if node._running_ids}
     free = {row.node for row in status.free_nodes}
     unavailable: dict[str, UnavailableNode] = {}
     for node in status.nodes:
         if node.is_removed:
             continue
         if any(code.is_node_state for code in codes[node.name]) or node.name not in busy | free:
-            tasks = tuple(dict.fromkeys(row.task_id for row in status.executing if row.node == node.name))
             fallback = "no_slots" if node.slots == 0 else "no_free_slot"
             reasons = tuple(map(str, codes[node.name])) or (fallback,)
-            unavailable[node.name] = UnavailableNode(node, reasons, tasks)
+            unavailable[node.name] = UnavailableNode(node, reasons, list_task_ids(status, node))
+    executing = tuple(row for row in status.executing if row.node not in unavailable)
+    total = sum(len(node._running_ids) for node in status.nodes if node.name not in unavailable)
     return Occupancy(
-        tuple(row for row in status.executing if row.node not in unavailable),
+        executing,
         tuple(row for row in status.free_nodes if row.node not in unavailable),
         tuple(unavailable.values()),
+        total - len({row.task_id for row in executing}) if total else 0,
     )
 
 

@@ -151,7 +151,7 @@ class Frame:
         """Render *Executing*. Run times advance only while there is a leader."""
         age_ms = self.age_ms if has_leader(self.view) else 0
         section = status.render_executing(self.view, self.details, age_ms, wide=wide)
-        return replace(section, note=self._mark_stale(str(len(section.rows))))
+        return replace(section, note=self._mark_stale(str(len(section.rows) + section.omitted_count)))
 
     def render_free_nodes(self, *, wide: bool) -> Section:
         """Render *Free Nodes*."""

@@ -88,6 +88,7 @@ async def view_cluster(
     stale: bool,
     leader_timeout_s: float,
     must_probe: Callable[[str], bool],
+    max_executing: int | None,
 ) -> ClusterView:
     """Fetch the nodes' `NodeInfo` and, unless `stale` is set, the leader's status.
 
@@ -99,7 +100,7 @@ async def view_cluster(
     Raises:
         NodeUnreachable: no node is reachable.
     """
-    request = None if stale else pb.StatusRequest(recent_count=recent_count)
+    request = None if stale else pb.StatusRequest(recent_count=recent_count, max_executing=max_executing)
     prober = probe.ClusterProbe(router, min(timeout_s, timeouts.CLUSTER_PROBE_S))
 
     async def poll_leader() -> str:
@@ -112,7 +113,9 @@ async def view_cluster(
         await Poller(min(timeout_s, leader_timeout_s)).until(poll_leader)
     status, problem = prober.status, None
     if status is None:
-        status = select_stale_status(await prober.fetch_stale_statuses(recent_count), prober.infos)
+        status = select_stale_status(
+            await prober.fetch_stale_statuses(recent_count, max_executing), prober.infos
+        )
         if status is None:
             raise unreachable_error(router)
         problem = None if stale else prober.problem or _no_leader_error(status.quorum)

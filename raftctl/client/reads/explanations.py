@@ -6,8 +6,8 @@ from contextlib import suppress
 
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize, sanitize
-from raftctl.client import wire
 from raftctl.client.models import Explanation, NodeRow, Resources, Task
+from raftctl.client.routing.probe import fetch_status
 from raftctl.client.routing.sender import Sender
 from raftctl.discovery.cluster_record import HOST
 from raftd.base.explanation_codes import ExplanationCode
@@ -33,7 +33,7 @@ async def describe_pending(sender: Sender, report: Explanation, command: Callabl
     nodes: list[NodeRow] = []
     with suppress(RaftdError, TimeoutError):  # node details are optional
         async with asyncio.timeout(EXPLAIN_TIMEOUT_S):
-            status = wire.decode_status(await sender.call(lambda s: s.scheduler.Status, pb.StatusRequest()))
+            status = await fetch_status(sender.call, pb.StatusRequest(max_executing=0))
             nodes = [node for node in status.nodes if node.health == "up"]
     too_large = _explain_oversize(report.task, nodes)
     common = [

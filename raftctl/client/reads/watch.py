@@ -14,6 +14,7 @@ import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Generic, Literal, TypeVar
 
 from msgspec.structs import asdict, replace
@@ -26,6 +27,7 @@ from raftctl.client.reads.snapshots import read_job, read_tasks
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.leader_watch import wait_for_new_leader
+from raftctl.client.routing.probe import fetch_status
 from raftctl.client.routing.sender import Sender
 from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftd import errors
@@ -185,11 +187,10 @@ class Watcher:
 
     async def _fetch_next_index(self) -> int:
         """Fetch the next log index from the leader."""
-        response = await self._router.call(
-            lambda s: s.scheduler.Status, pb.StatusRequest(), self._sender.timeout_s
-        )
-        self._router.nodes.learn_from(wire.decode_status(response))
-        return response.read.applied_index + 1
+        call = partial(self._router.call, timeout_s=self._sender.timeout_s)
+        status = await fetch_status(call, pb.StatusRequest(max_executing=0))
+        self._router.nodes.learn_from(status)
+        return status.read.applied_index + 1
 
     async def _stream(self, address: str, request: pb.WatchRequest) -> AsyncGenerator[EventBatch, None]:
         """Yield batches from one node, up to ``request.to_index``.

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 
 from raftctl.base.hints import prog
 from raftctl.client import wire
@@ -101,8 +102,7 @@ class ClusterProbe:
         await self.query_new(request, timeout_s)
 
     async def _fetch_status(self, address: str, request: pb.StatusRequest, timeout_s: float) -> Status:
-        response = await self._router.call_node(address, lambda s: s.scheduler.Status, request, timeout_s)
-        return wire.decode_status(response)
+        return await fetch_status(partial(self._router.call_node, address, timeout_s=timeout_s), request)
 
     async def _fetch_info(self, address: str) -> NodeInfo | None:
         worker = self._worker_names.get(address, "")
@@ -125,9 +125,11 @@ class ClusterProbe:
             self._nodes.learn(info.name, address)
         return info
 
-    async def fetch_stale_statuses(self, recent_count: int) -> list[Status]:
+    async def fetch_stale_statuses(self, recent_count: int, max_executing: int | None) -> list[Status]:
         """Return each reachable node's local status, bypassing the leader."""
-        request = pb.StatusRequest(options=pb.ReadOptions(stale=True), recent_count=recent_count)
+        request = pb.StatusRequest(
+            options=pb.ReadOptions(stale=True), recent_count=recent_count, max_executing=max_executing
+        )
 
         async def query_node(address: str) -> Status | None:
             try:
@@ -144,6 +146,18 @@ class ClusterProbe:
         names = {addr: self._nodes.name_of(addr) for addr in self._nodes.addresses} | self._worker_names
         unreachable = dict.fromkeys(name for address, name in names.items() if address in self.unreachable)
         return tuple(name for name in unreachable if name not in self.infos)
+
+
+async def fetch_status(
+    call: Callable[..., Awaitable[pb.StatusResponse]], request: pb.StatusRequest
+) -> Status:
+    """Send a status request with `call`, such as `Sender.call`. An old node returns more rows than requested."""
+    try:
+        response = await call(lambda s: s.scheduler.Status, request)
+    except errors.IncompatibleVersion:  # before 1.2, nodes reject the fields that select rows
+        request = pb.StatusRequest(options=request.options, recent_count=request.recent_count)
+        response = await call(lambda s: s.scheduler.Status, request)
+    return wire.decode_status(response)
 
 
 async def probe_all(router: Router, timeout_s: float) -> ClusterProbe:

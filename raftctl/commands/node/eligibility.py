@@ -21,6 +21,7 @@ from raftctl.cluster.membership import resolve_node, resolve_nodes
 from raftctl.commands.node.names import Node, Nodes, check_leader_alias
 from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
 from raftctl.errors import CliError, UsageError
+from raftctl.views.occupancy import list_task_ids
 from raftd import errors
 from raftd.base.durability import remove_file
 from raftd.base.paths import exists
@@ -66,7 +67,7 @@ async def uncordon(
         raise UsageError("specify either nodes or --all", f"{prog()} node uncordon --all")
     if all_:  # clear the setting first, or a node joining in between would stay cordoned
         await client.admin.set_settings({"cordon_new_nodes": 0})
-    rows = (await client.status(recent_count=0)).nodes
+    rows = (await diagnostics.brief_status(client)).nodes
     cordoned = [row.name for row in rows if row.eligibility not in ("ready", "") and not row.is_removed]
     names = await resolve_nodes(client, nodes) if nodes else cordoned
     check_leader_alias(nodes or [], cordoned, "cordoned", "node uncordon", names)
@@ -205,7 +206,7 @@ async def _draining(client: AsyncClient, directory: ClusterDirectory, name: str)
     """Mark a node as draining on entry and uncordon it on exit, unless an operator had already cordoned it."""
     # If this command is killed, the marker tells the next run that the drain was ours rather than an operator's.
     marker = directory.node(name) / "drained-for-restart"
-    rows = (await client.status(recent_count=0)).nodes
+    rows = (await diagnostics.brief_status(client)).nodes
     ready_states = ("ready", "draining") if exists(marker) else ("ready",)
     was_ready = any(row.name == name and row.eligibility in ready_states for row in rows)
     try:
@@ -237,7 +238,7 @@ async def _wait_until_drained(
     async def poll() -> str:
         nonlocal last_text
         try:
-            status = await client.status(recent_count=0)
+            status = await diagnostics.brief_status(client)
         except errors.Unavailable as error:  # `Poller` would retry, indefinitely without --timeout
             raise CliError(error.message, error.hint, error.exit_code, error.parameter) from error
         text = "; ".join(
@@ -259,8 +260,7 @@ async def _wait_until_drained(
 
 def _describe_drain(status: Status, node: NodeRow) -> str:
     """Name the tasks that a draining node still has, or return "" if it is drained."""
-    # One task may occupy several slots.
-    tasks = list(dict.fromkeys(row.task_id for row in status.executing if row.node == node.name))
+    tasks = list_task_ids(status, node)
     parts = [join_names(tasks)] if tasks else []
     if node.prefetched:
         parts.append(pluralize(node.prefetched, "prefetched task"))
@@ -279,7 +279,7 @@ async def _find_blocked_task(client: AsyncClient, status: Status, names: Sequenc
     """If all tasks on these nodes wait for other tasks, explain a task that waits for a restart or drain, if any."""
     if any(row.slots_free < row.slots for row in status.nodes if row.name in names):
         return None  # a waiting task would have released its slot
-    if not any(row.node in names for row in status.executing):
+    if not any(list_task_ids(status, node) for node in status.nodes if node.name in names):
         return None  # only prefetched tasks remain
     for backlog in (await diagnostics.demand(client)).classes:
         with suppress(errors.TaskNotFound):  # finished and deleted in the meantime

@@ -138,7 +138,7 @@ class PoolLoop:
         return self._pool.plan(allocations, demand.workers, runnable)
 
     async def _poll_nodes(self) -> None:
-        status = await self._client.status(recent_count=0)
+        status = await diagnostics.brief_status(self._client)
         self._pool.observe_nodes(status.nodes, find_busy_nodes(status), time.monotonic())
 
     async def _watch_nodes(self) -> None:

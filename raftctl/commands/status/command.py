@@ -11,7 +11,7 @@ from raftctl import views
 from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
-from raftctl.cli.options import GlobalOptions
+from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
@@ -24,6 +24,8 @@ from raftctl.commands.status.details import read_details, read_recent_jobs
 from raftctl.commands.status.event_lines import EventPrinter, print_raft_events, watch_raft
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode, RaftdError, Unavailable
+
+MAX_EXECUTING = 100  # tasks in the default table
 
 app = CommandGroup()
 
@@ -55,7 +57,11 @@ async def status(
         raise UsageError("--check cannot be used with --watch", f"{prog()} status --check")
     # By default, wait only briefly for a leader: a stale status is better than none.
     fetch = partial(
-        diagnostics.cluster_view, client, stale=stale, leader_timeout=options.timeout_s(LEADER_TIMEOUT_S)
+        diagnostics.cluster_view,
+        client,
+        stale=stale,
+        leader_timeout=options.timeout_s(LEADER_TIMEOUT_S),
+        max_executing=None if options.for_scripts or options.format is OutputFormat.WIDE else MAX_EXECUTING,
     )
     if watch:
         output.require_streamable(options)

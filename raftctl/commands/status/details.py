@@ -38,7 +38,8 @@ async def read_details(client: AsyncClient, status: Status, previous: Details) -
         async with asyncio.timeout(TIMEOUT_S):
             resources = {}
             if status.memory_requested or status.gpus_requested:
-                running = client.tasks(states="running", limit=MAX_RUNNING)
+                task_ids = list(dict.fromkeys(row.task_id for row in status.executing))
+                running = client.tasks(ids=task_ids[:MAX_RUNNING])
                 resources = {task.task_id: task.resources async for task in running if task.resources}
             principal = Principal(previous.role, previous.user) if previous.role else await client.whoami()
             explanations = {job_id: await explain(job_id) for job_id in job_ids}

@@ -16,9 +16,10 @@ from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.progress import BAR_WIDTH, TaskProgress, render_bar
-from raftctl.client.models import Job, Task, TaskState
+from raftctl.client.models import Job, Task, TaskState, now_ms
 from raftctl.client.reads.explanations import format_summary
 from raftctl.client.routing.polling import poll_for
 from raftd.errors import RaftdError, Unavailable
@@ -86,9 +87,10 @@ def _make_poller(
     async def poll() -> TaskProgress:
         nonlocal line
         jobs = [await client.job(ident) for ident in ids if ident not in task_ids]
-        status = await client.status(recent_count=0) if task_ids else None
+        unfinished = task_ids - finished.keys()
+        status = await diagnostics.brief_status(client, unfinished) if unfinished else None
         rows = status.executing if status else ()
-        paused = status and status.paused and await _find_paused(client, sorted(task_ids - finished.keys()))
+        paused = status and status.paused and await _find_paused(client, sorted(unfinished))
         running = {row.task_id for row in rows} & task_ids - finished.keys()
         tasks = [item for item in finished.values() if isinstance(item, Task) and item.task_id in task_ids]
         total = len(task_ids) + sum(job.total for job in jobs)
@@ -113,18 +115,18 @@ async def _poll_task(client: AsyncClient, task_id: str) -> RenderableType:
     """Return one task's progress (``t7 ━━━━╸──── 45%, n3, 12 s``), or the reason it is not running."""
     from rich.text import Text
 
-    rows = (await client.status(recent_count=0)).executing
-    row = next((row for row in rows if row.task_id == task_id), None)
-    if row is None:
+    task = await client.task(task_id)
+    if task.state is not TaskState.RUNNING:
         summary = format_summary(await client.explain(task_id))
         return Text(summary, no_wrap=True, overflow="ellipsis")
     line = Text(f"{task_id} ", no_wrap=True, overflow="ellipsis")
-    if row.progress is not None:
-        line.append_text(render_bar(row.progress, BAR_WIDTH)).append(f" {row.progress:.0%}, {row.node}")
+    attempt, now = task.attempts[-1], now_ms(task.read)
+    if task.progress is not None:
+        line.append_text(render_bar(task.progress, BAR_WIDTH)).append(f" {task.progress:.0%}, {attempt.node}")
     else:
-        line.append(f"running on {row.node}")
-    line.append(f", {format_rough_duration(row.elapsed_ms / 1000)}")
-    return line.append(f", {row.message}" if row.message else "")
+        line.append(f"running on {attempt.node}")
+    line.append(f", {format_rough_duration(max(now - (attempt.occupied_at_ms or now), 0) / 1000)}")
+    return line.append(f", {task.progress_message}" if task.progress_message else "")
 
 
 async def _refresh_loop(poll: ProgressPoller, show: Callable[[RenderableType], None]) -> None:

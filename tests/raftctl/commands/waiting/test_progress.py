@@ -20,10 +20,10 @@ async def test_progress_line_shows_node_and_percentage(cluster: ThreadedCluster)
     async with make_client(cluster, TIMEOUT_S) as client:
         assert str(await progress._poll_task(client, "t1")).startswith("t1 running on n1, ")
 
-        def set_progress(status: pb.StatusResponse) -> None:
-            status.executing[0].progress = 0.5
+        def set_progress(response: pb.GetTaskResponse) -> None:
+            response.task.progress = 0.5
 
-        cluster.nodes["n1"].response_hooks["Status"] = set_progress
+        cluster.nodes["n1"].response_hooks["GetTask"] = set_progress
         line = await progress._poll_task(client, "t1")
         assert re.match("t1 .* 50%, n1, ", str(line))
 
