@@ -157,8 +157,8 @@ def test_versions_are_consistent() -> None:
     version = project()["project"]["version"]
     for package in PACKAGES:
         assert f'__version__ = "{version}"' in (ROOT / package / "__init__.py").read_text(encoding="utf-8")
-    heading = "Unreleased" if ".dev" in version else version
-    assert f"## {heading}\n" in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    heading = "Unreleased" if ".dev" in version else rf"{re.escape(version)} \(\d{{4}}-\d\d-\d\d\)"
+    assert re.search(f"\n## {heading}\n", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"))
 
 
 def test_task_kind_entry_points_exist() -> None:
