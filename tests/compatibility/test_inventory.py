@@ -32,7 +32,9 @@ def assert_compatible(release: Release, fixture: str, current: Inventory, *, may
 
 
 def test_release_version_has_fixtures() -> None:
-    assert ".dev" in __version__ or __version__ in map(str, RELEASES), "see docs/CONTRIBUTING.md#releasing"
+    assert ".dev" in __version__ or __version__ in map(str, RELEASES), (
+        "see docs/internals/recipes.md#releasing"
+    )
 
 
 def test_protobuf_descriptors_are_compatible(release: Release) -> None:

@@ -9,7 +9,7 @@ from tests.support import ROOT, repository_files
 
 pytestmark = pytest.mark.static
 
-DOCUMENTS = ("ARCHITECTURE.md", "docs/CONTRIBUTING.md", "docs/internals/**/*.md")
+DOCUMENTS = ("ARCHITECTURE.md", "docs/CONTRIBUTING.md", "docs/internals/**/*.md", "tests/README.md")
 SOURCES = ("raftd/**/*.py", "raftctl/**/*.py", "tests/**/*.py", "scripts/**/*.py", "protos/**/*.proto")
 
 DOCSTRING_OR_COMMENT = re.compile(r'^ *r?"""[^\n].*?"""$|(?:^| )(?:#|//) [^\n]*', re.MULTILINE | re.DOTALL)
