@@ -68,6 +68,8 @@ def _estimate_work_s(ids: Iterable[str]) -> float:
 class AsyncClient(AsyncCaller, FileTransfers):
     """An asyncio client for one cluster. It has the same methods as `Client`.
 
+    The methods' examples use a `Client`. With this class, ``await`` the coroutines and iterate with ``async for``.
+
     Example::
 
         async with AsyncClient() as client:
@@ -150,6 +152,12 @@ class AsyncClient(AsyncCaller, FileTransfers):
             InvalidRequest, Rejected: the cluster rejected the submission.
             Unavailable: the request timed out, but may still be accepted. Resubmit with the same `request_id` to avoid
                 a duplicate.
+
+        Example:
+            >>> from raftctl import Submission
+            >>> sweep = client.submit(Submission("shell", ["printf", "{lr}"], each={"lr": [0.1, 0.01]}))
+            >>> [client.result(task_id) for task_id in sweep.task_ids]
+            [b'0.1', b'0.01']
         """
         if extra_args or extra_kwargs:  # mistaken for `RaftExecutor.submit(fn, *args, **kwargs)`
             raise wire.submission_type_error(submission, *extra_args, **extra_kwargs)
@@ -269,6 +277,14 @@ class AsyncClient(AsyncCaller, FileTransfers):
             Rejected: there is nothing to requeue; or some tasks were evicted or cannot run, and the rest were requeued.
             InvalidRequest: none of the tasks to requeue has an upload that `files` names.
             RaftdError: see `submit`.
+
+        Example:
+            >>> accepted = client.enqueue(int, "two")
+            >>> [failed] = client.wait(accepted)
+            >>> [requeued] = client.retry(failed)
+            >>> requeued.requeued_count
+            1
+            >>> [task] = client.wait(requeued.ids)
         """
         resolutions = await selectors.resolve(self, ids, own=True, newest_only=True)
         request_ids = {item.newest: request_id or new_request_id() for item in resolutions}
@@ -365,6 +381,12 @@ class AsyncClient(AsyncCaller, FileTransfers):
         Raises:
             NotFound: an id is unknown. Raised after acting on all the other ids.
             NotFound: none of your submissions has that name.
+
+        Example:
+            >>> accepted = client.with_options(delay="1h").enqueue(print, "reminder")
+            >>> [affected] = client.cancel(accepted)
+            >>> affected.state.value
+            'cancelled'
         """
 
         async def send(batch: Sequence[str]) -> Iterable[m.Affected]:
@@ -488,6 +510,14 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
         Raises:
             NotFound: the task does not exist or was evicted.
+
+        Example:
+            >>> future = client.call(pow, 2, 10)
+            >>> future.result()
+            1024
+            >>> task = client.task(future)
+            >>> task.kind, task.state.value
+            ('python', 'succeeded')
         """
         task_id = await selectors.resolve_task(self, task, stale=stale, owner=owner)
         return (await read_task(self._sender, task_id, stale=stale))[0]
@@ -609,6 +639,10 @@ class AsyncClient(AsyncCaller, FileTransfers):
         Args:
             stale: see `task`.
             recent_count: the maximum number of recently finished tasks to include.
+
+        Example:
+            >>> {node.name: node.slots for node in client.status().nodes}
+            {'n1': 1, 'n2': 1}
         """
         request = pb.StatusRequest(options=pb.ReadOptions(stale=stale), recent_count=recent_count)
         return wire.decode_status(await self._sender.call(lambda s: s.scheduler.Status, request))
@@ -667,6 +701,12 @@ class AsyncClient(AsyncCaller, FileTransfers):
             WaitTimedOut: the timeout expired. The tasks continue.
             NotFound: a task, job or name does not exist.
             Rejected: older submissions with that name are unfinished.
+
+        Example:
+            >>> from raftctl import Submission
+            >>> job = client.submit(Submission("shell", ["test", "{}", "-lt", "5"], each=[1, 9]))
+            >>> [(task.state.value, task.last_attempt.exit_status) for task in client.wait(job)]
+            [('succeeded', 0), ('failed', 1)]
         """
         targets: list[str] = []
         wait_tasks = partial(
@@ -735,6 +775,12 @@ class AsyncClient(AsyncCaller, FileTransfers):
             DataLost: the result blob has no intact replica.
             DataLost: the cluster was restored from a backup without this result.
             DataLost: the result is a program's stdout, and only part of it was kept. `Task.result` has its last 4 KiB.
+
+        Example:
+            >>> from raftctl import Submission
+            >>> accepted = client.submit(Submission("shell", ["printf", "hello"]))
+            >>> client.result(accepted)
+            b'hello'
         """
         async with wait_timeout(to_s(timeout) if m.is_unacknowledged(task) else None, ()):
             record = await self._task_record(task)
@@ -806,6 +852,11 @@ class AsyncClient(AsyncCaller, FileTransfers):
             PermissionDenied: the task has another owner.
             InvalidRequest: the task is a program, a schedule, a chunk of calls, or part of a named map.
             DataLost: see `result`.
+
+        Example:
+            >>> task_id = client.enqueue(pow, 2, 10).task_id
+            >>> client.future(task_id).result()  # later, in any process
+            1024
         """
         task_id = await selectors.resolve_task(self, task, runs=True, will_wait=True, owner=owner)
         record = await self.task(task_id)  # even for a `Task`, which may have been retried since
@@ -821,6 +872,11 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
         Raises:
             NotFound: you have no such map, or it was evicted.
+
+        Example:
+            >>> futures = client.with_options(name="lengths").map(len, ["a", "bcd"])
+            >>> client.gather(client.futures("lengths"))  # later, in any process
+            [1, 3]
         """
         return await self._connection.maps.find(name, (await self.whoami()).owner)
 
@@ -851,5 +907,10 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
         Raises:
             WaitTimedOut: `timeout` seconds have passed. The calls continue.
+
+        Example:
+            >>> words = {client.call(len, word): word for word in ["a", "bcd"]}
+            >>> sorted((words[future], future.result()) for future in client.as_completed(words))
+            [('a', 1), ('bcd', 3)]
         """
         return iter_completed(futures, to_s(timeout))

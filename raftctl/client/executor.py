@@ -193,6 +193,11 @@ class RaftExecutor(concurrent.futures.Executor):
             BrokenProcessPool: the initializer or the main module's import failed.
             RaftdError: the executor was inherited through a fork.
             RuntimeError: the executor was shut down, or the interpreter is exiting.
+
+        Example:
+            >>> with RaftExecutor() as executor:
+            ...     executor.submit(int, "ff", base=16).result()
+            255
         """
         return self._pool.submit(fn, args, kwargs)
 
@@ -242,6 +247,11 @@ class RaftExecutor(concurrent.futures.Executor):
         Raises:
             TimeoutError: the timeout expired. Raised during iteration.
             ValueError: `chunksize` is not positive.
+
+        Example:
+            >>> with RaftExecutor() as executor:
+            ...     list(executor.map(pow, [2, 3, 4], [5, 4, 3]))
+            [32, 81, 64]
         """
         timeout = to_s(timeout)
         if chunksize is not None:

@@ -288,6 +288,11 @@ class Client(BlockingCaller, _SyncWrapper[AsyncClient]):
 
         Raises:
             WaitTimedOut: the timeout expired. The calls continue.
+
+        Example:
+            >>> futures = client.map(int, ["1", "two", "3"])
+            >>> client.gather(futures, return_exceptions=True)
+            [1, ValueError("invalid literal for int() with base 10: 'two'"), 3]
         """
         calls = list(futures)
         with show_progress(CallProgress(calls)) if progress else contextlib.nullcontext():

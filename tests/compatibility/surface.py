@@ -65,6 +65,18 @@ def public_members(name: str, cls: type) -> dict[str, Any]:
     return {member: getattr(cls, member, None) for member in names}
 
 
+def public_declarations() -> Iterator[tuple[str, Any]]:
+    """Yield every public class, function, method and property getter."""
+    for name, value in public_objects().items():
+        if isinstance(value, type) or inspect.isfunction(value):
+            yield name, value
+        if isinstance(value, type):
+            for attribute, member in public_members(name, value).items():
+                function = member.fget if isinstance(member, property) else member
+                if inspect.isfunction(function) or inspect.ismethod(function):
+                    yield f"{name}.{attribute}", function
+
+
 def _format_parameters(parameters: Iterable[inspect.Parameter]) -> str:
     """Format names and kinds, and mark optional parameters with ``=``."""
     bare = [

@@ -1,6 +1,5 @@
 """The public surface changes only deliberately, is self-contained, and suffices for the guides and plug-ins."""
 
-import inspect
 import re
 from collections.abc import Iterator
 from typing import Any, Unpack, get_args, get_origin, get_type_hints
@@ -41,18 +40,6 @@ RECEIVERS = {
 """The conventional variable names in user code, and their classes."""
 
 
-def public_declarations() -> Iterator[tuple[str, Any]]:
-    """Yield every public class, function, method and property getter."""
-    for name, value in PUBLIC.items():
-        if isinstance(value, type) or inspect.isfunction(value):
-            yield name, value
-        if isinstance(value, type):
-            for attribute, member in surface.public_members(name, value).items():
-                function = member.fget if isinstance(member, property) else member
-                if inspect.isfunction(function) or inspect.ismethod(function):
-                    yield f"{name}.{attribute}", function
-
-
 def classes_in(annotation: Any) -> Iterator[type]:
     """Yield this project's classes that an annotation mentions, at any depth."""
     origin = get_origin(annotation) or annotation
@@ -88,7 +75,7 @@ def test_surface_matches_snapshot() -> None:
 
 def test_public_annotations_use_only_public_types() -> None:
     private_types = set()
-    for name, declaration in public_declarations():
+    for name, declaration in surface.public_declarations():
         hints = get_type_hints(declaration, localns={"TaskFiles": CLASSES["TaskFiles"]})  # imported lazily
         if isinstance(declaration, type):
             hints = {field: hints.get(field) for field in inventory.attributes(declaration)}
@@ -102,7 +89,7 @@ def test_public_annotations_use_only_public_types() -> None:
 
 def test_public_docstrings_mention_only_exported_errors() -> None:
     private_errors = PRIVATE_ERRORS | {"CliError", "UsageError"}
-    for name, declaration in public_declarations():
+    for name, declaration in surface.public_declarations():
         identifiers = set(re.findall(r"\w+", declaration.__doc__ or ""))
         assert not identifiers & private_errors, name
 

@@ -7,6 +7,7 @@ success and an empty stderr, and returns stdout.
 from __future__ import annotations
 
 import concurrent.futures
+import doctest
 import hashlib
 import importlib.util
 import itertools
@@ -28,6 +29,7 @@ from raftctl.client import pickling
 from raftctl.client.models import OutputStream
 from raftctl.client.submission import Submission
 from raftd import errors
+from tests.compatibility import surface
 from tests.support import ROOT
 from tests.support.process_cluster import ClusterFactory, ProcessCluster, plain_cluster
 from tests.support.sdk_programs import DEADLINE_S, run_python, without_notes
@@ -71,6 +73,29 @@ def test_documented_programs_print_documented_output(cluster: ProcessCluster, se
 def test_every_documented_program_has_output_block() -> None:
     text = "\n".join(read_sections())
     assert len(_PROGRAM.findall(text)) == text.count("```python\n") >= 6
+
+
+def find_docstring_examples() -> dict[str, str]:
+    """Return the public docstrings that have a ``>>>`` example, by name. Shared docstrings appear once."""
+    names = {value.__doc__ or "": name for name, value in surface.public_declarations()}
+    examples = {name: docstring for docstring, name in names.items() if ">>>" in docstring}
+    assert examples
+    return examples
+
+
+DOCSTRING_EXAMPLES = find_docstring_examples()
+
+
+@pytest.mark.parametrize("name", DOCSTRING_EXAMPLES)
+def test_docstring_example_prints_documented_output(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    variables = {"client": client, "RaftExecutor": RaftExecutor}
+    example = doctest.DocTestParser().get_doctest(DOCSTRING_EXAMPLES[name], variables, name, None, None)
+    report: list[str] = []
+    results = doctest.DocTestRunner(verbose=False).run(example, out=report.append)
+    assert not results.failed, "".join(report)
 
 
 @pytest.mark.main_path

@@ -85,6 +85,17 @@ class FileTransfers(ABC):
         Raises:
             InvalidRequest: two files have the same name, there are too many files, or the project has no lock file.
             OSError: a file does not exist or cannot be read.
+
+        Example:
+            >>> from pathlib import Path
+            >>> from raftctl import Submission
+            >>> Path("in.txt").write_text("hello")
+            5
+            >>> files = client.upload_files("in.txt")
+            >>> copy = Submission("shell", ["cp", "in.txt", "out.txt"], files=files, outputs="out.txt")
+            >>> [task] = client.wait(client.submit(copy))
+            >>> [path.read_text() for path in client.download_files(task, "results")]
+            ['hello']
         """
         job_array = get_array(Submission("", array=array, each=each))
         files = await asyncio.to_thread(resolve_inputs, paths, job_array)

@@ -55,10 +55,6 @@ class Caller:
     def call(self, fn: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule ``fn(*args, **kwargs)`` on the cluster and return its future immediately.
 
-        Example::
-
-            quotient, remainder = client.call(divmod, 17, 5).result()
-
         The function and its arguments are serialized with cloudpickle before this method returns. Lambdas, closures and
         definitions in the main module are pickled by value; other functions and classes are imported on the node. Only
         nodes with the same Python minor version are eligible. Execution is at-least-once: if a node is lost, the
@@ -68,6 +64,13 @@ class Caller:
         the same error. Type checkers accept this if `fn` is a ``Callable[..., T]``.
 
         All errors, including pickling errors, are raised by the future.
+
+        Example:
+            >>> power = client.call(pow, 2, 10)
+            >>> power.result()
+            1024
+            >>> client.call(divmod, power, 1000).result()  # a future as an argument
+            (1, 24)
         """
         if self._enqueue_options:
             raise enqueue_only_error(self._enqueue_options[0])
@@ -101,17 +104,18 @@ class Caller:
         Raises:
             ValueError: `chunksize` is not positive.
             InvalidArguments: a named map is empty, or has a future as an argument. Nothing is submitted.
+
+        Example:
+            >>> futures = client.map(pow, [2, 3, 4], [5, 4, 3])
+            >>> client.gather(futures)
+            [32, 81, 64]
         """
         if self._enqueue_options:
             raise enqueue_only_error(self._enqueue_options[0])
         return self._submitter.map(fn, zip(*iterables, strict=False), chunksize)
 
     def with_options(self, **options: Unpack[CallOptions]) -> Caller:
-        """Return a caller that applies these options to every call.
-
-        Example::
-
-            client.with_options(retries=3, priority=5).map(fn, xs)
+        """Return a caller that applies these options to every call and background job.
 
         Args:
             **options: `Submission` fields such as ``retries``. In addition, ``send_modules=False`` skips uploading this
@@ -122,6 +126,13 @@ class Caller:
         Raises:
             TypeError: an option is unknown, or is a field that `call` sets itself, such as ``args``.
             InvalidRequest: a directory does not exist, or an option value is invalid.
+
+        Example:
+            >>> urgent = client.with_options(priority=5, retries=3, run_timeout="10m")
+            >>> urgent.call(pow, 2, 10).result()
+            1024
+            >>> client.gather(urgent.map(abs, [-1, -2]))
+            [1, 2]
         """
         return self._derive(Caller, dict(options))
 
@@ -140,11 +151,6 @@ class BlockingCaller(Caller):
     def enqueue(self, fn: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Accepted:
         """Submit ``fn(*args, **kwargs)`` as a background job, and return its id once the task is durable.
 
-        Example::
-
-            task_id = client.with_options(request_id="invoice-17").enqueue(send_invoice, 17).task_id
-            value = client.future(task_id).result()  # later, in any process
-
         The function is pickled and run as in `call`, at least once. The task outlives this program: neither Ctrl-C nor
         `close` cancels it. Its output stays on the node, where `logs` reads it.
 
@@ -160,15 +166,25 @@ class BlockingCaller(Caller):
             IncompatibleVersion: there is a ``request_id``, and the cluster has not finished upgrading from 1.0.
             Unavailable: the request timed out, but may still be accepted. Repeat it with the same ``request_id``.
             Exception: whatever pickling raised.
+
+        Example:
+            >>> once = client.with_options(request_id="invoice-17")
+            >>> accepted = once.enqueue(sum, [120, 35])
+            >>> once.enqueue(sum, [120, 35]).duplicate
+            True
+            >>> client.future(accepted.task_id).result()  # later, in any process
+            155
         """
         call = background.prepare(self._submitter, fn, args, kwargs)
         return self._thread.run(background.submit(self._submitter.maps, call))
 
     def with_options(self, **options: Unpack[EnqueueOptions]) -> BlockingCaller:
-        """Return a caller that applies these options to every call and background job. See `Caller.with_options`."""
+        """Return a caller that applies these options to every call and background job."""
         caller = self._derive(BlockingCaller, dict(options))
         caller._thread = self._thread  # noqa: SLF001  # an instance of this class
         return caller
+
+    with_options.__doc__ = Caller.with_options.__doc__
 
 
 class AsyncCaller(Caller):
@@ -182,5 +198,7 @@ class AsyncCaller(Caller):
     enqueue.__doc__ = BlockingCaller.enqueue.__doc__
 
     def with_options(self, **options: Unpack[EnqueueOptions]) -> AsyncCaller:
-        """Return a caller that applies these options to every call and background job. See `Caller.with_options`."""
+        """Return a caller that applies these options to every call and background job."""
         return self._derive(AsyncCaller, dict(options))
+
+    with_options.__doc__ = Caller.with_options.__doc__
