@@ -243,6 +243,7 @@ class Invitation(Record):
     """A revocable credential for a user or for workers.
 
     Attributes:
+        role: ``worker``, ``submitter``, ``viewer`` or ``operator``.
         remaining_ms: the remaining lifetime; None if it never expires or has already expired.
         state: ``valid``, ``expired`` or ``revoked``. The last two are only listed while workers remain.
         workers: the names of the workers that joined with it.

@@ -26,6 +26,7 @@ EXTERNAL_NAMES = {
     "tqdm", "unpackArchive", "validate_x", "wait_for_jobs", "WITH_SUSPEND", "withhold",
     "_check_generic", "_collect_parameters", "sigcatch", "tlz", "toolz",
     "batch_execute_tasks", "execute_task", "sizeof", "isolate_user_state",
+    "job_paused", "job_resumed", "job_stopping",  # composed at run time
 }  # fmt: skip
 
 
