@@ -1,8 +1,4 @@
-"""Compares small programs under ``ProcessPoolExecutor`` and ``RaftExecutor``.
-
-``python -m tests.e2e.pools`` prints the table rows for docs/reference/python.md.
-It discovers the cluster as `raftctl` does.
-"""
+"""Small process pool programs that run on a ``RaftExecutor``, and their expected outcomes."""
 
 from __future__ import annotations
 
@@ -12,9 +8,8 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Executor, ProcessPoolExecutor
+from concurrent.futures import Executor
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -25,8 +20,6 @@ from tests.support.waiting import wait_until
 ROOT = Path(__file__).parents[2]
 CALLS = 40
 WORKERS = 2
-LARGE = "an argument of 100 MB"
-"""Tests skip this case, because its result is a duration."""
 DEADLINE_S = 100.0
 MODEL = """
 def version(number):
@@ -34,7 +27,6 @@ def version(number):
     return constants.VERSION
 """
 POOLS: dict[str, Callable[[], Executor]] = {
-    "ProcessPoolExecutor": partial(ProcessPoolExecutor, WORKERS),
     "RaftExecutor": RaftExecutor,
     "cancelling": partial(RaftExecutor, cancel_on_disconnect=True),
 }
@@ -63,23 +55,16 @@ def environment(executor: Executor) -> str:
     return str(executor.submit(os.getenv, "RATE").result())
 
 
-def fibonacci(pool: str, number: int) -> int:
+def fibonacci(number: int) -> int:
     if number < 2:
         return number
-    with POOLS[pool]() as executor:
-        parts = [executor.submit(fibonacci, pool, number - offset) for offset in (1, 2)]
+    with RaftExecutor() as executor:
+        parts = [executor.submit(fibonacci, number - offset) for offset in (1, 2)]
         return sum(part.result() for part in parts)
 
 
 def nested(executor: Executor) -> str:
-    pool = type(executor).__name__
-    return f"fibonacci(4) is {executor.submit(fibonacci, pool, 4).result()}"
-
-
-def large(executor: Executor) -> str:
-    start_s = time.monotonic()
-    assert executor.submit(len, bytes(100_000_000)).result() == 100_000_000
-    return f"{time.monotonic() - start_s:.1f} s"
+    return f"fibonacci(4) is {executor.submit(fibonacci, 4).result()}"
 
 
 def exception(executor: Executor) -> str:
@@ -117,7 +102,7 @@ def many(executor: Executor) -> str:
 
 
 @contextmanager
-def start_program(directory: Path, case: str, pool: str) -> Iterator[subprocess.Popen[str]]:
+def start_program(directory: Path, case: str, pool: str = "RaftExecutor") -> Iterator[subprocess.Popen[str]]:
     """Start a program as a shell would: in its directory, with its own process group for Ctrl-C."""
     shutil.copy(__file__, directory / "program.py")
     with subprocess.Popen(
@@ -136,42 +121,30 @@ def start_program(directory: Path, case: str, pool: str) -> Iterator[subprocess.
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def run_program(directory: Path, case: str, pool: str) -> str:
+def run_program(directory: Path, case: str) -> str:
     """Run a program to completion and return its stdout."""
-    with start_program(directory, case, pool) as process:
+    with start_program(directory, case) as process:
         return process.communicate(timeout=DEADLINE_S)[0].strip()
 
 
-def run_after_edit(directory: Path, pool: str) -> str:
+def run_after_edit(directory: Path) -> str:
     """Run a program, edit a module that it imports, and return the output of a second run."""
-    run_program(directory, "module", pool)
+    run_program(directory, "module")
     (directory / "model.py").write_text("def version(number): return 'the new version is used'")
-    return run_program(directory, "module", pool)
+    return run_program(directory, "module")
 
 
 def count_markers(directory: Path, prefix: str) -> int:
     return len(list(directory.glob(f"{prefix}_*")))
 
 
-def ctrl_c(directory: Path, pool: str) -> str:
+def ctrl_c(directory: Path) -> str:
     """Send Ctrl-C while calls are running, and describe how the program reacts."""
-    with start_program(directory, "many", pool) as process:
+    with start_program(directory, "many") as process:
         wait_until(lambda: count_markers(directory, "started") >= WORKERS, DEADLINE_S, "calls run")
         os.killpg(process.pid, signal.SIGINT)
-        if pool == "ProcessPoolExecutor":
-            wait_until(
-                lambda: count_markers(directory, "started") > WORKERS,
-                DEADLINE_S,
-                "the pool starts more calls",
-            )
-            (directory / "release").touch()
         process.wait(DEADLINE_S)
-    if pool != "ProcessPoolExecutor":
-        wait_until(
-            lambda: not count_unfinished(),
-            DEADLINE_S,
-            "running calls finish",
-        )
+    wait_until(lambda: not count_unfinished(), DEADLINE_S, "running calls finish")
     if count_markers(directory, "started") == CALLS:
         return "all queued calls run first"
     return "the program exits immediately; its calls are cancelled"
@@ -188,20 +161,11 @@ def kill_client(directory: Path, pool: str) -> str:
     """Kill the client while its calls are running, and describe what happens to them."""
     with start_program(directory, "many", pool) as process:
         wait_until(lambda: count_markers(directory, "started"), DEADLINE_S, "calls run")
-        if pool != "ProcessPoolExecutor":
-            wait_until(lambda: count_unfinished() == CALLS, DEADLINE_S, "the cluster has all calls")
+        wait_until(lambda: count_unfinished() == CALLS, DEADLINE_S, "the cluster has all calls")
         process.kill()
         process.wait()
         if pool != "cancelling":
             (directory / "release").touch()
-        if pool == "ProcessPoolExecutor":
-            wait_until(
-                lambda: count_markers(directory, "started") == count_markers(directory, "finished"),
-                DEADLINE_S,
-                "running calls finish",
-            )
-            os.killpg(process.pid, signal.SIGKILL)  # raises if no process survived
-            return "its processes are orphaned and hang"
     wait_until(lambda: not count_unfinished(), DEADLINE_S, "all tasks finish")
     return (
         "its calls run to completion"
@@ -210,44 +174,33 @@ def kill_client(directory: Path, pool: str) -> str:
     )
 
 
-CASES: dict[str, Callable[[Path, str], str]] = {
-    "a module beside the program": lambda directory, pool: run_program(directory, "module", pool),
-    "the module was edited since the last run": run_after_edit,
-    "relative files": lambda directory, pool: run_program(directory, "files", pool),
-    "`os.environ`": lambda directory, pool: run_program(directory, "environment", pool),
-    "functions that submit calls themselves": lambda directory, pool: run_program(directory, "nested", pool),
-    LARGE: lambda directory, pool: run_program(directory, "large", pool),
-    "an exception": lambda directory, pool: run_program(directory, "exception", pool),
-    "a function that returns a generator": lambda directory, pool: run_program(directory, "generator", pool),
-    "Ctrl-C": ctrl_c,
-    "the program is killed": kill_client,
-    "the same with `cancel_on_disconnect=True`": lambda directory, pool: (
-        kill_client(directory, "cancelling") if pool == "RaftExecutor" else "-"
+CASES: dict[str, tuple[Callable[[Path], str], str]] = {
+    "module": (partial(run_program, case="module"), "found"),
+    "edited_module": (run_after_edit, "the new version is used"),
+    "files": (partial(run_program, case="files"), "read and written"),
+    "environment": (partial(run_program, case="environment"), "seen by the function"),
+    "nested": (partial(run_program, case="nested"), "fibonacci(4) is 3"),
+    "exception": (
+        partial(run_program, case="exception"),
+        "`ValueError`, with the remote traceback as its cause",
     ),
+    "generator": (partial(run_program, case="generator"), "`TypeError`, but `map` accepts one as its input"),
+    "ctrl_c": (ctrl_c, "the program exits immediately; its calls are cancelled"),
+    "killed": (partial(kill_client, pool="RaftExecutor"), "its calls run to completion"),
+    "cancel_on_disconnect": (partial(kill_client, pool="cancelling"), "its calls are cancelled"),
 }
+"""Each case's runner and expected outcome."""
 
 
-def render_table() -> Iterator[str]:
-    """Run every case under both executors and yield a Markdown table line by line."""
-    yield "| | `ProcessPoolExecutor` | `RaftExecutor` |"
-    yield "|---|---|---|"
-    for title, run in CASES.items():
-        yield f"| {title} | {' | '.join(run_case(run, pool) for pool in ('ProcessPoolExecutor', 'RaftExecutor'))} |"
-
-
-def run_case(run: Callable[[Path, str], str], pool: str) -> str:
+def run_case(run: Callable[[Path], str]) -> str:
     """Run one case in a new directory."""
     with tempfile.TemporaryDirectory() as directory:
         Path(directory, "model.py").write_text(MODEL)
         Path(directory, "constants.py").write_text("VERSION = 'found'")
         Path(directory, "in.txt").write_text("read and written")
-        return run(Path(directory), pool)
+        return run(Path(directory))
 
 
 if __name__ == "__main__":
-    if len(sys.argv) == 1:
-        for line in render_table():
-            print(line, flush=True)
-    else:
-        with POOLS[sys.argv[2]]() as executor:
-            print(globals()[sys.argv[1]](executor))
+    with POOLS[sys.argv[2]]() as executor:
+        print(globals()[sys.argv[1]](executor))

@@ -7,7 +7,6 @@ variables in ``inherit_env``.
 
 import json
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -26,29 +25,24 @@ from raftctl.client.submission import Graph, Submission
 from raftd.errors import ExitCode
 from tests.e2e import pools
 from tests.e2e.secret_leaks import find_files_containing
-from tests.support import ROOT
 from tests.support.blocking import run_on
 from tests.support.fake_uv import UV
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
 from tests.support.sdk_programs import remote_environment
 
-DOCUMENT = ROOT / "docs/reference/python.md"
 
-
-# The outcome of the case `LARGE` is a duration, which cannot be compared.
-@pytest.mark.parametrize("title", [title for title in pools.CASES if title != pools.LARGE])
-def test_executor_behaviour_matches_documented_table(
+@pytest.mark.parametrize("title", pools.CASES)
+def test_executor_behaves_as_documented(
     small_cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch, title: str
 ) -> None:
-    """Each case runs a program and describes the outcome. That text must match the last column of the case's row."""
+    """Covers the section "Executors" of docs/reference/python.md."""
     for name in ("XDG_STATE_HOME", "RAFTCTL_CLUSTER"):
         monkeypatch.setenv(name, small_cluster.environment[name])
     if "cancel_on_disconnect" in title:
         # This case kills its client, and waits for the cluster to notice.
         small_cluster.run("settings", "client_timeout_ms=2000")
-    page = DOCUMENT.read_text(encoding="utf-8")
-    [documented] = re.findall(rf"^\| {re.escape(title)} \| .+ \| (.+) \|$", page, re.MULTILINE)
-    assert pools.run_case(pools.CASES[title], "RaftExecutor") == documented
+    runner, expected = pools.CASES[title]
+    assert pools.run_case(runner) == expected
 
 
 def test_shell_task_inherits_submitter_cwd_and_environment(
