@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ast
 import inspect
-import re
 import sys
 import textwrap
 from collections.abc import Iterator, Mapping
@@ -165,10 +164,10 @@ def _render_variable(module: str, name: str, annotation: ast.expr | None, defaul
 
 
 def _render_type(annotation: Any) -> str:
-    """Render an annotation without its metadata, and without the SDK's aliases for its model modules."""
+    """Render an annotation without its metadata."""
     while isinstance(annotation, ast.Subscript) and ast.unparse(annotation.value) in ("Annotated", "Coerced"):
         annotation = annotation.slice.elts[0]
-    return re.sub(r"\b[mn]\.", "", ast.unparse(annotation))
+    return ast.unparse(annotation)
 
 
 def _render_default(module: str, default: ast.expr) -> str:

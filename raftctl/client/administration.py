@@ -7,9 +7,9 @@ from pathlib import Path
 
 from raftctl.base.arguments import Duration, to_ms, to_s, validate_methods
 from raftctl.base.hints import prog
-from raftctl.client import nodes as n
 from raftctl.client import wire
 from raftctl.client.blobs.backups import IDLE_TIMEOUT_S, write_backup
+from raftctl.client.nodes import Invitation, Leadership, Membership, Setting
 from raftctl.client.routing import diagnosis, probe, timeouts
 from raftctl.client.routing.sender import Sender
 from raftd.pb import admin_pb2 as admin
@@ -31,7 +31,7 @@ class Administration:
 
     # --- members and leadership ---------------------------------------------------------------------------------------
 
-    async def members(self, *, timeout: Duration | None = None) -> n.Membership:
+    async def members(self, *, timeout: Duration | None = None) -> Membership:
         """Return the cluster membership according to the leader.
 
         Without a leader, the node with the highest applied index responds, and ``is_leader`` is False.
@@ -53,7 +53,7 @@ class Administration:
         )
         return wire.decode_membership(response, source.name, is_leader=leader is not None)
 
-    async def transfer_leadership(self, target: str = "", *, timeout: Duration | None = None) -> n.Leadership:
+    async def transfer_leadership(self, target: str = "", *, timeout: Duration | None = None) -> Leadership:
         """Transfer leadership to another voter, wait for it to take over, and return the new leader and term.
 
         Args:
@@ -65,7 +65,7 @@ class Administration:
         """
         request = admin.TransferLeadershipRequest(target=target)
         response = await self._sender.call_once(lambda s: s.admin.TransferLeadership, request, timeout)
-        return n.Leadership(response.leader, response.term)
+        return Leadership(response.leader, response.term)
 
     async def backup(
         self,
@@ -148,14 +148,14 @@ class Administration:
         request = admin.DeclareDeadRequest(node=node)
         await self._sender.call_once(lambda s: s.admin.DeclareDead, request, timeout, f"{prog()} node list")
 
-    async def settings(self, *, timeout: Duration | None = None) -> tuple[n.Setting, ...]:
+    async def settings(self, *, timeout: Duration | None = None) -> tuple[Setting, ...]:
         """Return the replicated settings: limits, retention, leases."""
         response = await self._sender.call(lambda s: s.admin.GetSettings, admin.GetSettingsRequest(), timeout)
         return tuple(map(wire.SETTING.from_message, response.settings))
 
     async def set_settings(
         self, changes: Mapping[str, int], *, timeout: Duration | None = None
-    ) -> tuple[n.Setting, ...]:
+    ) -> tuple[Setting, ...]:
         """Update replicated settings atomically, and return all settings.
 
         Raises:
@@ -207,7 +207,7 @@ class Administration:
         )
         return dict(sorted(response.workers.items()))
 
-    async def invitations(self, *, timeout: Duration | None = None) -> tuple[n.Invitation, ...]:
+    async def invitations(self, *, timeout: Duration | None = None) -> tuple[Invitation, ...]:
         """Return the invitations that are valid or still have workers, oldest first."""
         request = admin.ListInvitationsRequest()
         response = await self._sender.call(lambda s: s.admin.ListInvitations, request, timeout)

@@ -22,7 +22,6 @@ from raftctl.client import (
     at_exit,  # noqa: F401  # registers the exit hooks
     wire,
 )
-from raftctl.client import models as m
 from raftctl.client.administration import Administration
 from raftctl.client.blobs.api import Blobs
 from raftctl.client.blobs.files import FileTransfers, task_error_context
@@ -33,6 +32,22 @@ from raftctl.client.calls.futures import Future, collect_results, iter_completed
 from raftctl.client.calls.interrupts import current_interrupt
 from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.connection import Connection, is_failure
+from raftctl.client.models import (
+    Accepted,
+    Affected,
+    EventBatch,
+    Explanation,
+    Job,
+    LogChunk,
+    Principal,
+    Purged,
+    Requeued,
+    Selector,
+    Status,
+    Task,
+    TaskState,
+    is_unacknowledged,
+)
 from raftctl.client.reads import selectors
 from raftctl.client.reads.cluster_view import RECENT_COUNT
 from raftctl.client.reads.dependencies import DependencyResolver, resolve_dependencies
@@ -142,7 +157,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
     async def submit(
         self, /, submission: Submission | Graph, *extra_args: Never, **extra_kwargs: Never
-    ) -> m.Accepted:
+    ) -> Accepted:
         """Submit a task, a job array or a task graph, and return the assigned ids.
 
         Concurrent submissions are batched into one request and one log entry. Logs a warning (`Accepted.note`) if an
@@ -176,7 +191,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
     async def submit_many(
         self, submissions: Sequence[Submission], timeout: Duration | None = None
-    ) -> list[m.Accepted | Exception]:
+    ) -> list[Accepted | Exception]:
         """Submit several tasks in one batch.
 
         Args:
@@ -197,7 +212,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
     async def _submit_many(
         self, submissions: Sequence[Submission], timeout: Duration | None
-    ) -> list[m.Accepted | Exception]:
+    ) -> list[Accepted | Exception]:
         connection, timeout_s = self._connection, self._sender.resolve_timeout(timeout)
         messages, invalid, blobs = requests.encode_submissions(submissions, connection.runtime_env)
         try:
@@ -219,17 +234,17 @@ class AsyncClient(AsyncCaller, FileTransfers):
             outcomes.insert(position, invalid[position])
         if connection.keepalive.unsubmitted:
             for submission, outcome in zip(submissions, outcomes, strict=True):
-                if isinstance(outcome, m.Accepted):
+                if isinstance(outcome, Accepted):
                     connection.keepalive.mark_submitted(submission.files.values())
         for outcome in reversed(outcomes):
-            if isinstance(outcome, m.Accepted):
+            if isinstance(outcome, Accepted):
                 connection.record_last(outcome)
                 if submissions[-1].complete_output:  # the caller is about to read the output
                     self._router.connect_output()
                 break
         return outcomes
 
-    async def _submit_graph(self, graph: Graph) -> m.Accepted:
+    async def _submit_graph(self, graph: Graph) -> Accepted:
         tasks = await DependencyResolver(self).link_graph(graph)
         request = pb.SubmitGraphRequest(graph=wire.encode_graph(graph, tasks))
         request.graph.request_id = graph.request_id or new_request_id()
@@ -253,12 +268,12 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
     async def retry(
         self,
-        *ids: m.Selector,
+        *ids: Selector,
         mem: str = "",
         files: Mapping[str, str] | None = None,
         request_id: str = "",
         missing_ok: bool = False,
-    ) -> list[m.Requeued]:
+    ) -> list[Requeued]:
         """Requeue failed and cancelled tasks, and the dependents that they cancelled. Return the result for each id.
 
         Tasks keep their ids and attempt history. A future that has already failed does not change. The first error is
@@ -300,7 +315,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
     async def _retry(
         self, request_ids: Mapping[str, str], mem: str, files: Mapping[str, str]
-    ) -> list[m.Requeued]:
+    ) -> list[Requeued]:
         """Retry the tasks and jobs that are the keys of `request_ids`, and point ``last`` at the requeued work."""
         replies = await requeue(self._sender, request_ids, mem, files)
         if any(reply.error is None for reply in replies):
@@ -312,14 +327,14 @@ class AsyncClient(AsyncCaller, FileTransfers):
                 self._connection.record_retry(task, ids, is_exact=is_exact)
         return replies
 
-    @on_empty_list(lambda: m.Purged(0, (), ()))
+    @on_empty_list(lambda: Purged(0, (), ()))
     async def purge(
         self,
-        *ids: m.Selector,
+        *ids: Selector,
         older_than: Duration | None = None,
-        states: Iterable[m.TaskState | str] = (),
+        states: Iterable[TaskState | str] = (),
         missing_ok: bool = False,
-    ) -> m.Purged:
+    ) -> Purged:
         """Delete the records of finished tasks and jobs. Return the number deleted and any rejections.
 
         Args:
@@ -341,7 +356,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         rejections = tuple(error for batch in results for error in batch.errors)
         selectors.raise_if_missing((error for _, error in rejections), missing_ok)
         stranded = await self._find_retained([ident for batch in results for ident in batch.stranded_ids])
-        return m.Purged(sum(batch.count for batch in results), rejections, stranded)
+        return Purged(sum(batch.count for batch in results), rejections, stranded)
 
     async def _find_retained(self, task_ids: Sequence[str]) -> tuple[str, ...]:
         """Return up to `MAX_STRANDED` of these tasks, omitting those that a later purge request has deleted."""
@@ -351,7 +366,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
                 retained[task.task_id] = None
         return tuple(retained)[:MAX_STRANDED]
 
-    async def _purge(self, request: pb.PurgeRequest) -> m.Purged:
+    async def _purge(self, request: pb.PurgeRequest) -> Purged:
         """Repeat a purge request until no matching records remain."""
         count, age_ms, started_s = 0, request.older_than_ms, time.monotonic()
         stranded: tuple[str, ...] = ()
@@ -361,15 +376,15 @@ class AsyncClient(AsyncCaller, FileTransfers):
             )
             purged = wire.decode_purged(response)
             if count and any(isinstance(error, errors.JobNotFound) for _, error in purged.errors):
-                return m.Purged(count, (), stranded)  # the job was deleted with its last task
+                return Purged(count, (), stranded)  # the job was deleted with its last task
             count += purged.count
             stranded += purged.stranded_ids
             if purged.count < PURGE_BATCH_SIZE or not all(map(is_job, request.ids)):
-                return m.Purged(count, purged.errors, stranded)
+                return Purged(count, purged.errors, stranded)
             if not request.ids:  # keep the cutoff fixed, or the loop might never terminate
                 request.older_than_ms = age_ms + round((time.monotonic() - started_s) * 1000)
 
-    async def cancel(self, *ids: m.Selector, missing_ok: bool = False) -> list[m.Affected]:
+    async def cancel(self, *ids: Selector, missing_ok: bool = False) -> list[Affected]:
         """Cancel tasks, jobs and calls. Return the number of cancelled tasks for each.
 
         Pending tasks are cancelled immediately. Running tasks receive SIGTERM, then SIGKILL if they do not exit.
@@ -390,7 +405,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
             'cancelled'
         """
 
-        async def send(batch: Sequence[str]) -> Iterable[m.Affected]:
+        async def send(batch: Sequence[str]) -> Iterable[Affected]:
             self._connection.maps.record_cancel(frozenset(batch))
             # Do not resend it early: that would not count the tasks that the first request has cancelled.
             request, work_s = pb.CancelRequest(ids=batch), _estimate_work_s(batch)
@@ -401,7 +416,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
             return [wire.decode_affected(reply, is_lower_bound=len(sent) > 1) for reply in response.replies]
 
         unsent = {
-            id(item): [m.Affected("", m.TaskState.CANCELLED, int(item.cancel()), None)]
+            id(item): [Affected("", TaskState.CANCELLED, int(item.cancel()), None)]
             for item in ids
             if isinstance(item, Future) and item.task_id is None
         }
@@ -410,9 +425,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         selectors.raise_if_missing((reply.error for reply in affected), missing_ok)
         return affected
 
-    async def set_priority(
-        self, *ids: m.Selector, priority: int, missing_ok: bool = False
-    ) -> list[m.Affected]:
+    async def set_priority(self, *ids: Selector, priority: int, missing_ok: bool = False) -> list[Affected]:
         """Change the priority of unfinished tasks and jobs. Return the number of affected tasks for each.
 
         Running tasks are not preempted; the new priority applies if they are requeued.
@@ -431,7 +444,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
             raise errors.InvalidRequest(f"invalid priority {priority}: {error}") from None
         return await self._update(lambda s: s.scheduler.SetPriority, request, ids, missing_ok)
 
-    async def pause(self, *ids: m.Selector, missing_ok: bool = False) -> list[m.Affected]:
+    async def pause(self, *ids: Selector, missing_ok: bool = False) -> list[Affected]:
         """Pause tasks, jobs and schedules. Return the number of unfinished tasks for each.
 
         After a brief delay, no new tasks start. Running tasks continue, and schedules skip their runs.
@@ -439,7 +452,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         request = pb.SetPausedRequest(paused=True)
         return await self._update(lambda s: s.scheduler.SetPaused, request, ids, missing_ok)
 
-    async def resume(self, *ids: m.Selector, missing_ok: bool = False) -> list[m.Affected]:
+    async def resume(self, *ids: Selector, missing_ok: bool = False) -> list[Affected]:
         """Resume paused tasks, jobs and schedules. Return the number of unfinished tasks for each."""
         request = pb.SetPausedRequest(paused=False)
         return await self._update(lambda s: s.scheduler.SetPaused, request, ids, missing_ok)
@@ -448,10 +461,10 @@ class AsyncClient(AsyncCaller, FileTransfers):
         self,
         rpc: UnaryRpc[UpdateRequest, Any],
         request: UpdateRequest,
-        ids: Iterable[m.Selector],
+        ids: Iterable[Selector],
         missing_ok: bool,
-    ) -> list[m.Affected]:
-        async def send(batch: Sequence[str]) -> Iterable[m.Affected]:
+    ) -> list[Affected]:
+        async def send(batch: Sequence[str]) -> Iterable[Affected]:
             request.ids[:] = batch
             response = await self._sender.call_once(
                 rpc, request, hint=f"{prog()} task list", work_s=_estimate_work_s(batch)
@@ -462,7 +475,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         selectors.raise_if_missing((reply.error for reply in affected), missing_ok)
         return affected
 
-    async def signal(self, task: m.Selector, name: str) -> None:
+    async def signal(self, task: Selector, name: str) -> None:
         """Send a signal to a running `shell` task and its child processes.
 
         Args:
@@ -480,7 +493,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
             lambda s: s.scheduler.Signal, request, hint=f"{prog()} task info {task_id}"
         )
 
-    async def stack(self, task: m.Selector) -> str:
+    async def stack(self, task: Selector) -> str:
         """Return the Python stacks of a running call, which keeps running. A native system call may see EINTR.
 
         Raises:
@@ -493,15 +506,15 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
     # --- read ---------------------------------------------------------------------------------------------------------
 
-    async def whoami(self) -> m.Principal:
+    async def whoami(self) -> Principal:
         """Return this client's role and the owner that its tasks are submitted under."""
         response = await self._sender.call(lambda s: s.scheduler.WhoAmI, pb.WhoAmIRequest())
-        return m.Principal(response.role, response.owner)
+        return Principal(response.role, response.owner)
 
     async def _read_name(self, request: pb.ResolveNameRequest) -> pb.ResolveNameResponse:
         return await self._sender.call(lambda s: s.scheduler.ResolveName, request)
 
-    async def task(self, task: m.Selector, *, stale: bool = False, owner: str = "") -> m.Task:
+    async def task(self, task: Selector, *, stale: bool = False, owner: str = "") -> Task:
         """Return a task with its attempts and, while it runs, its progress.
 
         Args:
@@ -523,12 +536,12 @@ class AsyncClient(AsyncCaller, FileTransfers):
         task_id = await selectors.resolve_task(self, task, stale=stale, owner=owner)
         return (await read_task(self._sender, task_id, stale=stale))[0]
 
-    async def _task_record(self, task: m.Selector) -> m.Task:
-        if isinstance(task, m.Task):
+    async def _task_record(self, task: Selector) -> Task:
+        if isinstance(task, Task):
             return task
         return await self.task(await selectors.resolve_task(self, task, runs=True, will_wait=True))
 
-    async def job(self, job: m.Selector, *, stale: bool = False) -> m.Job:
+    async def job(self, job: Selector, *, stale: bool = False) -> Job:
         """Return a job.
 
         Args:
@@ -549,7 +562,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         limit: int | None = None,
         newest_first: bool = False,
         stale: bool = False,
-    ) -> AsyncGenerator[m.Job, None]:
+    ) -> AsyncGenerator[Job, None]:
         """Yield jobs, fetching pages lazily.
 
         Args:
@@ -567,7 +580,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
                 for message in page.jobs:
                     yield wire.decode_job(message, page.read)
 
-    async def explain(self, task: m.Selector, *, stale: bool = False) -> m.Explanation:
+    async def explain(self, task: Selector, *, stale: bool = False) -> Explanation:
         """Explain a task's scheduling: where it runs, or what it is waiting for and which nodes are eligible.
 
         Raises:
@@ -580,20 +593,20 @@ class AsyncClient(AsyncCaller, FileTransfers):
     async def tasks(
         self,
         *,
-        states: Iterable[m.TaskState | str] = (),
-        job: m.Selector = "",
+        states: Iterable[TaskState | str] = (),
+        job: Selector = "",
         name: str = "",
         name_pattern: str = "",
         search: str = "",
         max_age: Duration | None = None,
         owner: str = "",
-        ids: m.Selector | Iterable[m.Selector] | None = None,
+        ids: Selector | Iterable[Selector] | None = None,
         without_runs: bool = False,
         limit: int | None = None,
         newest_first: bool = False,
         stale: bool = False,
         missing_ok: bool = False,
-    ) -> AsyncGenerator[m.Task, None]:
+    ) -> AsyncGenerator[Task, None]:
         """Yield the tasks that match all filters, fetching pages lazily.
 
         Args:
@@ -634,7 +647,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         if task is None and job and not missing_ok:
             await read_job(self._sender, request.job_id, stale=stale)  # raises if the job is unknown
 
-    async def status(self, *, stale: bool = False, recent_count: int = RECENT_COUNT) -> m.Status:
+    async def status(self, *, stale: bool = False, recent_count: int = RECENT_COUNT) -> Status:
         """Return the cluster status: nodes, running tasks and the queue.
 
         Args:
@@ -651,8 +664,8 @@ class AsyncClient(AsyncCaller, FileTransfers):
     # --- watch and wait -----------------------------------------------------------------------------------------------
 
     async def watch(
-        self, *, from_index: int = 0, to_index: int = 0, job: m.Selector = "", task: m.Selector = ""
-    ) -> AsyncGenerator[m.EventBatch, None]:
+        self, *, from_index: int = 0, to_index: int = 0, job: Selector = "", task: Selector = ""
+    ) -> AsyncGenerator[EventBatch, None]:
         """Yield batches of events in log order, failing over to another node if necessary.
 
         Args:
@@ -678,13 +691,13 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
     async def wait(
         self,
-        ids: m.Selector | Iterable[m.Selector],
+        ids: Selector | Iterable[Selector],
         *,
         timeout: Duration | None = None,
-        on_finished: Callable[[m.Task], None] | None = None,
+        on_finished: Callable[[Task], None] | None = None,
         on_interruption: Callable[[str], None] | None = None,
-        on_update: Callable[[m.Task], None] | None = None,
-    ) -> list[m.Task]:
+        on_update: Callable[[Task], None] | None = None,
+    ) -> list[Task]:
         """Wait for tasks to finish. A failure may be returned even if the task has since been retried.
 
         Args:
@@ -727,9 +740,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
                 results[job] = await self._wait_job_tasks(job, on_finished)
         return list({task.task_id: task for ident in targets for task in results[ident]}.values())
 
-    async def _wait_job_tasks(
-        self, job_id: str, on_finished: Callable[[m.Task], None] | None
-    ) -> list[m.Task]:
+    async def _wait_job_tasks(self, job_id: str, on_finished: Callable[[Task], None] | None) -> list[Task]:
         """Wait for a job and return its tasks in index order."""
         while True:  # a retry may start between these reads
             job = await self.wait_job(job_id)
@@ -745,7 +756,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
                 on_finished(task)
         return [results[task_id] for task_id in job.task_ids]
 
-    async def wait_job(self, job: m.Selector, *, timeout: Duration | None = None) -> m.Job:
+    async def wait_job(self, job: Selector, *, timeout: Duration | None = None) -> Job:
         """Wait for all of a job's tasks to finish, and return the job.
 
         Args:
@@ -762,7 +773,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         async with wait_timeout(to_s(timeout), [job_id]):
             return await self._watcher.wait_job(job_id)
 
-    async def result(self, task: m.Selector, *, timeout: Duration | None = None) -> bytes:
+    async def result(self, task: Selector, *, timeout: Duration | None = None) -> bytes:
         """Wait for a task to finish and return its result as bytes.
 
         Args:
@@ -783,12 +794,12 @@ class AsyncClient(AsyncCaller, FileTransfers):
             >>> client.result(accepted)
             b'hello'
         """
-        async with wait_timeout(to_s(timeout) if m.is_unacknowledged(task) else None, ()):
+        async with wait_timeout(to_s(timeout) if is_unacknowledged(task) else None, ()):
             record = await self._task_record(task)
         wire.reject_redacted(record)
         if not record.state.terminal:
             [record] = await self.wait([record.task_id], timeout=timeout)
-        if record.state is not m.TaskState.SUCCEEDED:
+        if record.state is not TaskState.SUCCEEDED:
             suffix = f": {record.reason}" if record.reason else ""
             raise failure_error(f"{record.task_id} {record.state}{suffix}", record.task_id, record)
         if record.stdout_tail:
@@ -802,13 +813,13 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
     async def logs(
         self,
-        task: m.Selector,
+        task: Selector,
         *,
         attempt: int = 0,
         follow: bool = False,
         consume: bool = False,
         on_interruption: Callable[[str], None] | None = None,
-    ) -> AsyncGenerator[m.LogChunk, None]:
+    ) -> AsyncGenerator[LogChunk, None]:
         """Yield chunks of a task's stdout and stderr.
 
         A finished attempt's output is verified against its recorded lengths: whatever was truncated, has expired or was
@@ -838,7 +849,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
     # --- function calls -----------------------------------------------------------------------------------------------
 
-    async def future(self, task: m.Selector, *, owner: str = "") -> Future[Any]:
+    async def future(self, task: Selector, *, owner: str = "") -> Future[Any]:
         """Reattach to an enqueued or other single function call, from any process, and return its future. New in 1.1.
 
         The future gives the function's value or raises its exception, and is already done if the task has finished.

@@ -44,6 +44,14 @@ def find_additions(old: Inventory, new: Inventory) -> Iterator[tuple[str, str]]:
             yield name, inspect.getdoc(declaration) or ""
 
 
+def test_signatures_name_public_types_without_a_module() -> None:
+    """``help`` prints annotations as they are written, such as ``m.Task``."""
+    qualified = re.compile(rf"(?<!concurrent\.futures)\.({'|'.join(raftctl.__all__)})\b")
+    for name, declaration in surface.public_declarations():
+        for annotation in inspect.get_annotations(declaration).values():
+            assert not (isinstance(annotation, str) and qualified.search(annotation)), name
+
+
 @pytest.mark.ci
 def test_additions_name_their_version() -> None:
     apis = {str(release): release.load("api") for release in RELEASES}
