@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum
 from functools import cache
 from importlib.resources import files
+from operator import attrgetter
 from typing import Any, TypeVar, cast, get_args
 
 from msgspec import Struct
@@ -22,12 +23,14 @@ from msgspec.structs import astuple, fields, replace
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.errors import IncompatibleVersion
 from raftd.scheduler.state.commands import SetSettings
+from raftd.scheduler.state.model import Attempt, Task
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.settings import Placement, Settings
 
 T = TypeVar("T")
 
 _SETTING_NAMES = Settings.__struct_fields__
+_MAX_CACHED_DIFFERENCES = 1_000
 
 OLDER_SCHEMAS: Mapping[int, Mapping[str, Sequence[str]]] = {
     version: json.loads((files(__package__) / "formats" / f"{version}.json").read_bytes())
@@ -42,6 +45,42 @@ Each field or value is described by a string that starts with its name and a spa
 def canonical_bytes(*values: object) -> int:
     """Return the total size of ``values`` in their canonical form. All replicated byte limits use this measure."""
     return encoded_bytes(*canonical(values))
+
+
+@cache
+def task_sizer() -> Callable[[Task], int]:
+    """Return a faster ``canonical_bytes`` for one task, which rarely has to convert the task and its attempts.
+
+    The difference between the canonical and the encoded size depends only on the newer fields. These have the same
+    values in most tasks, so it is cached.
+    """
+    # `attrgetter` needs at least one name, even if a record has no newer fields.
+    task_key = attrgetter("__class__", *(path for path in _newer_paths(Task) if path != "attempts"))
+    attempt_key = attrgetter("__class__", *_newer_paths(Attempt))
+    differences: dict[object, int] = {}
+
+    def task_bytes(task: Task) -> int:
+        size_bytes = encoded_bytes(task)
+        key = (task_key(task), *map(attempt_key, task.attempts))
+        difference = differences.get(key)
+        if difference is None:
+            if len(differences) >= _MAX_CACHED_DIFFERENCES:
+                differences.clear()
+            difference = differences[key] = canonical_bytes(task) - size_bytes
+        return size_bytes + difference
+
+    return task_bytes
+
+
+def _newer_paths(cls: type[Struct]) -> Iterator[str]:
+    """Yield the dotted paths of all the fields that can make a record's canonical form differ from its encoding."""
+    if cls.__struct_config__.array_like:
+        yield from (name for name, _ in _newer_fields(cls, min(OLDER_SCHEMAS)))
+    for field in fields(cls):
+        if isinstance(field.type, type) and issubclass(field.type, Struct):
+            yield from (f"{field.name}.{path}" for path in _newer_paths(field.type))
+        elif _has_newer_parts(field.type):
+            yield field.name
 
 
 def canonical(values: tuple[object, ...]) -> tuple[object, ...]:
@@ -75,7 +114,6 @@ def _canonical_converter(cls: type) -> Callable[[Any], object] | None:
     base_count = len(cls.__struct_fields__) - len(newer)
     defaults = tuple(default for _, default in newer)
     tags = [] if cls.__struct_config__.tag is None else [cls.__struct_config__.tag]
-    is_flat = not nested and not tags
 
     def convert_sparse(record: Struct) -> Struct:
         # Its encoding already omits defaults.
@@ -83,8 +121,6 @@ def _canonical_converter(cls: type) -> Callable[[Any], object] | None:
 
     def convert_array(record: Struct) -> Sequence[object]:
         values = astuple(record)
-        if is_flat and values[base_count:] == defaults:  # the fast path for tasks
-            return values[:base_count]
         parts = list(values)
         for position, _ in nested:
             parts[position] = _to_canonical(values[position])

@@ -15,7 +15,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from raftd.scheduler.state.model import Task, TaskSpec
-from raftd.scheduler.state.released_formats import canonical_bytes
+from raftd.scheduler.state.released_formats import canonical_bytes, task_sizer
 from raftd.spec.arrays import ArrayRange, Value
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 
@@ -132,9 +132,9 @@ class FinishedSizes:
     def count(self, task: Task, sign: Literal[1, -1]) -> None:
         """Add or subtract a finished task."""
         if task.job_id is None or task.array_index is None:
-            size_bytes = canonical_bytes(task) + _overhead_bytes(task.spec)
+            size_bytes = task_sizer()(task) + _overhead_bytes(task.spec)
         else:
-            size_bytes = canonical_bytes(_without_spec(task))
+            size_bytes = task_sizer()(_without_spec(task))
             if self._refs.count(task.job_id, task.spec, sign):
                 size_bytes += canonical_bytes(task.spec) + _overhead_bytes(task.spec)
         self.add(task.spec.owner, sign * size_bytes)
@@ -150,4 +150,4 @@ def records_bytes(tasks: Sequence[Task]) -> int:
     """Return the total size of task records, counting equal specs once."""
     specs = set(map(_get_spec, tasks))
     specs_bytes = canonical_bytes(*specs) + sum(map(_overhead_bytes, specs))
-    return specs_bytes + canonical_bytes(*map(_without_spec, tasks))
+    return specs_bytes + sum(map(task_sizer(), map(_without_spec, tasks)))

@@ -125,5 +125,6 @@ def _clear_caches() -> None:
         released_formats._released_names,
         released_formats._newer_fields,
         released_formats._canonical_converter,
+        released_formats.task_sizer,
     ):
         function.cache_clear()
