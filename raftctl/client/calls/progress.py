@@ -107,7 +107,7 @@ class TaskProgress:
             line.append(", paused", style="yellow")
         elif self.straggler and self.is_overdue:
             line.append(f", {self.straggler}", style="yellow")
-        elif (eta_s := self._eta_s()) is not None and self._finished < self._total:
+        elif (eta_s := self._eta_s()) is not None and self._finished < self._total and not self.is_overdue:
             line.append(f", {format_rough_duration(eta_s)} left")
         width = min(BAR_WIDTH, max(LINE_WIDTH - len(f"{self._name} {line}"), 0))
         bar = render_bar(self._finished / self._total if self._total else 1.0, width)

@@ -58,13 +58,15 @@ def test_line_shows_counts_and_estimate() -> None:
     progress.update(finished=12, running=3, failed=0)
     assert render(progress) == "j1 ━━━━━━━━━━━━──────── 12/20, 3 running, 0 failed, 40 s left"
 
-    # The estimate counts down until another task finishes, but never reaches zero.
+    # The estimate counts down until another task finishes, never reaches zero, and disappears once overdue.
     clock.now_s += 10
     assert render(progress).endswith("30 s left")
     progress.update(finished=12, running=3, failed=0)
     assert render(progress).endswith("30 s left")
-    clock.now_s += 100
+    clock.now_s += 31
     assert render(progress).endswith("1 s left")
+    clock.now_s += 69
+    assert render(progress).endswith("0 failed")
 
     progress.update(finished=20, running=0, failed=1)
     assert render(progress) == "j1 ━━━━━━━━━━━━━━━━━━━━ 20/20, 0 running, 1 failed"

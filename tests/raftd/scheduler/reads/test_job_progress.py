@@ -14,11 +14,11 @@ from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld
 
 
-def remaining_times(world: SchedulerWorld) -> list[int | None]:
+def remaining_times(world: SchedulerWorld, after_ms: int = 0) -> list[int | None]:
     """Return the estimate for each unfinished job."""
     return [
         row.remaining_ms
-        for row in job_progress.list_progress(world.state, world.state.cluster_time_ms, limit=10)
+        for row in job_progress.list_progress(world.state, world.state.cluster_time_ms + after_ms, limit=10)
     ]
 
 
@@ -75,3 +75,16 @@ def test_only_unfinished_jobs_are_listed() -> None:
     # A snapshot restore rebuilds the index behind the list.
     restored = State.thaw(world.state.freeze())
     assert restored.indexes.unfinished_jobs == world.state.indexes.unfinished_jobs
+
+
+@pytest.mark.parametrize("pending_count", [0, 2])
+def test_overdue_job_has_no_estimate(pending_count: int) -> None:
+    world = SchedulerWorld(["n1"])
+    job = world.submit_array(count=6 + pending_count)
+    for task_id in job.task_ids[:5]:
+        world.occupy(task_id)
+        world.advance(2_000)
+        world.vacate(task_id)
+    world.occupy(job.task_ids[5])
+    assert remaining_times(world, after_ms=1_000) != [None]
+    assert remaining_times(world, after_ms=11_000) == [None]
