@@ -6,6 +6,10 @@ needs them, and importing the model would slow down slot startup.
 
 from msgspec import Struct
 
+# The progress messages of a program that is busy with its files. Leaders and clients match them.
+STAGING = "staging inputs"
+STORING = "storing outputs"
+
 
 class Usage(Struct, frozen=True, gc=False, array_like=True):
     """An attempt's resource usage. For a job, the highest memory peak and the total CPU time across its attempts.
@@ -29,6 +33,9 @@ class AttemptStats(Struct, frozen=True, gc=False, array_like=True):
         killed_after_grace: whether it was killed because it did not stop within its grace period.
         undeclared_files_deleted: whether the program succeeded and created files in its temporary directory, but
             returned none. For a call, see ``raftd.slot.undeclared_files``.
+        staging_ms: how long it took to fetch, unpack and finally delete a program's inputs, and to install its
+            project. Since format 10.
+        storing_ms: how long it took to pack and store its output files. Since format 10.
     """
 
     exit_status: int | None = None
@@ -37,6 +44,8 @@ class AttemptStats(Struct, frozen=True, gc=False, array_like=True):
     stderr_bytes: int | None = None
     killed_after_grace: bool = False
     undeclared_files_deleted: bool = False
+    staging_ms: int | None = None
+    storing_ms: int | None = None
 
     @property
     def may_have_output(self) -> bool:

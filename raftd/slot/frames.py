@@ -248,6 +248,12 @@ class ProgressReport(Frame, tag=17):
     message: str
 
 
+class FilePhase(Frame, tag=26):
+    """The running attempt has begun ``STAGING`` or ``STORING``, or has ended it if ``name`` is empty."""
+
+    name: str
+
+
 class FetchBlob(Frame, tag=18):
     """Fetch a blob to this node."""
 
@@ -378,6 +384,7 @@ _decoder = msgspec.msgpack.Decoder(
     | SignalRequest
     | SlotReady
     | ProgressReport
+    | FilePhase
     | FetchBlob
     | StoreBlob
     | FetchRequest

@@ -193,7 +193,7 @@ class Slot:
         # Some programs, such as Node.js, leave the pipes non-blocking. The next program would then lose output.
         for fd in (1, 2):
             os.set_blocking(fd, True)
-        self._link.clean_workdir()
+        self._programs.clean_up(report)
         if self._link.stopped:
             report.outcome, report.result, report.only_status = "stopped", "none", False
         report.started_at_ms, report.finished_at_ms = started_at_ms, syscalls.boottime_ms()

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
@@ -17,12 +17,12 @@ from typing import IO
 
 from msgspec.structs import replace
 
-from raftd.base.attempt_stats import AttemptStats, Usage
+from raftd.base.attempt_stats import STAGING, STORING, AttemptStats, Usage
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot import oom_score, syscalls
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.children import ChildReaper
-from raftd.slot.frames import AttemptReport, RunRequest, describe_error, shorten
+from raftd.slot.frames import AttemptReport, FilePhase, RunRequest, describe_error, shorten
 from raftd.slot.launch import Launch, set_limits
 from raftd.slot.log_files import REPLICATION_INTERVAL_MS, LogFiles, open_log_files
 from raftd.slot.process_tree import ProcessTree, RootFinder
@@ -35,7 +35,7 @@ from raftd.slot.resource_limits import (
 )
 from raftd.slot.scripts import describe_exec_error, diagnose_script, exec_error_status, with_shell
 from raftd.slot.work_dirs import visible_files
-from raftd.spec.file_names import PROJECT, SHELL_VARIABLE, from_utf8
+from raftd.spec.file_names import PROJECT, SHELL_VARIABLE, STDIN, from_utf8
 from raftd.tasks.context import AttemptFailed
 
 _INTERRUPT_GRACE_MS = 500
@@ -54,6 +54,8 @@ class ProgramRunner:
         """The rlimits submitted with the previous program."""
         self._limits: Mapping[int, tuple[int, int]] = {}
         """The subset that differs from the slot's own rlimits."""
+        self._times_ms: dict[str, int] = {}
+        """The current attempt's time for ``STAGING`` and ``STORING``, if it had these phases."""
 
     def run(self, argv: Sequence[str], launch: Launch) -> AttemptReport:
         """Stage the input files, run the program and store its output files.
@@ -77,23 +79,26 @@ class ProgramRunner:
                 workdir = self._link.make_workdir()
                 return _flag_new_files(self.execute(argv, launch, workdir, logs=logs), workdir, set())
         workdir = self._link.make_workdir()
-        if context.files or request.outputs:
-            directory = None
-            context.files._write_to(workdir)
-        else:
-            directory = launch.directory()
+        directory = None if context.files or request.outputs else launch.directory()
+        has_inputs = context.files or STDIN in request.files
         with ExitStack() as stack:
-            logs = stack.enter_context(open_log_files(launch, directory))
-            variables = self.enter_project(launch, workdir, stack) if PROJECT in request.files else {}
-            if request.outputs:
-                context.files._record_baseline(request.outputs, workdir)
-            elif not directory:
-                inputs = set(visible_files(workdir))
-                return _flag_new_files(self.execute(argv, launch, workdir, variables, logs), workdir, inputs)
-            report = self.execute(argv, launch, directory or workdir, variables, logs)
+            with self._enter_phase(STAGING) if has_inputs else nullcontext():
+                if context.files:
+                    context.files._write_to(workdir)
+                payload_file = context.payload_file
+                logs = stack.enter_context(open_log_files(launch, directory))
+                variables = self.enter_project(launch, workdir, stack) if PROJECT in request.files else {}
+                if request.outputs:
+                    context.files._record_baseline(request.outputs, workdir)
+                inputs = None if request.outputs or directory else set(visible_files(workdir))
+            report = self.execute(argv, launch, directory or workdir, variables, logs, payload_file)
+        if inputs is not None:
+            with self._measure(STAGING) if has_inputs else nullcontext():
+                return _flag_new_files(report, workdir, inputs)
         if report.outcome == "succeeded" and request.outputs:
             try:
-                context.files._add_matching(request.outputs, workdir)
+                with self._enter_phase(STORING):
+                    context.files._add_matching(request.outputs, workdir)
             except AttemptFailed as error:  # possibly because a leftover process was killed
                 return AttemptReport(
                     request.token,
@@ -104,6 +109,37 @@ class ProgramRunner:
                 )
             report.output_files = context._output_files
         return report
+
+    def clean_up(self, report: AttemptReport) -> None:
+        """Empty the working directory after ``run``, even if that raised, and add the file times to the report."""
+        if not self._times_ms:
+            self._link.clean_workdir()
+            return
+        # Deleting many files takes seconds, which must not pass for the program's run time.
+        with self._measure(STAGING if STAGING in self._times_ms else STORING):
+            self._link.clean_workdir()
+        times_ms, self._times_ms = self._times_ms, {}
+        report.stats = replace(
+            report.stats, staging_ms=times_ms.get(STAGING), storing_ms=times_ms.get(STORING)
+        )
+
+    @contextmanager
+    def _enter_phase(self, phase: str) -> Iterator[None]:
+        """Measure a phase, and announce it to raftd."""
+        self._link.channel.send(FilePhase(phase))
+        try:
+            with self._measure(phase):
+                yield
+        finally:
+            self._link.channel.send(FilePhase(""))
+
+    @contextmanager
+    def _measure(self, phase: str) -> Iterator[None]:
+        started_at_ms = syscalls.boottime_ms()
+        try:
+            yield
+        finally:
+            self._times_ms[phase] = self._times_ms.get(phase, 0) + syscalls.boottime_ms() - started_at_ms
 
     def enter_project(self, launch: Launch, directory: Path, stack: ExitStack) -> dict[str, str]:
         """Return the variables that activate a project's virtualenv, building it if necessary.
@@ -141,12 +177,14 @@ class ProgramRunner:
         directory: Path | str,
         variables: Mapping[str, str] = MappingProxyType({}),
         logs: LogFiles = _NO_LOG_FILES,
+        payload_file: Path | None = None,
     ) -> AttemptReport:
         """Run a program to completion and kill its leftover processes. The result is the tail of its stdout.
 
         Args:
             variables: extra environment variables.
             logs: output redirections.
+            payload_file: the context's ``payload_file``, if it has been fetched already.
         """
         request, children = launch.request, self._children
         extra_env = {os.fsencode(name): os.fsencode(value) for name, value in variables.items()}
@@ -154,7 +192,8 @@ class ProgramRunner:
         path = search_path(env)
         children.was_terminated = False
         children.reset_usage()
-        with hangup_pipe() as pipe, open_payload(request.payload, launch.context.payload_file) as stdin:
+        payload_file = payload_file or launch.context.payload_file
+        with hangup_pipe() as pipe, open_payload(request.payload, payload_file) as stdin:
             try:
                 with oom_score.for_task(request.memory_bytes):
                     child = subprocess.Popen(

@@ -124,6 +124,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
     AttemptStats: {
         Step.STORAGE | Step.PACKED | Step.CLIENT: [
             "exit_status", "usage", "stdout_bytes", "stderr_bytes", "undeclared_files_deleted",
+            "staging_ms", "storing_ms",
         ],
         Step.STORAGE | Step.PACKED: ["killed_after_grace"],
     },

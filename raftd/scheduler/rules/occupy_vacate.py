@@ -408,6 +408,8 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
         stats = replace(stats, usage=None)
     if (stats.stdout_bytes or stats.stderr_bytes) and not _has_valid_lengths(stats):
         stats = replace(stats, stdout_bytes=None, stderr_bytes=None)
+    if (stats.staging_ms or stats.storing_ms) and not _has_valid_times(stats):
+        stats = replace(stats, staging_ms=None, storing_ms=None)
     slots = ctx.node_slots(state.nodes[attempt.node])
     times_ms = None
     if command.started_at_ms:
@@ -430,6 +432,10 @@ def _is_valid_usage(usage: Usage) -> bool:
 def _has_valid_lengths(stats: AttemptStats) -> bool:
     lengths = (stats.stdout_bytes, stats.stderr_bytes)
     return all(length is not None and 0 <= length < 2**63 for length in lengths)
+
+
+def _has_valid_times(stats: AttemptStats) -> bool:
+    return all(0 <= (time_ms or 0) <= MAX_TIME_MS for time_ms in (stats.staging_ms, stats.storing_ms))
 
 
 def _add_usage(ctx: ApplyContext, job_id: int, usage: Usage) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Submission
+from raftd.base.attempt_stats import STAGING
 from raftd.base.digests import digest_of
 from raftd.base.frame_size import MIN_FRAME_BYTES
 from raftd.pb import admin_pb2
@@ -75,6 +76,22 @@ def test_explain_shows_result_upload_progress(
     wait_until(
         lambda: "storing a result: 25% sent" in cli("task", "explain", "t1").out, DEADLINE_S, "a heartbeat"
     )
+
+
+def test_explain_and_status_show_staging(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cluster.start_worker("w1")
+    cluster.submit()
+    cluster.start_task("t1", on="w1")
+    attach = cluster.nodes["w1"].serving.executor.attach
+
+    def report_staging() -> None:
+        for attempt in attach._attempts.running():
+            attempt.message = STAGING
+        attach.on_progress()
+
+    cluster.call(report_staging)
+    wait_until(lambda: STAGING in cli("task", "explain", "t1").out, DEADLINE_S, "a heartbeat")
+    assert STAGING in cli("status").out
 
 
 async def test_backup_stream_starts_with_small_frames(cluster: ThreadedCluster) -> None:

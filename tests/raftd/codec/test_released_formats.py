@@ -9,13 +9,14 @@ from __future__ import annotations
 import json
 import re
 from enum import IntEnum
+from itertools import product
 
 import pytest
 from hypothesis import given
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from raftd.base.attempt_stats import AttemptStats
+from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.codec.entries import encode_batch
 from raftd.errors import IncompatibleVersion
@@ -23,7 +24,12 @@ from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import Batch, Cancel, Header, SetSettings, UseFormat, Vacate
 from raftd.scheduler.state.model import Attempt, AttemptOutcome, Condition, Dependency, TaskSpec
-from raftd.scheduler.state.released_formats import canonical_bytes, newer_features, reset_newer_fields
+from raftd.scheduler.state.released_formats import (
+    canonical_bytes,
+    newer_features,
+    reset_newer_fields,
+    task_sizer,
+)
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
 from raftd.spec.encoding import encode, encoded_bytes
@@ -32,6 +38,7 @@ from tests.raftd.codec.formats import SCHEMA_DIR, describe, previous_format
 from tests.raftd.codec.golden_files import IS_FREEZING, IS_RELEASE
 from tests.raftd.scheduler.histories import SMALL_LIMITS, HistoryGenerator, apply_entry, lengths, seeds
 from tests.raftd.scheduler.world import BOOTSTRAP
+from tests.verification.sample_records import ATTEMPT, TASK
 
 OLD_FORMAT = FORMAT - 1
 TOKEN = FencingToken(1, 1)
@@ -78,6 +85,21 @@ def test_newer_field_counts_towards_size_only_if_set() -> None:
     old_bytes = encoded_bytes((1, "n1", 0, 1, TOKEN, 5))
     assert canonical_bytes(attempt) == old_bytes
     assert canonical_bytes(replace(attempt, gpus=("x" * 100,))) > old_bytes + 100
+
+
+@pytest.mark.parametrize("newer", [(), ("Usage.cpu_ms",), ("Backoff.max_ms",), ("Attempt.gpus",)])
+def test_task_sizer_agrees_with_canonical_size(newer: tuple[str, ...]) -> None:
+    variants = [AttemptStats(usage=Usage(1, ms or 0), staging_ms=ms) for ms in (None, 0, 7, 2**40)]
+    attempts = [
+        replace(ATTEMPT, stats=stats)
+        for stats in (AttemptStats(), AttemptStats(usage=Usage(1, 9)), *variants)
+    ]
+    histories = [(), *product(attempts), *product(attempts, repeat=2)]
+    specs = [TaskSpec("noop", backoff=backoff) for backoff in (None, Backoff(max_ms=7))]
+    with previous_format("AttemptStats.staging_ms", "Task.lease_expiries", *newer):
+        for history, spec, count in product(histories, specs, (0, 1)):
+            task = replace(TASK, attempts=history, spec=spec, lease_expiries=count)
+            assert task_sizer()(task) == canonical_bytes(task)
 
 
 @previous_format()

@@ -3,6 +3,7 @@
 A program's result is its stdout.
 """
 
+import asyncio
 import stat
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -11,6 +12,7 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
+from raftd.base.attempt_stats import STAGING
 from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
@@ -20,8 +22,9 @@ from raftd.spec.records import BlobRef
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
 from raftd.tasks.runtime_env import RuntimeEnv
-from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
+from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import with_runtime_env
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.ci
 
@@ -207,3 +210,42 @@ async def test_deleted_undeclared_files_are_reported(tmp_path: Path) -> None:
 
         # A task that declares any outputs is not checked.
         assert not await reports_deletion(script_task(5, "touch new other", inputs=files, outputs=["new"]))
+
+
+async def test_only_phases_with_files_are_timed(tmp_path: Path) -> None:
+    async with ExecutorHarness(tmp_path) as harness:
+        digest = harness.store.add(b"input")
+        for task, expected in (
+            (script_task(1, "touch b", inputs={"a": digest}, outputs=["b"]), (True, True)),
+            (script_task(2, "true"), (False, False)),
+            (script_task(3, "false", inputs={"a": digest}, outputs=["b"]), (True, False)),
+            (script_task(4, "true", inputs={"a": MISSING_DIGEST}), (True, False)),
+            (script_task(5, "true", outputs=["missing"]), (False, True)),
+            (script_task(6, "cat", inputs={STDIN: digest}), (True, False)),
+        ):
+            stats = (await harness.run(task)).stats
+            assert (stats.staging_ms is not None, stats.storing_ms is not None) == expected, task.task_id
+
+
+async def test_slow_staging_is_reported_until_the_program_starts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness, released = ExecutorHarness(tmp_path), asyncio.Event()
+    fetch = harness.store.fetch
+
+    async def fetch_when_released(digest: str) -> Path:
+        await released.wait()
+        return await fetch(digest)
+
+    def is_staging() -> bool:
+        return any(
+            item.message == STAGING for beat in harness.leader.heartbeats[-1:] for item in beat.progress
+        )
+
+    monkeypatch.setattr(harness.store, "fetch", fetch_when_released)
+    async with harness:
+        harness.leader.start(script_task(1, "exec sleep 600", inputs={"a": harness.store.add(b"input")}))
+        await eventually(is_staging, WAIT_S, "staging is reported")
+        released.set()
+        await eventually(lambda: not is_staging(), WAIT_S, "the message is cleared")
+        assert not harness.leader.finished

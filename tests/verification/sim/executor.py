@@ -12,6 +12,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, TypeVarTuple
 
+from raftd.base.attempt_stats import AttemptStats
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.supervisor import ExitCause
 from raftd.slot.frames import (
@@ -232,6 +233,7 @@ class SlotProcess(FakeProcess):
             report.output_files = self._output_files
             if self._output_files:
                 self._supervisor.trace.count("output file returned")
+                report.stats = AttemptStats(staging_ms=0, storing_ms=report.finished_at_ms - self._started_ms)
             if request.kind != "noop" and rng.random() < self._supervisor.blobs:
                 if rng.random() < 0.3:
                     report.data += bytes(5_000)  # too large for the log, so the leader stores it
