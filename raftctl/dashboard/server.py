@@ -25,7 +25,7 @@ from raftctl.base.hints import command_prefix, prog
 from raftctl.base.text import pluralize
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Affected, TaskState
+from raftctl.client.models import Affected, TaskState, now_ms
 from raftctl.client.reads.explanations import format_summary
 from raftctl.client.reads.task_output import describe_gap
 from raftctl.dashboard.access import AccessMiddleware
@@ -33,7 +33,7 @@ from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.pickle_text import describe
 from raftctl.dashboard.state import dump_job_row
 from raftctl.dashboard.task_lists import Data, TaskFilter, TaskQueries, parse_filter
-from raftctl.views import data, resources
+from raftctl.views import data, resources, task_times
 from raftd.base.bounded_read import decode
 from raftd.base.cancellation import run_until
 from raftd.errors import InvalidRequest, RaftdError, Unavailable
@@ -115,6 +115,7 @@ class Dashboard:
             "waits": explanation and format_summary(explanation),
             "command": shlex.join(argv),
             "resources": task.resources and resources.format_requests(task.resources),
+            "phases": task_times.format_phases(task, now_ms(task.read)),
             "using": resources.format_current_usage(rows.get(task.task_id)),
             "attempts_since_retry": [attempt.number for attempt in task.attempts_since_retry],
         }

@@ -21,8 +21,10 @@ from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, Raf
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import diagnose, is_degraded
 from raftctl.client.routing.probe import find_leader
+from raftctl.views import task_times
 from raftctl.views.failure_groups import FailureGroup
 from raftctl.views.occupancy import classify_nodes
+from raftd.spec.resources import MIB, format_gpus
 
 Data = dict[str, Any]
 
@@ -108,9 +110,10 @@ def dump_current_usage(row: m.ExecutingRow | None) -> Data:
 
 CSV_COLUMNS = (
     "task_id", "job_id", "array_index", "name", "owner", "state", "exit_status", "reason", "node", "submitted_at",
-    "started_at", "finished_at", "run_time_ms", "cpu_ms", "peak_memory_bytes", "kind", "args",
+    "started_at", "finished_at", "run_time_ms", "cpu_ms", "peak_memory_bytes", "kind", "args", "attempt_count",
+    "total_slot_time_ms", "total_cpu_ms", "requested_slots", "requested_memory_bytes", "requested_gpus",
 )  # fmt: skip
-"""The fixed ``-o csv`` columns, followed by sweep values. Attempt fields refer to the last attempt."""
+"""The fixed ``-o csv`` columns, followed by sweep values. Only the totals include earlier attempts."""
 
 
 def dump_csv_row(task: m.Task) -> Data:
@@ -121,7 +124,16 @@ def dump_csv_row(task: m.Task) -> Data:
         fields |= dump_fields(attempt.usage)
     if attempt is not None and attempt.started_at_ms is not None and attempt.finished_at_ms is not None:
         fields["run_time_ms"] = attempt.finished_at_ms - attempt.started_at_ms
-    fields |= dump_task(task) | {"args": shlex.join(task.args)}
+    resources = task.resources or m.Resources()
+    fields |= dump_task(task) | {
+        "args": shlex.join(task.args),
+        "attempt_count": task.attempts[-1].number if task.attempts else 0,
+        "total_slot_time_ms": task_times.total_slot_time_ms(task),
+        "total_cpu_ms": task_times.total_cpu_ms(task),
+        "requested_slots": task.slots,
+        "requested_memory_bytes": resources.memory_mib * MIB,
+        "requested_gpus": format_gpus(resources.milli_gpus),
+    }
     values = {f"{{{v.name}}}" if v.name in ("", *CSV_COLUMNS) else v.name: v.text for v in task.values}
     return {name: fields.get(name) for name in CSV_COLUMNS} | values
 

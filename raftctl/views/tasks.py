@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 
@@ -32,7 +33,7 @@ from raftctl.client.models import (
     Usage,
 )
 from raftctl.client.reads.explanations import format_next_step, format_summary
-from raftctl.views import data, failures, resources, style
+from raftctl.views import data, failures, resources, style, task_times
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
 from raftd.base.cron import format_timestamp
 from raftd.base.explanation_codes import ExplanationCode
@@ -40,7 +41,7 @@ from raftd.base.reason_messages import COMMAND_NOT_FOUND_HINT
 from raftd.base.reasons import ReasonCode
 from raftd.errors import EVICTED
 from raftd.spec.file_names import PINNED_PREFIX, STDIN, from_utf8
-from raftd.spec.resources import MIB, format_memory
+from raftd.spec.resources import MIB, format_memory, format_memory_request
 
 _MAX_JOB_FILES = 8
 _COLUMNS = (("ID", 8), ("STATE", 10), ("NODE", 8), ("ATTEMPT", 8), ("TOOK", 8), ("SUBMITTED", 14))
@@ -219,6 +220,7 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
         ("submitted", _format_time(task.submitted_at_ms, now)),
         ("not before", _format_time(task.not_before_ms, now) if task.not_before_ms else None),
         ("finished", _format_time(task.finished_at_ms, now) if task.finished_at_ms else None),
+        ("time", task_times.format_phases(task, now)),
         ("using", resources.format_current_usage(row)),
         *_format_usage(usage),
         ("stdout", task.stdout or None),
@@ -303,13 +305,14 @@ def render_jobs(jobs: Sequence[Job], now: int) -> Table:
 def render_job(
     job: Job, now: int, groups: Sequence[FailureGroup] = (), tasks: Sequence[Task] = ()
 ) -> RenderableType:
-    """Render a job's details, its grouped failures, and the files of `tasks`."""
+    """Render a job's details, its grouped failures, and the statistics and files of `tasks`."""
     counts = Text()
     for state in ("pending", "running", "succeeded", "failed", "cancelled"):
         count = getattr(job, state)
         if count:
             counts.append(f"{count} {state}  ", style=style.STATE_STYLES[state])
     span = f"{job.task_ids[0]} to {job.task_ids[-1]}" if job.task_ids else None
+    sample = f"task times, averages and files cover {len(tasks)} of {job.total} tasks"
     return _render_fields(
         [
             ("job", Text(job.job_id, style="bold")),
@@ -327,10 +330,45 @@ def render_job(
             ("max running", str(job.max_running) if job.max_running else None),
             ("submitted", _format_time(job.submitted_at_ms, now)),
             ("finished", _format_time(job.finished_at_ms, now) if job.finished_at_ms else None),
-            *_format_usage(job.usage, " (largest task)", " (total)"),
-            *_render_job_files(job, tasks),
+            *_format_statistics(job, task_times.summarize_job(job, tasks, now)),
+            *_render_files(tasks, _MAX_JOB_FILES),
+            ("sample", sample if 0 < len(tasks) < job.total else None),
         ]
     )
+
+
+def _format_statistics(job: Job, stats: task_times.JobStatistics) -> list[tuple[str, str | None]]:
+    elapsed = format_duration(stats.elapsed_ms)
+    if stats.queued_ms is not None and stats.queued_ms >= 1_000:
+        elapsed += f", of which {format_duration(stats.queued_ms)} before the first task started"
+    times = [] if stats.median_ms is None else [f"median {format_duration(stats.median_ms)}"]
+    if stats.slowest is not None:
+        duration_ms, task = stats.slowest
+        note = ", still running" if task.state is TaskState.RUNNING else ""
+        times.append(
+            f"slowest {format_duration(duration_ms)} ({task.task_id} on {task.attempts[-1].node}{note})"
+        )
+    shares = [
+        f"{phase} {'unknown' if share is None else f'{share:.0%}'}"
+        for phase, share in stats.file_shares.items()
+    ]
+    memory, cpu = " (largest task)", " (total)"
+    if any(stats.memory_mib):
+        bound = "up to " if len(stats.memory_mib) > 1 else ""
+        memory += f", of {bound}{format_memory_request(stats.memory_mib[-1])} requested"
+    if stats.cpu_cores is not None:
+        slots = ("up to " if len(stats.slots) > 1 else "") + pluralize(stats.slots[-1], "slot")
+        cpu += f"; {stats.cpu_cores:.2f} cores per task, of {slots} requested"
+    return [
+        ("elapsed", elapsed),
+        ("task time", ", ".join(times) or None),
+        ("of which", ", ".join(shares) or None),
+        (
+            "reruns",
+            f"{pluralize(stats.rerun_count, 'task')} ran more than once" if stats.rerun_count else None,
+        ),
+        *_format_usage(job.usage, memory, cpu, show_small_peak=any(stats.memory_mib)),
+    ]
 
 
 def format_eviction(job: Job) -> str:
@@ -339,13 +377,13 @@ def format_eviction(job: Job) -> str:
 
 
 def _format_usage(
-    usage: Usage | None, peak_suffix: str = "", cpu_suffix: str = ""
+    usage: Usage | None, peak_suffix: str = "", cpu_suffix: str = "", *, show_small_peak: bool = False
 ) -> list[tuple[str, str | None]]:
     if usage is None:
         return []
-    peak = format_memory(usage.peak_memory_bytes / MIB) + peak_suffix
+    peak = format_memory(usage.peak_memory_bytes / MIB) if usage.peak_memory_bytes else "too small to measure"
     return [
-        ("peak memory", peak if usage.peak_memory_bytes else None),
+        ("peak memory", peak + peak_suffix if usage.peak_memory_bytes or show_small_peak else None),
         ("CPU time", format_duration(usage.cpu_ms) + cpu_suffix),
     ]
 
@@ -386,33 +424,27 @@ def _render_fields(fields: list[tuple[str, RenderableType | None]]) -> Group:
 
 
 def _format_time(ms: int | None, now: int) -> str:
-    return f"{format_age(ms, now)}  ({format_iso(ms)})" if ms is not None else "-"
+    return f"{format_age(ms, now)}  ({format_iso(ms).partition('.')[0]}Z)" if ms is not None else "-"
 
 
 def _render_files(tasks: Sequence[Task], limit: int | None = None) -> list[tuple[str, Group | None]]:
-    """Return the fields for the tasks' distinct inputs and output patterns, each with up to `limit` values."""
+    """Return the fields for the tasks' distinct inputs and output patterns. Lists above `limit` are abridged."""
     uploads = [
         f"{'standard input' if name == STDIN else name}  {digest[:12]}"
         for name, digest in sorted({file for task in tasks for file in task.files.items()})
         if not name.startswith(PINNED_PREFIX)  # those blobs are not staged as files
     ]
+    upstream = Counter(text for task in tasks for text in task.inputs)  # only shared ones are shown
     fields = []
     for label, values in (
         ("input files", uploads),
-        ("upstream", [text for task in tasks for text in task.inputs]),
+        ("upstream", [text for text, count in upstream.items() if count >= len(tasks)]),
         ("outputs", [pattern for task in tasks for pattern in task.outputs]),
     ):
         lines = list(dict.fromkeys(values))
         if limit is not None and len(lines) > limit:
-            lines[limit:] = [f"and {len(lines) - limit} more"]
+            lines[2:] = [f"and {len(lines) - 2} more"]
         fields.append((label, _render_lines(lines)))
-    return fields
-
-
-def _render_job_files(job: Job, tasks: Sequence[Task]) -> list[tuple[str, Group | None]]:
-    fields = _render_files(tasks, _MAX_JOB_FILES)
-    if len(tasks) < job.total and any(lines for _, lines in fields):
-        fields.append(("", _render_lines([f"(the files of {len(tasks)} of {job.total} tasks)"])))
     return fields
 
 

@@ -11,14 +11,14 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.selectors import IdKind, resolve_ids
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import Task, now_ms
+from raftctl.client.models import Job, Task, now_ms
 from raftctl.commands.task.listing import Mine, Owner, resolve_owner
 from raftctl.commands.waiting.wait import fetch_failures
 
 app = CommandGroup("List and inspect job arrays and task graphs.")
 
-_SAMPLE_SIZE = 200
-"""How many tasks ``job info`` reads to list their files."""
+_SAMPLE_SIZE = 2_000
+"""How many tasks ``job info`` reads for its statistics and file lists."""
 
 Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Jobs: j3, j3-j5, j1,j4, a name, or last.")]
 
@@ -50,7 +50,7 @@ async def list_(
 
 @app.command()
 async def info(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
-    """Show job progress and failure reasons.
+    """Show job progress, failure reasons and where the time went.
 
     A task id selects its job.
 
@@ -72,8 +72,17 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids) -> None:
             groups = [views.data.dump_failures(group) for group in failures]
             extra = {"args": list(item.args), "evicted_count": item.evicted_count, "failures": groups}
             documents.append(views.data.dump_job(item) | extra)
-            sample = [
-                task async for task in client.tasks(job=item.job_id, limit=_SAMPLE_SIZE, missing_ok=True)
-            ]
+            sample = [] if options.for_scripts else await _sample_tasks(client, item)
             details.append(views.tasks.render_job(item, now_ms(item.read), failures, sample))
     output.emit(options, output.unwrap_single(documents), targets, lambda: views.tasks.stack(details))
+
+
+async def _sample_tasks(client: AsyncClient, job: Job) -> list[Task]:
+    """Read a job's first retained tasks. For a large job, include running ones, which may be stragglers."""
+    tasks = {}
+    if job.running and job.total > _SAMPLE_SIZE:
+        running = client.tasks(job=job.job_id, states=["running"], limit=_SAMPLE_SIZE // 2, missing_ok=True)
+        tasks = {task.task_id: task async for task in running}
+    async for task in client.tasks(job=job.job_id, limit=_SAMPLE_SIZE - len(tasks), missing_ok=True):
+        tasks[task.task_id] = task
+    return list(tasks.values())

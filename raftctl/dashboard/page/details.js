@@ -214,11 +214,12 @@ function renderTask(task) {
     ['Last run', task.schedule?.last_run && `${task.schedule.last_run} ${task.schedule.last_run_state ?? ''}`],
     ['Owner', task.owner],
     ...times.map(([name, time]) => [name, time && formatDate(time)]),
+    ['Time', task.phases],
     ['Requests', task.slots && [`${task.slots} slot${task.slots > 1 ? 's' : ''}`, task.resources, ...required].filter(Boolean).join(', ')],
     ['Using', task.using],
     ['Used', usage && `${formatDuration(usage.cpu_ms)} of CPU time${usage.peak_memory_bytes ? `, ${formatCount(Math.ceil(usage.peak_memory_bytes / 2 ** 20))} MiB of memory` : ''}`],
   ].filter(([, value]) => value).map(([name, value]) =>
-    create('div', { className: ['Command', 'Values'].includes(name) ? 'long' : '' }, create('dt', { textContent: name }), create('dd', {}, value)))
+    create('div', { className: ['Command', 'Values', 'Time'].includes(name) ? 'long' : '' }, create('dt', { textContent: name }), create('dd', {}, value)))
   const notice = task.redacted && `This task belongs to ${task.owner || 'another owner'}; its arguments, reasons, output and result are hidden.`
   return [
     reason && create('p', { textContent: reason, className: task.state === 'failed' ? 'danger' : '' }),

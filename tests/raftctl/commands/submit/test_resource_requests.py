@@ -87,6 +87,18 @@ def test_info_shows_resource_usage(cli: CliRunner, cluster: ThreadedCluster) -> 
     assert "3G" in cli("job", "info", "j1").out
 
 
+def test_job_info_samples_running_tasks_of_large_job(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftctl.commands.task.job._SAMPLE_SIZE", 2)
+    cli("submit", "noop", "--array", "1-4")
+    cli("cancel", "t1-t2")
+    cluster.start_task("t3")
+    details = cli("job", "info", "j1").out
+    assert "t3 on" in details
+    assert "2 of 4" in details
+
+
 @pytest.fixture
 def client(cluster: ThreadedCluster) -> Iterator[Client]:
     with Client(cluster.endpoints) as client:
