@@ -6,6 +6,8 @@ named "default", and checks their output, in which "..." matches any lines.
 
 import gzip
 import re
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -147,3 +149,18 @@ def test_shared_gpu_recipe_assigns_one_gpu_per_task(
     assert (tmp_path / "0.1.gpu").stat().st_mode & 0o777 == 0o664
     assert {(tmp_path / f"{rate}.gpu").read_text() for rate in (0.1, 0.01)} <= {"4\n", "5\n"}
     assert [task["owner"] for task in ProcessCluster("default", home).tasks()] == ["anna", "anna"]
+
+
+def test_accounting_recipe_sums_hours_and_counts_incomplete_rows(
+    make_cluster: ClusterFactory, tmp_path: Path
+) -> None:
+    cluster = make_cluster(size=1, name="default")
+    cluster.run("run", "true")
+    replay_steps(recipe("Slot hours and GPU hours per owner"), cluster.home, tmp_path)
+
+    rows = "owner,total_slot_time_ms,requested_slots,requested_gpus\na,3600000,4,0.5\na,1800000,1,0\na,,1,1\nb,0,1,0"
+    report = subprocess.check_output([sys.executable, tmp_path / "usage.py"], input=rows, text=True)
+    assert [line.split() for line in report.splitlines()[1:]] == [
+        ["a", "4.50", "0.50", "1"],
+        ["b", "0.00", "0.00", "0"],
+    ]
