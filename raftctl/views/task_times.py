@@ -1,7 +1,6 @@
 """Where a task's or job's time went, computed from its attempts. None always means unknown."""
 
 from collections.abc import Sequence
-from statistics import median_low
 
 from raftctl.base.durations import format_duration
 from raftctl.base.record import Record
@@ -61,7 +60,7 @@ def summarize_job(job: Job, tasks: Sequence[Task], now: int) -> JobStatistics:
     return JobStatistics(
         elapsed_ms=(job.finished_at_ms or now) - submitted_at_ms,
         queued_ms=min(starts_ms) - submitted_at_ms if has_first_start else None,
-        median_ms=median_low(completed_ms) if completed_ms else None,
+        median_ms=sorted(completed_ms)[(len(completed_ms) - 1) // 2] if completed_ms else None,
         slowest=max(durations, key=lambda pair: pair[0], default=None),
         rerun_count=sum(len(_list_runs(task)) > 1 for task in tasks),
         file_shares={phase: ms and ms / max(finished_ms, ms) for phase, ms in totals_ms.items()},
@@ -88,16 +87,17 @@ def format_phases(task: Task, now: int) -> str | None:
     attempt = task.last_attempt
     if attempt is None or task.state is TaskState.PENDING or not _occupied_at_ms(attempt):
         return None
-    earlier_ends_ms = [run.finished_at_ms or 0 for run in _list_runs(task)[:-1]]
-    queued_at_ms = max(task.submitted_at_ms or 0, task.not_before_ms or 0, *earlier_ends_ms)
-    phases: dict[str, int | None] = {}
-    if queued_at_ms <= (attempt.finished_at_ms or now):  # otherwise a later retry delay has replaced the time
-        phases["queued"] = _occupied_at_ms(attempt) - queued_at_ms
+    if earlier_runs := list(filter(_occupied_at_ms, task.attempts_since_retry[:-1])):
+        queued_at_ms = earlier_runs[-1].finished_at_ms
+    else:  # clients do not learn the time of a `retry`
+        queued_at_ms = task.submitted_at_ms if task.attempts_since_retry == task.attempts else None
+    phases = {"queued": queued_at_ms and _occupied_at_ms(attempt) - queued_at_ms}
     if attempt.finished_at_ms:
-        phases |= measure_files(task, attempt)
+        files_ms = measure_files(task, attempt)
+        phases |= files_ms
         duration_ms = _duration_ms(attempt, now)
         phases["running"] = (
-            None if duration_ms is None or None in phases.values() else _without_files(duration_ms, attempt)
+            None if duration_ms is None or None in files_ms.values() else _without_files(duration_ms, attempt)
         )
     return ", ".join(
         f"{phase} {'unknown' if (ms := phases[phase]) is None else format_duration(ms)}"

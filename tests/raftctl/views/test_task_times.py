@@ -53,10 +53,13 @@ def program(*attempts: m.Attempt, **fields: Any) -> m.Task:
             "queued 2.0s, staging inputs unknown, running unknown",
         ),
         (program(attempt(1, 1, 5), attempt(6, None, 9, number=2)), "queued 1.0s, running unknown"),
-        (program(attempt(8, 8, 9), not_before_ms=SUBMITTED_MS + 5_000), "queued 3.0s, running 1.0s"),
+        (
+            program(attempt(1, 1, 2), attempt(8, 8, 9, number=2), _attempts_before_retry=1),
+            "queued unknown, running 1.0s",
+        ),
         (program(attempt(None, None, 9)), None),
     ],
-    ids=["no files", "files", "old node", "lost rerun", "delayed", "only prefetched"],
+    ids=["no files", "files", "old node", "lost rerun", "retried", "only prefetched"],
 )
 def test_phases_of_last_attempt(task: m.Task, expected: str | None) -> None:
     assert format_phases(task, NOW) == expected
