@@ -6,6 +6,7 @@ See "Node health" in docs/internals/decisions/execution.md, and docs/reference/f
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import os
 import tempfile
@@ -22,6 +23,7 @@ from raftd.base.fd_limits import is_exhausted
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.errors import StorageError
 from raftd.executor.attach_loop import AttachLoop
+from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_states import AttemptState
 from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
@@ -29,6 +31,8 @@ from raftd.scheduler.state.model import AttemptOutcome
 log = logging.getLogger(__name__)
 
 PROBE_INTERVAL_S = 4.0
+IDLE_SYNC_PROBES = 15
+"""A healthy node without attempts calls fsync in only one of this many periodic probes."""
 PROBE_TIMEOUT_S = 30.0
 """Generous, because slow is not unhealthy: all nodes of a local cluster share one disk."""
 _MIN_PROBE_GAP_S = 0.002
@@ -50,12 +54,14 @@ class HealthMonitor:
 
     Args:
         attach: receives the reports and health changes.
+        slots: tells whether the node has attempts.
     """
 
-    def __init__(self, name: str, probe: Probe, attach: AttachLoop) -> None:
+    def __init__(self, name: str, probe: Probe, attach: AttachLoop, slots: SlotCore) -> None:
         self._name = name
         self._probe = probe
         self._attach = attach
+        self._slots = slots
         self._health_error = ""
         self._held: deque[tuple[AttemptState, AttemptFinished, bool]] = deque()
         self._wakeup = asyncio.Event()
@@ -75,7 +81,8 @@ class HealthMonitor:
     async def run(self) -> None:
         """Probe until cancelled. Raises the probe's ``StorageError``."""
         loop = asyncio.get_running_loop()
-        while True:
+        for period in itertools.count():
+            finished_count = self._attach.finished_count
             due_s = loop.time() + until_next_multiple_s(PROBE_INTERVAL_S)
             with suppress(TimeoutError):
                 while loop.time() < due_s:
@@ -83,7 +90,9 @@ class HealthMonitor:
                         await self._wakeup.wait()
                     await self._check(sync=False)  # an fsync per failure would slow down failing jobs
                     await asyncio.sleep(_MIN_PROBE_GAP_S)
-            await self._check(sync=True)
+            is_idle = not self._slots.running() and self._attach.finished_count == finished_count
+            # Without fsync, a probe would clear an error that only fsync reports.
+            await self._check(sync=not is_idle or bool(self._health_error) or period % IDLE_SYNC_PROBES == 0)
 
     async def _check(self, *, sync: bool) -> None:
         self._wakeup.clear()

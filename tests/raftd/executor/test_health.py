@@ -4,6 +4,8 @@ After a failed attempt, the node probes its own disk. The outcome is FAILED if t
 is CRASHED, or NOT_STARTED for an attempt that never ran. Those two requeue the task without using a retry.
 """
 
+import asyncio
+import errno
 import os
 import pickle
 import signal
@@ -15,6 +17,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.pickling import dump_call
+from raftd.base.cancellation import cancel_and_wait
 from raftd.errors import StorageError
 from raftd.executor.health import MAX_FREE_ATTEMPTS
 from raftd.executor.slot_core import KILL_TIMEOUT_MS
@@ -173,3 +176,36 @@ async def test_only_returned_attempts_since_the_last_retry_use_up_free_attempts(
         harness.store.pending_errors = [StorageError("no space")]
         task = replace(assigned, kind="shell", args=("true",), files={"in": "0" * 64})
         assert (await harness.run(task)).outcome is outcome
+
+
+@pytest.mark.ci
+async def test_only_healthy_idle_node_skips_fsync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    syncs: list[bool] = []
+    is_broken = False
+
+    def probe(_: object, sync: bool) -> None:
+        syncs.append(sync)
+        if sync and is_broken:
+            raise OSError(errno.EIO, "fsync failed")
+
+    async def count_syncs() -> int:
+        syncs.clear()
+        await eventually(lambda: len(syncs) > 30, timeout_s=60, what="30 new probes")
+        return sum(syncs[1:31])
+
+    monkeypatch.setattr("raftd.executor.health.PROBE_INTERVAL_S", 0.005)
+    monkeypatch.setattr("raftd.executor.executor.probe_directories", probe)
+    async with ExecutorHarness(tmp_path) as harness:
+        slots = harness.executor.slots
+        assert await count_syncs() == 2
+
+        is_broken = True
+        await eventually(lambda: slots.health_error, timeout_s=60, what="the node to become unhealthy")
+        assert await count_syncs() == 30
+
+        is_broken = False
+        await eventually(lambda: not slots.health_error, timeout_s=60, what="the node to recover")
+        attempt = asyncio.create_task(harness.run(make_assignment(1, "shell", "sleep", "600")))
+        await eventually(slots.running, timeout_s=60, what="the attempt")
+        assert await count_syncs() == 30
+        await cancel_and_wait(attempt)

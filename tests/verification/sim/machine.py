@@ -385,7 +385,7 @@ class SimulatedNode:
             machine.clock.boottime_ms,
             machine.supervisor.set_lease,
         )
-        self.pool.health = HealthMonitor(machine.name, self._probe, self.attach)
+        self.pool.health = HealthMonitor(machine.name, self._probe, self.attach, self.pool.core)
 
     async def _probe(self, _sync: bool) -> str:
         """Implement ``raftd.executor.health.Probe``."""
