@@ -49,6 +49,7 @@ _COERCIONS: dict[type, tuple[Any, Callable[[Any], object]]] = {
     str: (os.PathLike, os.fsdecode),
     bytes: (bytearray | memoryview, bytes),
 }
+_DURATION_HINT = "seconds, such as 300, or timedelta(minutes=5)"
 _EXAMPLES = {"mem": "'8G'"}
 
 _get_type_hints = functools.cache(get_type_hints)
@@ -58,8 +59,12 @@ _get_type_hints = functools.cache(get_type_hints)
 def to_s(duration: Duration) -> float: ...
 @overload
 def to_s(duration: None) -> None: ...
-def to_s(duration: Duration | None) -> float | None:
+def to_s(duration: Duration | str | None) -> float | None:
     """Convert a duration to seconds."""
+    if duration is None:
+        return None
+    if isinstance(duration, str):
+        raise TypeError(f"a duration must be float or timedelta, not str; try: {_DURATION_HINT}")
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
@@ -78,9 +83,13 @@ def to_ms(duration: Duration | None) -> int | None:
 
 
 def attribute_error(owner: object, name: str, default_hint: str) -> AttributeError:
-    """Return the error for an unknown attribute, suggesting related ones: ``jobs`` for ``list_jobs``."""
-    related = [other for other in dir(type(owner)) if other in name.split("_") or other.endswith(f"_{name}")]
-    hint = ", or ".join(other for other in related if not other.startswith("_")) or default_hint
+    """Return the error for an unknown attribute, suggesting similar and related ones: ``jobs`` for ``list_jobs``."""
+    from difflib import get_close_matches
+
+    names = [other for other in dir(owner) if not other.startswith("_")]
+    related = [other for other in names if other in name.split("_") or other.endswith(f"_{name}")]
+    closest = get_close_matches(name, names, n=1, cutoff=0.8)
+    hint = ", or ".join(dict.fromkeys(closest + related)) or default_hint
     hint = DASK_EQUIVALENTS.get(name, hint)
     return AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}; try: {hint}")
 
@@ -155,7 +164,7 @@ def coerce_argument(function: str, name: str, value: object, expected: Any) -> A
         return _coerce(value, expected)
     except _TypeMismatch as mismatch:
         [actual] = mismatch.args
-    hint = _EXAMPLES.get(name)
+    hint = _DURATION_HINT if timedelta in get_args(expected) else _EXAMPLES.get(name)
     raise TypeError(
         f"{function}: {name} must be {_format_type(expected)}, {'not' if actual is value else 'but it contains'} "
         f"{_format_type(type(actual))}{f'; try: {hint}' if hint else ''}"

@@ -62,8 +62,17 @@ def suggest_correction(error: ParseError, argv: Sequence[str]) -> str:
             return line
         match = re.search(_EXAMPLE, error.context.command.help or "")
         return with_target_note(match[1]) if match else ""
-    lines = [line for guess in _find_candidates(error, argv) if (line := format_command(guess))]
+    guesses = _find_candidates(error, argv)
+    lines = [line for guess in guesses if (line := format_command(guess))]
+    if not lines and error.mistake is Mistake.UNKNOWN_COMMAND:  # the arguments are wrong too
+        lines = [line for guess in guesses if (line := _format_help_command(guess))]
     return ", or ".join(lines[:_MAX_SUGGESTIONS])
+
+
+def _format_help_command(argv: Sequence[str]) -> str:
+    """Replace a command's arguments by ``--help``. Dropping only the wrong ones could change its meaning."""
+    has_subcommand = len(argv) > 1 and argv[1] in _list_subcommands(argv[0])
+    return format_command([*argv[: 2 if has_subcommand else 1], "--help"])
 
 
 def _find_candidates(error: ParseError, argv: Sequence[str]) -> list[list[str]]:

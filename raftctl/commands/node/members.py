@@ -309,8 +309,9 @@ async def _add_member(
     text = f"added {name}{suffix} as a {role} in {elapsed_s:.1f} s; {_format_voters(result.members)}"
     output.emit(options, payload, [name], lambda: text)
     if launcher and old in local_nodes and has_share(launcher.directory, old):
-        # The old node still held them when the new one started.
-        notify(options, f"note: {name} gets the memory and GPUs of {old} when it next starts")
+        # The old node still held them when the new one started. A restart would interrupt tasks.
+        hint = f"{prog()} node restart {name}"
+        notify(options, f"note: {name} gets the memory and GPUs of {old} only after: {hint}")
     _warn_kept_files(options, old, kept_dir, deficit.blob_count)
     _warn_missing_output(options, old, deficit.output_count)
     _warn_stale_secrets(options, old)

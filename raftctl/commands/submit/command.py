@@ -145,7 +145,7 @@ async def submit(
     if wait or follow:
         await submit_and_wait(options, client, submission, follow=follow)
         return
-    [ident] = await submit_detached(options, client, submission)
+    [ident], _ = await submit_detached(options, client, submission)
     if kind == "shell":
         if args and args[-1] in ("--wait", "--follow"):
             notify(options, f"note: {args[-1]} is passed to the program; to wait, put it before `shell`")

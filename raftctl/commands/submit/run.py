@@ -166,11 +166,11 @@ async def _run(
     if stdin is None and get_array(submission) is None:
         warn_interactive(options, submission.args)
     if printer.downloader is None:
-        [ident] = await submit_detached(options, client, submission)
+        [ident], is_cancelled = await submit_detached(options, client, submission)
         warn_detached(options, submission, ident)
         if takes_stdin:
             warn_consumed_stdin(options, submission, ident)
-        if submission.outputs:
+        if submission.outputs and not is_cancelled:
             notify(options, f"to download its files when it finishes: {prog()} result {ident} --into DIR")
     elif get_array(submission) is not None:
         await submit_and_wait(options, client, submission, follow=True, cancel=True, printer=printer)

@@ -29,14 +29,14 @@ Workload = Submission | Graph | list[Submission]
 
 async def submit_detached(
     options: GlobalOptions, client: AsyncClient, workload: Workload, request_id: str = ""
-) -> list[str]:
-    """Submit a workload with `send`, warn about tasks that cannot start, and return the ids."""
+) -> tuple[list[str], bool]:
+    """Call `send`, and warn about tasks that cannot start. Return the ids, and whether one was reported cancelled."""
     accepted = await send(options, client, workload, request_id)
     submitted = _pair_with_task_ids(workload, accepted)
     messages.warn_accepted(accepted)
     messages.report_schedules(options, submitted)
-    await messages.warn_unschedulable(options, client, submitted)
-    return _accepted_ids(accepted)
+    is_cancelled = await messages.warn_unschedulable(options, client, submitted)
+    return _accepted_ids(accepted), is_cancelled
 
 
 async def submit_and_wait(

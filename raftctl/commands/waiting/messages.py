@@ -99,7 +99,7 @@ async def warn_unschedulable(
     submitted: Iterable[tuple[Submission, str]],
     *,
     will_wait: bool = False,
-) -> None:
+) -> bool:
     """Warn about tasks that fit on no node, are paused, or were cancelled immediately (e.g. by a failed dependency).
 
     One task is sampled per distinct set of requirements, up to `MAX_EXPLANATIONS`. The tasks are already accepted, so
@@ -107,9 +107,12 @@ async def warn_unschedulable(
 
     Args:
         will_wait: skip cancellation warnings, because the command will print each task's outcome anyway.
+
+    Returns:
+        Whether a sampled task was cancelled.
     """
     if options.quiet:
-        return
+        return False
     samples: dict[tuple[object, ...], str] = {}
     for submission, task_id in submitted:
         labels = frozenset(submission.require.items())
@@ -119,12 +122,13 @@ async def warn_unschedulable(
         async with asyncio.timeout(EXPLAIN_TIMEOUT_S):
             reports = [await client.explain(task_id) for task_id in list(samples.values())[:MAX_EXPLANATIONS]]
     except (RaftdError, TimeoutError):
-        return
+        return False
     for report in reports:
         if report.task.state is TaskState.CANCELLED and not will_wait:
             output.notify(options, f"note: {views.tasks.format_outcome(report.task)}")
         elif report.task.paused or (report.nodes and not any(node.fits for node in report.nodes)):
             await report_pending(options, client, report, "note: ")
+    return any(report.task.state is TaskState.CANCELLED for report in reports)
 
 
 async def warn_unhealthy(

@@ -57,3 +57,11 @@ def test_timedelta_is_accepted_as_timeout(cluster: ThreadedCluster) -> None:
         task_id = client.submit(Submission("noop")).task_id
         with pytest.raises(raftctl.WaitTimedOut):
             client.result(task_id, timeout=timedelta(milliseconds=1))
+
+
+def test_string_timeout_names_the_right_form(cluster: ThreadedCluster) -> None:
+    timeout: Any = "5m"
+    with pytest.raises(TypeError, match="try: seconds"):
+        Client(cluster.endpoints, timeout=timeout)
+    with RaftExecutor(cluster=cluster.endpoints) as executor, pytest.raises(TypeError, match="try: seconds"):
+        executor.map(abs, [], timeout=timeout)

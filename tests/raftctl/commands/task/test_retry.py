@@ -454,3 +454,11 @@ def test_hint_for_blocked_dependent_keeps_its_fix(cli: CliRunner, cluster: Threa
     for command in commands:
         assert cli(*command).code == 0
     assert cli("retry", "t2", "--in", "lib").code == 0
+
+
+@pytest.mark.ci
+def test_cancelled_submission_gets_no_download_hint(cli: CliRunner) -> None:
+    assert "--into" in cli("run", "-d", "--out", "x", "true").err
+    cli("cancel", "t1")
+    notes = cli("run", "-d", "--after", "t1", "--out", "x", "true").err
+    assert ("t2 cancelled" in notes) != ("--into" in notes)  # a slow cluster reports no cancellation
