@@ -210,6 +210,7 @@ def dump_event(event: m.Event) -> Data:
         "type": event.type,
         "task_id": event.task.task_id if event.task is not None else None,
         "task": event.task.title if event.task is not None else None,
+        "owner": event.task.owner if event.task is not None else None,
         "state": str(event.task.state) if event.task is not None else None,
         "attempt": attempt.number if attempt is not None else None,
         "fencing_token": str(attempt.fencing_token) if attempt is not None else None,

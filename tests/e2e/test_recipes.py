@@ -5,7 +5,9 @@ named "default", and checks their output, in which "..." matches any lines.
 """
 
 import gzip
+import os
 import re
+import signal
 import subprocess
 import sys
 from dataclasses import replace
@@ -13,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from raftctl import Client, Submission, Task
 from tests.support import ROOT
 from tests.support.doc_examples import Command, parse_steps, recipe, replay_steps
 from tests.support.process_cluster import ClusterFactory, ProcessCluster
@@ -74,6 +77,39 @@ def test_cron_recipe_prevents_overlap_and_duplicate_manual_runs(
     replay_steps([runs, replace(logs, output="the disk is full\n")], cluster.home, tmp_path)
     assert (tmp_path / "manual_run").read_text() == "once\n"
     assert not (tmp_path / "overlap").exists()
+
+
+def test_notification_recipe_mails_the_owner(cluster: ProcessCluster, tmp_path: Path) -> None:
+    script, command = recipe("A notification for every failure")
+    assert isinstance(command, Command)
+    replay_steps([script], cluster.home, tmp_path)
+    write_script(tmp_path / "mail", 'echo "$* $(cat)" >> mails')
+    (mails := tmp_path / "mails").touch()
+    path = f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+    env = cluster.environment | {"PATH": path, "RAFTCTL_CLUSTER": cluster.name}
+
+    with (
+        Client(cluster.endpoints()) as client,
+        subprocess.Popen(
+            ["sh", "-c", command.line], cwd=tmp_path, env=env, start_new_session=True
+        ) as process,
+    ):
+
+        def run(program: str) -> Task:
+            return client.wait(client.submit(Submission("shell", ["sh", "-c", program])))[0]
+
+        def is_following() -> bool:
+            run("false")
+            return bool(mails.read_text())
+
+        try:
+            wait_until(is_following, timeout_s=120, what="the stream to start")
+            succeeded, failed = run("true"), run("exit 7")
+            wait_until(lambda: "exit status 7" in mails.read_text(), timeout_s=120, what="the mail")
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+    assert f"{failed.task_id} failed -- {failed.owner}@example.org" in mails.read_text()
+    assert f"{succeeded.task_id} " not in mails.read_text()
 
 
 def test_email_recipe_reports_failures(
