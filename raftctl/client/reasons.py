@@ -43,4 +43,6 @@ def failure_error(message: str, task_id: str, task: HasReason) -> TaskFailed:
     """Return the error for an unsuccessful task, with a hint that fits its reason."""
     if size := suggest_memory([task]):
         return TaskFailed(message, f"request {size} of memory", parameter="mem")
+    if task.reason_code == ReasonCode.RUN_TIMEOUT:
+        return TaskFailed(message, f"{prog()} logs {task_id}, or allow more time", parameter="run_timeout")
     return TaskFailed(message, f"{prog()} logs {task_id}")

@@ -18,7 +18,11 @@ _REQUEUED = ProtoMapper(m.Requeued, pb.RetryResult, only_record=["id", "error"],
 
 
 async def requeue(
-    sender: Sender, request_ids: Mapping[str, str], mem: str, files: Mapping[str, str]
+    sender: Sender,
+    request_ids: Mapping[str, str],
+    mem: str,
+    files: Mapping[str, str],
+    run_timeout_ms: int | None,
 ) -> list[m.Requeued]:
     """Retry tasks and jobs, and return each one's result.
 
@@ -26,11 +30,14 @@ async def requeue(
         request_ids: the idempotency key for each task or job id.
         mem: the new memory request; empty to keep it.
         files: the digests of the uploads to replace, by name.
+        run_timeout_ms: the new run timeout; None to keep it.
 
     Raises:
         OutcomeUnknown: a request was sent, but no response arrived.
     """
-    items = [_encode_item(ident, request_id, mem, files) for ident, request_id in request_ids.items()]
+    memory_mib = new_resources(mem, 0, {}).memory_mib
+    overrides = pb.RetryItem(memory_mib=memory_mib, files=files, run_timeout_ms=run_timeout_ms)
+    items = [_encode_item(ident, request_id, overrides) for ident, request_id in request_ids.items()]
     replies: list[pb.RetryReply] = []
     sent_count = 0
 
@@ -81,10 +88,10 @@ def _interrupted_retry_error(cause: Unavailable, ids: Sequence[str], sent_count:
     return OutcomeUnknown(message, f"{cause.hint}; {hint}" if cause.hint else hint)
 
 
-def _encode_item(ident: str, request_id: str, mem: str, files: Mapping[str, str]) -> pb.RetryItem:
+def _encode_item(ident: str, request_id: str, overrides: pb.RetryItem) -> pb.RetryItem:
     item = pb.RetryItem(job_id=ident) if is_job(ident) else pb.RetryItem(task_id=ident)
-    item.request_id, item.memory_mib = request_id, new_resources(mem, 0, {}).memory_mib
-    item.files.update(files)
+    item.request_id = request_id
+    item.MergeFrom(overrides)
     return item
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from raftctl.base.durations import format_duration
 from raftctl.base.record import Record
 from raftctl.client.models import Attempt, Task
 from raftctl.client.reasons import suggest_memory
@@ -55,6 +56,12 @@ def suggest_mem_flag(tasks: Iterable[Task]) -> str:
     """Return `` --mem SIZE`` if any of the tasks exceeded its memory request, or an empty string."""
     size = suggest_memory(tasks)
     return f" --mem {size}" if size else ""
+
+
+def suggest_timeout_flag(tasks: Iterable[Task]) -> str:
+    """Return `` --run-timeout`` with twice the longest timeout that the tasks exceeded, or an empty string."""
+    exceeded_ms = [task.run_timeout_ms for task in tasks if task.reason_code == ReasonCode.RUN_TIMEOUT]
+    return f" --run-timeout {format_duration(2 * max(exceeded_ms))}" if exceeded_ms else ""
 
 
 def group_failures(tasks: Iterable[Task]) -> list[FailureGroup]:

@@ -34,7 +34,7 @@ from raftctl.client.models import (
 )
 from raftctl.client.reads.explanations import format_next_step, format_summary
 from raftctl.views import data, failures, resources, style, task_times
-from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
+from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag, suggest_timeout_flag
 from raftd.base.cron import format_timestamp
 from raftd.base.explanation_codes import ExplanationCode
 from raftd.base.reason_messages import COMMAND_NOT_FOUND_HINT
@@ -134,12 +134,18 @@ def format_outcome(task: Task) -> str:
     if task.output_files:
         text += f" and returned {summarize_files([task])}"
     reason = sanitize(task.reason)
-    option = suggest_mem_flag([task])
+    option = suggest_mem_flag([task]) or suggest_timeout_flag([task])
     if option or task.reason_code == ReasonCode.OUT_OF_MEMORY_LIMIT:
         reason += f"; try: {prog()} retry {task.task_id}{option}"
     elif hint := _suggest_shell_fix(task):
         reason += f"; {hint}"
     return f"{text}: {reason}" if reason else text
+
+
+def summarize_usage(task: Task) -> str:
+    """Format the last attempt's usage on one line; empty if it was not measured."""
+    fields = _format_usage(task.last_attempt.usage) if task.last_attempt else []
+    return ", ".join(f"{label} {value}" for label, value in fields if value)
 
 
 def format_lost_files(task: Task) -> str | None:

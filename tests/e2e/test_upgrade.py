@@ -67,7 +67,14 @@ LEGACY_VERSION = "0.5.0"
 PACKAGES = ("raftd", "raftctl")
 WORKLOAD = ("programs", "calls", "batches", "lazy_imports", "nested", "failed_parent")
 """The steps of ``upgrade_client`` that any client can run on any node."""
-NEW_FEATURES = ("background_jobs", "keyed_job", "progress", "retry_with_overrides", "dask_graph")
+NEW_FEATURES = (
+    "background_jobs",
+    "keyed_job",
+    "progress",
+    "retry_with_overrides",
+    "retry_with_timeout",
+    "dask_graph",
+)
 """The steps for the new client. Each checks that its feature works, or is rejected if the active format lacks it."""
 MEMBERS = {"n1", "n2", "n3"}
 

@@ -332,6 +332,20 @@ def retry_with_overrides() -> None:
         assert resources.memory_mib == 100
 
 
+def retry_with_timeout() -> None:
+    """Remove a task's run timeout, which is rejected before format 10."""
+    with Client() as client:
+        task = client.submit(raftctl.Submission("noop", run_timeout=1, delay=3_600))
+        client.cancel(task)
+        try:
+            client.retry(task, run_timeout=0)
+        except raftctl.IncompatibleVersion:
+            assert client.task(task).state == "cancelled"
+        else:
+            assert client.task(task).run_timeout_ms == 0
+            client.cancel(task)
+
+
 def dask_graph() -> None:
     """Pass a large value between two Dask tasks. From format 9 on, it is a blob."""
     delayed = import_module("dask").delayed

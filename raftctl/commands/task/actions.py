@@ -112,6 +112,9 @@ async def retry(
     client: AsyncClient,
     ids: Ids,
     mem: Annotated[str, typer.Option("--mem", metavar="8G", help="Override the memory request.")] = "",
+    run_timeout: Annotated[
+        str | None, typer.Option("--run-timeout", metavar="2h", help="Override the run timeout; 0 for none.")
+    ] = None,
     paths: Annotated[
         list[str] | None,
         typer.Option("--in", metavar="PATH", help="Replace the uploaded file or directory of this name."),
@@ -122,8 +125,8 @@ async def retry(
     For a job, requeue all its tasks that failed or were cancelled. Dependents that their failure cancelled are requeued
     too. Fails if some tasks were evicted or cannot run, after requeuing the rest.
 
-    Tasks keep their ids, environment and uploaded files. After fixing a file, upload it again with --in. Both --in and
-    --mem change only the requeued tasks of the given IDs. To rerun a successful task, submit it again.
+    Tasks keep their ids, environment and uploaded files. After fixing a file, upload it again with --in. The options
+    change only the requeued tasks of the given IDs. To rerun a successful task, submit it again.
 
     Python calls keep their submitted code. Retrying a schedule triggers a run immediately.
 
@@ -136,7 +139,7 @@ async def retry(
         _check_replacement(path)
     files = await client.upload_files(*paths) if paths else {}
     samples = await sample_retry_targets(client, targets, has_files=bool(files))
-    replies = await client.retry(*targets, mem=mem, files=files, missing_ok=True)
+    replies = await client.retry(*targets, mem=mem, run_timeout=run_timeout, files=files, missing_ok=True)
     requeued = [task for reply in replies if reply.ids for task in samples.get(reply.id, ())]
     warn_reused(options, requeued, files)
     show_requeued(options, replies, has_files=bool(files))

@@ -121,7 +121,7 @@ def show_requeued(options: GlobalOptions, replies: Sequence[Requeued], *, has_fi
 
 
 def _warn_unchanged(options: GlobalOptions, replies: Sequence[Requeued], *, has_files: bool) -> None:
-    """Report the tasks that keep their old files or memory request."""
+    """Report the tasks that keep their old files, memory request or run timeout."""
     if any(reply.reused_upload_count for reply in replies):
         output.notify(
             options, "note: reusing the files uploaded earlier; to replace one, retry with --in PATH"
@@ -132,7 +132,7 @@ def _warn_unchanged(options: GlobalOptions, replies: Sequence[Requeued], *, has_
         "requeued dependent": sum(reply.unchanged_dependent_count for reply in replies),
     }
     if parts := [pluralize(count, noun) for noun, count in counts.items() if count]:
-        subject = "version" if has_files else "memory request"
+        subject = "version" if has_files else "limit"
         output.notify(options, f"note: the old {subject} stays in {', '.join(parts)}")
 
 

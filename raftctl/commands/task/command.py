@@ -44,7 +44,7 @@ async def list_(
     ] = "",
     search: Annotated[str, typer.Option("--search", metavar="TEXT", help="Search titles and reasons.")] = "",
     since: Annotated[
-        str | None, typer.Option("--since", metavar="1d", help="Only tasks submitted within this time.")
+        str | None, typer.Option("--since", metavar="1d", help="Submitted or finished within this time.")
     ] = None,
     owner: listing.Owner = "",
     mine: listing.Mine = False,

@@ -37,7 +37,7 @@ from raftctl.commands.waiting.oom_warnings import (
     warn_oom_kills_in_job,
 )
 from raftctl.commands.waiting.progress import show_progress
-from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag
+from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag, suggest_timeout_flag
 from raftd.errors import ExitCode, RaftdError, TaskFailed, TaskNotFound
 
 MAX_CONCURRENT_WATCHES = 16
@@ -248,9 +248,9 @@ async def _summarize(
     except RaftdError as error:  # not fatal: the job has already finished
         notify(options, f"cannot read the failure reasons: {error.message}")
     if failed := [task for failure in failures for task in failure.tasks]:  # evicted ones cannot be retried
-        output.notify(
-            options, f"to retry the failures: {prog()} retry {job.job_id}{suggest_mem_flag(failed)}"
-        )
+        # One stage's timeout would also apply to the later stages of a graph.
+        flags = suggest_mem_flag(failed) + ("" if job.graph else suggest_timeout_flag(failed))
+        output.notify(options, f"to retry the failures: {prog()} retry {job.job_id}{flags}")
 
 
 async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str]) -> None:

@@ -99,9 +99,11 @@ def retry_digest(
     job_id: int | None = None,
     memory_mib: int = 0,
     files: tuple[tuple[str, str], ...] = (),
+    run_timeout_ms: int | None = None,
 ) -> bytes:
-    """Return the content digest of a ``Retry`` command. Without files, it is the same as in format 8."""
-    return _digest("retry", task_id, job_id, memory_mib, *files)
+    """Return the content digest of a ``Retry`` command. Without the newer overrides, it is the same as in format 8."""
+    timeout = () if run_timeout_ms is None else (run_timeout_ms,)
+    return _digest("retry", task_id, job_id, memory_mib, *files, *timeout)
 
 
 def _digest(*parts: object) -> bytes:

@@ -1,4 +1,4 @@
-"""What a retry changes in the tasks that it requeues: their memory request and their uploaded files."""
+"""What a retry changes in the tasks that it requeues: their memory request, run timeout and uploaded files."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.tables import TaskSummary
 from raftd.spec.file_names import files_for, is_upload, without_index
+from raftd.spec.limits import MAX_DURATION_MS
 from raftd.spec.resources import Resources
 
 _MAX_NAMES_LISTED = 5
@@ -30,27 +31,42 @@ class Overrides:
 
     memory_mib: int = 0
     files: _Files = ()
+    run_timeout_ms: int | None = None
 
     def apply(self, spec: TaskSpec) -> TaskSpec:
         """Return the changed spec. Files are never added and digests have one length, so they keep their size."""
         if self.memory_mib:
             spec = replace(spec, resources=replace(spec.resources or Resources(), memory_mib=self.memory_mib))
+        if self.run_timeout_ms is not None:
+            spec = replace(spec, run_timeout_ms=self.run_timeout_ms)
         if self.files:
             digests = dict(self.files)
             files = [(name, digests.get(without_index(name), digest)) for name, digest in spec.files]
             spec = replace(spec, files=tuple(files))
         return spec
 
-    def would_change(self, digests: Mapping[str, str], memory_mib: int = 0) -> bool:
-        """Return whether a task has another version of one of the files, or another memory request."""
-        if self.memory_mib and self.memory_mib != memory_mib:
-            return True
+    def would_change(self, group: _Group) -> bool:
+        """Return whether the tasks have another memory request, run timeout or version of one of the files."""
+        return (
+            self.memory_mib not in (0, group.limits.memory_mib)
+            or self.run_timeout_ms not in (None, group.limits.run_timeout_ms)
+            or self.changes_files(group.digests)
+        )
+
+    def changes_files(self, digests: Mapping[str, str]) -> bool:
+        """Return whether a task has another version of one of the files."""
         return any(digests.get(name, digest) != digest for name, digest in self.files)
 
 
 @dataclass(frozen=True, slots=True)
+class _Limits:
+    memory_mib: int
+    run_timeout_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class _Group:
-    """Tasks with the same state, memory request and files.
+    """Tasks with the same state, limits and files.
 
     Attributes:
         digests: their files by name.
@@ -59,7 +75,7 @@ class _Group:
 
     state: TaskState
     count: int
-    memory_mib: int
+    limits: _Limits
     digests: Mapping[str, str]
     own_names: Collection[str] = ()
 
@@ -68,14 +84,16 @@ def check_overrides(state: State, command: Retry, target: Task | Job) -> RetryRe
     """Reject overrides that cannot take effect. Otherwise, count the target's tasks that they do not reach."""
     if not command.has_overrides or (state.format < 9 and not command.files):
         return RetryResult()
+    if not 0 <= (command.run_timeout_ms or 0) <= MAX_DURATION_MS:
+        return Rejection("invalid_request", "the run timeout must be 0 to ten years", parameter="run_timeout")
     label = f"j{target.id}" if isinstance(target, Job) else f"t{target.id}"
-    overrides = Overrides(command.memory_mib, command.files)
+    overrides = Overrides(command.memory_mib, command.files, command.run_timeout_ms)
     groups = list(_group_tasks(state, target))
     retried = [group for group in groups if group.state.unsuccessful]
     if not retried:
-        message = f"cannot change the memory request or files of {label}: found no failed or cancelled task"
+        message = f"cannot change the limits or files of {label}: found no failed or cancelled task"
         return Rejection("rejected", message, f"raftctl task list {label}")
-    outdated = [group for group in groups if overrides.would_change(group.digests, group.memory_mib)]
+    outdated = [group for group in groups if overrides.would_change(group)]
     if command.files:
         rejection = (
             _validate_names(command, retried, label, is_graph=isinstance(target, Job) and not target.kind)
@@ -101,25 +119,25 @@ def _group_tasks(state: State, target: Task | Job) -> Iterator[_Group]:
     """Group a target's retained and unmaterialized tasks, so that a file list is not examined once per task."""
     if isinstance(target, Task):
         digests = files_for(target.spec.files, target.array_index)
-        yield _Group(target.state, 1, _memory_mib(target.spec), digests)
+        yield _Group(target.state, 1, _get_limits(target.spec), digests)
         return
-    by_inputs: dict[tuple[_Files, int], list[Task | TaskSummary]] = {}
+    by_inputs: dict[tuple[_Files, _Limits], list[Task | TaskSummary]] = {}
     for spec, tasks in state.tasks.group_by_spec(target.task_ids):
-        by_inputs.setdefault((spec.files, _memory_mib(spec)), []).extend(tasks)
-    for (files, memory_mib), tasks in by_inputs.items():
-        yield from _split_by_index(files, memory_mib, ((task.state, task.array_index) for task in tasks))
+        by_inputs.setdefault((spec.files, _get_limits(spec)), []).extend(tasks)
+    for (files, limits), tasks in by_inputs.items():
+        yield from _split_by_index(files, limits, ((task.state, task.array_index) for task in tasks))
     if target.unmaterialized:
         spec = state.arrays[target.id].spec
         shared = files_for(spec.files, None)
         task_state = TaskState.CANCELLED if target.unmaterialized_cancelled else TaskState.PENDING
-        yield _Group(task_state, target.unmaterialized, _memory_mib(spec), shared)
+        yield _Group(task_state, target.unmaterialized, _get_limits(spec), shared)
         # The template may stand for any index. These empty groups serve only to detect conflicts.
         for own in _files_by_index(spec.files).values():
-            yield _Group(task_state, 0, _memory_mib(spec), own | shared, own.keys())
+            yield _Group(task_state, 0, _get_limits(spec), own | shared, own.keys())
 
 
 def _split_by_index(
-    files: _Files, memory_mib: int, tasks: Iterable[tuple[TaskState, int | None]]
+    files: _Files, limits: _Limits, tasks: Iterable[tuple[TaskState, int | None]]
 ) -> Iterator[_Group]:
     """Group (state, array index) pairs. The index matters only if it has files of its own."""
     shared, by_index = files_for(files, None), _files_by_index(files)
@@ -128,7 +146,7 @@ def _split_by_index(
     )
     for (task_state, index), count in counts.items():
         own = by_index.get(index, {})
-        yield _Group(task_state, count, memory_mib, own | shared, own.keys())
+        yield _Group(task_state, count, limits, own | shared, own.keys())
 
 
 def _files_by_index(files: _Files) -> dict[str, dict[str, str]]:
@@ -140,8 +158,8 @@ def _files_by_index(files: _Files) -> dict[str, dict[str, str]]:
     return by_index
 
 
-def _memory_mib(spec: TaskSpec) -> int:
-    return (spec.resources or Resources()).memory_mib
+def _get_limits(spec: TaskSpec) -> _Limits:
+    return _Limits((spec.resources or Resources()).memory_mib, spec.run_timeout_ms)
 
 
 def _validate_names(command: Retry, groups: list[_Group], label: str, *, is_graph: bool) -> Rejection | None:
@@ -161,7 +179,9 @@ def _validate_names(command: Retry, groups: list[_Group], label: str, *, is_grap
             return Rejection("invalid_request", message, hint)
         if name not in names:
             uploads = ", ".join(sorted(filter(is_upload, names))[:_MAX_NAMES_LISTED])
-            hint = f"an uploaded name, such as {uploads}" if uploads else "submit it again with the file"
+            hint = "submit it again to add a file"
+            if uploads:
+                hint += f"; a retry only replaces uploads, such as {uploads}"
             return Rejection(
                 "invalid_request", f"{label} has no upload named {name[:255]!r} to replace", hint
             )

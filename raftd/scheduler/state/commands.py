@@ -208,6 +208,7 @@ class Retry(Record, tag=11):
         job_id: None when retrying a task.
         memory_mib: overrides the target's memory request unless 0. Requeued dependents keep their own.
         files: (name, digest) pairs that replace the target's uploads of the same names. Since format 9.
+        run_timeout_ms: overrides the target's run timeout unless None; 0 removes it. Since format 10.
     """
 
     task_id: int | None
@@ -217,11 +218,12 @@ class Retry(Record, tag=11):
     job_id: int | None = None
     memory_mib: int = 0
     files: tuple[tuple[str, str], ...] = ()
+    run_timeout_ms: int | None = None
 
     @property
     def has_overrides(self) -> bool:
         """Whether the retry changes the tasks that it requeues."""
-        return bool(self.memory_mib or self.files)
+        return bool(self.memory_mib or self.files) or self.run_timeout_ms is not None
 
 
 class ContinueRetries(Record, tag=41):

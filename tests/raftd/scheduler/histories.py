@@ -473,7 +473,8 @@ class HistoryGenerator:
         job_id = rng.choice((1, 2, 3, max(state.next_job_id - 1, 0), _U64))
         roll = rng.random()
         memory_mib = 64 if 0.4 < roll < 0.6 else 0
-        return job_retry(request_id, job_id, memory_mib=memory_mib)
+        run_timeout_ms = (0 if roll < 0.3 else 5_000) if state.format >= 10 and 0.2 < roll < 0.5 else None
+        return job_retry(request_id, job_id, memory_mib=memory_mib, run_timeout_ms=run_timeout_ms)
 
     def _purge(self, state: State) -> Command:
         rng = self._rng

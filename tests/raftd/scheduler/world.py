@@ -125,10 +125,17 @@ def task_retry(request_id: str, task_id: int, *, files: tuple[tuple[str, str], .
 
 
 def job_retry(
-    request_id: str, job_id: int, *, memory_mib: int = 0, files: tuple[tuple[str, str], ...] = ()
+    request_id: str,
+    job_id: int,
+    *,
+    memory_mib: int = 0,
+    files: tuple[tuple[str, str], ...] = (),
+    run_timeout_ms: int | None = None,
 ) -> Retry:
-    digest = request_ids.retry_digest(None, job_id, memory_mib, files)
-    return Retry(None, request_id, digest, request_time_ms(request_id), job_id, memory_mib, files)
+    digest = request_ids.retry_digest(None, job_id, memory_mib, files, run_timeout_ms)
+    return Retry(
+        None, request_id, digest, request_time_ms(request_id), job_id, memory_mib, files, run_timeout_ms
+    )
 
 
 class SchedulerWorld:

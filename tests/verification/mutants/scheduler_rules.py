@@ -524,7 +524,7 @@ RETRIES = (
     Mutant(
         "omit files from a retry's digest",
         "a request id identifies one request",
-        (Edit("raftd/scheduler/rules/request_ids.py", "memory_mib, *files)", "memory_mib)"),),
+        (Edit("raftd/scheduler/rules/request_ids.py", "memory_mib, *files,", "memory_mib,"),),
         checks=(TESTS,),
         tests=OVERRIDE_TESTS,
     ),

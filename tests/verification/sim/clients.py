@@ -152,8 +152,11 @@ class Client:
             await self._schedule()
 
     async def _retry_job(self, job_id: int) -> None:
-        memory_mib = 1024 if self._rng.random() < 0.1 else 0
-        retry = Retry(None, self._new_id(), retry_digest(None, job_id, memory_mib), 0, job_id, memory_mib)
+        roll, host = self._rng.random(), self._world.machines[self._target - 1].host
+        memory_mib = 1024 if roll < 0.1 else 0
+        run_timeout_ms = 60_000 if roll > 0.85 and host is not None and host.state.format >= 10 else None
+        digest = retry_digest(None, job_id, memory_mib, run_timeout_ms=run_timeout_ms)
+        retry = Retry(None, self._new_id(), digest, 0, job_id, memory_mib, run_timeout_ms=run_timeout_ms)
         await self._submit(retry, retry_rejections=False)
 
     async def _interrupt_pipeline(self, job_id: int) -> None:

@@ -10,6 +10,7 @@ import pytest
 from raftctl import Client, Submission
 from raftctl.client.models import Resources
 from raftctl.client.submission import Graph
+from raftd.base.reasons import Reason, ReasonCode
 from raftd.errors import ExitCode, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.slot.resource_limits import memory_request_reason
@@ -150,6 +151,20 @@ def test_out_of_memory_hint_retries_with_larger_request(
     assert hint == "retry j1 --mem 1G\n"
     assert cli(*hint.split()).code == 0
     assert cluster.tasks["t1"].resources == pb.Resources(memory_mib=1024, limits={"db": 3})
+
+
+@pytest.mark.ci
+def test_timeout_hint_retries_with_longer_timeout(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("submit", "noop", "--array", "1-2", "--run-timeout", "45m")
+    for task_id in ("t1", "t2"):
+        cluster.finish_task(task_id, pb.TASK_STATE_FAILED, reason=Reason.of(ReasonCode.RUN_TIMEOUT))
+    assert "retry t1 --run-timeout 1h30m" in cli("wait", "t1").out
+    _, _, hint = cli("wait", "j1").err.rpartition("raftctl ")
+
+    assert cli("retry", "t1", "--run-timeout", "soon").code == ExitCode.USAGE
+    assert cli("retry", "t1", "--run-timeout", "0").code == 0
+    assert cli(*hint.split()).code == 0
+    assert [cluster.tasks[task_id].run_timeout_ms for task_id in ("t1", "t2")] == [0, 90 * 60_000]
 
 
 @pytest.mark.ci

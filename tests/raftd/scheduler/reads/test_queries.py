@@ -7,6 +7,7 @@ what a node is told about an attempt that it must run.
 from raftd.scheduler.reads import queries
 from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskSpec
 from raftd.scheduler.state.task_text import task_args
+from raftd.scheduler.state.wall_clock import EARLIEST_WALL_MS, WallClock
 from raftd.spec.arrays import ArrayRange
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
@@ -112,3 +113,30 @@ def test_braces_are_not_replaced_without_array() -> None:
     world = SchedulerWorld(["n1"])
     task_id = world.submit(args=("{}",))
     assert task_args(world.task(task_id)) == ("{}",)
+
+
+def test_period_matches_submission_or_finish() -> None:
+    world = SchedulerWorld(["n1"])
+    early, late, _ = world.submit(), world.submit(), world.submit()
+    world.run(early)
+    world.advance(1_000)
+    world.run(late)
+    new = world.submit()
+    page = queries.list_tasks(world.state, since_wall_ms=world.state.wall_clock.wall_ms(world.now_ms))
+    assert [task.id for task in page.tasks] == [late, new]
+
+
+def test_failures_age_during_an_outage() -> None:
+    world = SchedulerWorld(["n1"])
+    times_ms = []
+    for outcome in (AttemptOutcome.FAILED, AttemptOutcome.FAILED, AttemptOutcome.SUCCEEDED):
+        world.advance(1_000)
+        world.run(world.submit(), outcome=outcome)
+        times_ms.append(world.now_ms)
+    friday_ms, monday_ms = EARLIEST_WALL_MS, EARLIEST_WALL_MS + 3 * 86_400_000
+    world.state.wall_clock = (
+        WallClock().with_sample(times_ms[0], friday_ms).with_sample(times_ms[1], monday_ms)
+    )
+
+    for since_ms, count in ((friday_ms, 2), (monday_ms - 86_400_000, 1), (monday_ms, 1), (monday_ms + 1, 0)):
+        assert queries.count_failed_since(world.state, since_ms) == count

@@ -1,15 +1,18 @@
-"""A retry can replace uploaded files and the memory request. See ``test_retries.py`` for the notation."""
+"""A retry can replace uploads, the memory request and the run timeout. See ``test_retries.py`` for the notation."""
 
 from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
 
+from raftd.errors import IncompatibleVersion
 from raftd.scheduler.rules.retry_overrides import _group_tasks
 from raftd.scheduler.state.commands import DeleteBlobs, GraphEdge, GraphTask, RecordBlob
 from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.model import Condition, Dependency, TaskSpec
+from raftd.scheduler.state.released_formats import check_compatible
 from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.validation.commands import validate_command
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import PROJECT, RUNTIME_ENV, STDIN, files_for
@@ -237,3 +240,30 @@ def test_check_examines_each_file_list_once() -> None:
     for task_id in range(2, 21, 2):
         world.complete_retry(task_retry(f"fix {task_id}", task_id, files=FIXED))
     assert sorted(group.count for group in _group_tasks(world.state, world.state.jobs[1])) == [1, 9, 10]
+
+
+@pytest.mark.parametrize(("array_window", "run_timeout_ms"), [(1, 0), (1, 9_000), (100, 9_000)])
+def test_run_timeout_changes_only_in_target(array_window: int, run_timeout_ms: int) -> None:
+    world = make_world(array_window)
+    world.add(array=SAMPLES, run_timeout_ms=1_000)
+    world.add(whole_job(1), run_timeout_ms=2_000)
+    world.succeed(1)
+    world.cancel_job(1)
+    assert "run timeout" in world.rejection_message(job_retry("huge", 1, run_timeout_ms=1 << 63))
+
+    command = job_retry("fix", 1, run_timeout_ms=run_timeout_ms)
+    assert world.complete_retry(command).unchanged_succeeded_count == 1
+    world.succeed(2, 3)
+    timeouts_ms = [world.task(task_id).spec.run_timeout_ms for task_id in (1, 2, 3, 4)]
+    assert timeouts_ms == [1_000, run_timeout_ms, run_timeout_ms, 2_000]
+    assert "another request" in world.rejection_message(job_retry("fix", 1))
+    with pytest.raises(IncompatibleVersion):
+        check_compatible((command,), 9)
+
+
+def test_new_file_name_suggests_new_submission() -> None:
+    world = make_world()
+    world.fail(world.add(files=BUGGY))
+    reply = world.propose(task_retry("fix", 1, files=(("other.sh", NEW),)))
+    assert isinstance(reply, Rejection)
+    assert "submit" in reply.hint
