@@ -24,6 +24,7 @@ class Row(Record):
     title: str = ""
     owner: str = ""
     shown_among: Kind | None = None  # for example, a finished task is shown among the jobs
+    task_kind: str = ""  # empty if unknown
 
     @property
     def panel(self) -> Kind:
@@ -52,6 +53,7 @@ class Intent(Enum):
     OUTPUT = auto()
     STACK = auto()
     LIST = auto()
+    FAILURES = auto()
     RUN = auto()  # the binding's command
 
 
@@ -62,6 +64,7 @@ class Binding(Record):
         kind: the kind of row that must be selected, if any.
         command: the equivalent ``raftctl`` arguments. ``{}`` stands for the row's id.
         is_destructive: whether to ask for confirmation.
+        caveat: what the user should know before confirming.
         shows_transcript: whether to show the command and its output in a pane even after a one-line success.
         states: the task states in which the key has an effect.
     """
@@ -73,6 +76,7 @@ class Binding(Record):
     permission: Permission = Permission.NONE
     command: str = ""
     is_destructive: bool = False
+    caveat: str = ""
     shows_transcript: bool = False
     states: tuple[TaskState, ...] = tuple(TaskState)
 
@@ -107,6 +111,7 @@ def _bind_retry(kind: Kind) -> Binding:
         Permission.MODIFY,
         "retry {}",
         is_destructive=True,
+        caveat="Reuses any uploaded files or code.",
         shows_transcript=True,
         states=(TaskState.FAILED, TaskState.CANCELLED),
     )
@@ -147,6 +152,7 @@ BINDINGS = (
         is_destructive=True,
     ),
     Binding(("h",), "heal all", Intent.RUN, Kind.NODE, Permission.FAULTS, "heal"),
+    Binding(("f",), "failures", Intent.FAILURES),
     Binding(("Tab",), "next panel", Intent.NEXT_PANEL),
     Binding(("Esc",), "back", Intent.BACK),
     Binding(("?",), "help", Intent.HELP),

@@ -10,6 +10,7 @@ from raftctl.views.status import Section
 
 BORDER_COLUMNS = 4
 _MIN_WIDTHS = {"STATE": len("partitioned 59 s"), ">TIME": len("1m00s")}
+_REQUESTS = (">SLOTS", ">GPUS")
 _SHRINKABLE = ("TASK", "NOTE", "PROGRESS", "OWNER", "REASON")
 
 
@@ -28,12 +29,16 @@ def tabulate(section: Section, window: slice, width: int, max_widths: Counter[st
     """Lay out the header and the rows in `window` for a panel of this width.
 
     Args:
-        max_widths: each column's maximum width so far, updated in place. Once shown, a column stays visible.
+        max_widths: each column's maximum width so far, updated in place. Once shown, a column stays visible,
+            except for unused resource requests in a table that is too wide.
     """
     rows = [dict(zip(section.columns, map(fit, row), strict=True)) for row in section.rows[window]]
     max_widths.pop("LANE", 0)  # sparklines and progress bars scale with the terminal
     max_widths.pop("DONE", 0)
     header = {name: Text(name.lstrip(">") if section.placeholder else "", "dim") for name in section.columns}
+    if rows and sum(size + 2 for size in max_widths.values() if size) - 2 > width - BORDER_COLUMNS:
+        for name in _REQUESTS:  # they return below if a row still needs them
+            max_widths.pop(name, 0)
     for name in section.select_columns():
         content_width = max(row[name].cell_len for row in (header, *rows))
         max_widths[name] = max(max_widths[name], _MIN_WIDTHS.get(name, 1), content_width)
@@ -50,7 +55,7 @@ def tabulate(section: Section, window: slice, width: int, max_widths: Counter[st
 
 
 def draw_panel(
-    title: str, note: str, body: Sequence[Text], width: int, rows: int, total: int = 0, hint: str = ""
+    title: str, note: str, body: Sequence[Text], width: int, rows: int, total: int = 0, hint: str | Text = ""
 ) -> list[Text]:
     """Draw a fixed-height panel. Its top border shows `hint`, and the bottom one how many rows are hidden."""
     hidden_count = total - len(body[:rows])
@@ -78,10 +83,12 @@ def _shorten(text: Text, width: int) -> Text:
     return text[:end] + "…" if end > width // 2 else text
 
 
-def draw_border(corners: str, label: Text, width: int, hint: str = "") -> Text:
+def draw_border(corners: str, label: Text, width: int, hint: str | Text = "") -> Text:
     """Draw a horizontal border, with `label` on the left and `hint` on the right."""
-    end = f" {hint} ─{corners[1]}" if hint else f"─{corners[1]}"
+    end = Text(f"─{corners[1]}", "dim")
+    if hint:
+        end = Text.assemble(" ", (hint, "dim") if isinstance(hint, str) else hint, " ", end)
     space = width - 2 - len(end)
     if label:
         label = Text.assemble(" ", _shorten(fit(label), space - 2), " ")
-    return Text.assemble((f"{corners[0]}─", "dim"), label, ("─" * (space - label.cell_len) + end, "dim"))
+    return Text.assemble((f"{corners[0]}─", "dim"), label, ("─" * (space - label.cell_len), "dim"), end)

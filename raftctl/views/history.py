@@ -71,7 +71,6 @@ class History:
     Attributes:
         healthy_at_ms: when each node was last seen healthy.
         leader_seen_ms: when a leader last responded; initially the time of the first status.
-        newest_job_ms: when the newest job was submitted, on the cluster's clock.
         widths: the maximum width so far per table and column, which prevents jitter.
         scroll_offsets: the first visible row per panel.
     """
@@ -79,7 +78,6 @@ class History:
     def __init__(self) -> None:
         self.healthy_at_ms: dict[str, int] = {}
         self.leader_seen_ms = 0
-        self.newest_job_ms = 0
         self.widths: dict[str, Counter[str]] = defaultdict(Counter)
         self.scroll_offsets = Counter[str]()
         self._buckets: dict[int, _Bucket] = defaultdict(_Bucket)
@@ -171,7 +169,6 @@ class History:
         for item in work:
             if isinstance(item, Job):
                 self._work[item.job_id] = item
-                self.newest_job_ms = max(self.newest_job_ms, item.submitted_at_ms or 0)
             elif not item.job_id:
                 self._work[item.task_id] = item
 

@@ -71,11 +71,10 @@ class Frame:
                 Row(Kind.NODE, node.name, "leader" if node.name == state.leader else node.role)
                 for node in self.nodes
             ),
-            *(Row(Kind.TASK, row.task_id, row.task, row.owner) for row in tasks.values()),
+            *(Row(Kind.TASK, row.task_id, row.task, row.owner, task_kind=row.kind) for row in tasks.values()),
             *(Row(Kind.JOB, row.job_id, row.task, row.owner) for row in state.jobs),
             *self.job_notes,
             *self._finished,
-            *self.earlier_failures,
         ]
 
     @cached_property
@@ -88,7 +87,8 @@ class Frame:
         return replace(self.view, infos={}, presumed_up=frozenset()) if self.problem else self.view
 
     @property
-    def _cluster_now(self) -> int:
+    def cluster_now(self) -> int:
+        """The current Unix time in milliseconds, on the cluster's clock."""
         return now_ms(self.view.status.read) + self.age_ms
 
     def _mark_stale(self, note: str) -> str:
@@ -162,15 +162,15 @@ class Frame:
         """Render the unfinished jobs."""
         state = self.view.status
         section = status.render_jobs(
-            self.view, self.details, self._cluster_now, bar_width=bar_width, title_width=title_width
+            self.view, self.details, self.cluster_now, bar_width=bar_width, title_width=title_width
         )
         note = f"{pluralize(state.running, 'task')} running, {state.pending} pending"
         return replace(section, note=self._mark_stale(note))
 
     @cached_property
     def _latest_failure(self) -> Task | None:
-        """The latest failed task, unless it is old or a job was submitted since."""
-        since_ms = max(self._cluster_now - RECENT_MS, self.history.newest_job_ms)
+        """The latest failed task, unless it is old."""
+        since_ms = self.cluster_now - RECENT_MS
         return next(
             (task for task in self.view.status.failures if (task.finished_at_ms or 0) >= since_ms), None
         )
@@ -184,7 +184,7 @@ class Frame:
             notes[FAILURES] = Text.assemble(
                 ("Latest failure: ", "dim"), title, (shorten_reason(failure), "red")
             )
-        if standalone := status.render_standalone(self.view, self.details, self._cluster_now):
+        if standalone := status.render_standalone(self.view, self.details, self.cluster_now):
             notes[PENDING] = standalone
         for task in state.schedules[:1]:
             label = f"Scheduled (and {state.scheduled - 1} more): " if state.scheduled > 1 else "Scheduled: "
@@ -192,12 +192,12 @@ class Frame:
             notes[_make_row(task)] = Text.assemble((label, "dim"), f"{task.task_id}, {due}: {task.title}")
         return notes
 
-    @property
-    def earlier_failures(self) -> dict[Row, Text]:
-        """The last row of *Jobs*, which keeps failures reachable when none is recent."""
-        if self._latest_failure or not self.view.status.failed:
-            return {}
-        return {FAILURES: Text("Earlier failures", "dim")}
+    def render_failure_count(self) -> Text:
+        """Count the last day's failed tasks or, if none are known, all that are retained. Empty without any."""
+        state = self.view.status
+        if state.failed_last_day:
+            return Text(f"{state.failed_last_day} failed in 24 h", "bold red")
+        return Text(f"{state.failed} failed earlier" if state.failed else "", "dim")
 
     @cached_property
     def _finished(self) -> dict[Row, Task | Job]:
@@ -212,7 +212,7 @@ class Frame:
         return {
             _make_row(work): work
             for id_, work in finished
-            if id_ not in shown and (work.finished_at_ms or 0) > self._cluster_now - RECENT_MS
+            if id_ not in shown and (work.finished_at_ms or 0) > self.cluster_now - RECENT_MS
         }
 
     def find_states(self, row: Row) -> set[TaskState]:
@@ -228,12 +228,11 @@ class Frame:
 
     def count_failed_rows(self) -> int:
         """Count the rows below `job_notes` that lead to failures. *Jobs* includes them in its overflow count."""
-        failed_jobs = [work for work in self._finished.values() if isinstance(work, Job) and work.failed]
-        return len(failed_jobs) + len(self.earlier_failures)
+        return sum(1 for work in self._finished.values() if isinstance(work, Job) and work.failed)
 
     def render_finished(self) -> Section:
         """Render recently finished jobs and standalone tasks."""
-        now = self._cluster_now
+        now = self.cluster_now
         rows = [
             (row.id, work.title, _render_outcome(work), Text(format_age(work.finished_at_ms, now), "dim"))
             for row, work in self._finished.items()

@@ -2,6 +2,7 @@
 
 from rich.text import Text
 
+from raftctl.base.durations import format_age
 from raftctl.base.record import Record
 from raftctl.client.models import Job, JobRow, Task, TaskState
 from raftctl.views import style
@@ -31,7 +32,7 @@ def make_row(source: Row, task: Task) -> Row:
     """Return a task's row in the list that `source` opens. In a summary's list, a task stands for its whole job."""
     if task.job_id and source.kind is Kind.SUMMARY:
         return Row(Kind.JOB, task.job_id, "whole job", task.owner, shown_among=Kind.TASK)
-    return Row(Kind.TASK, task.task_id, task.title, task.owner)
+    return Row(Kind.TASK, task.task_id, task.title, task.owner, task_kind=task.kind)
 
 
 class TaskList(Record):
@@ -50,7 +51,7 @@ class TaskList(Record):
     lacks_last_task: bool = False
     notice: str = ""
 
-    def render(self, title_width: int) -> Section:
+    def render(self, title_width: int, now: int, *, shows_age: bool) -> Section:
         """Render the rows. The note counts all of the job's tasks, whether or not they are loaded."""
         cells = []
         for row, task in zip(self.rows, self.tasks, strict=True):
@@ -59,7 +60,10 @@ class TaskList(Record):
                 title, reason = task.name or title, f"{task.task_id}: {reason}"
             node = task.last_attempt.node if task.last_attempt else "-"
             colour = style.STATE_STYLES[task.state]
-            cells.append((row.id, style.colorize(str(task.state)), node, title, Text(reason, colour)))
+            state = style.colorize(str(task.state))
+            if shows_age:
+                state.append(f" {format_age(task.finished_at_ms, now)}")
+            cells.append((row.id, state, node, title, Text(reason, colour)))
         counts = count_states(self.job) if self.job else {}
         note = ", ".join(f"{count} {state}" for state, count in counts.items())
         columns = dict.fromkeys(("ID", "STATUS", "NODE", "TASK", "REASON"), True)

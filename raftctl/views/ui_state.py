@@ -12,6 +12,7 @@ from raftctl.client.models import TaskState
 from raftctl.views.bindings import Access, Binding, Intent, Row
 from raftctl.views.boxes import draw_border
 from raftctl.views.style import BUSY_COLOUR
+from raftctl.views.task_list import FAILURES
 
 
 class Pane(StrEnum):
@@ -45,6 +46,7 @@ class UiState(Record):
         unconfirmed: the command that awaits confirmation.
         notice: a command's progress or result.
         parent: if a task list is open, the state that Esc restores. Its selected row opened the list.
+        lists_failures: whether the list shows all failures instead, whatever `parent` has selected.
     """
 
     selected: Row | None = None
@@ -54,10 +56,13 @@ class UiState(Record):
     notice: str = ""
     has_keyboard: bool = True
     parent: UiState | None = None
+    lists_failures: bool = False
 
     @property
     def list_source(self) -> Row | None:
         """The job or summary whose task list is open, possibly behind a pane."""
+        if self.lists_failures:
+            return FAILURES
         return self.parent.selected if self.parent else None
 
     def find_selected(self, rows: Sequence[Row]) -> int | None:
@@ -77,12 +82,15 @@ def draw_footer(state: UiState, access: Access, width: int, task_states: set[Tas
         return draw_border("╰╯", Text(), width, "Ctrl-C quits")
     if command := state.unconfirmed:
         question = f" {command.binding.label.capitalize()} {command.row.kind} {command.row.id}? y/n "
-        return draw_border("╰╯", Text.assemble((question, "bold reverse"), f" ({command.row.title})"), width)
+        details = f"{command.binding.caveat} ({command.row.title})".lstrip()
+        return draw_border("╰╯", Text.assemble((question, "bold reverse"), " ", details), width)
     if state.notice:
         return draw_border("╰╯", Text(state.notice, "bold"), width)
     bindings = access.list_bindings(state.selected)
     if task_states:
         bindings = [binding for binding in bindings if task_states.intersection(binding.states)]
+    if state.selected and state.selected.task_kind == "shell":  # a program has no Python stack
+        bindings = [binding for binding in bindings if binding.intent is not Intent.STACK]
     keys = [Text(f"{state.selected.id}:", "bold")] if state.selected else []
     if not state.selected:
         keys.append(_render_key("/".join(bindings[0].keys), bindings[0].label))

@@ -74,6 +74,9 @@ def test_keys_open_and_retry_an_earlier_failure(
 
     with watch_status(cluster, columns=80, rows=24) as screen:
         screen.expect("(?s)Latest failure: t2 .*and 1 more")
+        screen.expect("1 failed in 24 h")
+        screen.press("f", ">j1 +failed .* ago")
+        screen.press(ESC, "Latest failure")
         screen.press(TAB + TAB + DOWN, ">1 task pending outside jobs")
         screen.press(ENTER, ">t3 +pending")
         screen.press(ENTER, "label a=b is missing")
@@ -81,7 +84,9 @@ def test_keys_open_and_retry_an_earlier_failure(
         screen.press(ESC, ">1 task pending")
 
         screen.press(DOWN + ENTER, ">t2 +failed .*exit status 1")
-        screen.press(ENTER, "(?s)│ checked .*t2 failed")
+        screen.press(ENTER, "(?s)│ checked .*t2 failed on n1 in .*CPU time")
+        screen.press("R", "y/n .*uploaded")
+        screen.press("n", "R retry")
         (cluster.home / "fixed").touch()
         press_and_confirm(screen, "R", "t2")
         screen.expect(r"\$ raftctl retry t2")
@@ -119,6 +124,7 @@ def test_output_pane_follows_next_attempt(
     with watch_status(cluster, columns=120, rows=40) as screen:
         screen.expect(r"n1 +t1 ")
         screen.press(DOWN + "\r", "│ first ")
+        screen.expect("Enter logs  c cancel")  # a program has no stack
         flag.touch()
         screen.expect(r"(?s)│ first .*attempt 1 failed.*│ second .*t1 succeeded")
 

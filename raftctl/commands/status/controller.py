@@ -58,6 +58,8 @@ def handle_key(
             state, action = _navigate(state, binding.intent, key, rows)
         case Intent.LIST:
             state, action = UiState(parent=replace(state, pane=None)), LoadPane()
+        case Intent.FAILURES:
+            state, action = UiState(parent=_find_overview(state), lists_failures=True), LoadPane()
         case Intent.RUN if state.selected and binding.is_destructive:
             state = replace(state, unconfirmed=Command(binding, state.selected))
         case Intent.RUN if state.selected:
@@ -73,6 +75,10 @@ def handle_loaded_list(state: UiState, rows: Sequence[Row], anchor_index: int) -
         return _select(state, rows, rows[anchor_index]) if rows else state
     index = state.find_selected(rows)
     return replace(state, position=anchor_index if index is None else index)
+
+
+def _find_overview(state: UiState) -> UiState:
+    return _find_overview(state.parent) if state.parent else replace(state, pane=None)
 
 
 def _navigate(state: UiState, intent: Intent, key: str, rows: Sequence[Row]) -> tuple[UiState, Action | None]:

@@ -401,15 +401,23 @@ def test_log_keeps_an_occupy_and_a_vacate_among_failures(job_count: int) -> None
     ]
 
 
-@pytest.mark.parametrize(
-    ("age_ms", "newest_job_ms", "label"),
-    [(0, 0, "Latest failure: t15"), (RECENT_MS, 0, "Earlier failures"), (0, NOW, "Earlier failures")],
-)
-def test_old_failure_is_hidden_but_selectable(age_ms: int, newest_job_ms: int, label: str) -> None:
-    history = History()
-    history.newest_job_ms = newest_job_ms
-    frame = Frame(view_with(), DETAILS, history, cluster="", now=NOW, age_ms=age_ms)
-    assert any(f"│>{label}" in line for line in render_screen(frame, (80, 24), UiState(FAILURES)))
+@pytest.mark.parametrize("size", [(50, 8), (50, 18), (80, 24)])
+@pytest.mark.parametrize(("recent", "label"), [(5, "5 failed in 24 h"), (0, "9 failed"), (None, "9 failed")])
+def test_failure_count_stays_in_view(size: tuple[int, int], recent: int | None, label: str) -> None:
+    frame = Frame(view_with(failed=9, failed_last_day=recent), DETAILS, History(), "", NOW, age_ms=RECENT_MS)
+    assert any(label in line and "press f" in line for line in render_screen(frame, size))
+
+
+def test_jobs_panel_does_not_deny_running_tasks() -> None:
+    view = view_with(jobs=(), job_count=0, pending=0, failed=0, failures=(), schedules=())
+    assert not any(line.startswith("│ none") for line in render_lines(view))
+
+
+def test_unused_request_columns_yield_to_long_titles() -> None:
+    row, history = replace(make_view().status.executing[0], task="x" * 60), History()
+    for rows, columns in (((row, replace(row, slot=1)), ["SLOTS"]), ((row,), [])):
+        lines = render_lines(view_with(executing=rows, gpus_requested=True), history=history)
+        assert re.findall("SLOTS|GPUS", lines[EXECUTING_HEADING].partition("TASK")[0]) == columns
 
 
 @pytest.mark.parametrize("size", [(50, 8), (80, 24)])

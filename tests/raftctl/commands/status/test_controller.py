@@ -23,6 +23,7 @@ from raftctl.commands.status.controller import (
     handle_loaded_list,
 )
 from raftctl.views.bindings import BINDINGS, Access, Kind, Row, format_help
+from raftctl.views.task_list import FAILURES
 from raftctl.views.ui_state import Command, UiState
 from tests.support import ROOT
 
@@ -196,3 +197,12 @@ def test_docs_contain_the_key_table() -> None:
         rows.append(f"| {binding.kind or ''} | {keys} | {label} | {command} | {binding.permission} |\n")
     table = "".join(rows)
     assert f"---|\n{table}\n" in (ROOT / "docs/deployment/monitoring.md").read_text("utf-8"), table
+
+
+@pytest.mark.parametrize("keys", ["", "?", "Enter", "f f"])
+def test_failures_open_from_anywhere_and_return_to_the_overview(keys: str) -> None:
+    driver = Driver(UiState(JOB))
+    driver.press(f"{keys} f")
+    assert driver.state.list_source == FAILURES
+    driver.press("Esc")
+    assert driver.state == UiState(JOB)

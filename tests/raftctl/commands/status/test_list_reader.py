@@ -59,7 +59,7 @@ async def test_large_job_costs_one_page_per_visible_state(cluster: ThreadedClust
     assert format_ids(task_list) == ">t9 t1 t2"
     # The last request checks whether all tasks have been created.
     assert [request.page_size for request in cluster.requests("ListTasks")] == [3, 3, 1]
-    assert task_list.render(title_width=20).note == "1 failed, 99999 pending"
+    assert task_list.render(title_width=20, now=0, shows_age=False).note == "1 failed, 99999 pending"
     assert "not listed" in task_list.list_notes()[0]
 
 
