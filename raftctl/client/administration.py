@@ -41,12 +41,14 @@ class Administration:
         """
         limit_s = self._sender.resolve_timeout(timeout)
         results = await probe.probe_all(self._router, min(limit_s, timeouts.CLUSTER_PROBE_S))
-        if probe.find_leader(results.infos.values()) is None:
+        if probe.find_leader(results.direct_infos.values()) is None:
             await results.query_reported_leader()
-        leader = probe.find_leader(results.infos.values())
-        source = leader or max(results.infos.values(), key=lambda info: info.last_applied, default=None)
+        leader = probe.find_leader(results.direct_infos.values())
+        source = leader or max(
+            results.direct_infos.values(), key=lambda info: info.last_applied, default=None
+        )
         if source is None:
-            raise diagnosis.unreachable_error(self._router)
+            raise diagnosis.unreachable_error(self._router, results.failures())
         address = await probe.resolve_address(self._router, source.name, limit_s)
         response = await self._router.call_node(
             address, lambda s: s.admin.Members, admin.MembersRequest(), limit_s

@@ -91,7 +91,7 @@ class Connection:
             import_module("raftd.tasks.package_versions")  # a nested call may first need it after an upgrade
         self.fork_guard = ForkGuard()
         self.endpoints = endpoints
-        self.router = Router(endpoints)
+        self.router = Router(endpoints, endpoints.timeout_s(timeout_s))
         self.sender = sender = Sender(self.router, endpoints.timeout_s(timeout_s))
         MAIN_TRACKER.invalidate()
         self.runtime_env = RuntimeEnvPacker(endpoints.state, endpoints.cluster)

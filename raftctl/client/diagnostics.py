@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
@@ -22,6 +23,7 @@ from raftctl.client.reads.pagination import list_tasks
 from raftctl.client.reads.raft_watch import RaftWatcher
 from raftctl.client.routing import diagnosis, probe, timeouts
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
+from raftctl.discovery.endpoints import ProbeFailure
 from raftd import errors
 from raftd.pb import admin_pb2 as admin
 from raftd.pb import scheduler_pb2 as pb
@@ -58,6 +60,11 @@ async def cluster_view(
         must_probe=must_probe,
         max_executing=max_executing,
     )
+
+
+def extend_timeout(client: Connected, timeout_s: float) -> float:
+    """Adapt a fixed timeout for a few requests to the client's distance from the cluster."""
+    return get_connection(client).router.latency.extend(timeout_s)
 
 
 async def brief_status(client: Connected, task_ids: Iterable[str] = (), *, stale: bool = False) -> Status:
@@ -131,13 +138,14 @@ async def probe_leader(
 ) -> n.NodeInfo | None:
     """Return the leader's `NodeInfo`, or None if no known, reachable node is the leader."""
     results = await probe.probe_all(get_connection(client).router, to_s(timeout))
+    await results.query_reported_leader()
     return probe.find_leader(results.infos.values())
 
 
 async def probe_nodes(
     client: Connected, *, timeout: Duration = timeouts.CLUSTER_PROBE_S
-) -> tuple[dict[str, n.NodeInfo], tuple[str, ...]]:
-    """Discover all members; return the reachable ones' `NodeInfo` by name, and the unreachable ones' names.
+) -> tuple[dict[str, n.NodeInfo], dict[str, ProbeFailure]]:
+    """Discover all members; return the reachable ones' `NodeInfo` and the evidence about the others, by name.
 
     Raises:
         NodeUnreachable: no node responds.
@@ -145,10 +153,16 @@ async def probe_nodes(
     router = get_connection(client).router
     results = await probe.probe_all(router, to_s(timeout))
     if not results.infos:
-        raise diagnosis.unreachable_error(router)
+        raise diagnosis.unreachable_error(router, results.failures())
     await probe.discover_members(router, to_s(timeout))
     await results.query_new()
-    return results.infos, results.unreachable_names()
+    return results.infos, results.failures()
+
+
+def is_connected(client: Connected, name: str) -> bool:
+    """Return whether a member responded to this client's last direct request."""
+    nodes = get_connection(client).router.nodes
+    return nodes.responded_recently(nodes.address_of(name) or "", math.inf)
 
 
 async def node_info(client: Connected, node: str, *, timeout: Duration | None = None) -> n.NodeInfo:

@@ -14,7 +14,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership, NodeInfo
 from raftctl.client.routing.polling import Poller
 from raftctl.client.routing.probe import find_leader
-from raftctl.discovery.endpoints import local_start_hint
+from raftctl.discovery.endpoints import ProbeFailure, local_start_hint
 from raftd import errors
 
 LEADER = "leader"
@@ -282,8 +282,8 @@ async def remove_member(
     members = await client.admin.members()
     if members.member(name) is not None:
         if members.is_leader and not force:  # without a leader, let the request fail with the reason
-            infos, _ = await diagnostics.probe_nodes(client, timeout=SLOW_PROBE_TIMEOUT_S)
-            check_quorum_without(name, members, infos, start_hint)
+            infos, failures = await diagnostics.probe_nodes(client, timeout=SLOW_PROBE_TIMEOUT_S)
+            check_quorum_without(name, members, infos, failures, start_hint)
             await decommission(client, poller, name)
         poller.progress(f"removing {name}")
         with suppress(errors.NodeNotFound):  # an interrupted command's request just removed it
@@ -331,16 +331,21 @@ async def _poll_decommission(
 
 
 def check_quorum_without(
-    name: str, members: Membership, reachable: Collection[str], start_hint: Callable[[str], str]
+    name: str,
+    members: Membership,
+    reachable: Collection[str],
+    failures: Mapping[str, ProbeFailure],
+    start_hint: Callable[[str], str],
 ) -> None:
     """Raise RaftdError if removing this voter would lose quorum, after which no member could be added."""
     voters = [voter.name for voter in members.voters if voter.name != name]
     down = [voter for voter in voters if voter not in reachable]
     up_count = len(voters) - len(down)
     if down and up_count <= len(voters) // 2 and members.member(name) in members.voters:
+        _, hint = failures.get(down[0], ProbeFailure()).explain(down[0], start_hint)
         raise errors.Rejected(
             f"removing {name} would lose the quorum: {up_count} of {len(voters)} other voters are up",
-            f"{start_hint(down[0])}, or remove {down[0]} first; or --force",
+            f"{hint}, or remove {down[0]} first; or --force",
         )
 
 

@@ -77,7 +77,7 @@ class NotReady(NodesFailed):
         self.exit_code = ExitCode.WAIT_TIMED_OUT
         self.hint = "run the same command again, with a longer --timeout"
         if unreachable := [name for name, reason in reasons.items() if reason == UNREACHABLE]:
-            self.hint += f", or {prog()} node restart {' '.join(unreachable)}"
+            self.hint += f", or {prog()} node logs {unreachable[0]}"
             if directory.ssh_nodes():
                 self.hint += "; open each node's port and the next one in the firewall"
 
@@ -166,7 +166,7 @@ def early_exit_error(directory: ClusterDirectory, node: str, exit_code: int | No
 
 def timeout_error(directory: ClusterDirectory, node: str, reason: str) -> StartFailed:
     """Return the error for a node that did not become ready in time. `reason` is as in `explain_unready`."""
-    hints = {UNREACHABLE: f"{prog()} node restart {node}", NOT_STARTED: f"{prog()} cluster start"}
+    hints = {UNREACHABLE: f"{prog()} node logs {node}", NOT_STARTED: f"{prog()} cluster start"}
     hint = hints.get(reason, f"{prog()} cluster wait")
     message = f"{node} is not ready in time: it {reason}"
     return StartFailed(node, message, read_log_tail(directory, node, 5), hint)

@@ -14,6 +14,7 @@ from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import timeouts
 from raftctl.cluster.membership import LEADER, check_member, resolve_node
+from raftctl.discovery.endpoints import ProbeFailure
 from raftctl.discovery.find import locate
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
@@ -34,7 +35,8 @@ async def status(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl raft status -o wide
     """
     probe = diagnostics.probe_nodes(client, timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S))
-    (infos, unreachable), membership = await asyncio.gather(probe, client.admin.members())
+    (infos, failures), membership = await asyncio.gather(probe, client.admin.members())
+    unreachable = tuple(failures)
     payload = views.data.dump_raft(infos, unreachable, client.cluster)
     payload |= views.data.dump_membership(membership)
     wide = options.format is OutputFormat.WIDE
@@ -71,8 +73,11 @@ async def log(
     """
     timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
     if node is None:
-        infos, unreachable = await diagnostics.probe_nodes(client, timeout=timeout_s)
-        names = sorted(infos)
+        infos, failures = await diagnostics.probe_nodes(client, timeout=timeout_s)
+        names = sorted(
+            name for name in infos if diagnostics.is_connected(client, name)
+        )  # logs are not proxied
+        unreachable = (*failures, *sorted(infos.keys() - names))
     else:
         names, unreachable = [await _resolve_member(client, node)], ()
     logs = await asyncio.gather(
@@ -142,9 +147,9 @@ async def _resolve_member(client: AsyncClient, selector: str) -> str:
 
 async def _require_reachable(options: GlobalOptions, client: AsyncClient, target: str) -> None:
     """Raise CliError if `target` is unreachable, rather than let the transfer stall for an election timeout."""
-    infos, _ = await diagnostics.probe_nodes(client, timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S))
+    infos, failures = await diagnostics.probe_nodes(
+        client, timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S)
+    )
     if target not in infos:
-        endpoints = locate(options.target)
-        state = endpoints.process_states().get(target)
-        message = f"{target} is {state or 'unreachable'} and cannot become the leader"
-        raise CliError(message, endpoints.wake(target), ExitCode.UNAVAILABLE)
+        state, hint = failures.get(target, ProbeFailure()).explain(target, locate(options.target).wake)
+        raise CliError(f"{target} is {state} and cannot become the leader", hint, ExitCode.UNAVAILABLE)

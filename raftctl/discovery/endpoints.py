@@ -1,7 +1,10 @@
 """A cluster's addresses and credentials, and recovery hints for its nodes."""
 
 from collections.abc import Callable, Mapping
+from enum import Enum, auto
 from pathlib import Path
+
+from msgspec import field
 
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
@@ -28,6 +31,43 @@ NO_FILES = "without usable files"
 WRONG_HOST_HINT = "run this command on that host, in the same container if any"
 
 
+THIS_CLIENT = "this client"
+
+
+class Cause(Enum):
+    """Why a probe failed."""
+
+    REFUSED = auto()  # the port is closed
+    NO_CONNECTION = auto()  # a member could not connect for another reason
+    NO_RESPONSE = auto()
+
+
+class ProbeFailure(Record):
+    """The evidence about a node that did not respond.
+
+    Attributes:
+        causes: by observer, which is `THIS_CLIENT` or a member's name.
+        process_state: see `Endpoints.process_states`; empty if the process is running or remote.
+    """
+
+    causes: Mapping[str, Cause] = field(default_factory=dict)
+    process_state: str = ""
+
+    @property
+    def is_not_running(self) -> bool:
+        """Whether there is evidence that the node is not running. A timeout is none."""
+        if self.process_state:
+            return not self.process_state.startswith("running")
+        return Cause.REFUSED in self.causes.values()
+
+    def explain(self, node: str, wake: Callable[[str], str]) -> tuple[str, str]:
+        """Return the node's state, as in ``n1 is STATE``, and the hint. Only this decides whether to suggest `wake`."""
+        if self.is_not_running:
+            return self.process_state or "refusing connections", wake(node)
+        observers = " or ".join(self.causes) or "the leader"
+        return f"not responding to {observers}", f"check {node}'s machine and network"
+
+
 def lost_majority_hint(cluster: str) -> str:
     """Return the recovery hint for when most members have lost their stores, which rules out replacing them."""
     return f"raftctl cluster stop {cluster}, then raftctl cluster recover {cluster} --into FILE"
@@ -50,7 +90,7 @@ class Endpoints(Record):
         token: the bearer token sent with every RPC. Redacted in ``repr``.
         certificates: the cluster's CA certificates. RPCs are sent only to nodes that they authenticate.
         cluster: the local cluster's name, or empty for other clusters.
-        wake: returns the recovery hint for an unreachable node, such as ``raftctl node start n1``.
+        wake: returns the recovery hint for a node that is not running, such as ``raftctl node start n1``.
         process_states: returns the locally managed nodes that cannot respond, mapped to the reason: ``down``,
             ``frozen``, `NO_FILES`, ``running on HOST`` or the entry that they failed to apply.
         failed_entries: returns the nodes that failed to apply an entry, mapped to their error messages.

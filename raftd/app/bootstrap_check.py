@@ -73,7 +73,7 @@ async def confirm_first_start(config: NodeConfig, local: LocalNode, member_specs
         missing = ", ".join(peer.name for store, peer in peers.items() if store not in confirmed | removed)
         return NodeNotReady(
             f"{local.name} is waiting for all initial members to start; missing: {missing or 'none'}",
-            hint=f"start {missing or 'them'}, and check that the members can reach each other's ports",
+            hint=f"check that raftd runs on {missing or 'them'}, and that the members can reach each other's ports",
         )
 
     faults = FaultTable(local.name, config.partitions_file)

@@ -81,7 +81,7 @@ class NotEnoughReplicas(Unavailable):
         super().__init__(
             f"blob {digest[:12]} has {len(locations)} of {needed} required replicas"
             + (f" ({reasons})" if reasons else ""),
-            hint="start or reconnect the missing nodes",
+            hint="raftctl doctor",
         )
         self.locations = locations
         self.failures = failures

@@ -270,7 +270,7 @@ class NoLeader(Unavailable):
 
 def no_leader() -> NoLeader:
     """Return the error for a request that needs the leader while none is known."""
-    return NoLeader("no leader is known to this node", hint="wait for an election, or start more nodes")
+    return NoLeader("no leader is known to this node", hint="wait for an election, or raftctl doctor")
 
 
 class NotLeader(Unavailable):

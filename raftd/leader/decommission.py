@@ -267,7 +267,7 @@ class _Check:
         if name in repair.unreachable:
             return InvalidChange(
                 f"{name} is unreachable, and no other voter has a verified replica of {blobs}",
-                hint=f"start {name} and retry; to accept losing these blobs: {force}",
+                hint=f"retry once {name} responds; to accept losing these blobs: {force}",
             )
         if (record := self._member.state.blob(digests[0])) and record.unreadable:
             return InvalidChange(

@@ -151,7 +151,7 @@ class RaftNode:
         self._require_leader()
         to = to or self.loop.disk_failover.successor()
         if not to:
-            raise InvalidChange("no other voter can take over", hint="start or add a node")
+            raise InvalidChange("no other voter can take over", hint="raftctl doctor, or add a node")
         try:
             self._raw.transfer_leadership(to)
         except raft.InvalidTransfer as error:

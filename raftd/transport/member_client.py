@@ -85,7 +85,7 @@ class GrpcMemberClient:
         try:
             data = await self._client.unary_on_new_connection(any_member, NODE_INFO, request, limit_s)
         except PeerUnreachable as error:
-            hint = error.hint or f"start {remote.name} first: raftd run --join-file FILE"
+            hint = error.hint or f"check that {remote.name} is running, and that its ports are open"
             raise PeerUnreachable(error.message, hint=hint) from None
         response = admin_pb2.NodeInfoResponse.FromString(data)
         expected = (remote.name, hex_id(remote.store_id), hex_id(self._client.local.cluster_id))

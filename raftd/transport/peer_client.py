@@ -235,7 +235,7 @@ class PeerClient:
             raise self._unreachable_error(remote) from None
 
     async def _diagnose(self, channel: grpc.aio.Channel, remote: RemoteNode) -> PeerUnreachable:
-        """Return the error for a failed connection, including the cause if it is a TLS problem."""
+        """Return the error for a failed connection, including the cause if it is a TLS problem or a closed port."""
         error = self._unreachable_error(remote)
         try:
             # gRPC exposes the cause only in an RPC's status, so send a dummy RPC, which fails immediately.
@@ -244,6 +244,8 @@ class PeerClient:
         except grpc.aio.AioRpcError as failure:
             if diagnosis := diagnose_tls_error(failure.details() or "", self.local.tls):
                 return PeerUnreachable(f"{error.message}: {remote.name} {diagnosis[0]}", hint=diagnosis[1])
+            if "connection refused" in (failure.details() or "").lower():
+                return PeerUnreachable(f"{error.message}: connection refused")  # clients match these words
         except grpc.aio.UsageError:
             pass  # the channel is closed
         return error

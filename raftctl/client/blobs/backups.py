@@ -45,10 +45,10 @@ async def write_backup(
     # Imported lazily: it is slow to import, and every client loads this module.
     from raftd.wire.backup_archive import check_replaceable, create_backup
 
-    infos = (await probe.probe_all(router, timeouts.CLUSTER_PROBE_S)).infos
-    members = [info for info in infos.values() if info.raft_role != "worker"]
+    prober = await probe.probe_all(router, timeouts.CLUSTER_PROBE_S)
+    members = [info for info in prober.infos.values() if info.raft_role != "worker"]
     if not members:
-        raise diagnosis.unreachable_error(router)
+        raise diagnosis.unreachable_error(router, prober.failures())
     if not force:
         check_replaceable(path, members[0].cluster_id, "another path, or force the overwrite", "force")
     with attach_filename(path), create_backup(path) as file:

@@ -22,6 +22,7 @@ from raftctl.client.routing import probe, timeouts
 from raftctl.client.routing.diagnosis import unreachable_error
 from raftctl.client.routing.polling import Poller
 from raftctl.client.routing.router import Router
+from raftctl.discovery.endpoints import ProbeFailure
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
@@ -44,6 +45,7 @@ class ClusterView(Record):
         clocks_ahead_ms: each node's clock offset from this machine, by name; negative if the node is behind.
         failed_entries: the errors of local members that exited because they could not apply a log entry, by name.
         is_local: whether ``raftctl`` manages the nodes' processes.
+        failures: the evidence about each node that was queried and did not respond, by name.
         presumed_up: the workers that were not probed, hold a lease, and are not known to have disconnected.
     """
 
@@ -56,6 +58,7 @@ class ClusterView(Record):
     clocks_ahead_ms: Mapping[str, float] = field(default_factory=dict)
     failed_entries: Mapping[str, str] = field(default_factory=dict)
     is_local: bool = False
+    failures: Mapping[str, ProbeFailure] = field(default_factory=dict)
     presumed_up: frozenset[str] = frozenset()
 
     def is_responsive(self, name: str) -> bool:
@@ -113,18 +116,20 @@ async def view_cluster(
         await Poller(min(timeout_s, leader_timeout_s)).until(poll_leader)
     status, problem = prober.status, None
     if status is None:
-        status = select_stale_status(
-            await prober.fetch_stale_statuses(recent_count, max_executing), prober.infos
-        )
+        statuses = await prober.fetch_stale_statuses(recent_count, max_executing)
+        if status := select_stale_status(statuses, prober.infos):
+            router.nodes.learn_from(status)
+            await prober.query_new()  # the quorum also counts the voters that --address omits
+        status = select_stale_status(statuses, prober.infos)
         if status is None:
-            raise unreachable_error(router)
+            raise unreachable_error(router, prober.failures())
         problem = None if stale else prober.problem or _no_leader_error(status.quorum)
     router.nodes.learn_from(status)
     await prober.query_new()
     # Workers are queried separately. In the address book, they would receive requests that only members can serve.
     workers = [row.name for row in status.nodes if row.role == "worker" and row.health == "up"]
     probed = workers if len(workers) <= probe.MAX_PROBED_WORKERS else list(filter(must_probe, workers))
-    await prober.query_workers(probed, proxy=status.read.served_by)
+    await prober.query_workers(probed)
     process_states = {
         name: reason for name, reason in prober.process_states.items() if name not in prober.infos
     }
@@ -151,6 +156,7 @@ async def view_cluster(
         prober.clocks_ahead_ms,
         failed_entries=router.endpoints.failed_entries() if process_states else {},
         is_local=bool(router.endpoints.cluster),
+        failures=prober.failures(),
         presumed_up=presumed_up,
     )
 

@@ -32,7 +32,7 @@ async def describe_pending(sender: Sender, report: Explanation, command: Callabl
         return [f"{format_summary(report)}; for details: {hint}"]
     nodes: list[NodeRow] = []
     with suppress(RaftdError, TimeoutError):  # node details are optional
-        async with asyncio.timeout(EXPLAIN_TIMEOUT_S):
+        async with asyncio.timeout(sender.router.latency.extend(EXPLAIN_TIMEOUT_S)):
             status = await fetch_status(sender.call, pb.StatusRequest(max_executing=0))
             nodes = [node for node in status.nodes if node.health == "up"]
     too_large = _explain_oversize(report.task, nodes)

@@ -56,4 +56,4 @@ class FollowerReads:
                 except errors.Unavailable as error:
                     await failover.on_failure(error)
         except errors.NodeUnreachable as error:
-            raise diagnosis.unreachable_error(self._router) from error
+            raise diagnosis.unreachable_error(self._router, {}) from error

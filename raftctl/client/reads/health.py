@@ -18,7 +18,7 @@ from raftctl.client.models import NodeRow, Status, Throttle, now_ms
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.routing.probe import find_leader
-from raftctl.discovery.endpoints import NO_FILES, local_start_hint, remote_start_hint
+from raftctl.discovery.endpoints import NO_FILES, ProbeFailure, local_start_hint, remote_start_hint
 from raftctl.discovery.partitions import format_blocked_links
 from raftd.base.formats import version_key
 
@@ -81,6 +81,10 @@ class Code(StrEnum):
     CGROUP_OOM_GROUP = auto()
     CGROUP_MEMORY_HIGH = auto()
     CPU_STARVED = auto()
+    SLOW_ROUND_TRIPS = auto()
+    RECENT_ELECTIONS = auto()
+    LEASES_EXPIRED = auto()
+    HIGH_LOAD = auto()
     RENDERER_UNAVAILABLE = auto()
     LOW_DISK_SPACE = auto()
     LOW_FILE_LIMIT = auto()
@@ -211,7 +215,7 @@ def _check_blobs(status: Status) -> Iterator[Finding]:
         hint = "fix the nodes' disks or mounts; the waiting tasks then start automatically"
         yield Finding(Code.BLOBS_UNREADABLE, ERROR, None, f"{pluralize(count, 'blob')} unreadable", hint)
     if count := status.under_replicated_blobs:
-        hint = f"start or replace down members, free disk space, then {prog()} blob list --under-replicated"
+        hint = f"bring back or replace missing members, free disk space, then {prog()} blob list --under-replicated"
         yield Finding(
             Code.BLOBS_UNDER_REPLICATED, ERROR, None, pluralize(count, "under-replicated blob"), hint
         )
@@ -333,6 +337,7 @@ def _describe_node_state(view: ClusterView, node: NodeRow, code: Code) -> Findin
         return Finding(code, ERROR, name, f"{message}: {sanitize(node.health_error)}", hint)
     if node.is_in_pool or (code is Code.NODE_STOPPED and not node.is_member):
         return Finding(code, INFO, name, message)  # its pool replaces it, or it left deliberately
+    wake = local_start_hint if view.is_local else remote_start_hint
     match code:
         case Code.NODE_FROZEN:
             hint = f"{prog()} node thaw {name}"
@@ -343,9 +348,10 @@ def _describe_node_state(view: ClusterView, node: NodeRow, code: Code) -> Findin
         case Code.NODE_STARTING:
             hint = f"wait, or check {name}'s log"
         case Code.NODE_DOWN | Code.NODE_STOPPED:
-            hint = local_start_hint(name) if view.is_local else remote_start_hint(name)
+            hint = wake(name)
         case _:
-            hint = f"{prog()} node restart {name}" if view.is_local else remote_start_hint(name)
+            state, hint = view.failures.get(name, ProbeFailure()).explain(name, wake)
+            message = f"{message}: {state}" if code is Code.NODE_LOST else f"{name} is {state}"
             if _min_outage_ms(view.status, node) >= LONG_OUTAGE_MS:
                 hint += f", or {prog()} node {'replace' if node.is_member else 'remove'} {name}"
     return Finding(code, ERROR, name, message, hint)

@@ -50,11 +50,15 @@ class RaftWatcher:
         Raises:
             RaftdError: every node is unreachable or rejected the request.
         """
-        await probe.discover_members(self._router, self._timeout_s)
+        prober = probe.ClusterProbe(self._router, self._timeout_s)
+        if not await probe.discover_members(self._router, self._timeout_s):
+            await prober.query_new()  # waits for a distant cluster's first response
+            if prober.infos:
+                await probe.discover_members(self._router, self._timeout_s)
         await asyncio.gather(*(self._read(address, follow=False) for address in self._router.nodes.addresses))
         if not self._last_numbers:
             rejections = (exc for exc in self._errors.values() if not isinstance(exc, errors.Unavailable))
-            raise next(rejections, diagnosis.unreachable_error(self._router))
+            raise next(rejections, diagnosis.unreachable_error(self._router, prober.failures()))
         yield self._flush()
         readers: dict[str, asyncio.Task[None]] = {}
         try:
@@ -106,7 +110,8 @@ class RaftWatcher:
     async def _receive(self, address: str, *, follow: bool) -> None:
         sent_ms, shift_ms = probe.now_ms(), None
         request = pb.WatchRaftRequest(follow=follow)
-        stream = self._router.stream(address, lambda s: s.admin.WatchRaft, request, self._timeout_s)
+        timeout_s = self._router.latency.extend(self._timeout_s)
+        stream = self._router.stream(address, lambda s: s.admin.WatchRaft, request, timeout_s)
         async with aclosing(stream) as responses:
             async for response in responses:
                 if response is not None:

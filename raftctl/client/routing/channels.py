@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
+import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from functools import cached_property, partial
 from typing import Any, TypeAlias, TypeVar
@@ -18,6 +20,7 @@ from raftctl.client.process.grpc_fork import FORK_MONITOR
 from raftctl.client.process.user import current_user
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.addresses import AddressBook
+from raftctl.client.routing.latency import Latency
 from raftctl.client.routing.rpc_errors import from_rpc_error
 from raftctl.discovery.endpoints import Endpoints
 from raftd import __version__, errors
@@ -57,7 +60,7 @@ logging.getLogger("asyncio").addFilter(_should_log)
 _OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     # Despite its name, this is the connect timeout. It must allow for busy and distant nodes.
-    ("grpc.min_reconnect_backoff_ms", 2_000),
+    ("grpc.min_reconnect_backoff_ms", round(1000 * timeouts.CONNECT_S)),
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.keepalive_time_ms", 10_000),  # ping interval; nodes allow one every 5 s
     ("grpc.keepalive_timeout_ms", 3_000),  # disconnect if a ping is not acknowledged in time
@@ -130,17 +133,22 @@ async def _read(call: aio.UnaryStreamCall[Req, Res]) -> Any:
 class ChannelPool:
     """A client's channels to the nodes. Create, use and close the pool on the same event loop.
 
+    Args:
+        timeout_s: the client's timeout, beyond which `latency` extends no other.
+
     Attributes:
+        latency: extends the timeout of every unary RPC.
         endpoints: the configured addresses and credentials.
         nodes: the addresses and reachability discovered since.
         tls_error: the last TLS or certificate failure, if any.
         startup_errors: the last error of each node that is still waiting for members before it serves, by address.
     """
 
-    def __init__(self, endpoints: Endpoints) -> None:
+    def __init__(self, endpoints: Endpoints, timeout_s: float = math.inf) -> None:
         FORK_MONITOR.check()
         self.endpoints = endpoints
         self.nodes = AddressBook(endpoints)
+        self.latency = Latency(min(timeout_s, timeouts.CONNECT_S))
         self.tls_error: errors.NodeUnreachable | None = None
         self.startup_errors: dict[str, errors.NodeNotReady] = {}
         # A function may reuse its client across calls, but each token expires with its attempt.
@@ -281,19 +289,22 @@ class ChannelPool:
         """Send a unary RPC to one node, without retries.
 
         Args:
-            worker: if set, the node forwards the request to the worker with this name.
+            worker: if set, the node forwards the request to the worker or member with this name.
 
         Raises:
             RaftdError: the node returned an error or is unreachable.
         """
         metadata = (*self.metadata, ("raftd-node", worker)) if worker else self.metadata
-        call = rpc(self.stubs(address))(request, timeout=timeout_s, metadata=metadata)
+        call = rpc(self.stubs(address))(request, timeout=self.latency.extend(timeout_s), metadata=metadata)
+        sent_s = time.monotonic()
+        self.latency.record_request(sent_s)
         try:
             with self.map_errors(address):
                 response = await call
                 self._record_leader(await call.trailing_metadata())
         finally:
             del call
+        self.latency.record_response(time.monotonic() - sent_s)
         self.nodes.record_success(address)
         return response
 
@@ -310,7 +321,7 @@ class ChannelPool:
             RaftdError: the node returned an error, or the stream broke or timed out.
         """
         call = rpc(self.stubs(address))(request, metadata=self.metadata)
-        timeout_s = initial_s or idle_s
+        timeout_s = self.latency.extend(initial_s or idle_s)
         try:
             while True:
                 with self.map_errors(address):
@@ -380,6 +391,8 @@ class ChannelPool:
         if (task := self._probes.get(address)) is None:
             task = self._probes[address] = asyncio.create_task(self._send_probe(address))
             task.add_done_callback(partial(self._forget_probe, address))
+        if self.nodes.responded_recently(address, math.inf):  # otherwise, trying the next node is faster
+            timeout_s = self.latency.extend(timeout_s)
         await asyncio.wait({task}, timeout=timeout_s)
         if not task.done():
             self.nodes.record_unavailable(address)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
 from raftctl.base.hints import prog
@@ -12,13 +12,14 @@ from raftctl.client.routing import probe, timeouts
 from raftctl.client.routing.router import Router
 from raftctl.discovery import endpoints
 from raftctl.discovery.cluster_files import suggest_running_cluster
+from raftctl.discovery.endpoints import ProbeFailure
 from raftd import errors
 from raftd.errors import Remedy
 
 E = TypeVar("E", bound=errors.RaftdError)
 
 
-def unreachable_error(router: Router) -> errors.NodeUnreachable:
+def unreachable_error(router: Router, failures: Mapping[str, ProbeFailure]) -> errors.NodeUnreachable:
     """Return the error for a cluster with no reachable node."""
     if router.tls_error is not None:
         return router.tls_error
@@ -40,6 +41,12 @@ def unreachable_error(router: Router) -> errors.NodeUnreachable:
         return errors.NodeUnreachable(message, endpoints.WRONG_HOST_HINT)
     if router.endpoints.failed_entries():
         return _failed_entry_error(errors.NodeUnreachable, message, router)
+    if not failures:
+        hint = f"{prog()} doctor"
+    elif not any(failure.is_not_running for failure in failures.values()):
+        name = min(failures)
+        state, hint = failures[name].explain(name, router.endpoints.wake)
+        message = f"{message}: {state}"
     if alternative := suggest_running_cluster(router.endpoints.cluster):
         hint = f"{hint}, or {alternative}"
     return errors.NodeUnreachable(message, hint)
@@ -66,11 +73,12 @@ async def _diagnose(router: Router, failure: errors.Unavailable) -> errors.Raftd
     prober = await probe.probe_all(router, timeouts.CLUSTER_PROBE_S)
     infos = prober.infos
     if not infos:
-        return unreachable_error(router)
+        return unreachable_error(router, prober.failures())
     members = await probe.discover_members(router, timeouts.CLUSTER_PROBE_S)
     unprobed = [member.address for member in members if member.voter and member.address not in prober.queried]
     if unprobed and probe.find_leader(infos.values()) is None:
         return _partial_probe_error(failure, list(infos.values()), unprobed)
+    await prober.query_new()
     voters = [member.name for member in members if member.voter]
     voters = voters or [*infos, *prober.unreachable_names()]
     down = [name for name in voters if name not in infos]
@@ -86,9 +94,12 @@ async def _diagnose(router: Router, failure: errors.Unavailable) -> errors.Raftd
                 f"{problem}; data lost on {', '.join(lost)}, and a lost majority cannot be replaced",
                 endpoints.lost_majority_hint(router.endpoints.cluster),
             )
-        return errors.NoQuorum(
-            problem, router.endpoints.wake(next(name for name in down if name not in lost))
-        )
+        failures = {name: prober.failures().get(name, ProbeFailure()) for name in down if name not in lost}
+        name = max(failures, key=lambda name: failures[name].is_not_running)
+        state, hint = failures[name].explain(name, router.endpoints.wake)
+        if not failures[name].is_not_running:
+            problem = f"no quorum: {up} of {len(voters)} voters responded; {name} is {state}"
+        return errors.NoQuorum(problem, hint)
     if any(info.raft_role == "leader" for info in infos.values()) and not isinstance(
         failure, errors.NoQuorum
     ):

@@ -114,7 +114,7 @@ class Router(ChannelPool):
         Otherwise, a long-running client would lose the cluster once all the nodes it initially knew were replaced.
         """
         self.nodes.members_read_at_s = time.monotonic()
-        timeout_s = min(timeout_s, timeouts.REFRESH_S)
+        timeout_s = min(timeout_s, self.latency.extend(timeouts.REFRESH_S))
         call = self.stubs(address).admin.Members(MembersRequest(), timeout=timeout_s, metadata=self.metadata)
         # Best effort: the caller already has its response, and the refresh is repeated later.
         with contextlib.suppress(aio.AioRpcError):

@@ -4,6 +4,7 @@ import grpc
 from grpc import aio
 
 from raftctl.client.wire import rebuild_node_error
+from raftctl.discovery.endpoints import Cause
 from raftd import errors
 from raftd.errors import INTERNAL_CODE
 
@@ -59,8 +60,19 @@ def from_rpc_error(error: aio.AioRpcError, address: str) -> errors.RaftdError:
 
 def was_never_sent(error: errors.RaftdError) -> bool:
     """Return whether an RPC failed because gRPC could not connect."""
-    details = error.__cause__.details() if isinstance(error.__cause__, aio.AioRpcError) else None
-    return (details or "").startswith("failed to connect to all")
+    return _get_details(error).startswith("failed to connect to all")
+
+
+def classify_failure(error: errors.RaftdError) -> Cause:
+    """Return why a probe failed, according to gRPC or to the `PeerClient` of the member that proxied it."""
+    details = _get_details(error).lower()
+    if "connection refused" in details:
+        return Cause.REFUSED
+    return Cause.NO_CONNECTION if " cannot reach " in details else Cause.NO_RESPONSE
+
+
+def _get_details(error: errors.RaftdError) -> str:
+    return (error.__cause__.details() or "") if isinstance(error.__cause__, aio.AioRpcError) else ""
 
 
 def select_error(previous: errors.RaftdError | None, latest: errors.RaftdError) -> errors.RaftdError:

@@ -1,7 +1,11 @@
 """Client timeouts and delays, in seconds.
 
 Tests patch these values, so access them through the module (``timeouts.STREAM_IDLE_S``) instead of importing them.
+They suit a LAN. `latency.Latency` extends them for a distant cluster.
 """
+
+CONNECT_S = 8.0
+"""The timeout for the TCP and TLS handshakes, which allows for retransmissions on a distant, lossy link."""
 
 INITIAL_PROBE_S = 0.25
 """The liveness probe timeout. `Failover` doubles it after each round, up to `MAX_RPC_S`."""

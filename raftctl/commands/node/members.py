@@ -360,8 +360,10 @@ async def _release_name(
     with _begin_change(options, command, MANUAL_TIMEOUT_S) as (launcher, poller):
         start_hint = locate(options.target).wake
         if force:  # the new node could not be added without a quorum
-            reachable, _ = await diagnostics.probe_nodes(client, timeout=membership.SLOW_PROBE_TIMEOUT_S)
-            membership.check_quorum_without(name, members, reachable, start_hint)
+            reachable, failures = await diagnostics.probe_nodes(
+                client, timeout=membership.SLOW_PROBE_TIMEOUT_S
+            )
+            membership.check_quorum_without(name, members, reachable, failures, start_hint)
         members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
         deficit = await membership.decommission(client, poller, name) if launcher and not force else None
         if deficit and (count := deficit.blob_count):

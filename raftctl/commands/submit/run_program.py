@@ -14,6 +14,7 @@ from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task, capture_signals, stop_when_stdout_closes, task_group
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import AttemptOutcome, Task, TaskState
 from raftctl.client.submission import Submission
@@ -90,7 +91,10 @@ class AttachedProgram:
                 if is_terminal:
                     return self._detach(task_id, signal.SIGHUP)
                 with contextlib.suppress(RaftdError, TimeoutError):
-                    await asyncio.wait_for(self._client.cancel(task_id, missing_ok=True), _CANCEL_TIMEOUT_S)
+                    await asyncio.wait_for(
+                        self._client.cancel(task_id, missing_ok=True),
+                        diagnostics.extend_timeout(self._client, _CANCEL_TIMEOUT_S),
+                    )
                 return 128 + signal.SIGPIPE
             except RaftdError as error:
                 raise post_submit_error(error, task_id) from error
@@ -102,7 +106,9 @@ class AttachedProgram:
         try:
             await asyncio.wait({submit_task, signal_task}, return_when=asyncio.FIRST_COMPLETED)
             if signal_task.done():
-                await asyncio.wait({submit_task}, timeout=_SUBMIT_GRACE_S)
+                await asyncio.wait(
+                    {submit_task}, timeout=diagnostics.extend_timeout(self._client, _SUBMIT_GRACE_S)
+                )
                 signals.put_nowait(signal_task.result())
             if not submit_task.done():
                 raise typer.Exit(128 + signal_task.result())

@@ -11,6 +11,7 @@ from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
+from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.wait_monitor import HEALTH_POLL_S
 from raftctl.client.connection import get_connection
@@ -119,7 +120,7 @@ async def warn_unschedulable(
         requests = (submission.cpus, submission.mem, submission.gpus)
         samples.setdefault((submission.kind, labels, requests, tuple(submission.after)), task_id)
     try:
-        async with asyncio.timeout(EXPLAIN_TIMEOUT_S):
+        async with asyncio.timeout(diagnostics.extend_timeout(client, EXPLAIN_TIMEOUT_S)):
             reports = [await client.explain(task_id) for task_id in list(samples.values())[:MAX_EXPLANATIONS]]
     except (RaftdError, TimeoutError):
         return False

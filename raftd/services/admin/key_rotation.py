@@ -30,7 +30,7 @@ UPDATE_TIMEOUT_S = 5.0
 MAX_CONCURRENT_UPDATES = 32
 """Limits the fan-out. Opening a thousand connections concurrently would delay the leader's heartbeats."""
 
-_MEMBER_HINT = "start it, or: raftctl node remove {}"
+_MEMBER_HINT = "check its machine and network, or: raftctl node remove {}"
 _WORKER_HINT = "stop it, or: raftctl node remove {} --force"
 
 

@@ -197,9 +197,7 @@ def test_start_tolerates_partitioned_hung_and_removed_nodes(
         assert identity is not None
         directory.write_process("n3", identity)
         stderr = raftctl("cluster start --timeout 10s", ExitCode.DEGRADED).err
-        assert stderr.endswith(
-            "n3 is not ready in time: it is not responding\ntry: raftctl node restart n3\n"
-        )
+        assert stderr.endswith("n3 is not ready in time: it is not responding\ntry: raftctl node logs n3\n")
         raftctl("heal")
         raftctl("node restart n3")
 

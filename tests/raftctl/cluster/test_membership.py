@@ -4,7 +4,7 @@ import pytest
 
 from raftctl.client.nodes import Member, Membership
 from raftctl.cluster.membership import check_quorum_without, explain_pending_removal, explain_promotion
-from raftctl.discovery.endpoints import local_start_hint
+from raftctl.discovery.endpoints import ProbeFailure, local_start_hint
 from raftd.errors import ExitCode, RaftdError
 
 
@@ -24,13 +24,17 @@ def make_membership(voters: str, learners: str = "", *, joint: bool = False) -> 
     ],
 )
 def test_removal_is_allowed_if_remaining_voters_have_quorum(membership: Membership, reachable: str) -> None:
-    check_quorum_without("n1", membership, reachable.split(), local_start_hint)
+    check_quorum_without("n1", membership, reachable.split(), {}, local_start_hint)
 
 
 def test_removal_that_would_lose_quorum_is_rejected() -> None:
     with pytest.raises(RaftdError, match="would lose the quorum: 2 of 4 other voters are up") as exc_info:
         check_quorum_without(
-            "n1", make_membership("n1 n2 n3 n4 n5", learners="n6"), ["n1", "n2", "n3", "n6"], local_start_hint
+            "n1",
+            make_membership("n1 n2 n3 n4 n5", learners="n6"),
+            ["n1", "n2", "n3", "n6"],
+            {"n4": ProbeFailure(process_state="down")},
+            local_start_hint,
         )
     assert exc_info.value.hint == "raftctl node start n4, or remove n4 first; or --force"
     assert exc_info.value.exit_code == ExitCode.REJECTED

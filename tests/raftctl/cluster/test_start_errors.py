@@ -141,7 +141,7 @@ def test_not_ready_error_lists_slow_and_exited_nodes(directory: ClusterDirectory
     for fact in ("n1, n2", "w1 knows no leader", "n3 exited", "signal 9"):
         assert fact in error.message
     assert "--timeout" in error.hint
-    assert "raftctl node restart n1 n2" in error.hint
+    assert "raftctl node logs n1" in error.hint
     assert error.exit_code is ExitCode.WAIT_TIMED_OUT
 
 

@@ -69,7 +69,7 @@ def test_node_faults_are_errors_with_hints(cli: CliRunner, cluster: ThreadedClus
     cluster.stop("n3")
     result = cli("doctor")
     assert result.code == ExitCode.ERROR
-    for part in ("n3 is unreachable", "start n3", "n2's disk is full", "try: free"):
+    for part in ("n3 is refusing connections", "start n3", "n2's disk is full", "try: free"):
         assert part in result.out
 
 

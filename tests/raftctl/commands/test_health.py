@@ -233,7 +233,7 @@ def test_giving_up_on_a_node_is_suggested_only_after_minutes(
     view = with_row(role=role, health=health, since_contact_ms=since_contact_ms, _down_at_ms=down_at_ms)
     [finding] = diagnose(without_response(view))
     assert finding.hint is not None
-    assert "start n2" in finding.hint
+    assert "start n2" not in finding.hint
     assert (command in finding.hint) == is_suggested
 
 

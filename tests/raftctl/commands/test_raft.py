@@ -125,7 +125,7 @@ def test_worker_or_unreachable_target_is_rejected(cli: CliRunner, cluster: Threa
     cluster.stop("n3")
     result = cli("raft", "transfer-leader", "n3")
     assert result.code == ExitCode.UNAVAILABLE
-    assert "n3 is unreachable" in result.err
+    assert "n3 is refusing connections" in result.err
     assert cluster.nodes["n1"].rpc_counts["TransferLeadership"] == 0
 
 

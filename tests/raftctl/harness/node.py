@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.routing.channels import ChannelPool, Req, Res, UnaryRpc
+from raftctl.client.routing.probe import ClusterProbe
 from raftd.app.components import FatalHandler
 from raftd.app.member_server import MemberServer
 from raftd.app.worker_server import WorkerServer
@@ -41,7 +42,16 @@ _registry = cache(registry.load)
 @contextmanager
 def ignore_machine_load(nodes: Mapping[str, Node]) -> Iterator[None]:
     """Make these nodes and their clients insensitive to machine load during the block."""
-    call_node = ChannelPool.call_node
+    call_node, query_directly = ChannelPool.call_node, ClusterProbe._query_directly
+
+    def extend(address: str, timeout_s: float) -> float:
+        is_healthy = any(
+            node.address == address and node.is_running and not node.hangs for node in list(nodes.values())
+        )
+        return max(timeout_s, MIN_RPC_TIMEOUT_S) if is_healthy else timeout_s
+
+    async def query_with_min_timeout(self: ClusterProbe, address: str, timeout_s: float) -> object:
+        return await query_directly(self, address, extend(address, timeout_s))
 
     async def call_with_min_timeout(
         self: ChannelPool,
@@ -51,15 +61,14 @@ def ignore_machine_load(nodes: Mapping[str, Node]) -> Iterator[None]:
         timeout_s: float,
         worker: str = "",
     ) -> Res:
-        if any(
-            node.address == address and node.is_running and not node.hangs for node in list(nodes.values())
-        ):
-            timeout_s = max(timeout_s, MIN_RPC_TIMEOUT_S)
-        return await call_node(self, address, pick, request, timeout_s, worker)
+        return await call_node(self, address, pick, request, extend(address, timeout_s), worker)
 
     with pytest.MonkeyPatch.context() as patch:
         # A short timeout would occasionally expire before a healthy node responds.
         patch.setattr(ChannelPool, "call_node", call_with_min_timeout)
+        patch.setattr(ClusterProbe, "_query_directly", query_with_min_timeout)
+        # A slow first response would extend the timeouts for hanging nodes.
+        patch.setattr("raftctl.client.routing.latency.ROUND_TRIPS", 0)
         # A leader would step down after a slow write or a process stall during a write.
         patch.setattr("raftd.node.role.STALL_MS", LONG_MS)
         patch.setattr("raftd.node.startup.DISK_STALL_MS", LONG_MS)

@@ -31,7 +31,7 @@ FINISHED_AT = format_time(NOW - 58_000)
 EXPECTED_STATUS = f"""\
 n5 is lost. n3 is the leader; tasks keep running.
 default  leader n3  term 4  quorum 4/5  queue 14 pending 2 running  commit 1204
-n5 is lost; try: start n5 on its machine
+n5 is lost: not responding to the leader; try: check n5's machine and network
 
 Nodes
 NODE  STATE     BUSY

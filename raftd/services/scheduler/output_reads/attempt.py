@@ -153,7 +153,7 @@ class AttemptRead:
         if nodes := sorted(self._unreachable):
             return PeerUnreachable(
                 f"{output} can only be on {' or '.join(nodes)}, which cannot be reached",
-                hint=f"raftctl node start {' '.join(nodes)}; without raftctl: start raftd there",
+                hint="raftctl doctor",
             )
         hint = f"raftctl task info {task}"
         if attempt.outcome is not None:

@@ -73,7 +73,7 @@ async def test_unreachable_output_suggests_starting_its_node(tmp_path: Path) -> 
         PeerUnreachable, match=f"attempt 1 of t{task_id} can only be on n2, which"
     ) as exc_info:
         await cluster.nodes["n1"].read(task_id)
-    assert exc_info.value.hint.startswith("raftctl node start n2;")
+    assert exc_info.value.hint == "raftctl doctor"
 
     # Once the node is removed, its output becomes a gap.
     cluster.remove("n2")
