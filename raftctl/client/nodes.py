@@ -15,6 +15,7 @@ class PeerProgress(Record):
         in_flight: the number of unacknowledged messages.
         learner: whether it is a non-voting member.
         pending_snapshot: the index of the snapshot being sent, if any.
+        max_round_trip_ms: the slowest of the last 300 heartbeats; 0 if unknown.
     """
 
     name: str
@@ -25,6 +26,7 @@ class PeerProgress(Record):
     recently_active: bool
     learner: bool = False
     pending_snapshot: int | None = None
+    max_round_trip_ms: int = 0
 
 
 class BlockedLink(Record):
@@ -62,6 +64,9 @@ class NodeInfo(Record):
         lease_ms: the duration of its lease; 0 if unknown.
         has_late_renewals: whether, in the last hour, its lease was renewed shortly before or after it expired.
         low_priority_slots: how many slots run at nice 19, because CPU starvation cost the node its lease.
+        recent_elections: how many elections it won in the last ten minutes.
+        recent_lease_expiries: how often its lease expired in the last ten minutes.
+        load_per_core: its machine's one-minute load average per core; 0 if unknown.
     """
 
     name: str
@@ -105,6 +110,9 @@ class NodeInfo(Record):
     lease_ms: int = 0
     has_late_renewals: bool = False
     low_priority_slots: int = 0
+    recent_elections: int = 0
+    recent_lease_expiries: int = 0
+    load_per_core: float = 0.0
 
 
 class Member(Record):

@@ -73,6 +73,8 @@ MIN_OPEN_FILES = 4096
 FSYNC_SAMPLES = 9
 MAX_LISTED_BLOBS = 10
 IMPORT_TIMEOUT_S = 60.0
+SLOW_ROUND_TRIP_MS = 200  # TCP takes at least this long to retransmit a lost packet
+HIGH_LOAD_PER_CORE = 2.0
 
 app = CommandGroup()
 
@@ -122,6 +124,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
                 findings.append(structs.replace(finding, message=cause.message, hint=cause.hint))
             else:
                 findings.append(finding)
+        findings += _describe_conditions(view)
         findings += _check_renewals(view)
         findings += _check_cgroups(view)
         findings += _check_slot_priority(view)
@@ -352,6 +355,37 @@ def _describe_cluster(view: ClusterView) -> Iterator[Finding]:
             f"raftctl has version {raftctl.__version__}, but the nodes have {', '.join(sorted(versions))}"
         )
         yield Finding(Code.VERSION_MISMATCH, WARNING, None, message, upgrade_hint(view))
+
+
+def _describe_conditions(view: ClusterView) -> Iterator[Finding]:
+    """Report the measurements that reveal a bad network or an overloaded machine. Nodes before 1.2 have none."""
+    infos = view.infos.values()
+    round_trips_ms = {
+        peer.name: peer.max_round_trip_ms
+        for info in infos
+        if info.name == view.status.leader
+        for peer in info.peers
+    }
+    elections = {info.name: info.recent_elections for info in infos}
+    expiries = {info.name: info.recent_lease_expiries for info in infos}
+    loads = {info.name: round(info.load_per_core, 1) for info in infos}
+
+    def describe(code: Code, title: str, values: Mapping[str, float], *, is_high: bool) -> Iterator[Finding]:
+        if names := sorted(filter(values.get, values), key=lambda name: (-values[name], name)):
+            message = f"{title}: {join_names([f'{name} ({values[name]})' for name in names])}"
+            yield Finding(code, INFO, None, message) if is_high else _passed(message)
+
+    is_slow = any(time_ms > SLOW_ROUND_TRIP_MS for time_ms in round_trips_ms.values())
+    is_loaded = any(load > HIGH_LOAD_PER_CORE for load in loads.values())
+    is_unstable = sum(elections.values()) > 1  # starting the cluster takes one
+    yield from describe(
+        Code.SLOW_ROUND_TRIPS, "slowest recent round trip in ms", round_trips_ms, is_high=is_slow
+    )
+    yield from describe(
+        Code.RECENT_ELECTIONS, "elections won in the last 10 min", elections, is_high=is_unstable
+    )
+    yield from describe(Code.LEASES_EXPIRED, "lease expiries in the last 10 min", expiries, is_high=True)
+    yield from describe(Code.HIGH_LOAD, "load per core", loads, is_high=is_loaded)
 
 
 def _check_renewals(view: ClusterView) -> Iterator[Finding]:

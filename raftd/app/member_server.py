@@ -172,6 +172,7 @@ class MemberServer:
                 lambda: member.state, refresh, member.blobs.fetcher.open_group, config.single_host
             ),
             raft_events=self._raft_events,
+            leader_stats=self._leader_stats,
             change_feed=ChangeFeed(),
             awaited=TaskNotifier(member.applier),
             output_replicas=ReplicaStore(

@@ -29,6 +29,14 @@ QUIET_MS = 600_000
 """The time after the last such expiry until slots get their normal priority again."""
 
 
+def load_per_core() -> float:
+    """Return the machine's one-minute load average per core, or 0 if a sandbox hides it."""
+    try:
+        return os.getloadavg()[0] / (os.cpu_count() or 1)
+    except OSError:
+        return 0.0
+
+
 class StarvationDetector:
     """Detects whether the event loop's thread is starved of CPU time."""
 
@@ -40,10 +48,7 @@ class StarvationDetector:
         previous_ms, current_ms = self._previous_ms, _read_schedstat()
         self._previous_ms = current_ms
         if previous_ms is None or current_ms is None:
-            try:
-                return os.getloadavg()[0] >= STARVATION_RATIO * (os.cpu_count() or 1)
-            except OSError:  # a sandbox may hide both
-                return False
+            return load_per_core() >= STARVATION_RATIO
         run_ms, wait_ms = current_ms[0] - previous_ms[0], current_ms[1] - previous_ms[1]
         return wait_ms >= max(MIN_WAIT_MS, STARVATION_RATIO * run_ms)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 
 from raftd.base.histogram import LATENCY_BUCKETS_S, Histogram
@@ -15,6 +15,8 @@ from raftd.scheduler.state.replies import Effect, TaskChange, TaskChanged
 
 START_DELAYS_S = (0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 60, 300, 900, 3600, 14_400, 86_400)
 """Histogram buckets for task start delay, from 10 ms to one day."""
+
+RECENT_HEARTBEATS = 300
 
 
 class LeaderStats:
@@ -36,12 +38,17 @@ class LeaderStats:
         self.round_trips_s: dict[NodeId, Histogram] = {}
         self.start_delays_s = Histogram(START_DELAYS_S)
         self.finished: Counter[tuple[str, TaskState]] = Counter()
+        self._recent_s: dict[NodeId, deque[float]] = {}
         self._sent: dict[NodeId, tuple[int, float]] = {}
         """The term and send time of each follower's oldest unacknowledged heartbeat."""
         member.node.loop.on_messages(self._on_messages)
         member.applier.on_effects(self._on_effects)
 
     # --- heartbeats ---------------------------------------------------------------------------------------------
+
+    def max_round_trip_s(self, peer: NodeId) -> float:
+        """Return a follower's slowest recent round trip, or 0. Unlike a median, this shows packet loss."""
+        return max(self._recent_s.get(peer, ()), default=0.0)
 
     def _on_messages(self, messages: Sequence[Message]) -> None:
         for message in messages:
@@ -62,6 +69,7 @@ class LeaderStats:
     def _drop_former_members(self) -> None:
         members = self._member.node.loop.configuration.members()
         self.round_trips_s = {peer: times for peer, times in self.round_trips_s.items() if peer in members}
+        self._recent_s = {peer: times for peer, times in self._recent_s.items() if peer in members}
         self._sent = {peer: sent for peer, sent in self._sent.items() if peer in members}
 
     def _on_reply(self, message: AppendEntriesReply) -> None:
@@ -72,7 +80,10 @@ class LeaderStats:
         histogram = self.round_trips_s.get(message.sender)
         if histogram is None:
             histogram = self.round_trips_s[message.sender] = Histogram(LATENCY_BUCKETS_S)
-        histogram.add(self._now_s() - sent_s)
+            self._recent_s[message.sender] = deque(maxlen=RECENT_HEARTBEATS)
+        round_trip_s = self._now_s() - sent_s
+        histogram.add(round_trip_s)
+        self._recent_s[message.sender].append(round_trip_s)
 
     # --- tasks --------------------------------------------------------------------------------------------------
 

@@ -191,6 +191,11 @@ class RaftEventLog:
         is_complete = self._is_first_start and self._count == len(self._events)
         return 0 if is_complete or not self._events else self._events[0].time_us
 
+    def count_recent(self, kind: Kind, within_ms: int) -> int:
+        """Count the retained events of one kind in the last ``within_ms``."""
+        since_us = self.now_us() - 1000 * within_ms
+        return sum(event.kind is kind and event.time_us > since_us for event in self._events)
+
     def after(self, number: int) -> list[RaftEvent]:
         """Return the events after this sequence number."""
         count = min(self._count - number, len(self._events))

@@ -45,6 +45,7 @@ class PeerProgress(_message.Message):
     RECENTLY_ACTIVE_FIELD_NUMBER: _builtins.int
     LEARNER_FIELD_NUMBER: _builtins.int
     PENDING_SNAPSHOT_FIELD_NUMBER: _builtins.int
+    MAX_ROUND_TRIP_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     match_index: _builtins.int
     next_index: _builtins.int
@@ -55,6 +56,8 @@ class PeerProgress(_message.Message):
     learner: _builtins.bool
     pending_snapshot: _builtins.int
     """index of the snapshot that the leader is sending to it; 0 = none"""
+    max_round_trip_ms: _builtins.int
+    """the slowest of the last 300 heartbeats, rounded up; 0 = unknown"""
     def __init__(
         self,
         *,
@@ -66,10 +69,11 @@ class PeerProgress(_message.Message):
         recently_active: _builtins.bool = ...,
         learner: _builtins.bool = ...,
         pending_snapshot: _builtins.int = ...,
+        max_round_trip_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_flight", b"in_flight", "learner", b"learner", "match_index", b"match_index", "name", b"name", "next_index", b"next_index", "pending_snapshot", b"pending_snapshot", "progress", b"progress", "recently_active", b"recently_active"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_flight", b"in_flight", "learner", b"learner", "match_index", b"match_index", "max_round_trip_ms", b"max_round_trip_ms", "name", b"name", "next_index", b"next_index", "pending_snapshot", b"pending_snapshot", "progress", b"progress", "recently_active", b"recently_active"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -121,6 +125,9 @@ class NodeInfoResponse(_message.Message):
     LEASE_MS_FIELD_NUMBER: _builtins.int
     HAS_LATE_RENEWALS_FIELD_NUMBER: _builtins.int
     LOW_PRIORITY_SLOTS_FIELD_NUMBER: _builtins.int
+    RECENT_ELECTIONS_FIELD_NUMBER: _builtins.int
+    RECENT_LEASE_EXPIRIES_FIELD_NUMBER: _builtins.int
+    LOAD_PER_CORE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     cluster_id: _builtins.str
     store_id: _builtins.str
@@ -182,6 +189,12 @@ class NodeInfoResponse(_message.Message):
     """in the last hour, its lease was renewed shortly before or after it expired"""
     low_priority_slots: _builtins.int
     """slots at nice 19, because CPU starvation cost the node its lease"""
+    recent_elections: _builtins.int
+    """elections that it won in the last ten minutes"""
+    recent_lease_expiries: _builtins.int
+    """how often its lease expired in the last ten minutes"""
+    load_per_core: _builtins.float
+    """its machine's one-minute load average per core; 0 = unknown"""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerProgress]:
         """only from the leader"""
@@ -239,10 +252,13 @@ class NodeInfoResponse(_message.Message):
         lease_ms: _builtins.int = ...,
         has_late_renewals: _builtins.bool = ...,
         low_priority_slots: _builtins.int = ...,
+        recent_elections: _builtins.int = ...,
+        recent_lease_expiries: _builtins.int = ...,
+        load_per_core: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "blocked_links", b"blocked_links", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "disk_full", b"disk_full", "diverged_members", b"diverged_members", "election_timeout_ms", b"election_timeout_ms", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "has_late_renewals", b"has_late_renewals", "has_memory_high", b"has_memory_high", "has_oom_group", b"has_oom_group", "health_error", b"health_error", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "leader", b"leader", "leader_address", b"leader_address", "lease_ms", b"lease_ms", "loop_lag_ms", b"loop_lag_ms", "low_priority_slots", b"low_priority_slots", "membership", b"membership", "name", b"name", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "raft_role", b"raft_role", "restart_required", b"restart_required", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "blocked_links", b"blocked_links", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "disk_full", b"disk_full", "diverged_members", b"diverged_members", "election_timeout_ms", b"election_timeout_ms", "fault_injection", b"fault_injection", "first_index", b"first_index", "format", b"format", "fsync_max_ms", b"fsync_max_ms", "fsync_ms", b"fsync_ms", "has_late_renewals", b"has_late_renewals", "has_memory_high", b"has_memory_high", "has_oom_group", b"has_oom_group", "health_error", b"health_error", "incarnation", b"incarnation", "last_applied", b"last_applied", "last_index", b"last_index", "leader", b"leader", "leader_address", b"leader_address", "lease_ms", b"lease_ms", "load_per_core", b"load_per_core", "loop_lag_ms", b"loop_lag_ms", "low_priority_slots", b"low_priority_slots", "membership", b"membership", "name", b"name", "overdue_certificate_expires_at_ms", b"overdue_certificate_expires_at_ms", "peers", b"peers", "pid", b"pid", "raft_role", b"raft_role", "recent_elections", b"recent_elections", "recent_lease_expiries", b"recent_lease_expiries", "restart_required", b"restart_required", "slots_ready", b"slots_ready", "snapshot_bytes", b"snapshot_bytes", "snapshot_index", b"snapshot_index", "started_at_ms", b"started_at_ms", "storage_queue", b"storage_queue", "store_id", b"store_id", "term", b"term", "transfer_target", b"transfer_target", "version", b"version", "voted_for", b"voted_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

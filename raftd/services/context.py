@@ -11,11 +11,15 @@ import raftd
 from raftd.base import capacity
 from raftd.base.config import NodeConfig
 from raftd.executor.executor import Executor
+from raftd.executor.slot_priority import load_per_core
 from raftd.pb import admin_pb2
 from raftd.security.certificates import read_validity
 from raftd.transport.channels import LocalNode, hex_id
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient
+
+RECENT_MS = 600_000
+"""How long ``NodeInfo`` counts an election or a lease expiry."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -62,6 +66,8 @@ class ServingNode:
             clock_ms=time.time_ns() // 1_000_000,
             lease_ms=self.executor.attach.lease_ms,
             has_late_renewals=self.executor.attach.has_late_renewals,
+            recent_lease_expiries=self.executor.attach.count_lease_expiries(RECENT_MS),
+            load_per_core=round(load_per_core(), 2),
             low_priority_slots=len(self.executor.priority.lowered),
             # Not cached, because `systemctl set-property` changes a running node's cgroup.
             has_oom_group=capacity.find_oom_group() is not None,

@@ -12,6 +12,7 @@ from google.protobuf.message import Message
 from raftd.backup.create import BackupCreator
 from raftd.leader.leadership import Leadership
 from raftd.leader.membership import MembershipManager
+from raftd.monitoring.measurements import LeaderStats
 from raftd.monitoring.raft_events import RaftEventLog
 from raftd.node.change_feed import ChangeFeed, TaskNotifier
 from raftd.node.consistency_check import ConsistencyChecker
@@ -54,6 +55,7 @@ class ServingMember(MemberContext, ServingNode):
     snapshots: SnapshotManager
     backups: BackupCreator
     raft_events: RaftEventLog
+    leader_stats: LeaderStats
     change_feed: ChangeFeed
     awaited: TaskNotifier
     output_replicas: ReplicaStore

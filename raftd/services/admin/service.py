@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import io
 import logging
+import math
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 
@@ -16,6 +17,7 @@ from msgspec.structs import fields
 from raftd.base.config import check_name, parse_hex_id, split_reachable_address
 from raftd.base.frame_size import AdaptiveFrameSize
 from raftd.errors import DeadlineExceeded, InvalidRequest, NodeNotFound, RaftdError
+from raftd.monitoring.raft_events import RaftEventKind
 from raftd.pb import admin_pb2 as pb
 from raftd.pb.admin_pb2_grpc import AdminServicer
 from raftd.raft.ready import Status
@@ -36,6 +38,7 @@ from raftd.scheduler.state.replies import NodeUpdated
 from raftd.services.admin.invitations import InvitationMixin
 from raftd.services.admin.key_rotation import KeyRotationMixin
 from raftd.services.admin.raft_inspection import RaftInspectionMixin
+from raftd.services.context import RECENT_MS
 from raftd.services.member_service import on_leader
 from raftd.services.scheduler.worker_responses import sanitize_errors, sanitize_info
 from raftd.spec.limits import MAX_DURATION_MS
@@ -86,6 +89,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             storage_queue=storage.queue_depth,
             diverged_members=sorted(filter(None, map(member.members.name_of, member.consistency.diverged))),
             format=member.state.format,
+            recent_elections=member.raft_events.count_recent(RaftEventKind.BECAME_LEADER, RECENT_MS),
         )
         info.MergeFrom(member.node_info())
         return info
@@ -120,6 +124,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
                 recently_active=row.recent_active,
                 learner=row.is_learner,
                 pending_snapshot=row.pending_snapshot,
+                max_round_trip_ms=math.ceil(1000 * self._member.leader_stats.max_round_trip_s(row.node)),
             )
             for row in status.progress
             if row.node != status.id

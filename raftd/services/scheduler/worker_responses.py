@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -79,6 +80,8 @@ def sanitize_info(node: MemberView, cluster_id: int, info: pb.NodeInfoResponse) 
         clock_ms=min(info.clock_ms, MAX_TIME_MS),
         has_oom_group=info.has_oom_group,
         has_memory_high=info.has_memory_high,
+        recent_lease_expiries=info.recent_lease_expiries,
+        load_per_core=info.load_per_core if math.isfinite(info.load_per_core) else 0.0,
         low_priority_slots=info.low_priority_slots,
     )
 

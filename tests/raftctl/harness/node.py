@@ -72,6 +72,9 @@ def ignore_machine_load(nodes: Mapping[str, Node]) -> Iterator[None]:
         # A leader would step down after a slow write or a process stall during a write.
         patch.setattr("raftd.node.role.STALL_MS", LONG_MS)
         patch.setattr("raftd.node.startup.DISK_STALL_MS", LONG_MS)
+        # `doctor` would add notes.
+        patch.setattr("raftd.services.context.load_per_core", lambda: 0.5)
+        patch.setattr("raftd.monitoring.measurements.RECENT_HEARTBEATS", 0)
         # Tests do not wait for the disk.
         patch.setattr("os.fsync", lambda _: None)
         patch.setattr("raftd.base.durability._syncfs", lambda _: None)

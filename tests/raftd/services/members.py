@@ -18,6 +18,7 @@ from typing import cast
 from raftd.backup.create import BackupCreator
 from raftd.errors import BlobNotFound, InvalidArguments
 from raftd.executor.executor import Executor
+from raftd.monitoring.measurements import LeaderStats
 from raftd.monitoring.raft_events import RaftEventLog
 from raftd.node.consistency_check import ConsistencyChecker
 from raftd.output.replicas import ReplicaStore
@@ -189,6 +190,7 @@ class GrpcCluster:
             consistency=ConsistencyChecker(member.context),
             snapshots=member.snapshots,
             backups=cast("BackupCreator", backups),
+            leader_stats=LeaderStats(member.context),
             raft_events=RaftEventLog(members.name_of, is_first_start=False),
             change_feed=member.change_feed,
             awaited=member.awaited,
