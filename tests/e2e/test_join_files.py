@@ -87,7 +87,10 @@ def test_members_bootstrap_restart_and_recover_from_disk_loss(
     assert not find_stores(cluster)
     status = ("--join-file", "n1.join", "status")
     wait_until(
-        lambda: "; missing: n3\ntry: start n3" in cluster.run(*status, code=ExitCode.UNAVAILABLE).stderr,
+        lambda: (
+            "; missing: n3\ntry: check that raftd runs on n3"
+            in cluster.run(*status, code=ExitCode.UNAVAILABLE).stderr
+        ),
         COMMAND_TIMEOUT_S,
         "the status names the missing member",
     )

@@ -62,7 +62,7 @@ async def test_node_with_stale_addresses_is_reported_once(cluster: ThreadedClust
         async with AsyncClient(endpoints) as client:
             _, failed_probes = await diagnostics.probe_nodes(client)
             view = await diagnostics.cluster_view(client)
-        assert failed_probes == expected
+        assert tuple(failed_probes) == expected
         assert view.unresponsive == expected
 
     await assert_unresponsive(expected=())

@@ -357,3 +357,17 @@ def test_hint_names_the_running_cluster(
 
     assert run(["status"]) != ExitCode.OK
     assert "raftctl cluster use staging" in capsys.readouterr().err
+
+
+@pytest.mark.ci
+def test_bad_conditions_are_notes(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    peers = [PeerProgress(name="n2", max_round_trip_ms=900)]
+    cluster.nodes["n1"].override_response(
+        "NodeInfo", peers=peers, recent_elections=3, recent_lease_expiries=1, load_per_core=8
+    )
+
+    result = cli("doctor", "-o", "json")
+
+    notes = {finding["code"] for finding in result.json() if finding["severity"] == "info"}
+    assert notes >= {"slow_round_trips", "recent_elections", "leases_expired", "high_load"}
+    assert result.code == 0

@@ -131,7 +131,7 @@ async def test_unreachable_member_with_last_intact_replica_cannot_leave(tmp_path
     cluster.network.partitioned = {"n3"}
     with pytest.raises(InvalidChange) as exc_info:
         await cluster.check()
-    assert exc_info.value.hint.startswith("start n3")
+    assert exc_info.value.hint.startswith("retry once n3")
     assert blob_health(cluster.member.state, now_ms=0) == BlobHealth(
         degraded_count=1, unreadable_count=0, lost_count=0
     )

@@ -73,7 +73,8 @@ async def test_silent_nodes_are_not_told_to_start(cluster: ThreadedCluster, sile
         cluster.nodes[name].persistent_failures[ALL_METHODS] = Failure("")
 
     def fail_proxied_probes(_: object) -> None:
-        cluster.nodes["n1"].persistent_failures["NodeInfo"] = Failure("")
+        del cluster.nodes["n1"].response_hooks["NodeInfo"]
+        cluster.nodes["n1"].failures["NodeInfo"] += [Failure(""), Failure("")]
 
     cluster.nodes["n1"].response_hooks["NodeInfo"] = fail_proxied_probes
     async with make_client(cluster) as client:
