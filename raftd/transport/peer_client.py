@@ -245,12 +245,13 @@ class PeerClient:
             if diagnosis := diagnose_tls_error(failure.details() or "", self.local.tls):
                 return PeerUnreachable(f"{error.message}: {remote.name} {diagnosis[0]}", hint=diagnosis[1])
             if "connection refused" in (failure.details() or "").lower():
-                return PeerUnreachable(f"{error.message}: connection refused")  # clients match these words
+                return PeerUnreachable(f"{error.message}: connection refused")
         except grpc.aio.UsageError:
             pass  # the channel is closed
         return error
 
     def _unreachable_error(self, remote: RemoteNode) -> PeerUnreachable:
+        """Return the error for a failed connection. The client's ``classify_failure`` matches its message."""
         address = node_address(remote.address)
         return PeerUnreachable(f"{self.local.name} cannot reach {remote.name} at {address}")
 

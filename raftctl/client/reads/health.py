@@ -18,9 +18,10 @@ from raftctl.client.models import NodeRow, Status, Throttle, now_ms
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.routing.probe import find_leader
-from raftctl.discovery.endpoints import NO_FILES, ProbeFailure, local_start_hint, remote_start_hint
+from raftctl.discovery.endpoints import NO_FILES, Cause, ProbeFailure, local_start_hint, remote_start_hint
 from raftctl.discovery.partitions import format_blocked_links
 from raftd.base.formats import version_key
+from raftd.security.tls import node_address
 
 SLOW_FSYNC_MS = 10.0
 MAX_LOOP_LAG_MS = 100.0
@@ -335,6 +336,10 @@ def _describe_node_state(view: ClusterView, node: NodeRow, code: Code) -> Findin
     if code is Code.NODE_UNHEALTHY:
         hint = f"fix its disk or installation; to move its tasks: {prog()} node drain {name} --deadline 1s"
         return Finding(code, ERROR, name, f"{message}: {sanitize(node.health_error)}", hint)
+    if code is Code.NODE_UNREACHABLE and _has_blocked_port(view, node):
+        message = f"{name} sends heartbeats, but members cannot connect to its port"
+        hint = f"allow inbound connections to {sanitize(node_address(node.address))}"
+        return Finding(code, INFO if node.is_in_pool else ERROR, name, message, hint)
     if node.is_in_pool or (code is Code.NODE_STOPPED and not node.is_member):
         return Finding(code, INFO, name, message)  # its pool replaces it, or it left deliberately
     wake = local_start_hint if view.is_local else remote_start_hint
@@ -355,6 +360,14 @@ def _describe_node_state(view: ClusterView, node: NodeRow, code: Code) -> Findin
             if _min_outage_ms(view.status, node) >= LONG_OUTAGE_MS:
                 hint += f", or {prog()} node {'replace' if node.is_member else 'remove'} {name}"
     return Finding(code, ERROR, name, message, hint)
+
+
+def _has_blocked_port(view: ClusterView, node: NodeRow) -> bool:
+    """Return whether a worker reaches the leader but accepts no connections, as behind NAT."""
+    # A frozen worker stays attached for a while, but misses its heartbeats: three per lease.
+    is_alive = bool(node._connected) and (node.since_contact_ms or 0) <= view.lease_ms / 2
+    causes = view.failures.get(node.name, ProbeFailure()).causes.values()
+    return not node.is_member and is_alive and any(cause is not Cause.NO_RESPONSE for cause in causes)
 
 
 def _min_outage_ms(status: Status, node: NodeRow) -> int:

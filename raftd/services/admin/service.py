@@ -45,6 +45,7 @@ from raftd.spec.limits import MAX_DURATION_MS
 from raftd.spec.settings import Settings
 from raftd.transport.channels import NODE_KEY, hex_id
 from raftd.transport.member_client import NODE_INFO
+from raftd.transport.peer_client import Purpose
 
 log = logging.getLogger(__name__)
 
@@ -95,10 +96,12 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
         return info
 
     async def _proxy_node_info(self, name: str, context: Context) -> pb.NodeInfoResponse:
-        """Query a worker on a client's behalf. Clients never send tokens to workers, which could replay them."""
+        """Query a node on a client's behalf. Clients never send tokens to workers, which could replay them."""
         node = self._member.members.node(name)
         if node is None:
             raise NodeNotFound(f"node {name!r} not found", hint="raftctl node list")
+        # Give up early, so that even a distant client learns that it was the connection that failed.
+        await self._member.peer_client.connect(node.remote, Purpose.FORWARD, 0.75 * remaining_s(context))
         with sanitize_errors(node, about_attempt=False):
             response = await self._member.peer_client.unary(node.remote, NODE_INFO, b"", remaining_s(context))
             info = pb.NodeInfoResponse.FromString(response)

@@ -17,7 +17,7 @@ from raftctl.client.nodes import PeerProgress
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import Code, diagnose, is_degraded
 from raftctl.dashboard.state import dump_state
-from raftctl.discovery.endpoints import NO_FILES
+from raftctl.discovery.endpoints import NO_FILES, Cause, ProbeFailure
 from raftctl.views.history import History
 from raftctl.views.panels import Frame
 from raftctl.views.screen import render_screen
@@ -246,6 +246,25 @@ def test_new_leader_knows_when_a_node_was_lost(cluster: ThreadedCluster) -> None
         status = client.status()
     assert [row.name for row in status.nodes if row._down_at_ms is not None] == ["n3"]
     assert 0 <= now_ms(status.read) - (status.nodes[2]._down_at_ms or 0) < 600_000
+
+
+@pytest.mark.parametrize(
+    ("cause", "is_attached", "since_contact_ms", "action"),
+    [
+        pytest.param(Cause.NO_CONNECTION, True, 1_000, "allow", id="behind-nat"),
+        pytest.param(Cause.REFUSED, True, 1_000, "allow", id="firewalled"),
+        pytest.param(Cause.REFUSED, False, 1_000, "start", id="killed"),
+        pytest.param(Cause.NO_CONNECTION, True, 4_000, "check", id="frozen"),
+        pytest.param(Cause.NO_RESPONSE, True, 1_000, "check", id="slow"),
+    ],
+)
+def test_worker_hint_follows_the_evidence(
+    cause: Cause, is_attached: bool, since_contact_ms: int, action: str
+) -> None:
+    view = with_row(role="worker", _connected=is_attached, since_contact_ms=since_contact_ms)
+    view = replace(view, infos=with_info("n3", lease_ms=6_000).infos)
+    [finding] = diagnose(without_response(view, failures={"n2": ProbeFailure({"n3": cause})}))
+    assert (finding.hint or "").startswith(action)
 
 
 def test_node_without_files_is_replaced_rather_than_started() -> None:

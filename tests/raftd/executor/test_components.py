@@ -82,6 +82,20 @@ def test_renewal_close_to_the_expiry_is_reported_for_an_hour(delay_ms: int, is_l
     assert not lease.has_late_renewals
 
 
+def test_each_lease_expiry_is_counted_once_and_ages_out() -> None:
+    clock = FakeClock()
+    lease = Lease(clock, lease_ms=6_000)
+    for step_ms in (0, 5_000, 7_000):
+        renew_after(lease, clock, step_ms)
+    assert lease.count_expiries(60_000) == 1
+    clock.now_ms += 7_000
+    assert lease.count_expiries(60_000) == 2
+    lease.drop()
+    assert lease.count_expiries(60_000) == 2
+    clock.now_ms += 60_000
+    assert lease.count_expiries(60_000) == 0
+
+
 def test_raising_the_lease_clears_late_renewals() -> None:
     clock = FakeClock()
     lease = Lease(clock, lease_ms=6_000)

@@ -79,6 +79,7 @@ class RecordingExecutor:
     def __init__(self, path: Path) -> None:
         self.calls: list[tuple[object, ...]] = []
         self.logs = RecordingOutputStore(path, self.calls)
+        self.count_lease_expiries = lambda _within_ms: 0
         self.slots = self.attach = self.priority = self
 
     def has_token(self, token: FencingToken, access_token: str) -> bool:

@@ -182,7 +182,13 @@ MUTANTS = (
     Mutant(
         "tolerate a node that requires a restart",
         "a node that awaits a restart degrades the cluster",
-        (Edit("raftctl/client/reads/health.py", "INFO if node.is_in_pool else ERROR", "INFO"),),
+        (
+            Edit(
+                "raftctl/client/reads/health.py",
+                "REQUIRED, INFO if node.is_in_pool else ERROR",
+                "REQUIRED, INFO",
+            ),
+        ),
         checks=(TESTS,),
         tests=("tests/raftctl/commands/status/test_command.py",),
     ),

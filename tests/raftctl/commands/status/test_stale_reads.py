@@ -160,8 +160,7 @@ def test_leaderless_node_list_marks_stale_and_unresponsive_nodes(
     assert "STALE" not in cli("node", "list").out
     assert [row["stale"] for row in cli("node", "list", "-o", "json").json()] == [False] * 3
 
-    cluster.stop("n1")
-    cluster.hang_node("n2")
+    cluster.stop("n1", "n2")
     cluster.clear_leader()
     timeout = ("--timeout", "500ms")
     assert cli("node", "list", *timeout).out.startswith("STALE: no quorum")
