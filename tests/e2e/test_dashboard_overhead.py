@@ -1,6 +1,6 @@
-"""Dashboard overhead and its limits. The figures are in docs/performance.md.
+"""Dashboard overhead and its limits.
 
-``scripts/nightly dashboard`` prints them. All are counts or rates, so that a slow machine does not fail.
+``scripts/nightly dashboard`` prints the figures. All are counts or rates, so that a slow machine does not fail.
 """
 
 from __future__ import annotations

@@ -1,119 +1,98 @@
-"""The report that ``scripts/bench peers`` writes. No test measures anything.
-
-Results map each system to one dict of metrics per round. Metrics that end in "_ms" are durations; for the others,
-higher is better. `report.OURS` is this checkout, and `report.BEFORE` is the last release.
-"""
+"""How ``scripts/bench`` records and reports figures. No test measures anything."""
 
 from __future__ import annotations
 
 import inspect
 import re
+import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
-from xml.etree import ElementTree
 
 import pytest
 
-from scripts.lib.bench import peers, release, report, rounds, sized_workloads, systems, workload_comparison
+from scripts.lib.bench import measure, peers, release, report, results, rounds, systems
+from scripts.lib.bench.metrics import METRICS, OURS, TITLES
 
-CALLS = {
-    "version": "Ray 1",
-    "map": 8000.0,
-    "submit": 1000.0,
-    "call_ms": 2.0,
-    "cpu_ms": {"submit": {"system": 0.5, "client": 0.25}},
-}
-COMMITS = {
-    "version": "etcd 3",
-    "commit_ms": 1.0,
-    "commits_64": 5000.0,
-    "commits_256": 9000.0,
-    "failover_ms": 1500.0,
-    "cpu_ms": {"commit_ms": {"leader": 0.5, "followers": 0.5, "client": 0.1}},
-}
+RUN = results.Run(
+    version="9.0",
+    commit="abc",
+    machine="2 cores",
+    date="2030-01-01",
+    figures={
+        OURS: [{"map": 100, "submit": 100, "call_ms": 10}],
+        "ray": [{"map": 200, "submit": 50, "call_ms": 2, "result_ms": 1}],
+        "dask": [{"map": 50, "call_ms": 20}],
+    },
+)
 
 
-def scale_figures(figures: dict[str, Any], factor: float) -> dict[str, Any]:
-    return {key: value * factor if isinstance(value, float) else value for key, value in figures.items()}
+def test_losses_list_only_better_systems_largest_gap_first() -> None:
+    assert report.render_losses(RUN).splitlines()[2:] == [
+        f"| {METRICS['call_ms'].title} | 10 ms | Ray (5x) |",
+        f"| {METRICS['map'].title} | 100/s | Ray (2x) |",
+    ]
 
 
-@pytest.fixture
-def comparison() -> report.Comparison:
-    """Sample benchmark results: three rounds on two systems, at 1, 0.5 and 2 times the figures above."""
-    results = {
-        "ray": [scale_figures(CALLS, factor) for factor in (1, 0.5, 2)],
-        "etcd": [scale_figures(COMMITS, factor) for factor in (1, 0.5, 2)],
-    }
-    return report.Comparison(machine={"Memory": "24 GiB"}, rounds=3, results=results)
+@pytest.mark.parametrize("failure", [[{"killed": 1}], []], ids=["killed attempt", "failed run"])
+def test_surviving_size_ends_at_first_failure(failure: list[results.Figures]) -> None:
+    run = replace(RUN, figures={"500": [{"killed": 0}], "750": failure, "1000": [{"killed": 0}]})
+    assert re.findall(r"\d+", report.describe_survivors(run)) == ["500", "750"]
 
 
-def test_tables_show_medians_ranges_and_cpu_time(comparison: report.Comparison) -> None:
-    lines = report.render_tables(comparison).splitlines()
-    assert "| Ray | 8,000 (4,000 to 16,000) | 1,000 (500 to 2,000) | - | 2.0 ms (1.0 to 4.0) |" in lines
-    assert (
-        "| etcd | 1.0 ms (0.5 to 2.0) | 5,000 (2,500 to 10,000) | 9,000 (4,500 to 18,000) | 1.50 s (0.75 to 3.00) |"
-        " - |" in lines
-    )
-    assert "| call in a `submit` loop | Ray | - | - | - | 0.500 | 0.250 | 0.750 |" in lines
-    assert "| Versions | Ray 1, etcd 3 |" in lines
+def test_new_results_make_all_outputs_stale_until_written(tmp_path: Path) -> None:
+    outputs = {*report.PAGES, report.CHART}
+    (tmp_path / report.CHART).parent.mkdir(parents=True)
+    for name in (*outputs, results.PATH):
+        shutil.copy(results.ROOT / name, tmp_path / name)
+
+    results.save(results.COMPARISON, RUN, tmp_path)
+    assert report.render_stale(tmp_path).keys() == outputs
+    report.write(tmp_path)
+    assert not report.render_stale(tmp_path)
+    assert results.load(tmp_path)["failover"] == results.load()["failover"]
 
 
-def test_ratios_use_baseline_from_same_round() -> None:
-    ours = {
-        "version": "1",
-        "result_ms": 900.0,
-        "in_ms": 800.0,
-        "array": 90.0,
-        "array_sdk": 100.0,
-        "utilization": 0.8,
-    }
-    figures: dict[str, list[dict[str, Any]]] = {
-        report.OURS: [{}, ours],  # no result in the first round
-        "pool": [{"version": "2", "result_ms": duration_ms} for duration_ms in (1.0, 300.0)],
-        "cp": [{"version": "3", "in_ms": 100.0}] * 2,
-    }
+def test_repeating_one_system_keeps_only_comparable_figures() -> None:
+    run = replace(RUN, figures={})
+    kept = measure.keep_other_systems(run, RUN, ["ray"])
+    assert (kept.values(OURS, "map"), kept.values("ray", "map")) == ([100], [])
 
-    text = report.render_tables(report.Comparison(machine={}, rounds=2, results=figures))
-
-    assert "process pool | 3.00 |" in text  # 900 ms / 300 ms, both from the second round
-    assert "`sync` | 8.00 |" in text  # 800 ms / 100 ms
-    assert "SDK | 0.90 |" in text  # array / array_sdk
-    assert "ideal speed | 0.80 |" in text
+    newer = replace(run, commit="def")
+    assert not measure.keep_other_systems(newer, RUN, list(TITLES)).figures
+    with pytest.raises(SystemExit):
+        measure.keep_other_systems(newer, RUN, ["ray"])
 
 
-@pytest.mark.parametrize("cost_ms", [0.2, 4.0, 11.0])
-def test_min_granularity_equals_per_task_overhead(cost_ms: float) -> None:
-    """The minimum granularity is the task duration that gives 50% utilization."""
+class TunableSystem(systems.Pool):
+    """A system whose first and last settings are neither the lowest nor the highest."""
 
-    def utilization_at(duration_ms: float) -> float:
-        return duration_ms / (duration_ms + cost_ms)
-
-    granularity_ms = sized_workloads.find_min_granularity_ms(utilization_at)
-    assert granularity_ms == pytest.approx(cost_ms, rel=0.02)
+    def apply_tunings(self, metric: str) -> Iterator[None]:
+        for setting in (2.0, 1.0, 4.0, 3.0):
+            self.setting = setting
+            yield
 
 
-def test_write_replaces_only_marked_section(comparison: report.Comparison, tmp_path: Path) -> None:
-    page = tmp_path / "performance.md"
-    (tmp_path / "images").mkdir()
-    page.write_text(f"above\n{report.BEGIN}\nold\n{report.END}\nbelow\n")
+class FakeRound(rounds.Round):
+    """Reports the system's setting as the result."""
 
-    for _ in range(2):  # the second write must replace the first
-        report.write(comparison, tmp_path)
-        text = page.read_text()
-        assert text.startswith(f"above\n{report.BEGIN}\n")
-        assert text.endswith(f"{report.END}\nbelow\n")
-        assert text.count("### Commits") == 1
-        assert "old" not in text
+    _system: TunableSystem
 
-    image = ElementTree.parse(tmp_path / "images" / "performance.svg").getroot()
-    assert len(image.findall("{*}rect")) == 1 + 3 + 3  # the background, and three bars per system
+    async def _measure_once(self, name: str) -> float:
+        return self._system.setting
+
+
+@pytest.mark.parametrize(("metric", "best"), [("call_ms", 1.0), ("submit", 4.0)])
+async def test_round_reports_best_tuning(metric: str, best: float) -> None:
+    assert await FakeRound(TunableSystem(), scale=1).measure(metric) == best
 
 
 def test_every_system_has_benchmark_and_title() -> None:
-    assert peers.PEERS.keys() == systems.SYSTEMS.keys() == report.TITLES.keys() - {report.BEFORE}
-    assert rounds.METRICS.keys() == report.METRICS.keys()
+    measured = {OURS}.union(*(metric.peers for metric in METRICS.values()))
+    assert peers.PEERS.keys() == systems.SYSTEMS.keys() == TITLES.keys() == measured
+    assert measure.SIZING.keys() == report.SIZING_TABLES.keys()
 
 
 @pytest.mark.parametrize(
@@ -128,10 +107,9 @@ def test_every_system_has_benchmark_and_title() -> None:
 def test_regression_requires_all_but_one_slow_round(
     metric: str, percent_of_release: tuple[int, ...], regressions: list[str]
 ) -> None:
-    before = dict.fromkeys(report.METRICS, 100)
+    before = dict.fromkeys(METRICS, 100)
     ours = [before | {metric: value} for value in percent_of_release]
-    figures = {report.BEFORE: [before] * 5, report.OURS: ours}
-    assert release.find_regressions(report.Comparison(machine={}, rounds=5, results=figures)) == regressions
+    assert release.find_regressions([before] * 5, ours) == regressions
 
 
 def test_benchmark_process_imports_no_internals() -> None:
@@ -141,22 +119,7 @@ import sys
 sys.modules.update(raftd=None, raftctl=None)  # importing either now fails
 from scripts.lib.bench import rounds, workloads
 """
-    subprocess.run([sys.executable, "-c", program], cwd=peers.ROOT, check=True)
+    subprocess.run([sys.executable, "-c", program], cwd=results.ROOT, check=True)
 
     imports = re.findall(r"(?:from|import) (raft[\w.]+)", inspect.getsource(systems.RaftScheduler))
     assert set(imports) == {"raftctl"}
-
-
-def test_remeasuring_a_workload_keeps_other_rows_and_sections(tmp_path: Path) -> None:
-    page = tmp_path / "performance.md"
-    microbenchmarks = f"{report.BEGIN}\nold\n{report.END}\n"
-    page.write_text(f"{workload_comparison.BEGIN}\n{report.END}\n{microbenchmarks}")
-
-    for key, wall_ms in (("trees", 1110), ("svc", 2220), ("trees", 3330)):
-        usage = {"wall_ms": wall_ms, "cpu_ms": 500, "peak_mib": 70}
-        workload_comparison.publish({key: {"machine": {}, "systems": {report.OURS: [usage]}}}, tmp_path)
-
-    text = page.read_text()
-    assert re.findall(r"\| ([\d.]+) s \|", text) == ["3.33", "2.22"]
-    assert text.count("0.50 s, 70 MiB") == 2
-    assert text.endswith(microbenchmarks)

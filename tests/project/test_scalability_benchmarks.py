@@ -24,10 +24,12 @@ with leader.slotless_cluster(1):
 """
 
 QUEUE = """
-from scripts.lib.bench import long_queue
+from scripts.lib.bench import long_queue, report
 
 long_queue.KILLS = 1
-long_queue.run_queue("separate", long_queue.submit_separately, 10)
+figures = long_queue.run_queue(long_queue.submit_separately, 10)
+for template in report.SIZING_TABLES["million"][1].values():
+    template.format(**figures)
 """
 
 

@@ -3,7 +3,6 @@
 import importlib
 import os
 import time
-from collections.abc import Callable
 from typing import Any
 
 MB = 1_000_000
@@ -31,38 +30,9 @@ def invert(array: Any) -> Any:
     return ~array
 
 
-def checksum(array: Any) -> int:
-    """Read every byte of an array."""
-    return int(array.view("u8").sum())
-
-
-def overwrite(array: Any) -> int:
-    """Modify every byte in place. The result reveals whether another call's changes are visible."""
-    array += 1
-    return int(array[-1])
-
-
-def overwrite_copy(array: Any) -> int:
-    """Overwrite a private copy of an array."""
-    return overwrite(array.copy())
-
-
-def call_with_imports(modules: list[str], function: Callable[[Any], Any], value: Any) -> Any:
-    """Import modules to warm up a worker, then call `function`."""
+def warm_up_worker(modules: tuple[str, ...]) -> int:
+    """Import modules, sleep so that other workers receive calls too, and return the pid."""
     for module in modules:
         importlib.import_module(module)
-    return function(value)
-
-
-def spin(duration_ms: float) -> None:
-    """Burn CPU time."""
-    end_s = time.thread_time() + duration_ms / 1000
-    while time.thread_time() < end_s:
-        pass
-
-
-def warm_up_worker(pause_s: float) -> int:
-    """Import numpy, sleep so that other workers receive calls too, and return the pid."""
-    new_array(0)
-    time.sleep(pause_s)
+    time.sleep(0.05)
     return os.getpid()

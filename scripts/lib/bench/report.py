@@ -1,335 +1,237 @@
-"""Renders ``scripts/bench peers`` results into docs/performance.md and docs/images/performance.svg."""
+"""Generates the chart and the marked sections of docs/performance.md and README.md from the results file."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+import argparse
+import math
+import re
+import sys
+import textwrap
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
 from pathlib import Path
 from statistics import median
-from typing import Any
 from xml.sax.saxutils import escape
 
-BEGIN = "<!-- written by scripts/bench peers: -->"
-END = "<!-- end -->"
+from scripts.lib.bench import results
+from scripts.lib.bench.metrics import METRICS, OURS, RATE, TITLES
+from scripts.lib.bench.results import COMPARISON, ROOT, Run
 
-OURS = "raft-scheduler"
-BEFORE = "before"
-"""The system name of the ``--before`` version, which is printed but never published."""
+PAGES = ("docs/performance.md", "README.md")
+CHART = "docs/images/performance.svg"
+MISSING = "(not measured)"
+TRIAL_WARNING = "**These figures come from a trial run, and are not meaningful.** "
+_SECTION = re.compile(r"(<!-- scripts/bench report: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
-TITLES = {
-    BEFORE: "before",
-    OURS: "**this project**",
-    "etcd": "etcd",
-    "ray": "Ray",
-    "dask": "Dask",
-    "celery": "Celery, fsync always",
-    "celery-everysec": "Celery, fsync every second",
-    "dbos": "DBOS on PostgreSQL",
-    "pool": "ProcessPoolExecutor",
-    "joblib": "joblib",
-    "hyperqueue": "HyperQueue",
-    "parallel": "GNU parallel",
-    "xargs": "xargs -P 3",
-    "cp": "`cp` and `sync`",
+# Each sizing table's first heading, and the heading and cell template of its other columns.
+SIZING_TABLES = {
+    "failover": (
+        "Busy workers",
+        {"Attempts killed": "{killed:,} of {running:,}", "All busy again after": "{recovery_s:.0f} s"},
+    ),
+    "workers": (
+        "Workers",
+        {
+            "No-op tasks per second": "{rate:,.0f}",
+            "Leader CPU time per task": "{cpu_ms:.2f} ms",
+            "Concurrent `submit` latency": "{submit_ms:.0f} ms",
+        },
+    ),
+    "million": (
+        "Submitted as",
+        {
+            "Submission": "{submit_s:.0f} s",
+            "Memory per member": "{memory_mib:,.0f} MiB",
+            "Snapshot": "{snapshot_s:.1f} s, {snapshot_mib:.0f} MiB",
+            "Failover": "{failover_ms:.0f} ms",
+            "Member restart": "{restart_s:.0f} s",
+        },
+    ),
 }
-ROLES = ("leader", "followers", "workers", "system", "client")
 
 
-@dataclass(frozen=True, slots=True)
-class Comparison:
-    """Results of all rounds for all systems.
-
-    Attributes:
-        machine: hardware and software description.
-        results: each system's metrics, one mapping per round. A failed round is empty.
-    """
-
-    machine: Mapping[str, str]
-    rounds: int
-    results: Mapping[str, Sequence[Mapping[str, Any]]]
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether every measurement succeeded."""
-        return all(all(rounds) for rounds in self.results.values())
-
-    def speedups(self, peer: str, key: str) -> list[float]:
-        """Return this project's speedup over another system in each round, worst first."""
-        rounds = zip(self.results.get(OURS, ()), self.results[peer], strict=False)
-        ratios = [ours[key] / theirs[key] for ours, theirs in rounds if key in ours and key in theirs]
-        return sorted(1 / ratio if key.endswith("_ms") else ratio for ratio in ratios)
-
-    def values(self, system: str, key: str) -> list[float]:
-        """Return a metric's value from each round that measured it."""
-        return [result[key] for result in self.results[system] if key in result]
-
-    def systems(self, *keys: str) -> list[str]:
-        """Return the systems that report any of these metrics."""
-        return [system for system in self.results if any(self.values(system, key) for key in keys)]
-
-    def cpu_ms(self, system: str, workload: str) -> dict[str, float]:
-        """Return the median CPU time per operation by process role, such as ``leader``."""
-        samples = [
-            result["cpu_ms"][workload]
-            for result in self.results[system]
-            if workload in result.get("cpu_ms", ())
-        ]
-        return {
-            role: median(result[role] for result in samples)
-            for role in ROLES
-            if samples and role in samples[0]
-        }
+def main(arguments: Sequence[str]) -> None:
+    """Regenerate the published figures from docs/performance.json."""
+    parser = argparse.ArgumentParser(prog="scripts/bench report", description=main.__doc__)
+    parser.add_argument("--check", action="store_true", help="fail if they are stale, and write nothing")
+    if not parser.parse_args(arguments).check:
+        write()
+    elif stale := render_stale():
+        sys.exit(f"stale figures in {', '.join(stale)}\ntry: scripts/bench report")
 
 
-def format_rate(*values: float) -> str:
-    """Format a throughput, optionally followed by its range."""
-    return _format_range([f"{value:,.0f}" for value in values])
+def write(root: Path = ROOT) -> None:
+    """Update the stale files."""
+    for name, text in render_stale(root).items():
+        (root / name).write_text(text, encoding="utf-8")
 
 
-def format_duration(*values_ms: float) -> str:
-    """Format a duration, optionally followed by its range. From 100 ms, the unit is seconds."""
-    if values_ms[0] < 100:
-        return _format_range([f"{value:.1f}" for value in values_ms], " ms")
-    return _format_range([f"{value / 1000:.2f}" for value in values_ms], " s")
-
-
-def _format_ratio(*values: float) -> str:
-    return _format_range([f"{value:.2f}" for value in values])
-
-
-def _format_range(texts: Sequence[str], unit: str = "") -> str:
-    middle, *bounds = texts
-    if len(set(texts)) == 1:
-        return f"{middle}{unit}"
-    return f"{middle}{unit} ({' to '.join(bounds)})"
-
-
-CALLS = {
-    "map": ("`map`, per second", format_rate),
-    "submit": ("`submit` loop, per second", format_rate),
-    "batches": ("Manual batches, per second", format_rate),
-    "call_ms": ("One call at a time", format_duration),
-}
-SHORT_CALLS = {
-    "utilization": ("Utilization with a `map` of 3 ms calls", _format_ratio),
-    "min_granularity_ms": ("Minimum task duration for 50% utilization", format_duration),
-}
-VALUES = {
-    "argument_ms": ("100 MB argument", format_duration),
-    "result_ms": ("100 MB result", format_duration),
-    "shared_ms": ("20 MB array shared by 200 calls", format_duration),
-    "values_ms": ("50 calls with 1 MB in and out", format_duration),
-}
-FILES = {
-    "in_ms": ("1 GB input (`--in`)", format_duration),
-    "out_ms": ("1 GB output (`--out`)", format_duration),
-}
-PROGRAMS = {
-    "programs": ("Programs per second", format_rate),
-    "array": ("`run --array 1-1000 true`, per second", format_rate),
-    "array_sdk": ("Same array via the SDK", format_rate),
-}
-COMMITS = {
-    "commit_ms": ("Latency, one client", format_duration),
-    "commits_64": ("64 callers, per second", format_rate),
-    "commits_256": ("256 callers, per second", format_rate),
-    "failover_ms": ("Failover, killed leader", format_duration),
-    "frozen_failover_ms": ("Failover, unresponsive leader", format_duration),
-}
-TABLES: dict[str, Mapping[str, tuple[str, Callable[..., str]]]] = {
-    "Python calls": CALLS,
-    "Task granularity": SHORT_CALLS,
-    "Large values": VALUES,
-    "Files": FILES,
-    "Programs": PROGRAMS,
-    "Commits": COMMITS,
-}
-METRICS = {key: column for columns in TABLES.values() for key, column in columns.items()}
-
-BASELINES = {
-    **dict.fromkeys(VALUES, "time with a process pool"),
-    **dict.fromkeys(FILES, "time with `cp` and `sync`"),
-    "array": "throughput via the SDK",
-    "utilization": "ideal speed",
-}
-"""Baseline descriptions for the metrics that are also reported as ratios."""
-
-
-def render_tables(comparison: Comparison) -> str:
-    """Render the generated section of performance.md."""
-    lines = []
-    for title, columns in TABLES.items():
-        if comparison.systems(*columns):
-            lines += [f"### {title}", "", *_render_metrics(comparison, columns), ""]
-    lines += ["### Baselines", "", *_render_baselines(comparison), ""]
-    lines += ["### CPU time", "", *_render_cpu_times(comparison), "", "### Microbenchmark environment", ""]
-    versions = ", ".join(
-        dict.fromkeys(result["version"] for rows in comparison.results.values() for result in rows if result)
-    )
-    machine = {**comparison.machine, "Versions": versions, "Rounds": str(comparison.rounds)}
-    lines += render_table(["Property", "Value"], [[name, value] for name, value in machine.items()])
-    return "\n".join(lines)
-
-
-def render_speedups(comparison: Comparison) -> str:
-    """Render a table of this project's speedup over each other system."""
-    keys = [key for key in METRICS if comparison.systems(key)]
-    rows = [
-        [TITLES[system], *(format_spread(comparison.speedups(system, key), _format_ratio) for key in keys)]
-        for system in comparison.results
-        if system != OURS
-    ]
-    return "\n".join(render_table(["Speed, relative to", *(f">{key}" for key in keys)], rows))
-
-
-def _render_baselines(comparison: Comparison) -> Iterator[str]:
-    """Yield a table of this project's results relative to their baselines."""
-    systems = [system for system in (BEFORE, OURS) if system in comparison.results]
-    rows = [
-        [
-            METRICS[key][0],
-            baseline,
-            *(
-                format_spread(_divide_by_baseline(comparison, system, key), _format_ratio)
-                for system in systems
-            ),
-        ]
-        for key, baseline in BASELINES.items()
-    ]
-    yield from render_table(["Benchmark", "Relative to", *(f">{TITLES[system]}" for system in systems)], rows)
-
-
-def _divide_by_baseline(comparison: Comparison, system: str, key: str) -> list[float]:
-    """Return a metric divided by its baseline, round by round."""
-    if key == "utilization":
-        return comparison.values(system, key)
-    if key == "array":
-        peer, baseline_key = system, "array_sdk"
-    elif key in FILES:
-        peer, baseline_key = "cp", key
-    else:
-        peer, baseline_key = "pool", key
-    rounds = zip(comparison.results[system], comparison.results.get(peer, ()), strict=False)
-    return [
-        ours[key] / theirs[baseline_key] for ours, theirs in rounds if key in ours and baseline_key in theirs
-    ]
-
-
-def _render_metrics(
-    comparison: Comparison, columns: Mapping[str, tuple[str, Callable[..., str]]]
-) -> Iterator[str]:
-    """Yield a table with each metric's median and range."""
-    rows = [
-        [
-            TITLES[system],
-            *(
-                format_spread(comparison.values(system, key), formatter)
-                for key, (_, formatter) in columns.items()
-            ),
-        ]
-        for system in comparison.systems(*columns)
-    ]
-    yield from render_table(["System", *(f">{title}" for title, _ in columns.values())], rows)
-
-
-def format_spread(values: Sequence[float], formatter: Callable[..., str]) -> str:
-    """Format the median and range of several rounds."""
-    return formatter(median(values), min(values), max(values)) if values else "-"
-
-
-def _render_cpu_times(comparison: Comparison) -> Iterator[str]:
-    workloads = {
-        "submit": "call in a `submit` loop",
-        "commit_ms": "commit, one client",
-        "commits_256": "commit, 256 callers",
+def render_stale(root: Path = ROOT) -> dict[str, str]:
+    """Return the new text of each file that does not match the results."""
+    runs = results.load(root)
+    comparison = runs[COMPARISON]
+    sections = {
+        "origin": _wrap(_describe_origin(comparison)),
+        "losses": render_losses(comparison),
+        "results": _render_results(comparison),
+        "survivors": f"**{describe_survivors(runs['failover'])}**",
+        "summary": _render_summary(runs),
+        **{name: _render_sizing(runs[name], *layout) for name, layout in SIZING_TABLES.items()},
     }
+    old = {name: (root / name).read_text(encoding="utf-8") for name in (*PAGES, CHART)}
+    new = {
+        name: _SECTION.sub(lambda match: f"{match[1]}{sections[match[2]]}\n{match[3]}", old[name])
+        for name in PAGES
+    }
+    new[CHART] = _render_chart(comparison)
+    return {name: text for name, text in new.items() if text != old[name]}
+
+
+def _rank(run: Run, key: str) -> dict[str, float]:
+    """Return each system's median, best first."""
+    medians = {name: median(values) for name in TITLES if (values := run.values(name, key))}
+    return dict(sorted(medians.items(), key=lambda item: METRICS[key].cost(item[1])))
+
+
+def _format_number(value: float) -> str:
+    """Round to two significant digits, since runs differ by more than that."""
+    return f"{float(f'{value:.2g}'):,.10g}"
+
+
+def _format_factor(factor: float) -> str:
+    return "too low to measure" if math.isinf(factor) else f"{_format_number(factor)}x"
+
+
+def _format_figure(run: Run, system: str, key: str, with_range: bool = False) -> str:
+    values, unit = run.values(system, key), METRICS[key].unit
+    if not values:
+        return MISSING
+    if unit == "ms" and median(values) >= 1000:
+        values, unit = [value / 1000 for value in values], "s"
+    text = _format_number(median(values)) + (f" {unit}" if unit.isalpha() else unit)
+    low, high = _format_number(min(values)), _format_number(max(values))
+    return f"{text} ({low} to {high})" if with_range and low != high else text
+
+
+def _wrap(text: str) -> str:
+    return textwrap.fill(text, 120, break_on_hyphens=False)
+
+
+def _render_table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return "".join(f"| {' | '.join(row)} |\n" for row in (headers, ["---"] * len(headers), *rows))
+
+
+def _describe_origin(run: Run) -> str:
+    warning = TRIAL_WARNING if run.is_trial else ""
+    rounds = "One run" if run.rounds == 1 else f"Medians of {run.rounds} interleaved rounds"
+    disk = "" if run.fsync_ms is None else f", {_format_number(run.fsync_ms)} ms per fsync"
+    return f"{warning}{rounds} of version {run.version} (`{run.commit}`) on {run.date}: {run.machine}{disk}."
+
+
+def render_losses(run: Run) -> str:
+    """List every metric in which another system is better, largest gap first."""
     rows = []
-    for workload, title in workloads.items():
-        for system in comparison.results:
-            if cpu_ms := comparison.cpu_ms(system, workload):
-                cells = [f"{cpu_ms[role]:.3f}" if role in cpu_ms else "-" for role in ROLES]
-                rows.append([title, TITLES[system], *cells, f"{sum(cpu_ms.values()):.3f}"])
-    yield from render_table(["CPU ms per", "System", *(f">{role}" for role in ROLES), ">total"], rows)
-
-
-def render_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Yield a Markdown table. A ``>`` prefix on a header right-aligns the column."""
-    yield f"| {' | '.join(header.removeprefix('>') for header in headers)} |"
-    yield f"|{'|'.join('---:' if header.startswith('>') else '---' for header in headers)}|"
-    for row in rows:
-        yield f"| {' | '.join(row)} |"
-
-
-def replace_section(page: Path, begin: str, text: str) -> None:
-    """Replace everything between the `begin` marker and the next `END` marker."""
-    before, rest = page.read_text(encoding="utf-8").split(begin)
-    _, after = rest.split(END, 1)
-    page.write_text(f"{before}{begin}\n\n{text}\n\n{END}{after}", encoding="utf-8")
-
-
-def write(comparison: Comparison, docs: Path) -> None:
-    """Update the generated section of performance.md and the chart."""
-    comparison = replace(
-        comparison, results={name: rows for name, rows in comparison.results.items() if name != BEFORE}
+    for key, metric in METRICS.items():
+        costs = {name: metric.cost(value) for name, value in _rank(run, key).items()}
+        if OURS not in costs:
+            continue
+        factors = {
+            name: costs[OURS] / cost if cost else math.inf
+            for name, cost in costs.items()
+            if cost < costs[OURS]
+        }
+        if factors:
+            winners = ", ".join(
+                f"{TITLES[name]} ({_format_factor(factor)})" for name, factor in factors.items()
+            )
+            rows.append((max(factors.values()), [metric.title, _format_figure(run, OURS, key), winners]))
+    return _render_table(
+        ["Benchmark", OURS, "Better systems"], [row for _, row in sorted(rows, reverse=True)]
     )
-    replace_section(docs / "performance.md", BEGIN, render_tables(comparison))
-    (docs / "images" / "performance.svg").write_text(render_chart(comparison), encoding="utf-8")
+
+
+def _render_results(run: Run) -> str:
+    rows = []
+    for key, metric in METRICS.items():
+        others = [
+            f"{TITLES[name]} {_format_figure(run, name, key, with_range=True)}" for name in metric.peers
+        ]
+        rows.append([metric.title, _format_figure(run, OURS, key, with_range=True), "; ".join(others)])
+    versions = dict.fromkeys(version for name in TITLES for version in run.values(name, "version"))
+    table = _render_table(["Benchmark", OURS, "Other systems"], rows)
+    return table + "\n" + _wrap(f"Versions: {', '.join(versions)}.")
+
+
+def _render_sizing(run: Run, heading: str, columns: Mapping[str, str]) -> str:
+    rows = [
+        [case, *(template.format(**rounds[0]) if rounds else "failed" for template in columns.values())]
+        for case, rounds in run.figures.items()
+    ]
+    return _render_table([heading, *columns], rows) + "\n" + _wrap(_describe_origin(run))
+
+
+def describe_survivors(run: Run) -> str:
+    """State up to which size no failover killed an attempt."""
+    sizes = sorted(run.figures, key=int)
+    survived = list(takewhile(lambda size: run.values(size, "killed") == [0], sizes))
+    if not survived:
+        return f"{sizes[0]} busy simulated workers did not survive a failover without losing attempts."
+    limit = f"; {sizes[len(survived)]} did not" if survived != sizes else ""
+    return f"{survived[-1]} busy simulated workers survived a failover without losing an attempt{limit}."
+
+
+def _render_summary(runs: Mapping[str, Run]) -> str:
+    run = runs[COMPARISON]
+    ours, ray = ({key: _format_figure(run, name, key) for key in METRICS} for name in (OURS, "ray"))
+    return _wrap(
+        f"{TRIAL_WARNING if run.is_trial else ''}In the [benchmarks](docs/performance.md) of {run.version} on "
+        f"{run.machine.partition(',')[0]}, short calls reached {ours['map']} in a large `map` (Ray: {ray['map']}) and "
+        f"{ours['submit']} with `submit`, and programs {ours['programs']}. One call at a time took {ours['call_ms']} "
+        f"(Ray: {ray['call_ms']}). {describe_survivors(runs['failover'])}"
+    )
 
 
 # --- chart -----------------------------------------------------------------------------------------------------------
 
-PANELS = {
-    "map": ("Python calls per second with map and default settings (higher is better)", format_rate),
-    "submit": ("Python calls per second in a submit loop (higher is better)", format_rate),
-    "batches": ("Python calls per second with manual batches (higher is better)", format_rate),
-    "call_ms": ("one Python call at a time (lower is better)", format_duration),
-    "argument_ms": ("a Python call with a 100 MB argument (lower is better)", format_duration),
-    "programs": ("programs per second, three at a time (higher is better)", format_rate),
-    "commits_256": ("commits per second, 256 callers (higher is better)", format_rate),
-    "commit_ms": ("one commit at a time (lower is better)", format_duration),
-    "failover_ms": (
-        "failover: from killing the leader to the next commit (lower is better)",
-        format_duration,
-    ),
-    "frozen_failover_ms": (
-        "failover if the leader stops responding, like a lost machine (lower is better)",
-        format_duration,
-    ),
-}
-WIDTH = 760
-LABEL_WIDTH = 250
-BAR_WIDTH = 400
-ROW_HEIGHT = 24
-TITLE_HEIGHT = 40
-FONT = 'font-family="sans-serif" font-size="13"'
+PANELS = (
+    ("map", "submit"),
+    ("call_ms", "first_map_ms"),
+    ("argument_ms", "logistic_ms"),
+    ("programs", "idle_mib"),
+    ("failover_ms", "frozen_failover_ms"),
+)
+PANEL_WIDTH = 420
+LABEL_WIDTH = 115
+BAR_WIDTH = 210
+ROW_HEIGHT = 22
 
 
-def render_chart(comparison: Comparison) -> str:
-    """Render the medians as an SVG bar chart."""
-    parts = []
-    top = 10
-    for key, (title, formatter) in PANELS.items():
-        values = {system: median(comparison.values(system, key)) for system in comparison.systems(key)}
-        parts.append(f'<text x="10" y="{top + 20}" font-weight="bold">{escape(title)}</text>')
-        top += TITLE_HEIGHT - 8
-        for system, value in values.items():
-            length = max(1, round(BAR_WIDTH * value / max(values.values())))
-            colour = "#2a7de1" if system == OURS else "#b4bcc8"
-            name = escape(TITLES[system].strip("*"))
-            parts.append(f'<text x="{LABEL_WIDTH - 8}" y="{top + 15}" text-anchor="end">{name}</text>')
-            parts.append(
-                f'<rect x="{LABEL_WIDTH}" y="{top + 2}" width="{length}" height="{ROW_HEIGHT - 6}" fill="{colour}"/>'
-            )
-            parts.append(
-                f'<text x="{LABEL_WIDTH + length + 6}" y="{top + 15}">{escape(formatter(value))}</text>'
-            )
-            top += ROW_HEIGHT
-        top += 12
-    return render_svg(parts, top)
+def _render_chart(run: Run) -> str:
+    parts: list[str] = []
+    top = 0
+    for keys in PANELS:
+        for column, key in enumerate(keys):
+            parts += [
+                f'<g transform="translate({column * PANEL_WIDTH} {top})">',
+                *_render_panel(run, key),
+                "</g>",
+            ]
+        top += ROW_HEIGHT * (2 + max(len(_rank(run, key)) for key in keys))
+    size = f'viewBox="0 0 {2 * PANEL_WIDTH} {top}"'
+    header = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13">'
+    return "\n".join([header, '<rect width="100%" height="100%" fill="white"/>', *parts, "</svg>\n"])
 
 
-def render_svg(parts: Sequence[str], height: int) -> str:
-    """Wrap SVG elements in a document with a white background."""
-    header = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" {FONT}>'
-    background = f'<rect width="{WIDTH}" height="{height}" fill="white"/>'
-    return "\n".join([header, background, *parts, "</svg>\n"])
+def _render_panel(run: Run, key: str) -> Iterator[str]:
+    """Yield one metric's bars, on a linear scale from zero."""
+    title = escape(METRICS[key].title.replace("`", ""))
+    direction = "higher" if METRICS[key].unit == RATE else "lower"
+    yield f'<text x="10" y="22"><tspan font-weight="bold">{title}</tspan> ({direction} is better)</text>'
+    medians = _rank(run, key)
+    for row, (system, value) in enumerate(medians.items()):
+        top = 32 + row * ROW_HEIGHT
+        length = max(1, round(BAR_WIDTH * value / max(medians.values())))
+        colour = "#2a7de1" if system == OURS else "#b4bcc8"
+        yield f'<text x="{LABEL_WIDTH - 8}" y="{top + 13}" text-anchor="end">{TITLES[system]}</text>'
+        yield f'<rect x="{LABEL_WIDTH}" y="{top}" width="{length}" height="17" fill="{colour}"/>'
+        yield f'<text x="{LABEL_WIDTH + length + 6}" y="{top + 13}">{_format_figure(run, system, key)}</text>'

@@ -209,7 +209,7 @@ async def measure(client: AsyncClient, names: Sequence[str], duration_s: float) 
 
 
 def main(argv: Sequence[str]) -> None:
-    """Parse the arguments after ``cluster``, and measure the cluster that raftctl selects."""
+    """Measure the running cluster that raftctl selects."""
     parser = argparse.ArgumentParser(
         prog="scripts/bench cluster",
         description="Measure a running cluster. Select it with RAFTCTL_CLUSTER or RAFTCTL_JOIN_FILE.",

@@ -1,4 +1,4 @@
-"""Adapters that give the systems compared by ``scripts/bench peers`` a common interface.
+"""Adapters that give the systems compared by ``scripts/bench run`` a common interface.
 
 `rounds` imports this module in each system's own environment, so third-party imports must stay inside the adapters.
 """
@@ -22,7 +22,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from scripts.lib.bench import postgres, processes
+from scripts.lib.bench import postgres
 from scripts.lib.bench.etcd_client import EtcdClient
 from scripts.lib.bench.functions import square
 
@@ -54,17 +54,21 @@ class System(ABC):
     def version(self) -> str:
         """Return the name and version of the system."""
 
-    async def processes(self) -> dict[str, list[int]]:
-        """Return the system's pids by role, such as ``leader``, excluding this process."""
-        return {"system": processes.descendants(os.getpid())}
-
     def apply_tunings(self, metric: str) -> Iterator[None]:
         """Apply each configuration that is worth trying for a metric, and yield while it is measured."""
         yield
 
 
 class MapSystem(System):
-    """A system that runs Python functions in other processes."""
+    """A system that runs Python functions in other processes.
+
+    Attributes:
+        first_map_code: a line with which a new program connects and computes `results` from `square` and `numbers`.
+        joblib_backend: the name of the system's backend, if it has one.
+    """
+
+    first_map_code: str
+    joblib_backend: str
 
     @abstractmethod
     def map(self, numbers: range, size: int | None) -> list[int]:
@@ -127,10 +131,6 @@ class TransferSystem(System):
     def send_file(self, path: Path) -> int:
         """Stage a program's input file and return the number of bytes received."""
 
-    @abstractmethod
-    def fetch_file(self, path: Path) -> int:
-        """Download a program's output file and return the number of bytes received."""
-
 
 class ProgramSystem(System):
     """A system that runs programs, `WORKERS` at a time."""
@@ -159,17 +159,13 @@ class StoreSystem(System):
 # --- the systems -----------------------------------------------------------------------------------------------------
 
 
-_ARRAY_PROGRAM = """
-import sys, raftctl
-with raftctl.Client() as client:
-    array = raftctl.Submission("shell", ("true",), array=range(1, int(sys.argv[1]) + 1))
-    job = client.wait_job(client.submit(array).job_id)
-sys.exit(job.succeeded != job.total)
-"""
-
-
 class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
     """This project. Uses only the public CLI and SDK, so it also works with old releases."""
+
+    first_map_code = (
+        "import raftctl; executor = raftctl.RaftExecutor(); results = executor.map(square, numbers)"
+    )
+    joblib_backend = "raft"
 
     async def start(self) -> None:
         import raftctl
@@ -196,33 +192,14 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
     def version(self) -> str:
         return f"raft-scheduler {self._sdk.__version__}"
 
-    async def processes(self) -> dict[str, list[int]]:
-        return {
-            "leader": [node["pid"] for node in self._nodes if node["id"] == self._leader],
-            "followers": [node["pid"] for node in self._nodes if node["id"] != self._leader],
-            "workers": [pid for node in self._nodes for pid in processes.descendants(node["pid"])],
-        }
-
     async def run_programs(self, count: int) -> None:
         array = self._sdk.Submission("shell", ("true",), array=range(1, count + 1))
         job = await self._client.wait_job((await self._client.submit(array)).job_id)
         if job.succeeded != count:
             raise RuntimeError(f"only {job.succeeded} of {count} programs succeeded")
 
-    def run_array_with_cli(self, count: int) -> None:
-        """Run a job array of `count` no-op programs through the CLI."""
-        run_raftctl("run", "--array", f"1-{count}", "true")
-
-    def run_array_with_sdk(self, count: int) -> None:
-        """Run the same array through the SDK, in a new interpreter so that startup costs are comparable."""
-        subprocess.run((sys.executable, "-c", _ARRAY_PROGRAM, str(count)), check=True)
-
     def send_file(self, path: Path) -> int:
         return int(run_raftctl("run", "--in", str(path), "wc", "-c", str(path)).split()[0])
-
-    def fetch_file(self, path: Path) -> int:
-        run_raftctl("run", "--out", "fetched", "mv", str(path.absolute()), "fetched")
-        return Path("fetched").stat().st_size
 
     async def store(self) -> None:
         # The one-hour delay keeps the task from running.
@@ -230,7 +207,7 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem):
 
     async def fail_leader(self, signum: signal.Signals) -> float:
         await self.store()  # opens the connection
-        (leader,) = (await self.processes())["leader"]
+        (leader,) = [node["pid"] for node in self._nodes if node["id"] == self._leader]
         start_s = time.monotonic()
         os.kill(leader, signum)
         await self.store()
@@ -302,13 +279,6 @@ class Etcd(StoreSystem):
         self._leader = ids.index(leaders.pop())
         self._client = await EtcdClient.connect(self._ports[self._leader])
 
-    async def processes(self) -> dict[str, list[int]]:
-        leader = self._members[self._leader]
-        return {
-            "leader": [leader.pid],
-            "followers": [member.pid for member in self._members if member is not leader],
-        }
-
     async def store(self) -> None:
         await self._client.put(new_value().encode())
 
@@ -351,8 +321,7 @@ class Ray(FunctionSystem):
     async def start(self) -> None:
         import ray
 
-        os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
-        ray.init(
+        context = ray.init(
             num_cpus=WORKERS,
             include_dashboard=False,
             log_to_driver=False,
@@ -360,12 +329,17 @@ class Ray(FunctionSystem):
             object_store_memory=2**30,
             _temp_dir=os.getcwd(),
         )
+        # For so few calls, plain tasks avoid the cost of starting a pool.
+        self.first_map_code = (
+            f"import ray; ray.init({context['gcs_address']!r}, log_to_driver=False); "
+            "results = ray.get(list(map(ray.remote(square).remote, numbers)))"
+        )
         self._ray = ray
         self._remote = cache(ray.remote)
 
     @cached_property
     def _pool(self) -> Any:
-        """The pool, started on demand so that its processes do not count towards other workloads' memory."""
+        """The pool, started on demand so that its processes do not count towards the idle cost."""
         from ray.util.multiprocessing import Pool
 
         return Pool(WORKERS)
@@ -393,11 +367,17 @@ class Ray(FunctionSystem):
 class Dask(FunctionSystem):
     """Dask with a local cluster."""
 
+    joblib_backend = "dask"
+
     async def start(self) -> None:
         from distributed import Client, LocalCluster
 
         self._cluster = LocalCluster(n_workers=WORKERS, threads_per_worker=1, dashboard_address=None)
         self._client = Client(self._cluster)
+        self.first_map_code = (
+            f"import distributed; client = distributed.Client({self._cluster.scheduler_address!r}); "
+            "results = client.gather(client.map(square, numbers))"
+        )
 
     async def stop(self) -> None:
         self._client.close()
@@ -425,14 +405,12 @@ class Dask(FunctionSystem):
 
 
 class Celery(CallSystem):
-    """Celery with a Redis that fsyncs every command before replying."""
-
-    fsync = "always"
+    """Celery with a Redis that fsyncs once per second, so a power failure loses the latest tasks."""
 
     async def start(self) -> None:
         path = f"{os.getcwd()}/redis.sock"
         os.environ["BENCH_REDIS"] = f"redis+socket://{path}"
-        durable = ("--appendonly", "yes", "--appendfsync", self.fsync, "--save", "")
+        durable = ("--appendonly", "yes", "--appendfsync", "everysec", "--save", "")
         self._redis = _start_quietly(("redis-server", "--port", "0", "--unixsocket", path, *durable))
         self._wait_for_redis(path)
         from scripts.lib.bench.celery_app import task
@@ -470,12 +448,6 @@ class Celery(CallSystem):
     def submit(self, numbers: range) -> list[int]:
         results = [self._task.delay(item) for item in numbers]
         return [result.get(timeout=START_TIMEOUT_S) for result in results]
-
-
-class CeleryEverySecond(Celery):
-    """Celery with a Redis that fsyncs once per second, so a power failure loses the latest tasks."""
-
-    fsync = "everysec"
 
 
 class Dbos(CallSystem):
@@ -555,6 +527,11 @@ class Dbos(CallSystem):
 class Pool(ExecutorSystem):
     """The standard library's ``ProcessPoolExecutor``: no network and no persistence."""
 
+    first_map_code = (
+        f"from concurrent import futures; executor = futures.ProcessPoolExecutor({WORKERS}); "
+        "results = executor.map(square, numbers)"
+    )
+
     async def start(self) -> None:
         self.executor = ProcessPoolExecutor(WORKERS)
 
@@ -567,6 +544,11 @@ class Pool(ExecutorSystem):
 
 class Joblib(MapSystem):
     """joblib's default process backend: no network and no persistence."""
+
+    first_map_code = (
+        f"import joblib; results = joblib.Parallel({WORKERS})(map(joblib.delayed(square), numbers))"
+    )
+    joblib_backend = "loky"
 
     async def start(self) -> None:
         pass
@@ -620,10 +602,10 @@ def _wait_for_file(path: str) -> None:
         time.sleep(0.005)
 
 
-class Parallel(ProgramSystem):
-    """GNU parallel: no queue and no persistence."""
+class Xargs(ProgramSystem):
+    """``xargs -P``, the cheapest way to start programs."""
 
-    argv: tuple[str, ...] = ("parallel", "-j", str(WORKERS), "true {}")
+    argv = ("xargs", "-P", str(WORKERS), "-n", "1", "true")
 
     async def start(self) -> None:
         pass
@@ -632,18 +614,12 @@ class Parallel(ProgramSystem):
         pass
 
     def version(self) -> str:
-        return " ".join(_capture_stdout(self.argv[0], "--version").splitlines()[0].split()[:3])
+        return _capture_stdout("xargs", "--version").splitlines()[0]
 
     async def run_programs(self, count: int) -> None:
         numbers = "".join(f"{number}\n" for number in range(count))
         process = await asyncio.create_subprocess_exec(*self.argv, stdin=subprocess.PIPE)
         await process.communicate(numbers.encode())
-
-
-class Xargs(Parallel):
-    """``xargs -P``, the cheapest way to start programs."""
-
-    argv = ("xargs", "-P", str(WORKERS), "-n", "1", "true")
 
 
 class Copy(TransferSystem):
@@ -664,8 +640,6 @@ class Copy(TransferSystem):
         subprocess.run(("sync", copy), check=True)
         return copy.stat().st_size
 
-    fetch_file = send_file
-
 
 SYSTEMS: dict[str, type[System]] = {
     "raft-scheduler": RaftScheduler,
@@ -673,12 +647,10 @@ SYSTEMS: dict[str, type[System]] = {
     "ray": Ray,
     "dask": Dask,
     "celery": Celery,
-    "celery-everysec": CeleryEverySecond,
     "dbos": Dbos,
     "pool": Pool,
     "joblib": Joblib,
     "hyperqueue": HyperQueue,
-    "parallel": Parallel,
     "xargs": Xargs,
     "cp": Copy,
 }

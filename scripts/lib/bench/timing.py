@@ -1,6 +1,6 @@
 """Latency and throughput measurement.
 
-Import only the standard library here: ``scripts/bench peers`` uses this module to time other systems, in environments
+Import only the standard library here: ``scripts/bench run`` uses this module to time other systems, in environments
 without this project's dependencies.
 """
 

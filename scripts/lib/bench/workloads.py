@@ -1,362 +1,155 @@
-"""Real workloads, written as a user would write them. Runs one round for one system::
+"""Workloads of a fixed size. Each takes a system and a size multiplier, and returns milliseconds.
 
-    python -m scripts.lib.bench.workloads SYSTEM SCALE WORKLOAD...
-
-Each workload first runs at a small scale, on different data, to warm up. The results are printed as one line of JSON.
-Like `rounds`, this module runs in each system's environment and against old releases, so it imports libraries lazily.
+Generating the data is not timed. Libraries are imported lazily, because not every system's environment has them.
 """
 
 from __future__ import annotations
 
-import asyncio
-import json
 import math
 import os
-import pty
 import subprocess
 import sys
-import termios
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from scripts.lib.bench import functions, processes, sized_workloads
-from scripts.lib.bench.functions import MB, new_array, square
-from scripts.lib.bench.processes import Meter
-from scripts.lib.bench.report import BEFORE, OURS
-from scripts.lib.bench.systems import SYSTEMS, WORKERS, run_raftctl
+from scripts.lib.bench.functions import MB, get_length, invert, new_array, warm_up_worker
+from scripts.lib.bench.systems import START_TIMEOUT_S, WORKERS, FunctionSystem, MapSystem, TransferSystem
 
-WARM_UP_SCALE = 0.02
-SLOW_FSYNC = Path(__file__).parents[3] / "tests/e2e/slow_fsync"
+_FIRST_MAP_PROGRAM = """
+def square(number):
+    return number * number
 
-
-@dataclass(frozen=True, slots=True)
-class Trial:
-    """One run of a workload on one system.
-
-    Attributes:
-        name: the system's name.
-        system: its running adapter, or None for plain Mitsuba.
-        scale: workload size multiplier.
-        meter: the context manager that the workload wraps around its timed part.
-    """
-
-    name: str
-    system: Any
-    scale: float
-    meter: Meter
-
-    def scaled(self, count: int) -> int:
-        """Scale a count, rounding up."""
-        return math.ceil(count * self.scale)
+if __name__ == "__main__":
+    numbers = range(100)
+    {}
+    print(sum(results), flush=True)
+"""
 
 
-def _verify(result: object, expected: object) -> None:
-    if result != expected:
+def warm_up(call_all: Callable[..., list[Any]], *modules: str) -> None:
+    """Wait until every worker has run a call and imported the modules. Some systems start workers on demand."""
+    pids = set[int]()
+    deadline_s = time.monotonic() + START_TIMEOUT_S
+    while len(pids) < WORKERS:
+        if time.monotonic() > deadline_s:
+            raise TimeoutError(f"only {len(pids)} of {WORKERS} workers run calls")
+        pids.update(call_all(warm_up_worker, [("numpy", *modules)] * 2 * WORKERS))
+
+
+def _time_ms(action: Callable[[], object], expected: object) -> float:
+    """Time `action`. Raise RuntimeError unless it returns `expected`."""
+    start_s = time.monotonic()
+    if (result := action()) != expected:
         raise RuntimeError(f"the result is {result!r:.100}, not {expected!r:.100}")
+    return 1000 * (time.monotonic() - start_s)
 
 
-# --- scikit-learn and Dask -------------------------------------------------------------------------------------------
+def _run_first_map(system: MapSystem, scale: float) -> float:
+    program = Path("program", "first_map.py").absolute()
+    program.parent.mkdir()
+    program.write_text(_FIRST_MAP_PROGRAM.format(system.first_map_code))
+    with subprocess.Popen((sys.executable, program), cwd=program.parent, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        return _time_ms(process.stdout.readline, b"328350\n")
 
 
-def _search_trees(trial: Trial) -> list[float]:
+def _search_trees(system: MapSystem, scale: float) -> float:
     from sklearn import datasets, tree
 
-    grid = {"min_samples_split": range(2, 2 + trial.scaled(100))}
+    grid = {"min_samples_split": range(2, 2 + math.ceil(100 * scale))}
     return _search(
-        trial, tree.DecisionTreeClassifier(random_state=0), grid, *datasets.load_iris(return_X_y=True)
+        system, tree.DecisionTreeClassifier(random_state=0), grid, datasets.load_iris(return_X_y=True)
     )
 
 
-def _search_svc(trial: Trial) -> list[float]:
-    from sklearn import datasets, svm
-
-    grid = {"C": [0.1, 1, 10][: trial.scaled(3)], "gamma": [1e-4, 3e-4, 1e-3][: trial.scaled(3)]}
-    samples, labels = datasets.load_digits(return_X_y=True)
-    count = max(100, trial.scaled(len(labels)))
-    return _search(trial, svm.SVC(), grid, samples[:count], labels[:count])
-
-
-def _search_logistic(trial: Trial) -> list[float]:
+def _search_logistic(system: MapSystem, scale: float) -> float:
     from sklearn import datasets, linear_model
 
-    data = datasets.make_classification(trial.scaled(50_000), 100, random_state=0)
-    return _search(trial, linear_model.LogisticRegression(), {"C": [0.1, 1, 10]}, *data)
+    data = datasets.make_classification(math.ceil(50_000 * scale), 100, random_state=0)
+    return _search(system, linear_model.LogisticRegression(), {"C": [0.1, 1, 10]}, data)
 
 
-def _search(trial: Trial, estimator: Any, grid: dict[str, Any], samples: Any, labels: Any) -> list[float]:
-    """Run a five-fold grid search on all workers and return the scores."""
+def _search(system: MapSystem, estimator: Any, grid: dict[str, Any], data: Any) -> float:
+    """Time a five-fold grid search on all workers."""
     import joblib  # type: ignore[import-untyped]  # joblib has no type stubs
     from sklearn.model_selection import GridSearchCV
 
     import raftctl.joblib  # noqa: F401  # registers the backend
 
     def call_all(function: Callable[[Any], Any], values: list[Any]) -> list[Any]:
-        call = joblib.delayed(functions.call_with_imports)
-        modules = [GridSearchCV.__module__, type(estimator).__module__]
-        return list(joblib.Parallel(batch_size=1)(call(modules, function, value) for value in values))
+        return list(joblib.Parallel(batch_size=1)(map(joblib.delayed(function), values)))
 
-    backend, n_jobs = {OURS: ("raft", -1), "dask": ("dask", -1), "joblib": ("loky", WORKERS)}[trial.name]
     search = GridSearchCV(estimator, grid, refit=False, error_score="raise")
-    with joblib.parallel_config(backend, n_jobs=n_jobs):
-        sized_workloads.warm_up(call_all)
-        with trial.meter:
-            search.fit(samples, labels)
-    return list(search.cv_results_["mean_test_score"])
+    backend = system.joblib_backend
+    with joblib.parallel_config(backend, n_jobs=WORKERS if backend == "loky" else -1):
+        warm_up(call_all, GridSearchCV.__module__, type(estimator).__module__)
+        return _time_ms(lambda: search.fit(*data).best_score_ > 0.7, True)
 
 
-def _compute(trial: Trial, array: Any, **options: int) -> Any:
-    """Time the computation of a Dask array and return its value."""
-    system = trial.system
-    sized_workloads.warm_up(
-        lambda function, values: system.call_each(
-            partial(functions.call_with_imports, ["dask.array"], function), values
-        )
-    )
-    with trial.meter:
-        return (
-            array.compute() if trial.name == "dask" else array.compute(scheduler=system.executor, **options)
-        )
-
-
-def _sum_dask_array(trial: Trial, **options: int) -> None:
+def _sum_dask_array(system: FunctionSystem, scale: float) -> float:
     import dask.array
 
-    chunk_length = 10_000
-    length = trial.scaled(400) * chunk_length
-    total = dask.array.arange(length, chunks=chunk_length).sum()
-    _verify(_compute(trial, total, **options), length * (length - 1) // 2)
+    length = math.ceil(400 * scale) * 10_000
+    return _compute(system, dask.array.arange(length, chunks=10_000).sum(), length * (length - 1) // 2)
 
 
-def _add_transpose(trial: Trial) -> list[float]:
+def _add_transpose(system: FunctionSystem, scale: float) -> float:
     import dask.array
 
-    side = 4 * trial.scaled(1000)
+    side = 4 * math.ceil(1000 * scale)
     array = dask.array.random.default_rng(1).random((side, side), chunks=side // 4)
-    return [float(_compute(trial, (array + array.T).mean())) / 2]
+    return _compute(system, (array + array.T).mean(), 1)
 
 
-def _sort_columns(trial: Trial) -> list[float]:
-    """Rechunk 16 row blocks into 16 column blocks, and return the mean of the columns' lower quartiles."""
+def _compute(system: FunctionSystem, scalar: Any, expected: int) -> float:
+    """Time a Dask computation on the system's executor, or else on Dask's own cluster."""
     import dask.array
-    import numpy as np
 
-    width = trial.scaled(250)
-    side = 16 * width
-    rows = dask.array.random.default_rng(2).random((side, side), chunks=(width, side))
-    columns = rows.rechunk((side, width), method="tasks").map_blocks(np.sort, axis=0, dtype=float)
-    return [float(_compute(trial, columns[side // 4].mean()))]
+    compute = partial(dask.compute, scheduler=getattr(system, "executor", None))
+    warm_up(system.call_each, "dask.array")
+    compute(dask.array.ones(8, chunks=1).sum())
+    return _time_ms(lambda: round(compute(scalar)[0], 1), expected)
 
 
-# --- calls -----------------------------------------------------------------------------------------------------------
+def _exchange_values(system: FunctionSystem, scale: float) -> float:
+    arrays = [new_array(MB) for _ in range(math.ceil(50 * scale))]
+    warm_up(system.call_each)
+    return _time_ms(lambda: sum(map(len, system.call_each(invert, arrays))), len(arrays) * MB)
 
 
-def _submit_short_calls(trial: Trial, max_workers: int | None) -> None:
-    import raftctl
-
-    numbers = range(trial.scaled(400))
-    with raftctl.RaftExecutor(max_workers) as executor:
-        sized_workloads.warm_up(lambda function, values: list(executor.map(function, values, chunksize=1)))
-        with trial.meter:
-            futures = [executor.submit(square, number) for number in numbers]
-            results = [future.result() for future in futures]
-    _verify(results, list(map(square, numbers)))
+def _share_array(system: FunctionSystem, scale: float, size_mb: int, count: int) -> float:
+    array = new_array(math.ceil(size_mb * scale) * MB)
+    warm_up(system.call_each)
+    return _time_ms(lambda: system.call_each(get_length, [system.share(array)] * count), [len(array)] * count)
 
 
-def _call_sequentially(trial: Trial) -> None:
-    numbers = range(trial.scaled(100))
-    sized_workloads.warm_up(trial.system.call_each)
-    with trial.meter:
-        results = [trial.system.call_each(square, [number])[0] for number in numbers]
-    _verify(results, list(map(square, numbers)))
+def _return_array(system: FunctionSystem, scale: float) -> float:
+    size_bytes = math.ceil(100 * scale) * MB
+    warm_up(system.call_each)
+    return _time_ms(lambda: len(system.call_each(new_array, [size_bytes])[0]), size_bytes)
 
 
-def _share_array(trial: Trial, function: Callable[[Any], int]) -> None:
-    array = new_array(20 * MB)
-    count = trial.scaled(200)
-    expected = function(array.copy())
-    if trial.name == "dask" and function is functions.overwrite:
-        function = functions.overwrite_copy  # Dask calls share their arguments and must not modify them
-    sized_workloads.warm_up(trial.system.call_each)
-    with trial.meter:
-        results = trial.system.call_each(function, [trial.system.share(array)] * count)
-    _verify(results, [expected] * count)
+def _send_file(system: TransferSystem, scale: float) -> float:
+    path = Path("large")
+    size_mb = math.ceil(250 * scale)
+    with path.open("wb", buffering=0) as file:
+        file.writelines([os.urandom(MB)] * size_mb)
+        os.fsync(file.fileno())
+    return _time_ms(lambda: system.send_file(path), size_mb * MB)
 
 
-def _exchange_values(trial: Trial) -> None:
-    arrays = [new_array(MB) for _ in range(trial.scaled(50))]
-    sized_workloads.warm_up(trial.system.call_each)
-    with trial.meter:
-        results = trial.system.call_each(functions.invert, arrays)
-    for result, array in zip(results, arrays, strict=True):
-        _verify(result.tobytes(), (~array).tobytes())
-
-
-# --- commands --------------------------------------------------------------------------------------------------------
-
-
-def _show_status(trial: Trial) -> None:
-    with trial.meter:
-        output = run_raftctl("status")
-    _verify(f"n{WORKERS}".encode() in output, True)
-
-
-def _start_cluster(trial: Trial) -> None:
-    count = trial.scaled(5)
-    with trial.meter:
-        run_raftctl("cluster", "up", "-n", str(count))
-    _verify(len(json.loads(run_raftctl("node", "list", "-o", "json"))), count)
-    run_raftctl("cluster", "down", "--purge")
-
-
-def _render(trial: Trial, samples: int) -> list[float]:
-    """Render the built-in scene and return the mean brightness of each pixel row."""
-    image = Path("image.png")
-    count = str(trial.scaled(samples))
-    with trial.meter:
-        if trial.name == OURS:
-            _run_in_terminal("raftctl", "render", "--samples", count, "-o", str(image))
-        else:
-            _run_in_terminal("scripts.lib.bench.plain_render", str(sized_workloads.CORES), count, str(image))
-
-    import mitsuba
-    import numpy as np
-
-    pixels = np.array(mitsuba.Bitmap(str(image)))
-    image.unlink()
-    return list(pixels.mean(axis=(1, 2)) / 255)
-
-
-def _run_in_terminal(module: str, *arguments: str) -> None:
-    """Run a module in a 120x40 colour terminal, so that it draws everything a user would see."""
-    controller, terminal = pty.openpty()
-    termios.tcsetwinsize(terminal, (40, 120))
-    environment = {
-        key: value for key, value in os.environ.items() if key not in {"NO_COLOR", "COLUMNS", "LINES"}
-    }
-    environment |= {"TERM": "xterm-256color", "COLORTERM": "truecolor", "LC_ALL": "C.UTF-8"}
-    argv = (sys.executable, "-m", module, *arguments)
-    tail = b""
-    with subprocess.Popen(argv, stdin=terminal, stdout=terminal, stderr=terminal, env=environment) as process:
-        os.close(terminal)
-        with open(controller, "rb", buffering=0) as output:
-            with suppress(OSError):  # Linux reports a closed terminal as EIO
-                while data := output.read(2**16):
-                    tail = (tail + data)[-2000:]
-            if process.wait():
-                raise RuntimeError(f"{module} failed: {tail.decode(errors='replace')}")
-
-
-@dataclass(frozen=True, slots=True)
-class Workload:
-    """A row of the report.
-
-    Attributes:
-        run: verifies its own results, or returns values between 0 and 1 on which all systems must agree.
-        peers: the systems to compare this checkout with.
-        group: workloads of one group share a running system, because starting one for each would double the run time.
-    """
-
-    title: str
-    run: Callable[[Trial], list[float] | None]
-    peers: tuple[str, ...]
-    group: str
-
-
-_JOBLIB = (BEFORE, "joblib", "dask")
-_DASK = (BEFORE, "dask")
-WORKLOADS = {
-    "trees": Workload("`GridSearchCV`: 500 decision trees on iris", _search_trees, _JOBLIB, "joblib"),
-    "svc": Workload("`GridSearchCV`: 45 SVC fits on digits", _search_svc, _JOBLIB, "joblib"),
-    "logistic": Workload(
-        "`GridSearchCV`: 15 logistic regressions on 40 MB", _search_logistic, _JOBLIB, "joblib"
-    ),
-    "dask-sum": Workload("Dask `x.sum()`, 400 chunks of 80 kB", _sum_dask_array, (*_DASK, "pool"), "calls"),
-    "dask-batched": Workload(
-        "Dask `x.sum()` with `chunksize=16`",
-        partial(_sum_dask_array, chunksize=16),
-        (BEFORE, "pool"),
-        "calls",
-    ),
-    "dask-transpose": Workload("Dask `(x + x.T).mean()`, 128 MB", _add_transpose, _DASK, "graphs"),
-    "dask-sort": Workload("Dask `rechunk` and sort, 128 MB", _sort_columns, _DASK, "graphs"),
-    "short-calls": Workload(
-        "400 short calls", partial(_submit_short_calls, max_workers=None), (BEFORE,), "calls"
-    ),
-    "max-workers": Workload(
-        "400 short calls with `max_workers=3`",
-        partial(_submit_short_calls, max_workers=3),
-        (BEFORE,),
-        "calls",
-    ),
-    "sequential": Workload("100 calls, one at a time", _call_sequentially, (*_DASK, "ray"), "calls"),
-    "slow-fsync": Workload(
-        "100 calls, one at a time, 5 ms fsync", _call_sequentially, (BEFORE,), "slow disk"
-    ),
-    "values": Workload("50 calls with 1 MB in and out", _exchange_values, (BEFORE, "pool"), "calls"),
-    "shared-touch": Workload(
-        "200 calls take the length of a 20 MB array",
-        partial(_share_array, function=functions.get_length),
-        _DASK,
-        "calls",
-    ),
-    "shared-read": Workload(
-        "200 calls read all of a 20 MB array",
-        partial(_share_array, function=functions.checksum),
-        _DASK,
-        "calls",
-    ),
-    "shared-write": Workload(
-        "200 calls overwrite a 20 MB array",
-        partial(_share_array, function=functions.overwrite),
-        _DASK,
-        "calls",
-    ),
-    "up": Workload("`raftctl cluster up -n 5`", _start_cluster, (BEFORE,), "no cluster"),
-    "status": Workload("`raftctl status`", _show_status, (BEFORE,), "commands"),
-    "render-short": Workload(
-        "`raftctl render`, 32 samples", partial(_render, samples=32), (BEFORE, "mitsuba"), "commands"
-    ),
-    "render-long": Workload(
-        "`raftctl render`, 512 samples", partial(_render, samples=512), ("mitsuba",), "long render"
-    ),
+WORKLOADS: dict[str, Callable[[Any, float], float]] = {
+    "first_map_ms": _run_first_map,
+    "trees_ms": _search_trees,
+    "logistic_ms": _search_logistic,
+    "dask_sum_ms": _sum_dask_array,
+    "dask_transpose_ms": _add_transpose,
+    "values_ms": _exchange_values,
+    "shared_ms": partial(_share_array, size_mb=20, count=200),
+    "argument_ms": partial(_share_array, size_mb=100, count=1),
+    "result_ms": _return_array,
+    "in_ms": _send_file,
 }
-
-
-@contextmanager
-def _run_system(name: str, group: str) -> Iterator[Any]:
-    """Start a system as a workload group needs it, and yield its adapter."""
-    if name == "mitsuba" or group == "no cluster":
-        yield None
-        return
-    if group == "slow disk":
-        os.environ["PYTHONPATH"] += f":{SLOW_FSYNC}"
-        Path("fsync-delay").write_text("0.005")
-    system = SYSTEMS[name]()
-    with asyncio.Runner() as runner:
-        runner.run(system.start())
-        try:
-            yield system
-        finally:
-            runner.run(system.stop())
-
-
-def main(name: str, scale: str, *keys: str) -> None:
-    """Measure workloads of one group on one system and print the results."""
-    processes.adopt_orphans()
-    results = {}
-    with _run_system(name, WORKLOADS[keys[0]].group) as system:
-        for key in keys:
-            meter = Meter()
-            run = WORKLOADS[key].run
-            run(Trial(name, system, WARM_UP_SCALE, Meter()))
-            output = run(Trial(name, system, float(scale), meter))
-            results[key] = {"usage": meter.usage, "output": output or []}
-    print(json.dumps(results))
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])
