@@ -16,6 +16,7 @@ from pathlib import Path
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from raftd import __version__
+from raftd.base.cancellation import run_until
 from raftd.blobs.local import LocalBlobs
 from raftd.errors import RaftdError
 from raftd.executor.executor import Executor
@@ -114,10 +115,11 @@ class MemberMetrics:
 
         Its own commit index cannot tell, because that never exceeds its own log.
         """
+        node = self.member.node
         while not self.has_caught_up:
             try:
-                await self.member.node.read_barrier(timeout=_CATCH_UP_TIMEOUT_S)
-                self.has_caught_up = True
+                index = await run_until(node.read_barrier(timeout=_CATCH_UP_TIMEOUT_S), node.leader_changed())
+                self.has_caught_up = index is not None
             except RaftdError:  # no leader yet, or still behind
                 await asyncio.sleep(_CATCH_UP_RETRY_S)
 
