@@ -8,6 +8,9 @@ from raftctl.client.models import Attempt, Job, Resources, Task, TaskState
 from raftd.base.attempt_stats import STAGING, STORING
 from raftd.spec.file_names import PINNED_PREFIX
 
+_MIN_RUN_MS = 20
+"""Times are whole milliseconds, so the core usage of a shorter run would be mostly rounding error."""
+
 
 class JobStatistics(Record):
     """A summary of a job's tasks, each represented by its last attempt.
@@ -18,7 +21,7 @@ class JobStatistics(Record):
         median_ms: the median duration of the tasks that succeeded or failed.
         slowest: the longest duration and its task, which may still be running.
         rerun_count: the number of tasks that ran more than once.
-        file_shares: the fraction of the finished attempts' duration that each phase of `measure_files` took.
+        file_shares: the fraction of the measured attempts' duration that each phase of `measure_files` took.
         cpu_cores: the average number of cores that a task used while its code ran.
         slots, memory_mib: the tasks' distinct requests, in ascending order.
     """
@@ -37,7 +40,7 @@ class JobStatistics(Record):
 def summarize_job(job: Job, tasks: Sequence[Task], now: int) -> JobStatistics:
     """Compute a job's statistics from its record and some or all of its tasks."""
     durations, completed_ms = [], []
-    files_ms: dict[str, list[int | None]] = {}
+    totals_ms: dict[str, int | None] = {}
     finished_ms = cpu_ms = measured_ms = 0
     for task in tasks:
         attempt = task.last_attempt
@@ -47,13 +50,15 @@ def summarize_job(job: Job, tasks: Sequence[Task], now: int) -> JobStatistics:
         if task.state in (TaskState.SUCCEEDED, TaskState.FAILED):
             completed_ms.append(duration_ms)
         if attempt.finished_at_ms:
-            finished_ms += duration_ms
-            for phase, phase_ms in measure_files(task, attempt).items():
-                files_ms.setdefault(phase, []).append(phase_ms)
-        if attempt.usage:
+            files_ms = measure_files(task, attempt)
+            totals_ms = dict.fromkeys(files_ms) | totals_ms
+            if None not in files_ms.values():
+                finished_ms += duration_ms
+                for phase, phase_ms in files_ms.items():
+                    totals_ms[phase] = (totals_ms[phase] or 0) + (phase_ms or 0)
+        if attempt.usage and (run_ms := _without_files(duration_ms, attempt)) >= _MIN_RUN_MS:
             cpu_ms += attempt.usage.cpu_ms
-            measured_ms += _without_files(duration_ms, attempt)
-    totals_ms = {phase: _total(parts) for phase, parts in files_ms.items()}
+            measured_ms += run_ms
     starts_ms = [_occupied_at_ms(attempt) for task in tasks for attempt in _list_runs(task)]
     has_first_start = starts_ms and not job.evicted_count and not any(map(_is_trimmed, tasks))
     submitted_at_ms = job.submitted_at_ms or now

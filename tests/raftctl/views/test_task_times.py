@@ -95,6 +95,12 @@ def test_running_straggler_is_slowest_but_affects_no_average() -> None:
     assert stats.cpu_cores == 3 / 12
 
 
-def test_staging_share_is_unknown_if_any_task_lacks_its_time() -> None:
+def test_staging_share_covers_the_measured_attempts() -> None:
     tasks = [program(attempt(1, 1, 2, staging_ms=ms), files={"a": "digest"}) for ms in (5, None)]
-    assert summarize_job(JOB, tasks, NOW).file_shares == {STAGING: None}
+    assert summarize_job(JOB, tasks, NOW).file_shares == {STAGING: 0.005}
+    assert summarize_job(JOB, tasks[1:], NOW).file_shares == {STAGING: None}
+
+
+def test_core_usage_is_unknown_if_programs_hardly_ran() -> None:
+    task = program(attempt(1, 1, 2, staging_ms=999, usage=m.Usage(cpu_ms=4)))
+    assert summarize_job(JOB, [task], NOW).cpu_cores is None
