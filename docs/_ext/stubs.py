@@ -118,7 +118,7 @@ def _render_fields(cls: type) -> Iterator[str]:
                 text = ast.unparse(node)
             else:
                 continue
-            if not text.startswith("_"):
+            if not text.startswith("_") and ".__doc__ = " not in text:
                 yield _INDENT + text
 
 
