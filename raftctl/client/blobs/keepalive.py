@@ -76,7 +76,7 @@ class BlobKeepalive:
         """Renew a blob once. Raises `BlobNotFound` if it was deleted or lost."""
         blob = scheduler_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
         await self._sender.router.call(
-            lambda s: s.blobs.Record, pb.RecordBlobRequest(blob=blob), self._sender.timeout_s
+            lambda s: s.blob_records.Record, pb.RecordBlobRequest(blob=blob), self._sender.timeout_s
         )
 
     def _start(self) -> None:

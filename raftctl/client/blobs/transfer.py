@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from itertools import count
@@ -29,10 +30,14 @@ STAT_TIMEOUT_S = 1.0
 """The timeout for that lookup."""
 STALL_GRACE_S = 7.0
 """Added to the upload timeout, so that the receiving node has time to switch from a stalled voter to another."""
+STALL_PROBE_S = 2.0
+"""After this long without progress, a transfer probes its node, which has as long again to respond."""
 
 
 class Transfers:
     """Uploads and downloads blobs. Timeouts measure the time without progress, so they do not limit the blob size.
+
+    Transfers with the same node share their progress, because on a slow link they queue behind each other.
 
     The owner of a local cluster first tries to pass a large blob as a file, within the same RPCs.
 
@@ -45,6 +50,7 @@ class Transfers:
         self._on_progress = on_progress
         self._cluster_dir = router.endpoints.state if router.endpoints.owns_state else None
         self._frame_sizes: defaultdict[str, AdaptiveFrameSize] = defaultdict(AdaptiveFrameSize)
+        self._progress_at_s: defaultdict[str, float] = defaultdict(lambda: -inf)
 
     async def get(
         self, digest: str, file: BinaryIO, timeout_s: float, size_bytes: int = 0, max_bytes: float = inf
@@ -76,9 +82,11 @@ class Transfers:
                 # If the node's file is bad, the stream makes the node detect and repair that.
                 for accepts_file in (True, False) if self._cluster_dir else (False,):
                     request = pb.GetBlobRequest(digest=digest, accepts_file=accepts_file)
-                    frames = self._read(address, request, timeout_s, failover.remaining_s)
-                    if await self._write(frames, file, failover, max_bytes) == digest:
-                        return
+                    with self._router.map_errors(address):
+                        async with self._stall_timeout(failover, timeout_s):
+                            frames = self._read(address, request)
+                            if await self._write(frames, file, failover, max_bytes) == digest:
+                                return
                 name = self._router.nodes.name_of(address)
                 raise errors.BlobCorrupt(f"{name} sent corrupt blob {digest[:12]} ({file.tell()} bytes)")
             except (
@@ -104,17 +112,17 @@ class Transfers:
         """Return the addresses of the nodes without a replica, as the `avoid` argument of `Failover`."""
         nodes, request = self._router.nodes, pb.StatBlobRequest(digest=digest)
         try:
-            stat = await self._router.call(lambda s: s.blobs.Stat, request, min(timeout_s, STAT_TIMEOUT_S))
+            stat = await self._router.call(
+                lambda s: s.blob_records.Stat, request, min(timeout_s, STAT_TIMEOUT_S)
+            )
         except (errors.Unavailable, errors.BlobNotFound):  # replicas are readable without a leader
             return {}
         return dict.fromkeys(set(nodes.addresses).difference(map(nodes.address_of, stat.locations)), 1)
 
-    async def _read(
-        self, address: str, request: pb.GetBlobRequest, idle_s: float, initial_s: float
-    ) -> _Frames:
+    async def _read(self, address: str, request: pb.GetBlobRequest) -> _Frames:
         """Yield a blob's unverified contents from a node's stream or file. Empty frames are keepalives."""
         as_file = False
-        responses = self._router.download(address, lambda s: s.blobs.Get, request, idle_s, initial_s)
+        responses = self._router.download(address, lambda s: s.blobs.Get, request, inf)
         async with contextlib.aclosing(responses):
             async for response in responses:
                 as_file |= response.as_file
@@ -136,10 +144,9 @@ class Transfers:
                 if file.tell() > max_bytes:
                     return ""
                 hasher.update(data)
-                self._on_progress()
                 if not data:
                     keepalive_count += 1
-                failover.progress(file.tell() + keepalive_count)
+                self._record_progress(failover, file.tell() + keepalive_count)
         return hasher.digest()
 
     async def put(self, ref: BlobRef, file: BinaryIO, timeout_s: float) -> None:
@@ -188,28 +195,72 @@ class Transfers:
                 frame_size.record(len(data), now_s())
 
         def on_ack() -> None:
-            self._on_progress()
-            failover.progress(file.tell() + next(ack_counter))
-            if not timeout.expired():
-                timeout.reschedule(now_s() + timeout_s + STALL_GRACE_S)
+            self._record_progress(failover, file.tell() + next(ack_counter))
 
         file.seek(0)
         is_inline = header.size_bytes <= MIN_FRAME_BYTES
         request = pb.PutRequest(header=header, data=file.read(header.size_bytes) if is_inline else b"")
         with self._router.map_errors(address):
-            async with asyncio.timeout(failover.remaining_s) as timeout:
+            async with self._stall_timeout(failover, timeout_s + STALL_GRACE_S):
                 await upload(
                     put(metadata=self._router.metadata), request, None if is_inline else frames(), on_ack
                 )
 
+    def _record_progress(self, failover: Failover, position: int) -> None:
+        self._on_progress()
+        self._progress_at_s[failover.address] = time.monotonic()
+        failover.progress(position)
+
+    def _is_progressing(self, address: str) -> bool:
+        return time.monotonic() - self._progress_at_s[address] < STALL_PROBE_S
+
+    @contextlib.asynccontextmanager
+    async def _stall_timeout(self, failover: Failover, idle_s: float) -> AsyncIterator[None]:
+        """Raise TimeoutError if the current node freezes, does not start in time, or then stalls for `idle_s`."""
+        address, started_s = failover.address, time.monotonic()
+
+        def remaining_s() -> float:
+            progress_s = self._progress_at_s[address]
+            return progress_s + idle_s - time.monotonic() if progress_s > started_s else failover.remaining_s
+
+        async def watch() -> None:
+            is_frozen = False
+            while remaining_s() > 0 and not is_frozen:
+                await asyncio.sleep(min(remaining_s(), STALL_PROBE_S))
+                if remaining_s() > STALL_PROBE_S:
+                    is_frozen = await self._is_frozen(address)
+                    if failover.error is None and (is_frozen or self._is_progressing(address)):
+                        failover.restart()  # the wait must not use up the next node's time
+            timeout.reschedule(0)
+
+        async with asyncio.timeout(None) as timeout:
+            watcher = asyncio.create_task(watch())  # Cancelled below.
+            try:
+                yield
+            finally:
+                watcher.cancel()
+
+    async def _is_frozen(self, address: str) -> bool:
+        """Return whether a node is unresponsive while another responds. If none does, the link may just be slow."""
+        if self._is_progressing(address):
+            return False
+        probes = (
+            self._router.probe(node, STALL_PROBE_S) for node in (address, *self._router.nodes.addresses)
+        )
+        outcomes = await asyncio.gather(*probes, return_exceptions=True)
+        failed = [isinstance(outcome, BaseException) for outcome in outcomes]
+        return failed[0] and not all(failed) and not self._is_progressing(address)
+
     async def _next_member(self, failover: Failover) -> str:
-        """Return the next node's address after probing it, because a frozen node would consume the whole timeout.
+        """Return the next node's address. Probe it first, unless another transfer shows that it is up.
 
         Raises:
             NotLeader: the node is a worker, which does not serve blobs. The probe has recorded the leader.
             Unavailable: the node is unreachable.
         """
         address = await failover.next()
+        if failover.error is None and self._is_progressing(address):
+            return address
         info = await self._router.probe(address, min(failover.remaining_s, failover.probe_s))
         if info.raft_role == "worker":
             raise errors.NotLeader(f"{info.name} is a worker; only members serve blobs")

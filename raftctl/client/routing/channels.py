@@ -79,7 +79,7 @@ class Stubs:
     """The gRPC stubs for one node. Channels connect on first use.
 
     Attributes:
-        scheduler, admin: for small RPCs.
+        scheduler, admin, blob_records: for small RPCs.
         blobs, output, backups: for large transfers, which use the separate `bulk` channel.
     """
 
@@ -87,6 +87,7 @@ class Stubs:
         self._control = open_channel(address, (*_OPTIONS, *_LIVENESS_OPTIONS), tls, store_id)
         self.scheduler = SchedulerStub(self._control)
         self.admin = AdminStub(self._control)
+        self.blob_records = BlobsStub(self._control)
         self.bulk = open_channel(address, _OPTIONS, tls, store_id)
         self.blobs = BlobsStub(self.bulk)
         self.output = SchedulerStub(self.bulk)

@@ -13,13 +13,14 @@ import grpc
 import pytest
 
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs import transfer
 from raftctl.client.submission import Submission
 from raftd import errors
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.errors import INTERNAL_CODE
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
-from tests.raftctl.harness.faults import Failure
+from tests.raftctl.harness.faults import ALL_METHODS, Failure
 
 pytestmark = pytest.mark.ci
 
@@ -138,3 +139,31 @@ async def test_task_on_worker_transfers_blobs_via_member(
 
     assert worker.rpc_counts["NodeInfo"]  # the clients did contact the worker
     assert worker.rpc_counts["BlobPut"] == worker.rpc_counts["BlobGet"] == 0
+
+
+@pytest.mark.cluster(2)
+@pytest.mark.parametrize("method", ["BlobPut", "BlobGet"])
+async def test_transfer_fails_over_if_its_node_freezes_midway(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    monkeypatch.setattr(transfer, "STALL_PROBE_S", 0.2)
+    n1 = cluster.nodes["n1"]
+    n1.response_hooks[method] = lambda _: n1.hangs.add(ALL_METHODS)
+    async with make_client(cluster, timeout_s=600) as client:
+        blob = await client.blobs.put(LARGE_BLOB)
+        assert await client.blobs.get(blob.digest) == LARGE_BLOB
+    assert cluster.nodes["n2"].rpc_counts[method]
+
+
+@pytest.mark.cluster(2)
+async def test_upload_stays_on_its_node_if_no_other_responds(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transfer, "STALL_PROBE_S", 0.02)
+    n1, n2 = cluster.nodes.values()
+    n2.hangs.add("NodeInfo")
+    n1.response_hooks["BlobPut"] = lambda _: n1.hangs.add("NodeInfo")
+    n1.delays_s["BlobPut"] = 0.1
+    async with make_client(cluster, timeout_s=600) as client:
+        await client.blobs.put(bytes(100_000))
+    assert cluster.rpc_count("BlobPut") == 1
