@@ -13,6 +13,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from typing import Any, TypeVar
 
 from raftctl.cli import interrupts
+from raftd.base.cancellation import task_group
 
 T = TypeVar("T")
 
@@ -59,22 +60,6 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     if sigint_count and not main.cancelling():  # Ctrl-C arrived after the coroutine finished
         raise KeyboardInterrupt
     return result
-
-
-@asynccontextmanager
-async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
-    """Like ``asyncio.TaskGroup``, but raise the first error instead of an ``ExceptionGroup``.
-
-    This avoids ``except*`` because Python 3.11.2 (Debian 12) rewraps exceptions raised from such a handler.
-    """
-    try:
-        async with asyncio.TaskGroup() as group:
-            yield group
-    except BaseExceptionGroup as failures:
-        error: BaseException = failures
-        while isinstance(error, BaseExceptionGroup):
-            error = error.exceptions[0]
-        raise error from None
 
 
 @asynccontextmanager

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import glob
+import io
 import os
 import subprocess
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -18,10 +20,12 @@ from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.client import wire
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.keepalive import BlobKeepalive
+from raftctl.client.blobs.read_ahead import ReadAhead, write_order
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import BlobRef, Selector, Task
 from raftctl.client.submission import Submission, get_array
 from raftd import errors
+from raftd.base.cancellation import task_group
 from raftd.base.durability import sync_file_systems
 from raftd.base.paths import exists, is_dir, is_file
 from raftd.base.replacing import replacing
@@ -51,7 +55,7 @@ class FileTransfers(ABC):
 
     def __init__(self, store: BlobStore, uploads: BlobKeepalive) -> None:
         self._store = store
-        self._uploads = uploads
+        self._uploader = Uploader(store, uploads)
 
     @abstractmethod
     async def _task_record(self, task: Selector) -> Task:
@@ -99,37 +103,7 @@ class FileTransfers(ABC):
         """
         job_array = get_array(Submission("", array=array, each=each))
         files = await asyncio.to_thread(resolve_inputs, paths, job_array)
-        digests = {} if project is None else await self._upload_project(project)
-        for name, path in files.items():
-            digests[name] = (await self._upload(without_index(name), path)).digest
-        return digests
-
-    async def _upload_project(self, directory: str | os.PathLike[str]) -> dict[str, str]:
-        files = await asyncio.to_thread(list_project_files, Path(directory))
-        if not files.keys() & {"uv.lock", "requirements.txt"}:
-            raise errors.InvalidRequest(
-                f"project {directory} has neither uv.lock nor requirements.txt",
-                "uv lock, or pip freeze > requirements.txt",
-            )
-        return {PROJECT: (await self._upload_archive(files)).digest}
-
-    async def _upload(self, name: str, path: Path) -> BlobRef:
-        if not name.endswith("/"):
-            _reject_join_files([path])
-            return await self._upload_file(path)
-        return await self._upload_archive(await asyncio.to_thread(archive_entries, path, name), name)
-
-    async def _upload_archive(self, files: Mapping[str, Path], root: str = TASK_DIR) -> BlobRef:
-        await asyncio.to_thread(_reject_join_files, files.values())
-        with temp_dir_errors(), TemporaryDirectory(prefix="raftctl-") as directory:
-            archive = Path(directory, "archive.tar")
-            await asyncio.to_thread(pack, files, archive, root)
-            return await self._upload_file(archive)
-
-    async def _upload_file(self, path: Path) -> BlobRef:
-        ref = await self._store.put_file(path)
-        self._uploads.keep_until_submitted(ref)
-        return ref
+        return await self._uploader.upload(files if project is None else {PROJECT: Path(project), **files})
 
     async def download_files(self, task: Selector, directory: str | os.PathLike[str]) -> list[Path]:
         """Download a task's output files and return their paths. Existing files are overwritten.
@@ -149,13 +123,71 @@ class FileTransfers(ABC):
             OSError: a file cannot be written.
         """
         task = await self._task_record(task)
-        return await download_outputs(self._store, task, Destination(task.task_id, Path(directory)))
+        async with ReadAhead(self._store, task) as downloads:
+            return await download_outputs(downloads, task, Destination(task.task_id, Path(directory)))
+
+
+class Uploader:
+    """Uploads input files concurrently, and keeps them alive until they are submitted."""
+
+    def __init__(self, store: BlobStore, keepalive: BlobKeepalive) -> None:
+        self._store = store
+        self._keepalive = keepalive
+
+    async def upload(
+        self, files: Mapping[str, Path], on_progress: Callable[[int, int], None] = lambda *_: None
+    ) -> dict[str, str]:
+        """Return the digests by name. `on_progress` receives the number of finished uploads and their total."""
+        # In a sweep, many tasks have the same file.
+        sources = dict.fromkeys((without_index(name), path) for name, path in files.items())
+        digests: dict[tuple[str, Path], str] = {}
+
+        async def put(name: str, path: Path, entries: Mapping[str, Path]) -> None:
+            ref = await (
+                self._put_archive(name, entries) if name.endswith("/") else self._store.put_file(path)
+            )
+            self._keepalive.keep_until_submitted(ref)
+            digests[name, path] = ref.digest
+            on_progress(len(digests), len(sources))
+
+        def release(size_bytes: int, _: object) -> None:
+            self._store.limiter.release(size_bytes)
+
+        on_progress(0, len(sources))
+        async with task_group() as group:
+            for name, path in sources:
+                entries, size_bytes = await asyncio.to_thread(_scan_input, name, path)
+                await self._store.limiter.acquire(size_bytes)
+                # A callback also runs if the task is cancelled before it starts.
+                group.create_task(put(name, path, entries)).add_done_callback(partial(release, size_bytes))
+        return {name: digests[without_index(name), path] for name, path in files.items()}
+
+    async def _put_archive(self, name: str, entries: Mapping[str, Path]) -> BlobRef:
+        with temp_dir_errors(), TemporaryDirectory(prefix="raftctl-") as directory:
+            archive = Path(directory, "archive.tar")
+            await asyncio.to_thread(pack, entries, archive, TASK_DIR if name == PROJECT else name)
+            return await self._store.put_file(archive)
+
+
+def _scan_input(name: str, path: Path) -> tuple[Mapping[str, Path], int]:
+    """Validate an input file, directory or project. Return its files by name, and their total size in bytes."""
+    if name == PROJECT:
+        entries = list_project_files(path)
+        if not entries.keys() & {"uv.lock", "requirements.txt"}:
+            raise errors.InvalidRequest(
+                f"project {path} has neither uv.lock nor requirements.txt",
+                "uv lock, or pip freeze > requirements.txt",
+            )
+    else:
+        entries = archive_entries(path, name) if name.endswith("/") else {name: path}
+    _reject_join_files(entries.values())
+    return entries, sum(entry.stat().st_size for entry in entries.values())
 
 
 async def download_outputs(
-    store: BlobStore, task: Task, destination: Destination, check: Callable[[str], None] | None = None
+    downloads: ReadAhead, task: Task, destination: Destination, check: Callable[[str], None] | None = None
 ) -> list[Path]:
-    """Download a task's output files. `check` receives each name before the file is written, and may raise."""
+    """Write the output files of a task in `downloads`. `check` receives each name before the write, and may raise."""
     wire.reject_redacted(task)
     if not task.state.terminal:
         raise errors.Rejected(f"{task.task_id} has not finished", "wait for it first")
@@ -167,34 +199,42 @@ async def download_outputs(
         if not name.endswith("/"):
             if check is not None:
                 check(str(path.relative_to(destination.directory)))
-            store.clean_directory(path.parent)
+            downloads.store.clean_directory(path.parent)
         return path
 
     targets = {name: path for name in sorted(task.output_files) if (path := prepare(name))}
-    # Extract archives first, so that they cannot overwrite a file whose digest is in the task record.
-    for name in sorted(targets, key=lambda name: not name.endswith("/")):
+    for name in (name for name in write_order(task) if name in targets):
         with task_error_context(task.task_id):
-            await _download(store, task, name, targets[name], prepare)
+            async with downloads.take(task.output_files[name]) as data:
+                await _write_output(downloads.store, task, name, data, targets[name], prepare)
     if not destination.defer_sync:
         await asyncio.to_thread(sync_file_systems, destination.written_dirs)
     return list(targets.values())
 
 
-async def _download(
-    store: BlobStore, task: Task, name: str, target: Path, prepare: Callable[[str], Path | None]
+async def _write_output(
+    store: BlobStore,
+    task: Task,
+    name: str,
+    data: bytes | None,
+    target: Path,
+    prepare: Callable[[str], Path | None],
 ) -> None:
     ref = task.output_files[name]
-    await store.stat(ref.digest)  # for its error, which explains why a blob is missing
     await asyncio.to_thread(os.makedirs, target if name == TASK_DIR else target.parent, exist_ok=True)
     if not name.endswith("/"):
         # All files are synced together, after the last one.
         with replacing(target, mode=ref.mode, modified_ns=ref.modified_ns, durable=False) as file:
-            await store.receive(ref, file)
+            if data is None:
+                await store.receive(ref, file)
+            else:
+                file.write(data)
         return
-    with open_temp_file() as archive:
-        with temp_dir_errors():
-            await store.receive(ref, archive)
-            archive.flush()
+    with open_temp_file() if data is None else io.BytesIO(data) as archive:
+        if data is None:
+            with temp_dir_errors():
+                await store.receive(ref, archive)
+                archive.flush()
         prefix, label = name.removeprefix(TASK_DIR), f"directory {name!r} of {task.task_id}"
         await asyncio.to_thread(unpack_to, archive, lambda entry: prepare(prefix + entry), label)
 

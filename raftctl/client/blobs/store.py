@@ -13,6 +13,7 @@ from typing import BinaryIO
 
 from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.client.blobs.keepalive import BlobKeepalive
+from raftctl.client.blobs.limiter import TransferLimiter
 from raftctl.client.blobs.transfer import Transfers
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.client.routing.sender import Sender
@@ -33,6 +34,7 @@ class BlobStore:
     """
 
     def __init__(self, sender: Sender, on_progress: Callable[[], None], uploads: BlobKeepalive) -> None:
+        self.limiter = TransferLimiter()
         self._uploads = uploads
         self._router = sender.router
         self._transfers = Transfers(sender.router, on_progress)
@@ -105,7 +107,7 @@ class BlobStore:
             BlobNotFound: the blob does not exist.
         """
         request = pb.StatBlobRequest(digest=blob) if DIGEST.fullmatch(blob) else pb.StatBlobRequest(name=blob)
-        return decode_stat(await self._router.call(lambda s: s.blobs.Stat, request, self._timeout_s))
+        return decode_stat(await self._router.call(lambda s: s.blob_records.Stat, request, self._timeout_s))
 
     async def keep(self, digest: str) -> None:
         """Protect a blob from garbage collection until this client is closed, even if nothing references it.

@@ -21,7 +21,6 @@ from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.input_files import read_file
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.connection import get_connection
@@ -37,6 +36,7 @@ from raftctl.commands.submit.send import send
 from raftctl.commands.submit.task_options import Detach, Name, Priority
 from raftctl.commands.waiting import messages
 from raftctl.errors import CliError, UsageError
+from raftd.base.cancellation import task_group
 from raftd.base.digests import digest_of
 from raftd.errors import ExitCode, InvalidRequest, TaskFailed, Unavailable
 from raftd.tasks.render.frame import FrameSpec, parse_frame_args

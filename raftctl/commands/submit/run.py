@@ -150,7 +150,7 @@ async def run(
         )
     if shares_stdin and not detach:
         warn_consumed_stdin(options, submission, "this command")
-    downloader = None if detach else Downloader(options, client, into, submission)
+    downloader = None if detach else Downloader(options, into, submission)
     printer = ArrayPrinter(options, client, downloader, keep_order=keep_order, tag=tag)
     if dry_run:
         _print_commands(options, submission, program if looks_unsplit(program) else "")

@@ -13,9 +13,11 @@ from raftctl.base.durations import format_duration
 from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import background_task, capture_signals, stop_when_stdout_closes, task_group
+from raftctl.cli.runner import background_task, capture_signals, stop_when_stdout_closes
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.read_ahead import ReadAhead
+from raftctl.client.connection import get_connection
 from raftctl.client.models import AttemptOutcome, Task, TaskState
 from raftctl.client.submission import Submission
 from raftctl.commands.submit.retry_hints import find_retry_target
@@ -25,6 +27,7 @@ from raftctl.commands.waiting.follow import TaskWatch, follow_task, open_transcr
 from raftctl.commands.waiting.messages import format_submitted, post_submit_error, timeout_error
 from raftctl.commands.waiting.oom_warnings import warn_oom_kill_after_output
 from raftd import errors
+from raftd.base.cancellation import task_group
 from raftd.base.reasons import ReasonCode
 from raftd.errors import ExitCode, RaftdError
 
@@ -59,7 +62,8 @@ class AttachedProgram:
         """
         status = await self._run(submission)
         if self._finished_task is not None:  # signal handlers are restored, so Ctrl-C aborts a long download
-            await downloader.fetch(self._finished_task)
+            async with ReadAhead(get_connection(self._client).blobs, self._finished_task) as downloads:
+                await downloader.fetch(self._finished_task, downloads)
             await downloader.finish()
             if status and submission.outputs:
                 await self._suggest_retry(self._finished_task, downloader)

@@ -17,7 +17,9 @@ from raftctl.base.text import sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.calls.named_map import find_map_marker
+from raftctl.client.connection import get_connection
 from raftctl.client.models import Task, TaskResult, TaskState
 from raftctl.client.pickling import load_plain
 from raftctl.commands.render import image
@@ -161,10 +163,13 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
     if succeeded:
         if not any(task.output_files for task in succeeded) and not any(task.outputs for task in unfinished):
             raise CliError(f"{succeeded[0].task_id} has no output files", "resubmit it with --out FILE")
-        downloader = Downloader(options, client, into, None)
+        downloader = Downloader(options, into, None)
         for task in succeeded:  # validate before writing anything
             downloader.validate(task)
-        files = {task.task_id: [str(path) for path in await downloader.save(task)] for task in succeeded}
+        async with ReadAhead(get_connection(client).blobs, *succeeded) as downloads:
+            files = {
+                task.task_id: list(map(str, await downloader.save(task, downloads))) for task in succeeded
+            }
         await downloader.sync()
         documents = [{"task_id": task_id, "files": paths} for task_id, paths in files.items()]
         all_paths = [path for paths in files.values() for path in paths]

@@ -10,8 +10,8 @@ from itertools import chain, islice
 from raftctl.base.temp_files import open_temp_file
 from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.connection import get_connection
 from raftctl.client.models import LogChunk, Task, TaskState
 from raftctl.client.reads.output_text import decode_chunks
@@ -19,6 +19,7 @@ from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.spool import Spool
 from raftctl.commands.waiting.task_output import is_repeated, print_task
 from raftctl.errors import CliError
+from raftd.base.cancellation import task_group
 from raftd.spec.file_names import from_utf8
 
 MAX_NAMED_TASKS = 20
@@ -56,21 +57,30 @@ class ArrayPrinter:
         """Print a job's tasks as they finish, and return them."""
         finished = asyncio.Queue[Task | None]()
         order = deque(task_ids if self.keep_order else ())
+        downloads = ReadAhead(get_connection(self.client).blobs)
+
+        def on_finished(task: Task) -> None:
+            if self.downloader is not None and self.downloader.should_fetch(task):
+                downloads.add(task)
+            finished.put_nowait(task)
+
         with open_temp_file() as file:
-            async with task_group() as group:
+            async with downloads, task_group() as group:
                 spool = Spool(self.client, file, group)
-                group.create_task(self._print_all(spool, finished, order))
+                group.create_task(self._print_all(spool, downloads, finished, order))
                 tasks = await get_connection(self.client).watcher.wait_tasks(
-                    task_ids, job_id=job_id, on_update=spool.update, on_finished=finished.put_nowait
+                    task_ids, job_id=job_id, on_update=spool.update, on_finished=on_finished
                 )
                 finished.put_nowait(None)
         return tasks
 
-    async def _print_all(self, spool: Spool, finished: asyncio.Queue[Task | None], order: deque[str]) -> None:
+    async def _print_all(
+        self, spool: Spool, downloads: ReadAhead, finished: asyncio.Queue[Task | None], order: deque[str]
+    ) -> None:
         held: dict[str, Task] = {}
         while task := await finished.get():
             if self.downloader is not None:
-                await self.downloader.fetch(task)
+                await self.downloader.fetch(task, downloads)
             held[task.task_id] = task
             if not self.keep_order:
                 order.append(task.task_id)

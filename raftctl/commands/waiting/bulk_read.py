@@ -5,11 +5,11 @@ from typing import Any, TypeVar
 
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
-from raftctl.cli.runner import task_group
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task
 from raftctl.client.reads.pagination import PAGE_SIZE
 from raftctl.client.reads.snapshots import MAX_CONCURRENT_READS
+from raftd.base.cancellation import task_group
 from raftd.errors import EVICTED, TaskNotFound
 
 T = TypeVar("T")

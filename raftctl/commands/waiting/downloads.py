@@ -13,10 +13,9 @@ from raftctl.base.hints import prog
 from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.files import download_outputs
-from raftctl.client.connection import get_connection
+from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.models import Task, TaskState
 from raftctl.client.submission import Submission, get_array
 from raftctl.errors import CliError, format_error
@@ -32,11 +31,8 @@ class Downloader:
         submission: this command's submission, if any. Only its output patterns and array values are then used.
     """
 
-    def __init__(
-        self, options: GlobalOptions, client: AsyncClient, into: str, submission: Submission | None
-    ) -> None:
+    def __init__(self, options: GlobalOptions, into: str, submission: Submission | None) -> None:
         self._options = options
-        self._client = client
         self._into = into
         self._submission = submission
         array = get_array(submission) if submission and into else None
@@ -71,12 +67,12 @@ class Downloader:
             if destination.resolve_path(name) and not name.endswith("/"):
                 self._claim_path(task, destination.directory, name)
 
-    async def save(self, task: Task) -> list[Path]:
+    async def save(self, task: Task, downloads: ReadAhead) -> list[Path]:
         """Download a successful task's files and return their paths. They are not durable until `sync`."""
         destination = self._resolve_destination(task)
         claim = partial(self._claim_path, task, destination.directory)
         destination.defer_sync = True
-        paths = await download_outputs(get_connection(self._client).blobs, task, destination, check=claim)
+        paths = await download_outputs(downloads, task, destination, check=claim)
         self._written_dirs |= destination.written_dirs
         if skipped := destination.skipped:
             raise CliError(f"{task.task_id} returned {sanitize(min(skipped))}, which matches no --out")
@@ -85,15 +81,19 @@ class Downloader:
         self._saved_tasks.append(task)
         return paths
 
-    async def fetch(self, task: Task) -> None:
+    def should_fetch(self, task: Task) -> bool:
+        """Return whether `fetch` writes a task's files, which the caller must then have added to its `downloads`."""
+        return task.state is TaskState.SUCCEEDED and bool(self._into)
+
+    async def fetch(self, task: Task, downloads: ReadAhead) -> None:
         """Download a finished task's files. Errors are deferred to `finish`, since other tasks are still running."""
         if task.last_attempt and task.last_attempt.undeclared_files_deleted:
             self._deleted_files_task_id = task.task_id
-        if task.state is not TaskState.SUCCEEDED or not self._into:
+        if not self.should_fetch(task):
             return
         hint = self._format_command(task.job_id or task.task_id)
         try:
-            await self.save(task)
+            await self.save(task, downloads)
         except asyncio.CancelledError:
             output.notify(self._options, f"not all files were written; to get them: {hint}")
             raise

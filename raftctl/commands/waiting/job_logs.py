@@ -13,7 +13,7 @@ from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.runner import background_task, task_group
+from raftctl.cli.runner import background_task
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Attempt, LogChunk, OutputStream, Task, TaskState
@@ -33,6 +33,7 @@ from raftctl.commands.waiting.task_output import (
     note_old_attempt,
     print_task,
 )
+from raftd.base.cancellation import task_group
 from raftd.spec.limits import MAX_LOG_CURSORS
 
 UNAVAILABLE_TIMEOUT_S = 3.0

@@ -13,7 +13,7 @@ from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
-from raftctl.cli.runner import background_task, task_group
+from raftctl.cli.runner import background_task
 from raftctl.cli.selectors import IdKind, resolve_ids, warn_ambiguous
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Task, TaskState
@@ -38,6 +38,7 @@ from raftctl.commands.waiting.oom_warnings import (
 )
 from raftctl.commands.waiting.progress import show_progress
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag, suggest_timeout_flag
+from raftd.base.cancellation import task_group
 from raftd.errors import ExitCode, RaftdError, TaskFailed, TaskNotFound
 
 MAX_CONCURRENT_WATCHES = 16

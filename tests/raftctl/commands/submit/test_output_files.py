@@ -20,6 +20,8 @@ import pytest
 
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.read_ahead import ReadAhead
+from raftctl.client.connection import get_connection
 from raftctl.commands.waiting.downloads import Downloader
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
@@ -177,8 +179,9 @@ def test_interrupted_download_suggests_result_command(
 ) -> None:
     async def interrupt() -> None:
         async with AsyncClient(cluster.endpoints) as client:
+            downloads = ReadAhead(get_connection(client).blobs)
             download = asyncio.create_task(
-                Downloader(GlobalOptions(), client, ".", submission=None).fetch(await client.task("t1"))
+                Downloader(GlobalOptions(), ".", submission=None).fetch(await client.task("t1"), downloads)
             )
             asyncio.get_running_loop().call_soon(download.cancel)
             await asyncio.wait([download])

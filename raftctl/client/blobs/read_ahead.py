@@ -1,0 +1,79 @@
+"""Downloads output files into memory concurrently, ahead of the code that validates and writes them one at a time.
+
+Which files are written, and which task wins a name collision, therefore does not depend on network timing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Self
+
+from raftctl.client.blobs.limiter import MAX_CONCURRENT_BYTES
+from raftctl.client.blobs.store import BlobStore
+from raftctl.client.models import BlobRef, Task
+from raftd.base.cancellation import cancel_and_wait
+
+
+def write_order(task: Task) -> list[str]:
+    """Return the output names, archives first, so that they cannot overwrite a file whose digest is in the record."""
+    return sorted(task.output_files, key=lambda name: (not name.endswith("/"), name))
+
+
+class ReadAhead:
+    """A queue of downloads for one consumer. Each counts towards the client's limit until it has been consumed."""
+
+    def __init__(self, store: BlobStore, *tasks: Task) -> None:
+        self.store = store
+        self._queued = asyncio.Queue[BlobRef]()
+        self._started = asyncio.Queue[tuple[BlobRef, asyncio.Task[bytes | None]]]()
+        for task in tasks:
+            self.add(task)
+
+    async def __aenter__(self) -> Self:
+        self._starter = asyncio.create_task(self._start_downloads())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        started = [self._started.get_nowait() for _ in range(self._started.qsize())]
+        for ref, _download in started:
+            self.store.limiter.release(ref.size_bytes)
+        await cancel_and_wait(self._starter, *(download for _, download in started))
+
+    def add(self, task: Task) -> None:
+        """Queue a task's output files in `write_order`."""
+        for name in write_order(task):
+            self._queued.put_nowait(task.output_files[name])
+
+    @asynccontextmanager
+    async def take(self, ref: BlobRef) -> AsyncIterator[bytes | None]:
+        """Yield a queued file's contents, or None if it is so large that the block must stream it.
+
+        The files ahead of it in the queue are discarded.
+        """
+        while True:
+            next_ref, download = await self._started.get()
+            try:
+                if next_ref == ref:
+                    yield await download
+                    return
+                await cancel_and_wait(download)
+            finally:
+                self.store.limiter.release(next_ref.size_bytes)
+
+    async def _start_downloads(self) -> None:
+        while True:
+            ref = await self._queued.get()
+            await self.store.limiter.acquire(ref.size_bytes)
+            # Awaited by `take` or on exit.
+            self._started.put_nowait((ref, asyncio.create_task(self._download(ref))))
+
+    async def _download(self, ref: BlobRef) -> bytes | None:
+        await self.store.stat(ref.digest)  # for its error, which explains why a blob is missing
+        if ref.size_bytes > MAX_CONCURRENT_BYTES:
+            return None
+        buffer = io.BytesIO()
+        await self.store.receive(ref, buffer)
+        return buffer.getvalue()

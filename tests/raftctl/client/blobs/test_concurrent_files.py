@@ -1,0 +1,113 @@
+"""Input and output files move concurrently, under one limit per client."""
+
+import asyncio
+from pathlib import Path
+from typing import BinaryIO
+
+import pytest
+
+from raftctl.client.blobs.limiter import MAX_CONCURRENT_BYTES, MAX_CONCURRENT_FILES, TransferLimiter
+from raftctl.client.blobs.store import BlobStore
+from raftctl.client.connection import get_connection
+from raftctl.client.models import BlobRef
+from raftd.base.cancellation import cancel_and_wait
+from raftd.base.digests import digest_of
+from raftd.spec.arrays import ArrayRange
+from raftd.tasks.files import pack
+from tests.raftctl.harness.cli_runner import CliRunner
+from tests.raftctl.harness.clients import make_client
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support.waiting import eventually
+
+DEADLINE_S = 30.0
+
+
+@pytest.fixture(autouse=True)
+def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def make_archive(text: str) -> bytes:
+    Path("content").write_text(text)
+    pack({"x": Path("content")}, Path(f"{text}.tar"))
+    return Path(f"{text}.tar").read_bytes()
+
+
+@pytest.mark.parametrize(
+    ("sizes", "admitted"),
+    [
+        ([0] * 100, MAX_CONCURRENT_FILES),
+        ([MAX_CONCURRENT_BYTES // 2] * 3, 2),
+        ([MAX_CONCURRENT_BYTES + 1, 0], 1),
+        ([1, MAX_CONCURRENT_BYTES, 1], 1),
+    ],
+)
+async def test_limiter_bounds_count_and_bytes_in_fifo_order(sizes: list[int], admitted: int) -> None:
+    limiter = TransferLimiter()
+    waiters = [asyncio.create_task(limiter.acquire(size)) for size in sizes]
+    await waiters[0]
+    assert sum(waiter.done() for waiter in waiters) == admitted
+
+    for size, waiter in zip(sizes, waiters, strict=True):
+        await waiter
+        limiter.release(size)
+
+
+async def test_uploads_and_downloads_share_the_limit(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftctl.client.blobs.limiter.MAX_CONCURRENT_FILES", 5)
+    cluster.submit()
+    cluster.finish_task("t1", files={name: name.encode() for name in "xyz"})
+    for name in "abcd":
+        Path(name).write_text(name)
+    cluster.nodes["n1"].hangs.update(("BlobGet", "BlobPut"))
+
+    async with make_client(cluster, timeout_s=600) as client:
+        download = asyncio.create_task(client.download_files("t1", "out"))
+        await eventually(lambda: cluster.rpc_count("BlobGet") == 3, DEADLINE_S, "concurrent downloads")
+        upload = asyncio.create_task(client.upload_files(*"abcd"))
+        await eventually(lambda: cluster.rpc_count("BlobPut") >= 2, DEADLINE_S, "concurrent uploads")
+        await cancel_and_wait(upload, download)
+
+        assert cluster.rpc_count("BlobPut") == 2
+        await get_connection(client).blobs.limiter.acquire(MAX_CONCURRENT_BYTES + 1)  # all were released
+
+
+async def test_sweep_uploads_each_file_once(cluster: ThreadedCluster) -> None:
+    Path("a").write_text("a")
+    async with make_client(cluster) as client:
+        files = await client.upload_files("{f}", each={"f": ["a"], "seed": [1, 2, 3]})
+    assert (len(files), cluster.rpc_count("BlobPut")) == (3, 1)
+
+
+async def test_files_above_the_byte_limit_are_streamed(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftctl.client.blobs.read_ahead.MAX_CONCURRENT_BYTES", 1)
+    cluster.submit()
+    cluster.finish_task("t1", files={"d/": make_archive("packed"), "large": b"large", "empty": b""})
+    async with make_client(cluster) as client:
+        await client.download_files("t1", ".")
+    assert [Path(name).read_text() for name in ("d/x", "large", "empty")] == ["packed", "large", ""]
+
+
+def test_first_task_wins_a_collision_even_if_its_files_arrive_last(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = make_archive("first"), make_archive("second")
+    cluster.submit(array=ArrayRange(0, 1))
+    cluster.finish_task("t1", files={"d/": first})
+    cluster.finish_task("t2", files={"d/": second})
+    receive, second_arrived = BlobStore.receive, asyncio.Event()
+
+    async def receive_in_reverse(store: BlobStore, ref: BlobRef, file: BinaryIO) -> None:
+        if ref.digest == digest_of(first):
+            await asyncio.wait_for(second_arrived.wait(), DEADLINE_S)
+        await receive(store, ref, file)
+        second_arrived.set()
+
+    monkeypatch.setattr(BlobStore, "receive", receive_in_reverse)
+
+    assert "t1 and t2 both returned d/x" in cli("result", "j1", "--into", "out").err
+    assert Path("out/d/x").read_text() == "first"
