@@ -113,7 +113,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         self._connection = connection
         self._router, self._sender = connection.router, connection.sender
         AsyncCaller.__init__(self, connection.maps, connection.runtime_env)
-        FileTransfers.__init__(self, connection.blobs, connection.keepalive)
+        FileTransfers.__init__(self, connection.blobs, connection.uploader)
         self.blobs = Blobs(self._sender, connection.blobs)
         self.admin = Administration(self._sender)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known

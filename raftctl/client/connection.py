@@ -41,6 +41,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from raftctl.base.identifiers import parse_id
+from raftctl.client.blobs.files import Uploader
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.calls.blob_store import CallBlobStore
 from raftctl.client.calls.core import Call
@@ -97,6 +98,7 @@ class Connection:
         self.runtime_env = RuntimeEnvPacker(endpoints.state, endpoints.cluster)
         self.keepalive = BlobKeepalive(sender)
         self.blobs = CallBlobStore(sender, self._on_transfer_progress, self.keepalive)
+        self.uploader = Uploader(sender, self.blobs, self.keepalive)
         self.driver = CallDriver(
             sender, self.blobs, self._record_call, endpoints, max_in_flight, unreachable_timeout_s
         )

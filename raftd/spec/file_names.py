@@ -53,7 +53,7 @@ BACKGROUND_JOB = "job"
 NOT_IN_BACKUP = "not-in-backup"
 """The value of ``RUNTIME_ENV_VARIABLE`` if the runtime environment was omitted from a backup."""
 
-_INDEX_SEPARATOR = "//"
+INDEX_SEPARATOR = "//"
 
 # Compiled lazily, because every raftctl command imports this module.
 _SURROGATE = "[\udc80-\udcff]"
@@ -68,12 +68,12 @@ def split_runtime_env(value: str) -> tuple[str, str]:
 
 def name_for_index(index: int, name: str) -> str:
     """Scope a file name to one array task: ``7//a.csv`` for index 7 and ``a.csv``."""
-    return f"{index}{_INDEX_SEPARATOR}{name}"
+    return f"{index}{INDEX_SEPARATOR}{name}"
 
 
 def without_index(name: str) -> str:
     """Strip the prefix added by ``name_for_index``, if any: ``3//in.csv`` becomes ``in.csv``."""
-    index, separator, suffix = name.partition(_INDEX_SEPARATOR)
+    index, separator, suffix = name.partition(INDEX_SEPARATOR)
     return suffix if separator and index.isdecimal() else name
 
 
@@ -97,12 +97,12 @@ def files_for(files: Iterable[tuple[str, str]], array_index: int | None) -> dict
         array_index: None if the task is not in an array.
     """
     digests = dict(files)
-    if any(_INDEX_SEPARATOR in name for name in digests):
-        prefix = f"{array_index}{_INDEX_SEPARATOR}"
+    if any(INDEX_SEPARATOR in name for name in digests):
+        prefix = f"{array_index}{INDEX_SEPARATOR}"
         return {
             name.removeprefix(prefix): digest
             for name, digest in digests.items()
-            if _INDEX_SEPARATOR not in name or name.startswith(prefix)
+            if INDEX_SEPARATOR not in name or name.startswith(prefix)
         }
     return digests
 

@@ -40,3 +40,12 @@ MAX_FILE_NAME_CHARS = 255
 
 MAX_FILES = 500
 """Maximum input files per task, and likewise output files. A directory counts as one file."""
+
+MAX_ARRAY_FILES = 10_000
+"""Maximum per-task input files in a job array. A file that several tasks select counts once for each."""
+
+MAX_ARRAY_NAME_BYTES = 2 * 1024 * 1024
+"""Maximum total size of their names, which must fit in one log entry."""
+
+MAX_SHARED_FILE_USES = 100_000
+"""Maximum shared files times tasks, in an array with over ``MAX_FILES`` files. Each task's spec repeats them."""

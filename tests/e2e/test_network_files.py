@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftd.spec.limits import MAX_ARRAY_FILES
 from tests.support.hosts import SUBNET, Host, Program, network
 from tests.support.links import Link, Shape, emulated_link
 from tests.support.waiting import wait_until
@@ -102,3 +103,17 @@ def test_upload_outlives_its_node(site: Site, freezes: bool) -> None:
         os.killpg(leader.process.pid, signal.SIGCONT)
 
     site.run("diff -r in out")
+
+
+def test_array_at_the_file_limit_causes_no_election(site: Site) -> None:
+    site.write_inputs(MAX_ARRAY_FILES, 16)
+    term = site.read_json("status")["term"]
+
+    site.run(
+        "echo 1 >script; raftctl run -d --name many --delay 1h --each f='in/*' --in {f} --in script cat {f}"
+    )
+    site.run("raftctl cancel many && raftctl retry many")
+    site.run("raftctl cancel many && echo 2 >script && raftctl retry many --in script")
+
+    assert site.read_json("job info many")["pending"] == MAX_ARRAY_FILES
+    assert site.read_json("status")["term"] == term

@@ -23,14 +23,18 @@ from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.read_ahead import ReadAhead, write_order
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import BlobRef, Selector, Task
+from raftctl.client.routing.sender import Sender
 from raftctl.client.submission import Submission, get_array
 from raftd import errors
 from raftd.base.cancellation import task_group
 from raftd.base.durability import sync_file_systems
+from raftd.base.formats import FORMAT
 from raftd.base.paths import exists, is_dir, is_file
 from raftd.base.replacing import replacing
+from raftd.pb.admin_pb2 import NodeInfoRequest
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.file_names import PROJECT, name_for_index, without_index
+from raftd.spec.file_names import PROJECT, RUNTIME_ENV, name_for_index, without_index
+from raftd.spec.input_files import check_file_limits
 from raftd.spec.limits import MAX_FILES
 from raftd.spec.placeholders import fill, has_placeholder
 from raftd.tasks.files import (
@@ -53,9 +57,9 @@ _EXCLUDED_DIRS = {".git", ".venv", "__pycache__"}
 class FileTransfers(ABC):
     """The file staging methods of `AsyncClient`."""
 
-    def __init__(self, store: BlobStore, uploads: BlobKeepalive) -> None:
+    def __init__(self, store: BlobStore, uploader: Uploader) -> None:
         self._store = store
-        self._uploader = Uploader(store, uploads)
+        self._uploader = uploader
 
     @abstractmethod
     async def _task_record(self, task: Selector) -> Task:
@@ -103,7 +107,10 @@ class FileTransfers(ABC):
         """
         job_array = get_array(Submission("", array=array, each=each))
         files = await asyncio.to_thread(resolve_inputs, paths, job_array)
-        return await self._uploader.upload(files if project is None else {PROJECT: Path(project), **files})
+        if project is not None:
+            files = {PROJECT: Path(project), **files}
+        await self._uploader.check_limits(files, job_array)
+        return await self._uploader.upload(files)
 
     async def download_files(self, task: Selector, directory: str | os.PathLike[str]) -> list[Path]:
         """Download a task's output files and return their paths. Existing files are overwritten.
@@ -130,9 +137,17 @@ class FileTransfers(ABC):
 class Uploader:
     """Uploads input files concurrently, and keeps them alive until they are submitted."""
 
-    def __init__(self, store: BlobStore, keepalive: BlobKeepalive) -> None:
+    def __init__(self, sender: Sender, store: BlobStore, keepalive: BlobKeepalive) -> None:
+        self._sender = sender
         self._store = store
         self._keepalive = keepalive
+
+    async def check_limits(self, names: Iterable[str], array: ArrayRange | None) -> None:
+        """Raise if the cluster would reject so many input files."""
+        files = tuple((name, "") for name in (*names, RUNTIME_ENV))
+        if len(files) > MAX_FILES:
+            info = await self._sender.call(lambda s: s.admin.NodeInfo, NodeInfoRequest())
+            check_file_limits(files, array, info.format or FORMAT)  # a worker does not know the format
 
     async def upload(
         self, files: Mapping[str, Path], on_progress: Callable[[int, int], None] = lambda *_: None
@@ -281,7 +296,7 @@ def resolve_inputs(paths: _Paths, array: ArrayRange | None = None) -> dict[str, 
     and its key comes from `name_for_index`.
 
     Raises:
-        InvalidRequest: names collide, there are too many files, or one is a special file such as a named pipe.
+        InvalidRequest: names collide, or a path is a special file such as a named pipe.
         FileNotFoundError: a file does not exist.
     """
     inputs: dict[str, Path] = {}
@@ -295,10 +310,6 @@ def resolve_inputs(paths: _Paths, array: ArrayRange | None = None) -> dict[str, 
                     f"duplicate input file name {name}: {existing} and {path}",
                     "send a directory that contains both",
                 )
-    if len(inputs) > MAX_FILES:
-        raise errors.InvalidRequest(
-            f"too many input files: {len(inputs)} (limit {MAX_FILES})", "send their directory instead"
-        )
     return inputs
 
 

@@ -22,11 +22,11 @@ from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.temp_files import temp_dir_errors
-from raftctl.base.text import sanitize
+from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import interrupts
 from raftctl.cli.input_files import MAX_STREAM_BYTES, MIN_FREE_BYTES, iter_chunks, read_prefix
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import notify
+from raftctl.cli.output import notify, progress
 from raftctl.cli.selectors import create_resolver
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import resolve_inputs
@@ -55,6 +55,7 @@ _REDIRECTION = rf"{_QUOTED}|[<>]>|>\|?[ \t]*((?:{_QUOTED}|\{{[^{{}}]*\}}|[^\s;&|
 
 _STREAMS = ("-", "/dev/stdout", "/dev/stderr")
 _STDIN_NOTICE_DELAY_S = 2.0
+_PROGRESS_STEPS = 200
 _MAX_LISTED_FILES = 5
 _MAX_LISTED_SOURCES = 10
 
@@ -74,6 +75,7 @@ async def attach_files(
     submission = await resolver.resolve(replace(submission, inputs=tuple(upstream)))
     names = resolve_inputs(local_paths, get_array(submission))
     uploads = dict.fromkeys(names if local.project is None else [*names, PROJECT], "")
+    await get_connection(client).uploader.check_limits(uploads, get_array(submission))
     submission = replace(UserDefaults(options, client).apply(replace(submission, files=uploads)), files={})
     if submission.kind == "shell":
         directory = get_connection(client).runtime_env.resolve_cwd(replace(submission, files=uploads))
@@ -95,10 +97,20 @@ async def attach_files(
             else:
                 submission = replace(submission, stdin=stdin)
     if local.project is not None:
-        files |= await client.upload_files(project=local.project)
-    if local_paths:
-        files |= await client.upload_files(*local_paths, array=submission.array, each=submission.each)
+        names = {PROJECT: Path(local.project), **names}
+    if names:
+        files |= await _upload(options, client, names)
     return replace(submission, files=files)
+
+
+async def _upload(options: GlobalOptions, client: AsyncClient, files: Mapping[str, Path]) -> dict[str, str]:
+    with progress(options) as show:
+
+        def show_count(done: int, total: int) -> None:
+            if done % max(1, total // _PROGRESS_STEPS) == 0:
+                show(f"uploaded {done} of {pluralize(total, 'file')}")
+
+        return await get_connection(client).uploader.upload(files, show_count)
 
 
 async def _warn_failed_sources(options: GlobalOptions, client: AsyncClient, submission: Submission) -> None:

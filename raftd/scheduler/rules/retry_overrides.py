@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
+from itertools import chain
 from typing import TypeAlias
 
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.tables import TaskSummary
 from raftd.spec.file_names import files_for, is_upload, without_index
+from raftd.spec.input_files import group_files
 from raftd.spec.limits import MAX_DURATION_MS
 from raftd.spec.resources import Resources
 
@@ -150,12 +152,8 @@ def _split_by_index(
 
 
 def _files_by_index(files: _Files) -> dict[str, dict[str, str]]:
-    by_index: dict[str, dict[str, str]] = {}
-    for name, digest in files:
-        if name != without_index(name):
-            index = name.partition("/")[0]
-            by_index.setdefault(index, {})[without_index(name)] = digest
-    return by_index
+    _, by_index = group_files(files)
+    return {index: {without_index(name): digest for name, digest in own} for index, own in by_index.items()}
 
 
 def _get_limits(spec: TaskSpec) -> _Limits:
@@ -200,12 +198,11 @@ def _validate_overlaps(command: Retry, groups: list[_Group], label: str) -> Reje
     def contains_replaced(directory: str) -> bool:
         return any(name.startswith(directory.removeprefix("./")) for name in replaced)
 
-    for group in groups:
-        for name in group.digests:
-            if name in replaced or not is_upload(name):
-                continue
-            may_have_copy = name.endswith("/") and contains_replaced(name)
-            if may_have_copy or name.startswith(directories):
-                message = f"{label} also has the upload {name[:255]!r}, which overlaps a replaced path"
-                return Rejection("invalid_request", message, "replace both, so that no old version remains")
+    for name in dict.fromkeys(chain.from_iterable(group.digests for group in groups)):
+        if name in replaced or not is_upload(name):
+            continue
+        may_have_copy = name.endswith("/") and contains_replaced(name)
+        if may_have_copy or name.startswith(directories):
+            message = f"{label} also has the upload {name[:255]!r}, which overlaps a replaced path"
+            return Rejection("invalid_request", message, "replace both, so that no old version remains")
     return None

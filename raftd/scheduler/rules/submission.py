@@ -8,6 +8,7 @@ from itertools import groupby
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.after_each import resolve_pairwise
+from raftd.scheduler.rules.array_files import ArraySpecs
 from raftd.scheduler.rules.blob_records import record_locations, validate_files
 from raftd.scheduler.rules.cancellation import finish_pending
 from raftd.scheduler.rules.dependencies import (
@@ -55,6 +56,7 @@ from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.model import Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Accepted, Merged, Rejection, Reply
+from raftd.scheduler.state.sizes import input_sizes
 from raftd.spec.arrays import ArrayRange
 
 _NOT_MERGEABLE = Rejection("invalid_request", "these submissions must be checked one by one")
@@ -168,6 +170,12 @@ def _validate_task(state: State, spec: TaskSpec) -> Rejection | None:
 
 def _validate_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -> Rejection | None:
     spec, settings = command.spec, state.settings
+    split_bytes = 0
+    if command.array is not None and (array_specs := ArraySpecs(state, spec)).own_files:
+        if rejection := validate_files(state, spec.files):
+            return rejection
+        spec = array_specs.largest()
+        split_bytes = min(len(array_specs.own_files), settings.array_window) * input_sizes((spec,))[0]
     rejection = _validate_task(state, spec) or guard_schedule(command) or validate_schedule(state, command)
     if rejection is None and command.array is not None:
         rejection = validate_array(command.array, spec, settings)
@@ -188,7 +196,7 @@ def _validate_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -
         rejection = rejection or validate_named_limits(state, (spec,), existing[0].id if existing else 0)
     rejection = rejection or validate_queue(state, count)
     return rejection or validate_queue_bytes(
-        state, specs, 0 if array is None else array_bytes(array, spec, settings)
+        state, specs, 0 if array is None else array_bytes(array, spec, settings) + split_bytes
     )
 
 

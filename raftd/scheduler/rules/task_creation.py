@@ -14,6 +14,7 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from raftd.base.reasons import Reason
+from raftd.scheduler.rules.array_files import ArraySpecs
 from raftd.scheduler.rules.cancellation import cancel_unmaterialized, finish_pending
 from raftd.scheduler.rules.dependencies import Resolution, update_template
 from raftd.scheduler.rules.parents import record_if_failed
@@ -92,8 +93,8 @@ def add_clones(ctx: ApplyContext, task: Task, copies: Iterable[tuple[TaskSpec, s
     _add_similar(ctx, tasks)
 
 
-def _add_similar(ctx: ApplyContext, tasks: Sequence[Task]) -> None:
-    ctx.state.add_similar(tasks)
+def _add_similar(ctx: ApplyContext, tasks: Sequence[Task], *, files_differ: bool = False) -> None:
+    ctx.state.add_similar(tasks, files_differ=files_differ)
     ctx.created_count += len(tasks)
     ctx.effects += [TaskChanged(ctx.index, ctx.now_ms, TaskChange.SUBMITTED, new, by=ctx.by) for new in tasks]
 
@@ -171,7 +172,11 @@ def add_array(
         array.max_running,
         large_array,
     )
-    tasks = _add_initial(ctx, request_id, spec, state.jobs[job_id], array, count, after)
+    specs = ArraySpecs(state, spec)
+    if specs.own_files and large_array is not None:  # only the template has the whole list
+        job = state.jobs[job_id]
+        state.put_job(replace(job, size_bytes=job.size_bytes + canonical_bytes(spec.files)))
+    tasks = _add_initial(ctx, request_id, specs, state.jobs[job_id], array, count, after)
     state.next_task_id = first_task_id + array.size
     if large_array is not None:
         state.add_large_array(LargeArray(job_id, request_id, spec, array, after, values_bytes(array, count)))
@@ -197,7 +202,7 @@ def add_resolved(ctx: ApplyContext, request_id: str, tasks: Sequence[ResolvedTas
 def _add_initial(
     ctx: ApplyContext,
     request_id: str,
-    spec: TaskSpec,
+    specs: ArraySpecs,
     job: Job,
     array: ArrayRange,
     count: int,
@@ -206,15 +211,17 @@ def _add_initial(
     """Create the first ``count`` tasks of a new array."""
     task_id = job.first_task_id
     index, *indexes = map(array.index_at, range(count))
-    first = add_task(ctx, spec, request_id, task_id, job.id, index, after, array.values_at(index))
+    first = add_task(ctx, specs.at(index), request_id, task_id, job.id, index, after, array.values_at(index))
     copies = [
         replace(
             first, id=copy_id, array_index=index, values=array.values_at(index) if array.parameters else ()
         )
         for copy_id, index in enumerate(indexes, task_id + 1)
     ]
+    if specs.own_files:
+        copies = [replace(task, spec=specs.at(index)) for task, index in zip(copies, indexes, strict=True)]
     if copies:
-        _add_similar(ctx, copies)
+        _add_similar(ctx, copies, files_differ=bool(specs.own_files))
     return [first, *copies]
 
 
@@ -228,13 +235,13 @@ def materialize_next(ctx: ApplyContext, job_id: int, target_count: int | None = 
     )
     if count <= 0:
         return
-    after = ctx.intern(template.after)
+    after, specs = ctx.intern(template.after), ArraySpecs(state, template.spec)
     start = job.total - job.unmaterialized
     for position in range(start, start + count):
         index = template.array.index_at(position)
         add_task(
             ctx,
-            template.spec,
+            specs.at(index),
             template.request_id,
             job.first_task_id + position,
             job.id,

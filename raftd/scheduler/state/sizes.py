@@ -70,11 +70,11 @@ class InputSizes:
         if task.job_id is None or task.array_index is None or self._refs.count(task.job_id, task.spec, sign):
             self._count_specs((task.spec,), sign)
 
-    def add_similar(self, tasks: Sequence[Task]) -> None:
-        """Add inputs in bulk, for ``State.add_similar``."""
+    def add_similar(self, tasks: Sequence[Task], common: TaskSpec) -> None:
+        """Add inputs in bulk, for ``State.add_similar``. Of their blobs, only those of ``common`` are counted."""
         first, specs = tasks[0], list(map(_get_spec, tasks))
         self.memory_bytes += canonical_bytes(*[task.values for task in tasks if task.values])
-        self._count_digests(first.spec, len(tasks))
+        self._count_digests(common, len(tasks))
         if first.job_id is not None and first.array_index is not None:
             specs = [spec for spec, n in Counter(specs).items() if self._refs.count(first.job_id, spec, n)]
         self._count_specs(specs, +1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -26,7 +27,9 @@ from raftd.scheduler.rules.upstream_files import (
 from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.model import Condition, Dependency, TaskSpec
 from raftd.scheduler.state.replies import Rejection
+from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import is_upload, without_index
+from raftd.spec.input_files import check_file_limits
 from raftd.spec.limits import MAX_FILES, MAX_GRACE_MS, MAX_KIND_CHARS, MAX_LABELS
 from raftd.spec.resources import Resources, check_resources
 
@@ -44,7 +47,7 @@ def validate_submit(command: Submit) -> Rejection | None:
     """
     return (
         _validate_request_ids(command.requests)
-        or _validate_spec(command.spec)
+        or _validate_spec(command.spec, command.array)
         or _validate_schedule(command)
         or guard_schedule(command)
         or (None if command.array is None else guard_array(command.array))
@@ -100,7 +103,9 @@ def _validate_request_ids(requests: Iterable[IdempotentCommand]) -> Rejection | 
     return None
 
 
-def _validate_spec(spec: TaskSpec, *, in_graph: bool = False) -> Rejection | None:
+def _validate_spec(
+    spec: TaskSpec, array: ArrayRange | None = None, *, in_graph: bool = False
+) -> Rejection | None:
     if not 0 < len(spec.kind) <= MAX_KIND_CHARS:
         return Rejection("invalid_request", f"a kind name must have 1 to {MAX_KIND_CHARS} characters")
     if not 0 <= spec.retries <= MAX_RETRIES:
@@ -127,12 +132,14 @@ def _validate_spec(spec: TaskSpec, *, in_graph: bool = False) -> Rejection | Non
         return Rejection(
             "invalid_request", "the grace period must be 0 to 10 minutes", "a shorter one", parameter="grace"
         )
-    return guard_spec(spec) or _validate_files(spec, in_graph=in_graph)
+    return guard_spec(spec) or _validate_files(spec, array, in_graph=in_graph)
 
 
-def _validate_files(spec: TaskSpec, *, in_graph: bool) -> Rejection | None:
-    if len(spec.files) > MAX_FILES:
-        return Rejection("invalid_request", f"the task has {len(spec.files)} files (limit: {MAX_FILES})")
+def _validate_files(spec: TaskSpec, array: ArrayRange | None, *, in_graph: bool) -> Rejection | None:
+    if len(spec.files) > MAX_FILES and (
+        rejection := validate_with(partial(check_file_limits, spec.files), array)
+    ):
+        return rejection
     if len(spec.inputs) > MAX_FILES:
         return Rejection("invalid_request", f"the task has {len(spec.inputs)} inputs (limit: {MAX_FILES})")
     for text in spec.inputs:

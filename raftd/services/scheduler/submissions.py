@@ -74,6 +74,7 @@ from raftd.services.scheduler.validation import (
     validate_ownership,
 )
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.input_files import check_file_limits
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES, MAX_TIME_MS
 from raftd.spec.placeholders import fill, has_placeholder
 from raftd.spec.records import BlobRef
@@ -162,6 +163,7 @@ class SubmissionHandler(MemberService):
         graph = request.graph
         command = decode_graph(graph, self._created_ms(graph, self._member.cluster_clock.now_ms()))
         for task in command.tasks:
+            check_file_limits(task.spec.files, None, self._member.state.format)
             await self._check_spec(task.spec)
         size = request.ByteSize() + 64 * len(graph.tasks)
         rejected = await self._check_state((command,))
@@ -273,6 +275,7 @@ class SubmissionHandler(MemberService):
                 command = decode_submission(submission, self._created_ms(submission, now_ms))
                 # The log encoder checks this too, but would reject the whole batch.
                 check_compatible((command,), self._member.state.format)
+                check_file_limits(command.spec.files, command.array, self._member.state.format)
                 if command.array is None:
                     await self._check_spec(command.spec)
                 elif is_within_limits(self._member.state, command.spec, command.array):

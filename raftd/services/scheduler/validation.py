@@ -17,6 +17,7 @@ from raftd.errors import InvalidArguments, InvalidRequest, UnknownKind
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import to_rejection
 from raftd.scheduler.reads.job_progress import sample_spec
+from raftd.scheduler.rules.array_files import ArraySpecs
 from raftd.scheduler.rules.limits import expanded_bytes, validate_array, validate_sizes
 from raftd.scheduler.rules.upstream_files import MAX_SEARCHED_CHARS, input_sources
 from raftd.scheduler.state import commands
@@ -69,7 +70,7 @@ def count_tasks(state: State, submissions: Sequence[pb.Submission]) -> int:
 
 def is_within_limits(state: State, spec: TaskSpec, array: ArrayRange) -> bool:
     """Return whether an array is within the limits. If not, skip further checks: ``validate_request`` rejects it."""
-    settings = state.settings
+    settings, spec = state.settings, ArraySpecs(state, spec).largest()
     return validate_sizes((spec,), settings) is None and validate_array(array, spec, settings) is None
 
 

@@ -370,6 +370,9 @@ class HistoryGenerator:
             )
             if rng.random() < 0.4:
                 array = ArrayRange.each({"a": ("x", "y"), "b": ("1", "2")}, zipped=("a", "b"))
+            if state.format >= 10 and spec.files:
+                own = [(f"{index}//part", spec.files[0][1]) for index in array.indexes if index != 4]
+                spec = replace(spec, files=(*own, *spec.files))
         if rng.random() < 0.15:
             spec = replace(spec, **rng.choice(_EXTREME_SPECS))
         elif rng.random() < 0.1:

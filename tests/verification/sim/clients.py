@@ -176,6 +176,8 @@ class Client:
             return
         old, new = [(("script", digest),) for digest in self._rng.sample(digests, 2)]
         spec, array = replace(self._new_spec(), files=old, delay_ms=1_500), self._new_array(3)
+        own = [(f"{index}//part", digest) for index, digest in zip(array.indexes, digests, strict=False)]
+        spec = replace(spec, files=(*own, *old))
         command = Submit(self._new_id(), request_digest(spec, array), 0, spec, array)
         reply = await self._propose(command, retry_rejections=False)
         self._record_reply(command, reply)

@@ -439,6 +439,9 @@ class ReferenceScheduler:
                 return has_failure_limit, [(command.spec, after) for _, after in created]
             if command.replaces:  # the replacement inherits the paused flag
                 return False, [(structs.replace(command.spec, paused=created[0][0].paused), ())]
+            if command.array is not None and self._format >= 10:
+                specs = [_with_own_files(command.spec, index) for index in command.array.indexes]
+                return has_failure_limit, [(spec, command.after) for spec in specs]
             return has_failure_limit, [(command.spec, command.after)] * reply.count
         self._trace.count("graph accepted")
         first = reply.first_task_id
@@ -476,7 +479,8 @@ class ReferenceScheduler:
                 raise ModelViolation("DependenciesHold", f"t{task.id} was requeued without {dependency}")
         task.state, task.costs, task.started, task.finished_ms = TaskState.PENDING, (0, 0, 0, 0), False, 0
         if task.id in self._new_files:
-            task.spec = structs.replace(task.spec, files=self._new_files[task.id])
+            files = dict(task.spec.files) | dict(self._new_files[task.id])
+            task.spec = structs.replace(task.spec, files=tuple(files.items()))
             self._trace.count("upload replaced")
         if actual.spec.files != task.spec.files:
             raise ModelViolation("AckedDurable", f"t{task.id} was requeued without {task.spec.files}")
@@ -680,3 +684,9 @@ class ReferenceScheduler:
         if dependency.job:
             return all(self._tasks[task_id].purged for task_id in self._jobs[dependency.target].task_ids)
         return self._tasks[dependency.target].purged
+
+
+def _with_own_files(spec: TaskSpec, index: int) -> TaskSpec:
+    """Drop the files of an array's other tasks."""
+    files = [file for file in spec.files if "//" not in file[0] or file[0].startswith(f"{index}//")]
+    return structs.replace(spec, files=tuple(files))

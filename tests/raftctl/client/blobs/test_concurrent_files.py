@@ -111,3 +111,25 @@ def test_first_task_wins_a_collision_even_if_its_files_arrive_last(
 
     assert "t1 and t2 both returned d/x" in cli("result", "j1", "--into", "out").err
     assert Path("out/d/x").read_text() == "first"
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("version", "count", "inputs"),
+    [(10, 501, ("--in", "*.x")), (9, 500, ("--in", "*.x")), (9, 500, ("--each", "f=*.x", "--in", "{f}"))],
+)
+def test_too_many_files_are_rejected_before_the_upload(
+    cli: CliRunner, cluster: ThreadedCluster, version: int, count: int, inputs: tuple[str, ...]
+) -> None:
+    cluster.nodes["n1"].override_response("NodeInfo", format=version)
+    for number in range(count):
+        Path(f"{number}.x").touch()
+
+    assert "501" in cli("submit", "noop", *inputs).err
+    assert not cluster.rpc_count("BlobPut")
+
+
+def test_upload_shows_the_file_count(cli: CliRunner) -> None:
+    for name in ("a.x", "b.x"):
+        Path(name).write_text(name)
+    assert "1 of 2 files" in cli("-v", "submit", "noop", "--in", "*.x").err

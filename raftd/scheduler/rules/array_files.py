@@ -1,0 +1,36 @@
+"""Per-task uploads in job arrays. Since format 10, each task's spec lists only the shared files and its own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from raftd.scheduler.state.model import TaskSpec
+from raftd.scheduler.state.replicated import State
+from raftd.spec.encoding import encoded_bytes
+from raftd.spec.input_files import File, group_files
+
+
+class ArraySpecs:
+    """Derives the specs of an array's tasks from the submitted one.
+
+    Attributes:
+        own_files: the files by array index. If there are none, all tasks share the submitted spec.
+    """
+
+    def __init__(self, state: State, spec: TaskSpec) -> None:
+        shared, self.own_files = group_files(spec.files) if state.format >= 10 else (spec.files, {})
+        self._shared = replace(spec, files=tuple(shared)) if self.own_files else spec
+
+    def at(self, index: int) -> TaskSpec:
+        """Return the spec of the task with this array index."""
+        return self._with_files(self.own_files.get(str(index), ())) if self.own_files else self._shared
+
+    def largest(self) -> TaskSpec:
+        """Return the spec to which the per-task size limits apply."""
+        return self._with_files(max(self.own_files.values(), key=encoded_bytes, default=()))
+
+    def _with_files(self, files: Sequence[File]) -> TaskSpec:
+        shared = self._shared
+        return replace(shared, files=tuple(sorted((*shared.files, *files)))) if files else shared
