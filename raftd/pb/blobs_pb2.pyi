@@ -457,6 +457,9 @@ class RecordBlobResponse(_message.Message):
 
     LOCATIONS_FIELD_NUMBER: _builtins.int
     NEXT_VOTERS_FIELD_NUMBER: _builtins.int
+    RETENTION_MS_FIELD_NUMBER: _builtins.int
+    retention_ms: _builtins.int
+    """`blob_retention_ms`, or 0 before format 10. If it is lowered, the new period starts at that time."""
     @_builtins.property
     def locations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """all recorded locations"""
@@ -470,10 +473,11 @@ class RecordBlobResponse(_message.Message):
         *,
         locations: _abc.Iterable[_builtins.str] | None = ...,
         next_voters: _abc.Iterable[_builtins.str] | None = ...,
+        retention_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["locations", b"locations", "next_voters", b"next_voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["locations", b"locations", "next_voters", b"next_voters", "retention_ms", b"retention_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

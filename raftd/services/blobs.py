@@ -209,8 +209,11 @@ class BlobsService(MemberService, BlobsServicer):
         assert isinstance(reply, Recorded), f"unexpected reply to RecordBlob: {reply!r}"
         if request.locations and not reply.locations:
             raise Unavailable(f"all nodes that stored blob {ref.digest[:12]} have left the cluster")
+        state = self._member.state
         return pb.RecordBlobResponse(
-            locations=reply.locations, next_voters=self._member.blobs.directory.next_voters()
+            locations=reply.locations,
+            next_voters=self._member.blobs.directory.next_voters(),
+            retention_ms=state.settings.blob_retention_ms if state.format >= 10 else 0,
         )
 
     async def _check_worker(self, request: pb.RecordBlobRequest) -> None:

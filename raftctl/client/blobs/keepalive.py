@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import islice
 
 from raftctl.client.models import BlobRef
 from raftctl.client.routing.sender import Sender
@@ -22,13 +24,19 @@ MAX_CONCURRENT_RENEWALS = 64
 
 
 class BlobKeepalive:
-    """Periodically renews the retention period of blobs that nothing references yet."""
+    """Periodically renews the retention period of blobs that nothing references yet.
+
+    Each renewal is a log command, and there may be thousands of unsubmitted files. Each round therefore renews only
+    one of them, whose response has the current retention period. All are renewed after a quarter of that period.
+    """
 
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
         self.unsubmitted: dict[str, BlobRef] = {}
         self._pinned: dict[object, Sequence[BlobRef]] = {}
         self._retained: Counter[BlobRef] = Counter()
+        self._retention_s = 0.0
+        self._has_failed = False
         self._renewal_task: asyncio.Task[None] | None = None
 
     def keep_until_submitted(self, ref: BlobRef) -> None:
@@ -75,19 +83,28 @@ class BlobKeepalive:
     async def renew(self, ref: BlobRef) -> None:
         """Renew a blob once. Raises `BlobNotFound` if it was deleted or lost."""
         blob = scheduler_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes)
-        await self._sender.router.call(
+        response = await self._sender.router.call(
             lambda s: s.blob_records.Record, pb.RecordBlobRequest(blob=blob), self._sender.timeout_s
         )
+        self._retention_s = response.retention_ms / 1000
 
     def _start(self) -> None:
         if self._renewal_task is None or self._renewal_task.done():
             self._renewal_task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
+        renewed_at_s = time.time()  # unlike the monotonic clock, this advances while a laptop sleeps
         while self.unsubmitted or self._pinned or self._retained:
             await asyncio.sleep(RENEW_INTERVAL_S)
-            refs = iter(set(self.unsubmitted.values()).union(self._retained, *self._pinned.values()))
-            await asyncio.gather(*(self._renew_each(refs) for _ in range(MAX_CONCURRENT_RENEWALS)))
+            sample = set(islice(self.unsubmitted.values(), 1))
+            await self._renew_all(sample.union(self._retained, *self._pinned.values()))
+            if self._has_failed or not 0 <= time.time() - renewed_at_s < self._retention_s / 4:
+                renewed_at_s, self._has_failed = time.time(), False
+                await self._renew_all(set(self.unsubmitted.values()) - sample)
+
+    async def _renew_all(self, refs: Iterable[BlobRef]) -> None:
+        remaining = iter(refs)
+        await asyncio.gather(*(self._renew_each(remaining) for _ in range(MAX_CONCURRENT_RENEWALS)))
 
     async def _renew_each(self, refs: Iterator[BlobRef]) -> None:
         for ref in refs:
@@ -95,4 +112,5 @@ class BlobKeepalive:
                 await self.renew(ref)
             except errors.RaftdError as error:
                 # The next round retries. If the blob is gone, the submission fails with the file name.
+                self._has_failed = True
                 log.debug("cannot renew blob %s: %s", ref.digest[:12], error)

@@ -167,6 +167,7 @@ def is_unused(state: State, record: BlobRecord, now_ms: int) -> bool:
     return (
         blob_key(record.ref.digest) not in state.indexes.blob_refcounts
         and now_ms - record.used_at_ms >= state.settings.blob_retention_ms
+        and now_ms - state.blob_retention_lowered_at_ms >= state.settings.blob_retention_ms
     )
 
 

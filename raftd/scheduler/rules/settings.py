@@ -74,6 +74,8 @@ def set_settings(ctx: ApplyContext, command: SetSettings) -> Reply:
             return rejection
         values[name] = Placement(value) if name == "placement" else value
     updated = replace(current, **values)
+    if state.format >= 10 and updated.blob_retention_ms < current.blob_retention_ms:
+        state.blob_retention_lowered_at_ms = ctx.now_ms
     if updated != current:
         state.change_settings(updated)
         assignments = (f"{name}={value}" for name, value in command.changes)

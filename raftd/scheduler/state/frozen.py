@@ -58,6 +58,7 @@ class Head(Record):
     under_replicated_output: tuple[tuple[str, int], ...]
     retries: tuple[PendingRetry, ...]
     failed_parents: tuple[AttemptKey, ...] = ()
+    blob_retention_lowered_at_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

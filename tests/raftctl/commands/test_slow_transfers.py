@@ -43,6 +43,27 @@ async def test_uploads_are_renewed_until_they_are_submitted(
         await eventually(client._connection.keepalive._renewal_task.done, DEADLINE_S, "the renewals stop")
 
 
+@pytest.mark.parametrize("retention_ms", [1, 0], ids=["lowered", "old node"])
+async def test_renewals_follow_the_retention_period(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, retention_ms: int
+) -> None:
+    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
+    for name in "abc":
+        Path(name).write_text(name)
+
+    def count_renewed() -> int:
+        return len({request.blob.digest for request in cluster.requests("BlobRecord")})
+
+    async with AsyncClient(cluster.endpoints) as client:
+        await client.upload_files(*"abc")
+        count = cluster.rpc_count("BlobRecord")
+        await eventually(lambda: cluster.rpc_count("BlobRecord") > count + 3, DEADLINE_S, "renewals")
+        assert count_renewed() == 1
+
+        cluster.nodes["n1"].override_response("BlobRecord", retention_ms=retention_ms)
+        await eventually(lambda: count_renewed() == 3, DEADLINE_S, "all are renewed")
+
+
 async def test_stored_blob_is_renewed_during_slow_upload(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

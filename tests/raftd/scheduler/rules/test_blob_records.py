@@ -11,7 +11,14 @@ from raftd.base.reasons import ReasonCode, code_of
 from raftd.codec.api import encode_task
 from raftd.scheduler.reads.queries import build_assignment, list_blobs
 from raftd.scheduler.rules.blob_records import is_unused
-from raftd.scheduler.state.commands import DeleteBlobs, NameBlob, Purge, RecordBlob, RemoveBlobName
+from raftd.scheduler.state.commands import (
+    DeleteBlobs,
+    NameBlob,
+    Purge,
+    RecordBlob,
+    RemoveBlobName,
+    SetSettings,
+)
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Affected, Named
 from raftd.spec.arrays import ArrayRange
@@ -238,3 +245,13 @@ def test_replica_does_not_extend_retention() -> None:
 
     reply = world.propose(DeleteBlobs((DIGEST,)))
     assert reply == Affected(count=1, state=None)
+
+
+def test_lowered_retention_starts_at_the_change() -> None:
+    world = make_world(DIGEST)
+    world.advance(120_000)
+    world.propose(SetSettings((("blob_retention_ms", 60_000),)))
+    assert unused_digests(world) == []
+
+    world.advance(60_000)
+    assert unused_digests(world) == [DIGEST]
