@@ -27,7 +27,7 @@ from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, BinaryIO, TypeAlias
+from typing import IO, TYPE_CHECKING, BinaryIO, TypeAlias
 
 from raftd.base.paths import exists, is_dir, is_file, is_symlink, lexists, list_names
 from raftd.base.replacing import replacing
@@ -325,13 +325,15 @@ def pack(
 
 
 def unpack(archive: Path, directory: Path) -> None:
-    """Extract an archive into a directory, creating it if necessary. See ``unpack_to``."""
+    """Extract an archive into a directory, creating it if necessary. New files are not atomic; see ``unpack_to``."""
     with archive.open("rb") as file:
-        unpack_to(file, directory.joinpath, archive.name)
+        unpack_to(file, directory.joinpath, archive.name, in_place=True)
     directory.mkdir(parents=True, exist_ok=True)
 
 
-def unpack_to(archive: BinaryIO, resolve: Callable[[str], Path | None], title: str) -> None:
+def unpack_to(
+    archive: BinaryIO, resolve: Callable[[str], Path | None], title: str, *, in_place: bool = False
+) -> None:
     """Extract an archive, overwriting existing files.
 
     Files and new directories keep their mtimes, and their modes as far as ``replacing`` allows. Each file is written
@@ -341,6 +343,7 @@ def unpack_to(archive: BinaryIO, resolve: Callable[[str], Path | None], title: s
         resolve: maps an entry name to its destination, or to None to skip it. Directory names end in ``/``, and the
             root's name is empty. It may raise.
         title: the archive's name in error messages.
+        in_place: write new files under their final names, which is faster. Nobody may read them meanwhile.
 
     Raises:
         OSError: the archive is corrupt or has an entry that ``pack`` would not produce, or a write failed.
@@ -349,7 +352,7 @@ def unpack_to(archive: BinaryIO, resolve: Callable[[str], Path | None], title: s
 
     remaining_bytes = archive.seek(0, os.SEEK_END)
     archive.seek(0)
-    extractor = _Extractor(resolve, title)
+    extractor = _Extractor(resolve, title, in_place=in_place)
     try:
         with tarfile.open(fileobj=archive, mode="r:") as tar:
             end = 0
@@ -377,8 +380,8 @@ def unpack_to(archive: BinaryIO, resolve: Callable[[str], Path | None], title: s
 class _Extractor:
     """Extracts one archive's entries. See ``unpack_to`` for the arguments."""
 
-    def __init__(self, resolve: Callable[[str], Path | None], title: str) -> None:
-        self._resolve, self._title = resolve, title
+    def __init__(self, resolve: Callable[[str], Path | None], title: str, *, in_place: bool) -> None:
+        self._resolve, self._title, self._in_place = resolve, title, in_place
         self._selected: dict[str, bool] = {}  # regular file name -> whether it has a destination
         self._masks: dict[str, int] = {}  # directory name -> mode bits to clear on its entries
         self._links: list[tarfile.TarInfo] = []
@@ -404,7 +407,8 @@ class _Extractor:
                 path.mkdir(mode | 0o700, parents=True, exist_ok=True)
                 self._masks[member.name] &= ~_blocked_bits(path.stat().st_mode)
         elif member.isreg() and (source := tar.extractfile(member)):
-            if path := self._resolve(member.name):
+            path = self._resolve(member.name)
+            if path and not (self._in_place and _create_file(path, source, mode, _mtime_ns(member))):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 # Task directories do not outlive a reboot, and a download syncs all its files together.
                 with source, replacing(path, mode=mode, modified_ns=_mtime_ns(member), durable=False) as file:
@@ -426,6 +430,25 @@ class _Extractor:
                 self._times_ns[path] = _mtime_ns(link)
         for path, time_ns in self._times_ns.items():
             os.utime(path, ns=(time_ns, time_ns), follow_symlinks=False)
+
+
+def _create_file(path: Path, source: IO[bytes], mode: int, modified_ns: int) -> bool:
+    """Write a new file in place. Return False if its name exists, even as a symlink, or its directory does not."""
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode & 0o777)
+    except (FileExistsError, FileNotFoundError):
+        return False
+    try:
+        with open(descriptor, "wb") as file:
+            while data := source.read(_COPY_BYTES):
+                file.write(data)
+        os.utime(path, ns=(modified_ns, modified_ns))
+    except BaseException as error:
+        path.unlink()
+        if isinstance(error, OSError):
+            error.filename = str(path)  # identifies the full disk
+        raise
+    return True
 
 
 def _mtime_ns(member: tarfile.TarInfo) -> int:
