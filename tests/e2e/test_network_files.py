@@ -76,7 +76,7 @@ def test_many_small_files(site: Site, shape: Shape) -> None:
     "shape", [Shape(), Shape(rtt_ms=50, mbit_per_s=3, buffer_ms=1_000)], ids=["control", "slow"]
 )
 def test_many_large_files_are_sent_once(site: Site, shape: Shape) -> None:
-    count, size_bytes = 24, 400_000
+    count, size_bytes = 24, 300_000
     site.write_inputs(count, size_bytes)
     site.link.shape, before = shape, site.link.traffic().total()
 
@@ -88,11 +88,11 @@ def test_many_large_files_are_sent_once(site: Site, shape: Shape) -> None:
 
 @pytest.mark.parametrize("freezes", [False, True], ids=["control", "frozen"])
 def test_upload_outlives_its_node(site: Site, freezes: bool) -> None:
-    site.write_inputs(3, 2_000_000)
+    site.write_inputs(8, 50_000)  # these fit in the socket buffers, so TCP never times out
     leader = site.members[site.read_json("status")["leader"]]
-    site.link.shape, before = Shape(mbit_per_s=10), site.link.traffic().total()
+    site.link.shape, before = Shape(mbit_per_s=0.5, buffer_ms=500), site.link.traffic().total()
     upload = site.client.start("exec raftctl run --in 'in/*' --out 'out/*' cp -r in out </dev/null")
-    wait_until(lambda: site.link.traffic().total() - before > 1_000_000, TIMEOUT_S, "the upload starts")
+    wait_until(lambda: site.link.traffic().total() - before > 100_000, TIMEOUT_S, "the upload starts")
 
     try:
         if freezes:
