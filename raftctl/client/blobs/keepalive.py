@@ -110,7 +110,8 @@ class BlobKeepalive:
         for ref in refs:
             try:
                 await self.renew(ref)
-            except errors.RaftdError as error:
-                # The next round retries. If the blob is gone, the submission fails with the file name.
+            except errors.BlobNotFound:  # its submission will fail with the file name
+                self.unsubmitted.pop(ref.digest, None)
+            except errors.RaftdError as error:  # the next round retries
                 self._has_failed = True
                 log.debug("cannot renew blob %s: %s", ref.digest[:12], error)

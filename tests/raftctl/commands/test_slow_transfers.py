@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from raftctl import BlobRef
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Submission
 from raftd.base.attempt_stats import STAGING
@@ -62,6 +63,17 @@ async def test_renewals_follow_the_retention_period(
 
         cluster.nodes["n1"].override_response("BlobRecord", retention_ms=retention_ms)
         await eventually(lambda: count_renewed() == 3, DEADLINE_S, "all are renewed")
+
+
+async def test_lost_upload_is_no_longer_renewed(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each failure would make the client renew all other uploads too."""
+    monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
+    async with AsyncClient(cluster.endpoints) as client:
+        keepalive = client._connection.keepalive
+        keepalive.keep_until_submitted(BlobRef("0" * 64, 1))
+        await eventually(lambda: not keepalive.unsubmitted, DEADLINE_S, "the renewals stop")
 
 
 async def test_stored_blob_is_renewed_during_slow_upload(
