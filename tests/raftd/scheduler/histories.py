@@ -526,8 +526,8 @@ class HistoryGenerator:
             AttemptStats(
                 stdout_bytes=(None, 0, 7, _U64)[task_id % 4],
                 stderr_bytes=(None, 0, 7)[attempt % 3],
-                staging_ms=(None, None, 0, 7, _U64)[task_id % 5],
-                storing_ms=(None, None, 7, -1)[attempt % 4],
+                staging_ms=(None, None, 0, 7, _U64)[task_id % 5] if state.format >= 10 else None,
+                storing_ms=(None, None, 7, -1)[attempt % 4] if state.format >= 10 else None,
             ),
         )
 
