@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from raftctl.base.arguments import Duration, to_ms, to_s, validate_methods
@@ -11,7 +12,9 @@ from raftctl.client import wire
 from raftctl.client.blobs.backups import IDLE_TIMEOUT_S, write_backup
 from raftctl.client.nodes import Invitation, Leadership, Membership, Setting
 from raftctl.client.routing import diagnosis, probe, timeouts
+from raftctl.client.routing.latency import limit_extensions
 from raftctl.client.routing.sender import Sender
+from raftd import errors
 from raftd.pb import admin_pb2 as admin
 from raftd.spec.resources import check_labels
 from raftd.wire.backup_archive import BackupReport
@@ -34,13 +37,17 @@ class Administration:
     async def members(self, *, timeout: Duration | None = None) -> Membership:
         """Return the cluster membership according to the leader.
 
-        Without a leader, the node with the highest applied index responds, and ``is_leader`` is False.
+        Without a reachable leader, the node with the highest applied index responds, and ``is_leader`` is False.
 
         Raises:
             Unavailable: no node responds.
         """
-        limit_s = self._sender.resolve_timeout(timeout)
-        results = await probe.probe_all(self._router, min(limit_s, timeouts.CLUSTER_PROBE_S))
+        with limit_extensions(timeout):
+            return await self._read_members(self._sender.resolve_timeout(timeout))
+
+    async def _read_members(self, limit_s: float) -> Membership:
+        probe_s = min(limit_s, timeouts.CLUSTER_PROBE_S)
+        results = await probe.probe_all(self._router, probe_s)
         if probe.find_leader(results.direct_infos.values()) is None:
             await results.query_reported_leader()
         leader = probe.find_leader(results.direct_infos.values())
@@ -50,10 +57,19 @@ class Administration:
         if source is None:
             raise diagnosis.unreachable_error(self._router, results.failures())
         address = await probe.resolve_address(self._router, source.name, limit_s)
+        confirmed_by = ""
+        if leader is None and (proxied_leader := probe.find_leader(results.infos.values())):
+            # After any linearizable read, the follower is up to date. If it fails, the result is marked stale.
+            with suppress(errors.Unavailable):
+                request = admin.GetSettingsRequest()
+                await self._router.call_node(address, lambda s: s.admin.GetSettings, request, probe_s)
+                confirmed_by = proxied_leader.name
         response = await self._router.call_node(
             address, lambda s: s.admin.Members, admin.MembersRequest(), limit_s
         )
-        return wire.decode_membership(response, source.name, is_leader=leader is not None)
+        return wire.decode_membership(
+            response, source.name, is_leader=leader is not None, confirmed_by=confirmed_by
+        )
 
     async def transfer_leadership(self, target: str = "", *, timeout: Duration | None = None) -> Leadership:
         """Transfer leadership to another voter, wait for it to take over, and return the new leader and term.
@@ -96,7 +112,8 @@ class Administration:
             OSError: the file cannot be written.
         """
         request = admin.BackupRequest(allow_missing=allow_missing, without_results=without_results)
-        return await write_backup(self._router, Path(path), request, to_s(timeout), force=force)
+        with limit_extensions(timeout):
+            return await write_backup(self._router, Path(path), request, to_s(timeout), force=force)
 
     # --- replicated state ---------------------------------------------------------------------------------------------
 

@@ -60,6 +60,7 @@ from raftctl.client.reasons import failure_error
 from raftctl.client.requeue import requeue, requeued_ids
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.channels import UnaryRpc, attempt_token
+from raftctl.client.routing.latency import limit_extensions
 from raftctl.client.submission import Graph, Submission
 from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
@@ -230,7 +231,8 @@ class AsyncClient(AsyncCaller, FileTransfers):
                 for index, outcome in zip(rejected, retried, strict=True):
                     outcomes[index] = outcome
         except errors.Unavailable as failure:
-            raise await self._sender.explain(failure) from failure
+            with limit_extensions(None if timeout is None else 0):  # an explicit timeout has expired
+                raise await self._sender.explain(failure) from failure
         for position in sorted(invalid):
             outcomes.insert(position, invalid[position])
         if connection.keepalive.unsubmitted:

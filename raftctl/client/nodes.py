@@ -157,6 +157,12 @@ class Membership(Record):
     served_by: str = ""
     is_leader: bool = False
     certificates: str = ""
+    _confirmed_by: str = ""  # the leader with which a follower caught up before responding
+
+    @property
+    def _current_leader(self) -> str:
+        """The leader's name if this membership is current; empty if it may be stale."""
+        return self.served_by if self.is_leader else self._confirmed_by
 
     def member(self, name: str) -> Member | None:
         """Return the member with this name, or None."""

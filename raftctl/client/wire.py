@@ -96,7 +96,9 @@ _AFFECTED = ProtoMapper(
 _EXECUTING = ProtoMapper(m.ExecutingRow, pb.ExecutingRow)
 _STATUS = ProtoMapper(m.Status, pb.StatusResponse)
 EVENT_BATCH = ProtoMapper(m.EventBatch, pb.WatchResponse, only_record=["interruption"])
-_MEMBERSHIP = ProtoMapper(n.Membership, admin_pb2.MembersResponse, only_record=["served_by", "is_leader"])
+_MEMBERSHIP = ProtoMapper(
+    n.Membership, admin_pb2.MembersResponse, only_record=["served_by", "is_leader", "_confirmed_by"]
+)
 
 READ_INFO = ProtoMapper(m.ReadInfo, pb.ReadInfo)
 _JOB = ProtoMapper(m.Job, pb.Job, only_record=["read"])
@@ -408,9 +410,13 @@ def decode_status(message: pb.StatusResponse) -> m.Status:
     )
 
 
-def decode_membership(message: admin_pb2.MembersResponse, served_by: str, *, is_leader: bool) -> n.Membership:
+def decode_membership(
+    message: admin_pb2.MembersResponse, served_by: str, *, is_leader: bool, confirmed_by: str = ""
+) -> n.Membership:
     """Decode the membership as reported by the node `served_by`."""
-    return _MEMBERSHIP.from_message(message, served_by=served_by, is_leader=is_leader)
+    return _MEMBERSHIP.from_message(
+        message, served_by=served_by, is_leader=is_leader, _confirmed_by=confirmed_by
+    )
 
 
 def decode_raft_event(

@@ -40,9 +40,9 @@ async def resolve_node(client: AsyncClient, selector: str, timeout_s: float = PR
     if leader is not None:
         return leader.name
     members = await client.admin.members()  # with --address, this also finds a leader at another address
-    if not members.is_leader:
+    if not members._current_leader:
         raise await diagnostics.diagnose(client)
-    return members.served_by
+    return members._current_leader
 
 
 async def resolve_nodes(
@@ -281,14 +281,20 @@ async def remove_member(
     """
     members = await client.admin.members()
     if members.member(name) is not None:
-        if members.is_leader and not force:  # without a leader, let the request fail with the reason
+        if not force:
+            if not members._current_leader:
+                # A linearizable read waits for a leader, or explains why there is none.
+                await client.admin.settings(timeout=poller.remaining_s)
+                members = await client.admin.members()
+            if not members._current_leader:
+                raise await diagnostics.diagnose(client)
             infos, failures = await diagnostics.probe_nodes(client, timeout=SLOW_PROBE_TIMEOUT_S)
             check_quorum_without(name, members, infos, failures, start_hint)
             await decommission(client, poller, name)
         poller.progress(f"removing {name}")
         with suppress(errors.NodeNotFound):  # an interrupted command's request just removed it
             await admin_steps.remove_member(client, name, force=force, timeout=poller.remaining_s)
-    elif not members.is_leader and not force:
+    elif not members._current_leader and not force:
         raise errors.Unavailable("there is no leader", f"{prog()} node remove {name} --force")
     return await _await_removal(client, poller, name, force=force)
 
@@ -358,10 +364,12 @@ async def _await_removal(
     async def poll(members: Membership) -> str:
         nonlocal index
         if members.member(name) is not None:
-            return f"{name} is still a member" + ("" if members.is_leader else ", and there is no leader")
+            return f"{name} is still a member" + (
+                "" if members._current_leader else ", and there is no leader"
+            )
         if members.joint:
             return "the membership change is in progress"
-        if force and members.is_leader:
+        if force and members._current_leader:
             return ""
         infos, _ = await diagnostics.probe_nodes(client)
         if not index and members.served_by in infos:
@@ -432,13 +440,15 @@ async def _poll_members(
     *,
     needs_leader: bool = True,
 ) -> Membership:
-    """Poll the membership until `condition` returns "". With `needs_leader`, ignore responses from non-leaders."""
+    """Poll the membership until `condition` returns "". With `needs_leader`, ignore stale responses."""
     members = Membership(())
 
     async def poll() -> str:
         nonlocal members
-        members = await client.admin.members(timeout=PROBE_TIMEOUT_S)
-        return await condition(members) if members.is_leader or not needs_leader else "there is no leader"
+        members = await client.admin.members(timeout=diagnostics.extend_timeout(client, PROBE_TIMEOUT_S))
+        return (
+            await condition(members) if members._current_leader or not needs_leader else "there is no leader"
+        )
 
     await poller.until(poll)
     return members

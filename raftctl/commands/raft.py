@@ -102,10 +102,10 @@ async def transfer_leader(
       raftctl raft transfer-leader n2
     """
     membership = await client.admin.members()
-    previous = membership.served_by if membership.is_leader else None
+    previous = membership._current_leader or None
     target = "" if node is None else await _resolve_member(client, node)
     if target == previous:
-        leader, term = target, (await diagnostics.node_info(client, target)).term
+        leader, term = target, (await diagnostics.node_info(client, membership.served_by)).term
     else:
         if target:
             await _require_reachable(options, client, target)

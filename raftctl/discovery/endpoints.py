@@ -58,7 +58,9 @@ class ProbeFailure(Record):
         """Whether there is evidence that the node is not running. A timeout is none."""
         if self.process_state:
             return not self.process_state.startswith("running")
-        return Cause.REFUSED in self.causes.values()
+        # Behind a forwarded port, the client's own connections are refused even if the node is running.
+        member_causes = [cause for observer, cause in self.causes.items() if observer != THIS_CLIENT]
+        return Cause.REFUSED in (member_causes or self.causes.values())
 
     def explain(self, node: str, wake: Callable[[str], str]) -> tuple[str, str]:
         """Return the node's state, as in ``n1 is STATE``, and the hint. Only this decides whether to suggest `wake`."""

@@ -299,9 +299,9 @@ def dump_raft(infos: Mapping[str, NodeInfo], unreachable: Iterable[str], cluster
 
 
 def dump_membership(membership: Membership) -> Data:
-    """Serialize the membership, marked as stale unless it came from the leader."""
+    """Serialize the membership, marked as stale unless the leader sent or confirmed it."""
     return {
-        "stale": not membership.is_leader,
+        "stale": not membership._current_leader,
         **dump_fields(membership, is_leader=""),
         "members": [{**dump_fields(member, name="id"), "role": member.role} for member in membership.members],
     }

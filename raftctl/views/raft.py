@@ -51,7 +51,7 @@ def render_members(membership: Membership) -> Group:
     parts: list[RenderableType] = [Text()]
     if membership.joint:
         parts.append(Text("joint configuration: membership change in progress", style="yellow"))
-    if not membership.is_leader:
+    if not membership._current_leader:
         parts.append(Text(f"STALE: according to {membership.served_by}", style="bold yellow"))
     counts = _format_counts(membership)
     table = style.make_table("Members", "NODE", "ROLE", "ADDRESS", "STORE", "PENDING", note=counts)

@@ -16,6 +16,7 @@ from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.limiter import TransferLimiter
 from raftctl.client.blobs.transfer import Transfers
 from raftctl.client.models import BlobRef, BlobStat
+from raftctl.client.routing.latency import limit_extensions
 from raftctl.client.routing.sender import Sender
 from raftd import errors
 from raftd.base.digests import digest_of, digest_of_file
@@ -44,9 +45,10 @@ class BlobStore:
     async def read(self, digest: str, size_bytes: int = 0, timeout_s: float | None = None) -> bytes:
         """Return a blob's verified contents. If its size is known, a large one is read directly from a replica."""
         buffer = io.BytesIO()
-        await self._transfers.get(
-            digest, buffer, self._timeout_s if timeout_s is None else timeout_s, size_bytes
-        )
+        with limit_extensions(timeout_s):
+            await self._transfers.get(
+                digest, buffer, self._timeout_s if timeout_s is None else timeout_s, size_bytes
+            )
         return buffer.getvalue()
 
     @asynccontextmanager

@@ -123,7 +123,7 @@ async def view_cluster(
         status = select_stale_status(statuses, prober.infos)
         if status is None:
             raise unreachable_error(router, prober.failures())
-        problem = None if stale else prober.problem or _no_leader_error(status.quorum)
+        problem = None if stale else prober.problem or _no_leader_error(status, prober.failures())
     router.nodes.learn_from(status)
     await prober.query_new()
     # Workers are queried separately. In the address book, they would receive requests that only members can serve.
@@ -161,10 +161,17 @@ async def view_cluster(
     )
 
 
-def _no_leader_error(quorum: Quorum) -> errors.RaftdError:
+def describe_responders(status: Status, failures: Mapping[str, ProbeFailure]) -> str:
+    """Complete ``1 of 3 voters ...``, implying that the others are down only if there is evidence."""
+    evidence = (failures[row.name] for row in status.nodes if row.role == "voter" and row.name in failures)
+    return "are up" if all(failure.is_not_running for failure in evidence) else "responded"
+
+
+def _no_leader_error(status: Status, failures: Mapping[str, ProbeFailure]) -> errors.RaftdError:
     """Return the error that explains why there is no leader."""
+    quorum, state = status.quorum, describe_responders(status, failures)
     if quorum.up <= quorum.voters // 2:
-        return errors.NoQuorum(f"no quorum: {quorum.up} of {quorum.voters} voters are up")
+        return errors.NoQuorum(f"no quorum: {quorum.up} of {quorum.voters} voters {state}")
     return errors.NoLeader("no leader")
 
 

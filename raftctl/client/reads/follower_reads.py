@@ -15,6 +15,7 @@ from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.sender import Sender
 from raftctl.client.routing.wait_notifier import WaitNotifier
+from raftctl.discovery.endpoints import ProbeFailure
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
@@ -56,4 +57,7 @@ class FollowerReads:
                 except errors.Unavailable as error:
                     await failover.on_failure(error)
         except errors.NodeUnreachable as error:
-            raise diagnosis.unreachable_error(self._router, {}) from error
+            failures = {
+                name: ProbeFailure(process_state=state) for name, state in self.process_states().items()
+            }
+            raise diagnosis.unreachable_error(self._router, failures) from error

@@ -16,7 +16,7 @@ from raftctl.base.record import Record
 from raftctl.base.text import join_names, pluralize, sanitize
 from raftctl.client.models import NodeRow, Status, Throttle, now_ms
 from raftctl.client.nodes import NodeInfo
-from raftctl.client.reads.cluster_view import ClusterView
+from raftctl.client.reads.cluster_view import ClusterView, describe_responders
 from raftctl.client.routing.probe import find_leader
 from raftctl.discovery.endpoints import NO_FILES, Cause, ProbeFailure, local_start_hint, remote_start_hint
 from raftctl.discovery.partitions import format_blocked_links
@@ -199,8 +199,10 @@ def _check_connectivity(view: ClusterView, voters: Sequence[str]) -> Iterator[Fi
         if connected > len(voters) // 2:
             yield Finding(Code.NO_LEADER, ERROR, None, "no leader", f"{prog()} doctor")
         else:
-            state = "up" if connected == len(up) else "connected"
-            message = f"no quorum: {connected} of {len(voters)} voters are {state}"
+            state = (
+                describe_responders(view.status, view.failures) if connected == len(up) else "are connected"
+            )
+            message = f"no quorum: {connected} of {len(voters)} voters {state}"
             yield Finding(Code.NO_QUORUM, ERROR, None, message, f"{prog()} doctor")
     if view.blocked_links:
         yield Finding(Code.PARTITION_INJECTED, WARNING, None, _format_partition(view), f"{prog()} heal")
@@ -337,8 +339,8 @@ def _describe_node_state(view: ClusterView, node: NodeRow, code: Code) -> Findin
         hint = f"fix its disk or installation; to move its tasks: {prog()} node drain {name} --deadline 1s"
         return Finding(code, ERROR, name, f"{message}: {sanitize(node.health_error)}", hint)
     if code is Code.NODE_UNREACHABLE and _has_blocked_port(view, node):
-        message = f"{name} sends heartbeats, but members cannot connect to its port"
-        hint = f"allow inbound connections to {sanitize(node_address(node.address))}"
+        message = f"members cannot connect to {name}'s port"
+        hint = f"check {name}'s machine, and inbound access to {sanitize(node_address(node.address))}"
         return Finding(code, INFO if node.is_in_pool else ERROR, name, message, hint)
     if node.is_in_pool or (code is Code.NODE_STOPPED and not node.is_member):
         return Finding(code, INFO, name, message)  # its pool replaces it, or it left deliberately
@@ -363,7 +365,7 @@ def _describe_node_state(view: ClusterView, node: NodeRow, code: Code) -> Findin
 
 
 def _has_blocked_port(view: ClusterView, node: NodeRow) -> bool:
-    """Return whether a worker reaches the leader but accepts no connections, as behind NAT."""
+    """Return whether a worker seems attached but accepts no connections. It may be behind NAT, or just frozen."""
     # A frozen worker stays attached for a while, but misses its heartbeats: three per lease.
     is_alive = bool(node._connected) and (node.since_contact_ms or 0) <= view.lease_ms / 2
     causes = view.failures.get(node.name, ProbeFailure()).causes.values()

@@ -2,11 +2,28 @@
 
 import math
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from raftctl.base.arguments import Duration, to_s
 
 ROUND_TRIPS = 12
 """Every request gets this many round trips: enough for a new connection and a few retransmissions."""
 
 FIRST_RESPONSE_ROUND_TRIPS = 3  # TCP, TLS and the request
+
+_deadline_s = ContextVar("deadline_s", default=math.inf)
+
+
+@contextmanager
+def limit_extensions(timeout: Duration | None) -> Iterator[None]:
+    """Extend no timeout in the block past a user's `timeout`. Start no background task there: it would inherit this."""
+    token = _deadline_s.set(math.inf if timeout is None else time.monotonic() + to_s(timeout))
+    try:
+        yield
+    finally:
+        _deadline_s.reset(token)
 
 
 class Latency:
@@ -24,7 +41,8 @@ class Latency:
     @property
     def is_connecting(self) -> bool:
         """Whether the first response is still expected. Until then, a distant node looks like a frozen one."""
-        return self._round_trip_s is None and time.monotonic() < self._first_request_s + self._limit_s
+        deadline_s = min(self._first_request_s + self._limit_s, _deadline_s.get())
+        return self._round_trip_s is None and time.monotonic() < deadline_s
 
     def record_request(self, sent_s: float) -> None:
         """Record a request's monotonic send time."""
@@ -38,4 +56,5 @@ class Latency:
 
     def extend(self, timeout_s: float) -> float:
         """Return `timeout_s`, or the time for `ROUND_TRIPS` if that is longer."""
-        return max(timeout_s, min(ROUND_TRIPS * (self._round_trip_s or 0.0), self._limit_s))
+        remaining_s = _deadline_s.get() - time.monotonic()
+        return max(timeout_s, min(ROUND_TRIPS * (self._round_trip_s or 0.0), self._limit_s, remaining_s))

@@ -71,7 +71,7 @@ class ClusterProbe:
 
         async def query_node(address: str) -> None:
             self.queried.add(address)
-            info = await self._query_directly(address, self._timeout_s)
+            info = await self._query_directly(address)
             if info is None:
                 self.unreachable.add(address)
                 return
@@ -139,14 +139,14 @@ class ClusterProbe:
             await asyncio.wait({future}, timeout=remaining_s if remaining_s > 0 else POLL_INTERVAL_S)
         return time.monotonic() - started_s
 
-    async def _query_directly(self, address: str, timeout_s: float) -> NodeInfo | None:
+    async def _query_directly(self, address: str) -> NodeInfo | None:
         name = self._nodes.name_of(address)
         if self.process_states.get(name) == "frozen":  # it would accept the connection but never respond
             return None
         causes = self._causes[name] = {THIS_CLIENT: Cause.NO_RESPONSE}
-        task = asyncio.create_task(self._fetch_info(address, timeout_s + timeouts.CONNECT_S))
+        task = asyncio.create_task(self._fetch_info(address, self._timeout_s + timeouts.CONNECT_S))
         try:
-            await self._wait(task, timeout_s)
+            await self._wait(task, self._timeout_s)
             if task.done():
                 return task.result()
             self._nodes.record_unavailable(address)

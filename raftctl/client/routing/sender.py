@@ -8,6 +8,7 @@ from raftctl.base.arguments import Duration, to_s
 from raftctl.base.hints import prog
 from raftctl.client.routing import diagnosis
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
+from raftctl.client.routing.latency import limit_extensions
 from raftctl.client.routing.router import Router
 from raftd import errors
 
@@ -41,12 +42,13 @@ class Sender:
         work_s: float = 0.0,
     ) -> Res:
         """Send an idempotent request. See `Router.call`."""
-        try:
-            return await self.router.call(
-                rpc, request, self.resolve_timeout(timeout), before_send, work_s=work_s
-            )
-        except errors.Unavailable as failure:
-            raise await self.explain(failure) from failure
+        with limit_extensions(timeout):
+            try:
+                return await self.router.call(
+                    rpc, request, self.resolve_timeout(timeout), before_send, work_s=work_s
+                )
+            except errors.Unavailable as failure:
+                raise await self.explain(failure) from failure
 
     async def call_once(
         self,
@@ -59,11 +61,12 @@ class Sender:
     ) -> Res:
         """Send a non-idempotent request. See `Router.call_once`."""
         hint = hint or f"{prog()} raft status"
-        try:
-            return await self.router.call_once(
-                rpc, request, self.resolve_timeout(timeout), hint, work_s=work_s
-            )
-        except (errors.OutcomeUnknown, errors.TransferFailed):
-            raise  # already specific enough
-        except errors.Unavailable as failure:
-            raise await self.explain(failure) from failure
+        with limit_extensions(timeout):
+            try:
+                return await self.router.call_once(
+                    rpc, request, self.resolve_timeout(timeout), hint, work_s=work_s
+                )
+            except (errors.OutcomeUnknown, errors.TransferFailed):
+                raise  # already specific enough
+            except errors.Unavailable as failure:
+                raise await self.explain(failure) from failure

@@ -171,7 +171,7 @@ async def remove(
             start_hint = locate(options.target).wake
             members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
         else:
-            if not members.is_leader and not force:
+            if not members._current_leader and not force:
                 raise await diagnostics.diagnose(client)
             is_dead = False
             if launcher and local:
@@ -348,7 +348,8 @@ async def _release_name(
         raise UsageError("--keep-data requires a new node name", f"{prog()} node replace {name} NEW")
     if local_nodes and (local is None or local.worker):
         await membership.check_member(client, members, name)
-    info = old and await membership.probe_node(client, old.address, membership.SLOW_PROBE_TIMEOUT_S)
+    reachable, failures = await diagnostics.probe_nodes(client, timeout=membership.SLOW_PROBE_TIMEOUT_S)
+    info = reachable.get(name)
     is_up = old is not None and info is not None and info.store_id == old.store_id
     if (local and not local.joined) or (old and old.promote and is_up):
         return members  # already done by an interrupted command
@@ -360,9 +361,6 @@ async def _release_name(
     with _begin_change(options, command, MANUAL_TIMEOUT_S) as (launcher, poller):
         start_hint = locate(options.target).wake
         if force:  # the new node could not be added without a quorum
-            reachable, failures = await diagnostics.probe_nodes(
-                client, timeout=membership.SLOW_PROBE_TIMEOUT_S
-            )
             membership.check_quorum_without(name, members, reachable, failures, start_hint)
         members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
         deficit = await membership.decommission(client, poller, name) if launcher and not force else None

@@ -251,11 +251,11 @@ def test_new_leader_knows_when_a_node_was_lost(cluster: ThreadedCluster) -> None
 @pytest.mark.parametrize(
     ("cause", "is_attached", "since_contact_ms", "action"),
     [
-        pytest.param(Cause.NO_CONNECTION, True, 1_000, "allow", id="behind-nat"),
-        pytest.param(Cause.REFUSED, True, 1_000, "allow", id="firewalled"),
+        pytest.param(Cause.NO_CONNECTION, True, 1_000, "inbound", id="behind-nat"),
+        pytest.param(Cause.REFUSED, True, 1_000, "inbound", id="firewalled"),
         pytest.param(Cause.REFUSED, False, 1_000, "start", id="killed"),
-        pytest.param(Cause.NO_CONNECTION, True, 4_000, "check", id="frozen"),
-        pytest.param(Cause.NO_RESPONSE, True, 1_000, "check", id="slow"),
+        pytest.param(Cause.NO_CONNECTION, True, 4_000, "network", id="frozen"),
+        pytest.param(Cause.NO_RESPONSE, True, 1_000, "network", id="slow"),
     ],
 )
 def test_worker_hint_follows_the_evidence(
@@ -264,7 +264,15 @@ def test_worker_hint_follows_the_evidence(
     view = with_row(role="worker", _connected=is_attached, since_contact_ms=since_contact_ms)
     view = replace(view, infos=with_info("n3", lease_ms=6_000).infos)
     [finding] = diagnose(without_response(view, failures={"n2": ProbeFailure({"n3": cause})}))
-    assert (finding.hint or "").startswith(action)
+    assert action in (finding.hint or "")
+    assert "machine" in (finding.hint or ""), "after a leader change, a frozen worker looks firewalled"
+
+
+@pytest.mark.parametrize("cause", [Cause.REFUSED, Cause.NO_RESPONSE])
+def test_quorum_finding_does_not_count_timeouts_as_down(cause: Cause) -> None:
+    failures = dict.fromkeys(("n2", "n3"), ProbeFailure({"n1": cause}))
+    finding = diagnose(replace(VIEWS[Code.NO_QUORUM], failures=failures))[0]
+    assert ("are up" in finding.message) == (cause is Cause.REFUSED)
 
 
 def test_node_without_files_is_replaced_rather_than_started() -> None:

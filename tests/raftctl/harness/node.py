@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from copy import copy
 from functools import cache, partial
 
 import pytest
@@ -50,8 +51,10 @@ def ignore_machine_load(nodes: Mapping[str, Node]) -> Iterator[None]:
         )
         return max(timeout_s, MIN_RPC_TIMEOUT_S) if is_healthy else timeout_s
 
-    async def query_with_min_timeout(self: ClusterProbe, address: str, timeout_s: float) -> object:
-        return await query_directly(self, address, extend(address, timeout_s))
+    async def query_with_min_timeout(self: ClusterProbe, address: str) -> object:
+        probe = copy(self)  # shares the results
+        probe._timeout_s = extend(address, self._timeout_s)
+        return await query_directly(probe, address)
 
     async def call_with_min_timeout(
         self: ChannelPool,
