@@ -250,7 +250,8 @@ def _pickle_function(fn: FunctionType) -> _PickledFunction:
         contents = tuple(_iter_contents(fn, last.names))
         if len(contents) == len(last.contents) and all(map(is_, contents, last.contents)):
             return last
-    from raftd.tasks.pickles import CallPickler, by_value_modules
+    from raftd.tasks.cloudpickle import by_value_modules
+    from raftd.tasks.pickles import CallPickler
 
     names = tuple(_referenced_names(fn.__code__))
     contents = tuple(_iter_contents(fn, names))

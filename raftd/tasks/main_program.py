@@ -515,7 +515,7 @@ def attribute(name: str, tracker_id: str) -> Any:
     Args:
         tracker_id: cloudpickle's class id, which resolves cyclic references between classes. Empty for functions.
     """
-    cls = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracker_id)
+    cls = cloudpickle.DYNAMIC_CLASS_TRACKER_BY_ID.get(tracker_id)
     return getattr(MAIN, name) if cls is None else cls
 
 
@@ -567,7 +567,7 @@ def set_function(function: FunctionType, state: Any) -> None:
     _set_globals(function, state, is_new=shared.get(name) is not function)
     if shared.get(name) is not function:
         vars(function).clear()
-        cloudpickle._function_setstate(function, state)
+        cloudpickle.function_setstate(function, state)
         _globals[name] = shared[name] = function
         _load_annotations(function)
 
@@ -577,7 +577,7 @@ def set_attributes(cls: type, state: Any) -> None:
     if is_original.setdefault(cls, False):
         return  # copied methods would be disconnected from their module's globals
     members = state[0].pop(MEMBERS, {})
-    cloudpickle._class_setstate(cls, state)
+    cloudpickle.class_setstate(cls, state)
     for name, attributes in members.items():
         vars(getattr(cls, name)).update(attributes)
     if cls.__qualname__ != cls.__name__:  # `set_class` does this for a top-level class, after binding it
@@ -604,7 +604,7 @@ def set_defined_function(function: FunctionType, state: tuple[Sequence[str], Any
     """
     names, rest = state
     _set_globals(function, rest)
-    cloudpickle._function_setstate(function, rest)
+    cloudpickle.function_setstate(function, rest)
     for name in names:
         # Load eagerly, because global lookups bypass `__main__.__getattr__`.
         if name in _definitions and name not in _globals and (name, get_ident()) not in _loading:
@@ -614,6 +614,6 @@ def set_defined_function(function: FunctionType, state: tuple[Sequence[str], Any
 
 def cached_function(function: Callable[..., Any], parameters: dict[str, Any], tracker_id: str) -> Any:
     """Reconstruct an ``lru_cache`` wrapper, reusing an earlier one so that its cache survives across calls."""
-    wrapper = cloudpickle._lookup_class_or_track(tracker_id, lru_cache(**parameters)(function))
+    wrapper = cloudpickle.lookup_class_or_track(tracker_id, lru_cache(**parameters)(function))
     _cached_functions.add(wrapper)
     return wrapper

@@ -96,7 +96,7 @@ def _search(ids: set[int]) -> dict[int, Home]:
     for home, value in iter_attributes(ids):
         # Prefer a package to its submodules, which are often private and may differ in a node's version.
         is_better = id(value) not in homes or homes[id(value)][0].startswith(f"{home[0]}.")
-        if is_better and not cloudpickle._is_registered_pickle_by_value(sys.modules[home[0]]):
+        if is_better and not cloudpickle.is_registered_pickle_by_value(sys.modules[home[0]]):
             homes[id(value)] = home
     return homes
 

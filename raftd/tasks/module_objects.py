@@ -220,7 +220,7 @@ def _relink_function(function: Any, originals: Originals) -> None:
     if keywords := function.__kwdefaults__:
         function.__kwdefaults__ = {name: _original_of(value, originals) for name, value in keywords.items()}
     for cell in function.__closure__ or ():
-        value = cloudpickle._get_cell_contents(cell)
+        value = cloudpickle.get_cell_contents(cell)
         if (original := _original_of(value, originals)) is not value:
             cell.cell_contents = original
 

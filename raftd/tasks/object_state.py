@@ -112,7 +112,7 @@ def _write_contents(target: Any, items: Iterable[Any]) -> None:
 
 def held_values(function: FunctionType) -> list[Any]:
     """Return a function's defaults and the contents of its closure."""
-    cells = map(cloudpickle._get_cell_contents, function.__closure__ or ())
+    cells = map(cloudpickle.get_cell_contents, function.__closure__ or ())
     return [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values(), *cells]
 
 

@@ -53,13 +53,6 @@ _DYNAMIC_LOOKUPS = frozenset(("eval", "exec", "globals"))
 """A function that uses one of these builtins may access any global."""
 
 
-def by_value_modules() -> AbstractSet[str]:
-    """Return the modules that the user has registered with ``cloudpickle.register_pickle_by_value``."""
-    module = sys.modules.get("cloudpickle.cloudpickle")  # the user's version, which may differ from ours
-    names: AbstractSet[str] = getattr(module, "_PICKLE_BY_VALUE_MODULES", frozenset())
-    return names
-
-
 _RECONSTRUCTORS = frozenset(
     value
     for module in (cloudpickle, main_program)
@@ -74,7 +67,7 @@ _RECONSTRUCTORS = frozenset(
 
 def _reduce_code(code: CodeType) -> tuple[Any, ...]:
     """Preserve ``co_filename`` for remote tracebacks. cloudpickle 3.1.3+ replaces it with ``<dynamic-code>``."""
-    factory, values = cloudpickle._code_reduce(code)
+    factory, values = cloudpickle.code_reduce(code)
     if "<dynamic-code>" not in values:
         return factory, values
     position = values.index("<dynamic-code>")
@@ -83,12 +76,12 @@ def _reduce_code(code: CodeType) -> tuple[Any, ...]:
 
 def _reduce_cached_function(function: Any) -> Any:
     """Pickle an ``lru_cache`` wrapper like any other function, instead of always by reference."""
-    origin = cloudpickle._lookup_module_and_qualname(function)
+    origin = cloudpickle.lookup_module_and_qualname(function)
     if origin is not None and not (
-        origin[0].__name__ in MAIN_NAMES or cloudpickle._is_registered_pickle_by_value(origin[0])
+        origin[0].__name__ in MAIN_NAMES or cloudpickle.is_registered_pickle_by_value(origin[0])
     ):
         return function.__reduce__()
-    tracker_id = cloudpickle._get_or_create_tracker_id(function)
+    tracker_id = cloudpickle.get_or_create_tracker_id(function)
     return main_program.cached_function, (function.__wrapped__, function.cache_parameters(), tracker_id)
 
 
@@ -138,12 +131,12 @@ def _reduce_class(cls: type) -> tuple[Any, ...]:
 
     Without ``__slots__``, instances would keep their state in a ``__dict__`` that the original class does not have.
     """
-    reduced: tuple[Any, ...] = cloudpickle._dynamic_class_reduce(cls)
+    reduced: tuple[Any, ...] = cloudpickle.dynamic_class_reduce(cls)
     main_program.is_original.setdefault(cls, True)
     if type_hints.HAS_LAZY_ANNOTATIONS and "__annotations__" not in vars(cls):
         reduced[2][0].pop("__annotations_cache__", None)
         reduced[2][0]["__annotate__"] = partial(type_hints.annotate, type_hints.evaluate(cls))
-    if reduced[0] is cloudpickle._make_skeleton_class:
+    if reduced[0] is cloudpickle.make_skeleton_class:
         metaclass, name, bases, namespace, *rest = reduced[1]
         if is_typeddict(cls) and dict in bases:  # Python 3.11 does not record the declared bases
             reduced = reduced[0], (metaclass, name, (), namespace, *rest), *reduced[2:]
@@ -179,7 +172,7 @@ def _is_importable_hint(hint: Any) -> bool:
     """Return whether the receiver can look up a ``typing`` object by name. Those in ``__main__`` are definitions."""
     module = sys.modules.get(hint.__module__)
     is_attribute = getattr(module, "__dict__", {}).get(hint.__name__) is hint
-    return module is not None and is_attribute and not cloudpickle._is_registered_pickle_by_value(module)
+    return module is not None and is_attribute and not cloudpickle.is_registered_pickle_by_value(module)
 
 
 BufferCallback: TypeAlias = Callable[[pickle.PickleBuffer], bool]
@@ -207,10 +200,10 @@ def _is_sdk_class(cls: type) -> bool:
     )
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is untyped
+class _Pickler(cloudpickle.ExtensiblePickler):
     dispatch_table: ClassVar = ChainMap(
         {
-            **cloudpickle.Pickler._dispatch_table,
+            **cloudpickle.DISPATCH_TABLE,
             CodeType: _reduce_code,
             _lru_cache_wrapper: _reduce_cached_function,
             cached_property: _reduce_cached_property,
@@ -223,14 +216,14 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is unt
         if reducers := _extra_reducers.get():
             self.__dict__["dispatch_table"] = {**self.dispatch_table, **reducers}
         super().__init__(file, buffer_callback=buffer_callback)
-        cloudpickle._PICKLE_BY_VALUE_MODULES = by_value_modules()
+        cloudpickle.sync_by_value_modules()
 
     def reducer_override(self, value: Any) -> Any:
         if issubclass(type(value), type):
             if _is_sdk_class(value):
                 return getattr, (sys.modules["raftctl"], value.__name__)
             reduced = super().reducer_override(value)
-            is_copied = reduced is not NotImplemented and reduced[-1] is cloudpickle._class_setstate
+            is_copied = reduced is not NotImplemented and reduced[-1] is cloudpickle.class_setstate
             return _reduce_class(value) if is_copied else reduced
         if type_hints.is_named_hint(value):
             return value.__name__ if _is_importable_hint(value) else type_hints.reduce_named_hint(value)
@@ -246,14 +239,14 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle is unt
             return _reduce_lazy_import(value)
         return super().reducer_override(value)
 
-    def _dynamic_function_reduce(self, function: FunctionType) -> tuple[Any, ...]:
+    def reduce_function_by_value(self, function: FunctionType) -> tuple[Any, ...]:
         """Add what cloudpickle drops: lazy annotations and type parameters."""
         if type_hints.HAS_LAZY_ANNOTATIONS:
-            reduced = super()._dynamic_function_reduce(type_hints.EvaluatedFunction(function))
+            reduced = super().reduce_function_by_value(type_hints.EvaluatedFunction(function))
             if values := reduced[2][1].pop("__annotations__"):
                 reduced[2][1]["__annotate__"] = partial(type_hints.annotate, values)
         else:
-            reduced = super()._dynamic_function_reduce(function)
+            reduced = super().reduce_function_by_value(function)
         if parameters := getattr(function, "__type_params__", ()):
             reduced[2][1]["__type_params__"] = parameters
         return tuple(reduced)
@@ -328,7 +321,7 @@ def _inspect(value: Any) -> tuple[Stamp, Mapping[Home, Any]]:
         return Stamp(repr(value)), {}
     if _is_main_function(value) and not any(_function_state(value)):
         return Stamp(_function_id(value)), {}
-    if type(value) is ModuleType and cloudpickle._should_pickle_by_reference(value):
+    if type(value) is ModuleType and cloudpickle.should_pickle_by_reference(value):
         return Stamp(f"module {value.__name__}"), {}
     from raftd.base.digests import digest_of  # lazy: a task's Python may not have blake3
 
@@ -369,7 +362,7 @@ def _is_sentinel(value: Any) -> bool:
 
 
 def _function_id(function: FunctionType) -> str:
-    return f"{function.__name__}.{cloudpickle._get_or_create_tracker_id(function.__code__)}"
+    return f"{function.__name__}.{cloudpickle.get_or_create_tracker_id(function.__code__)}"
 
 
 def _function_state(function: FunctionType) -> tuple[Any, ...]:
@@ -396,7 +389,7 @@ class _FingerprintPickler(_Pickler):
         if _is_main_function(value):
             return str, (_function_id(value),), _function_state(value)
         if issubclass(type(value), type) and value.__module__ in MAIN_NAMES:
-            return str, (cloudpickle._get_or_create_tracker_id(value),)
+            return str, (cloudpickle.get_or_create_tracker_id(value),)
         if random_generators.is_generator(value):
             for home in INDEX.find([value], reread=()):
                 # A process uses its module's generator. SciPy's distributions, for example, hold NumPy's.
@@ -466,7 +459,7 @@ class CallPickler(_Pickler):
             if type_hints.is_annotate_function(value):
                 return type_hints.reduce_annotate_function(value)
             is_main = value.__module__ in MAIN_NAMES
-            return self._dynamic_function_reduce(value) if is_main else self._function_reduce(value)
+            return self.reduce_function_by_value(value) if is_main else self.reduce_function(value)
         if type(value) in _DISPATCHED_TYPES:
             return NotImplemented
         if issubclass(type(value), type):
@@ -546,9 +539,9 @@ class CallPickler(_Pickler):
         """Return whether a function or class is an attribute of ``__main__``."""
         return self.main.get(value.__name__) is value
 
-    def _dynamic_function_reduce(self, function: FunctionType) -> tuple[Any, ...]:
+    def reduce_function_by_value(self, function: FunctionType) -> tuple[Any, ...]:
         """Reduce a function that is pickled by value."""
-        factory, (code, variables, *rest), state, *_, setter = super()._dynamic_function_reduce(function)
+        factory, (code, variables, *rest), state, *_, setter = super().reduce_function_by_value(function)
         setter = main_program.set_function if self.is_attribute(function) else setter
         if function.__globals__ is self.main:
             captured = state[1]["__globals__"]
@@ -557,7 +550,7 @@ class CallPickler(_Pickler):
                     del captured[name]
                 elif type(value) in _LOCKS:
                     captured[name] = _DeferredCall(_LOCKS[type(value)])
-            if not _DYNAMIC_LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(code)):
+            if not _DYNAMIC_LOOKUPS.isdisjoint(cloudpickle.extract_code_globals(code)):
                 variables = _ALL_GLOBALS
         reduced = self._add_globals(function, (factory, (code, variables, *rest)), state, setter)
         # Only stamped variables are searched for nested objects, because that requires pickling them.
@@ -565,7 +558,7 @@ class CallPickler(_Pickler):
         stamped, others = (values, []) if stamps else ([], values)
         if table := self.build_table(stamped, others + held_values(function)):
             state[1]["_stamps"] = {**stamps, TABLE: table}
-            if reduced[-1] is cloudpickle._function_setstate:  # which would not look for the table
+            if reduced[-1] is cloudpickle.function_setstate:  # which would not look for the table
                 return *reduced[:2], ((), state), None, None, main_program.set_defined_function
         return reduced
 
@@ -593,7 +586,7 @@ class CallPickler(_Pickler):
                 {"": function}, "a default or closure of {1}", function
             ).values()
             self._record_carried({function.__name__: function})
-            call = cloudpickle._lookup_class_or_track, (tracker_id, _DeferredCall(*call))
+            call = cloudpickle.lookup_class_or_track, (tracker_id, _DeferredCall(*call))
         return *call, state, None, None, setter
 
 
@@ -687,7 +680,7 @@ class _DefinitionPickler(CallPickler):
         if isinstance(value, FunctionType) or issubclass(type(value), type):
             if value is not self._definition and value.__module__ in MAIN_NAMES and self.is_attribute(value):
                 is_class = not isinstance(value, FunctionType)
-                tracker_id = cloudpickle._get_or_create_tracker_id(value) if is_class else ""
+                tracker_id = cloudpickle.get_or_create_tracker_id(value) if is_class else ""
                 return main_program.attribute, (value.__name__, tracker_id)
         elif value is self._definition and type_hints.is_named_hint(value):
             if value.__module__ in MAIN_NAMES and self.is_attribute(value):

@@ -109,7 +109,7 @@ def reduce_named_hint(hint: Any) -> tuple[Any, ...]:
     if cls is NewType:
         return object.__new__, (NewType,), vars(hint)
     if cls in _PARAMETER_PREFIXES:
-        tracker_id = cloudpickle._get_or_create_tracker_id(hint)
+        tracker_id = cloudpickle.get_or_create_tracker_id(hint)
         return make_parameter, (cls, name, _parameter_options(hint), tracker_id)
     if cls.__module__ == "typing_extensions":  # its values are not lazy
         factory: Callable[..., Any] = cls
@@ -138,7 +138,7 @@ def _has_default(parameter: Any) -> bool:
 def make_parameter(cls: Callable[..., Any], name: str, options: dict[str, Any], tracker_id: str) -> Any:
     """Reconstruct a type parameter, preserving its identity across pickles."""
     constraints = options.pop("constraints", ())
-    return cloudpickle._lookup_class_or_track(tracker_id, cls(name, *constraints, **options))
+    return cloudpickle.lookup_class_or_track(tracker_id, cls(name, *constraints, **options))
 
 
 def make_alias(name: str, parameters: tuple[Any, ...], namespace: dict[str, Any]) -> Any:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cloudpickle import cloudpickle
 
 from tests.project.source_files import (
     PACKAGES,
@@ -185,3 +186,11 @@ def test_all_test_files_are_collected() -> None:
         and re.search(r"^(async )?def test_", path.read_text(encoding="utf-8"), re.MULTILINE)
     ]
     assert_none(violations, "a file with tests is named test_*.py")
+
+
+def test_only_one_module_uses_private_cloudpickle_names() -> None:
+    """Any cloudpickle release may change them. Overriding a private method counts, too."""
+    private = {name for name in vars(cloudpickle) | vars(cloudpickle.Pickler) if re.match("_[^_]", name)}
+    uses = re.compile(rf"cloudpickle\._[^_]|\b({'|'.join(private)})\b")
+    files = [path for name, path in product_modules().items() if name != "raftd.tasks.cloudpickle"]
+    assert_none(lines_matching(uses, files), "raftd.tasks.cloudpickle gives each private name a public one")
