@@ -28,6 +28,7 @@ import os
 import signal
 import sys
 import traceback
+from enum import Enum, auto
 from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
@@ -44,6 +45,7 @@ from raftd.slot.frames import (
     Channel,
     CommandLine,
     Continue,
+    Frame,
     Idle,
     InterpreterOwner,
     Isolated,
@@ -98,6 +100,19 @@ MAX_CHILDREN = 500
 
 Orphans accumulate as zombies. Reaping them could steal an exit status from a task that is waiting for its own child.
 """
+
+
+class _State(Enum):
+    """An interpreter's state after an attempt."""
+
+    CONSUMING = auto()
+    """It reports to raftd, and dequeues the next attempt itself."""
+    STANDBY = auto()
+    """It reports to the slot, which takes the queue back and may send it another attempt."""
+    EXITING = auto()
+    """It is being replaced, but may run its exit handlers."""
+    UNUSABLE = auto()
+    """It waits for the slot to kill it."""
 
 
 class Interpreter:
@@ -172,51 +187,68 @@ class Interpreter:
         _set_up_diagnostics(owner)
         while request is not None:
             if interpreter_owner(request) != owner:
-                self._slot.send(request)
-                request = self._receive_from_slot()
+                request = self._release_queue(request)
                 continue
             dump_header[debugging.REQUEST_OFFSET] = 0  # the last attempt may have finished as it was stopped
             debugging.HEADER.pack_into(dump_header, 0, request.task_id, request.attempt, NO_ITEM)
             result = self._run_attempt(request)
             self._link.finish_attempt()
             if isinstance(result, CommandLine):
-                self._slot.send(result)
-                request = self._receive_from_slot()
+                request = self._release_queue(result)
                 continue
-            report, can_continue = result
-            if can_continue and (limit_bytes := request.memory_bytes or request.node_limit_bytes):
+            report, state = result
+            if state is _State.CONSUMING and (
+                limit_bytes := request.memory_bytes or request.node_limit_bytes
+            ):
                 self._collector.collect_if_grown(limit_bytes)
             report.has_output = has_unread_output()
             report.sigterm = sigterm.RecordingHandler.was_received
-            can_continue = can_continue and not owner.token
-            if not can_continue and owner.is_job:
-                failed_jobs.name_remaining_work()
-            if report.wants_exit:
+            if state is _State.CONSUMING:
+                state = self._choose_state(request, report, owner)
+            request = self._send_report(report, state, owner)
+
+    def _choose_state(self, request: RunRequest, report: AttemptReport, owner: InterpreterOwner) -> _State:
+        """Return the state after an attempt that has left this process intact."""
+        if owner.token:  # dedicated to that attempt
+            return _State.UNUSABLE
+        if request.gpus or request.memory_bytes or request.node_limit_bytes:
+            return _State.STANDBY
+        # A task that replaced the handler may have ignored a SIGTERM, which only the slot then knows about.
+        return _State.STANDBY if report.sigterm or self._link.handler_was_replaced else _State.CONSUMING
+
+    def _send_report(
+        self, report: AttemptReport, state: _State, owner: InterpreterOwner
+    ) -> RunRequest | None:
+        """Report an attempt as `state` requires. Return the next one, or None to stop serving."""
+        if owner.is_job and state in (_State.EXITING, _State.UNUSABLE):
+            failed_jobs.name_remaining_work()
+        match state:
+            case _State.CONSUMING:
+                if not self._channel.send(report):
+                    self._wait_for_kill(report)
+                elif not report.has_output or self._channel.wait_for(Continue) is not None:
+                    return self._next_request()
+            case _State.STANDBY:
+                report.interpreter = syscalls.process_id(self._pid)
+                return self._release_queue(report)
+            case _State.EXITING:
                 if self._has_leftovers:
                     interpreter_shutdown.abandon_leftovers()
                     if not owner.is_job:
                         interpreter_shutdown.discard_output()
-                self._slot.send(report)
-                self._receive_from_slot()  # until the slot requests the exit, and starts the grace period
-                return
-            is_monitored = request.gpus or request.memory_bytes or request.node_limit_bytes
-            # A task that replaced the handler may have ignored a SIGTERM, which only the slot then knows about.
-            if can_continue and (is_monitored or report.sigterm or self._link.handler_was_replaced):
-                report.interpreter = syscalls.process_id(self._pid)
-                self._slot.send(report)
-                request = self._receive_from_slot()
-                continue
-            if not can_continue or not self._channel.send(report):
-                # The slot forwards the report once this process and all its threads are gone.
-                if self._slot.intact and self._slot.send(report):
-                    # Wait to be killed together with our children, so that none of them reacts to our exit.
-                    self._slot.wait_for(Continue)
-                else:
-                    write_report(self._tmp_dir, report)  # the task closed our descriptors
-                return
-            if report.has_output and self._channel.wait_for(Continue) is None:
-                return
-            request = self._next_request()
+                report.wants_exit = True
+                self._release_queue(report)  # until the slot requests the exit, and starts the grace period
+            case _State.UNUSABLE:
+                self._wait_for_kill(report)
+        return None
+
+    def _wait_for_kill(self, report: AttemptReport) -> None:
+        """Pass the report to the slot, which forwards it once this process and all its threads are gone."""
+        if self._slot.intact and self._slot.send(report):
+            # Wait to be killed together with our children, so that none of them reacts to our exit.
+            self._slot.wait_for(Continue)
+        else:
+            write_report(self._tmp_dir, report)  # the task closed our descriptors
 
     def _on_exit_signal(self, *_: object) -> None:
         # Raising here could lose an attempt that was just dequeued.
@@ -232,7 +264,11 @@ class Interpreter:
                 return request
         except BlockingIOError:
             pass  # idle timeout
-        self._slot.send(Idle())
+        return self._release_queue(Idle())
+
+    def _release_queue(self, frame: Frame) -> RunRequest | None:
+        """Hand the queue back to the slot with this frame, and wait for another attempt."""
+        self._slot.send(frame)
         return self._receive_from_slot()
 
     def _receive_from_slot(self) -> RunRequest | None:
@@ -245,11 +281,11 @@ class Interpreter:
 
     # --- attempts ---------------------------------------------------------------------------------------------------
 
-    def _run_attempt(self, request: RunRequest) -> CommandLine | tuple[AttemptReport, bool]:
+    def _run_attempt(self, request: RunRequest) -> CommandLine | tuple[AttemptReport, _State]:
         """Run an attempt.
 
         Returns:
-            Its report and whether this process is reusable, or a command line if the kind runs a program.
+            Its report and this process's state, or a command line if the kind runs a program.
         """
         context = self._link.begin_attempt(request)
         self._inputs.retain(request.files.values())
@@ -260,24 +296,26 @@ class Interpreter:
             kind = self._kind
         except Exception as error:  # importing a third-party kind can raise anything
             reason = Reason.of(ReasonCode.NOT_STARTED, describe_error(error))
-            return AttemptReport(request.token, "not_started", reason), True
+            return AttemptReport(request.token, "not_started", reason), _State.CONSUMING
         if syscalls.boottime_ms() >= request.deadline_ms:
-            return AttemptReport(request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED)), True
+            return AttemptReport(
+                request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED)
+            ), _State.CONSUMING
         if kind.program is not None:
             try:
                 check_env(kind, request.env.keys() - {SCHEDULED_AT_VARIABLE})
                 return CommandLine(tuple(kind.program(request.args)))
             except Exception as error:  # third-party code can raise anything
                 reason = Reason.of(ReasonCode.LAUNCH_FAILED, describe_error(error))
-                return AttemptReport(request.token, "failed", reason), True
+                return AttemptReport(request.token, "failed", reason), _State.CONSUMING
         if kind.name == call_output.KIND:
             self._oom_kills.start()
         return self._invoke(kind, request, context)
 
     def _invoke(
         self, kind: TaskKind, request: RunRequest, context: TaskContext
-    ) -> tuple[AttemptReport, bool]:
-        """Call the kind's function. Return the report and whether this process is reusable."""
+    ) -> tuple[AttemptReport, _State]:
+        """Call the kind's function. Return the report and this process's state."""
         report = AttemptReport(request.token, "failed", started_at_ms=syscalls.boottime_ms())
         result: Any = None
         missing_module = ""
@@ -326,27 +364,22 @@ class Interpreter:
             self._link.diagnose(report, error if self._link.in_setup else None)
         else:
             report.outcome = "succeeded"
-            if not all(context._call_outcomes):
-                report.reason = Reason.of(
-                    ReasonCode.SOME_CALLS_FAILED
-                    if any(context._call_outcomes)
-                    else ReasonCode.ALL_CALLS_FAILED
-                )
+            report.reason = _describe_failed_calls(context._call_outcomes)
         is_clean = self._finalize_report(report, kind.result, request, result)
         if report.outcome == "failed":
             leftovers.check_attempt()
         call_warnings.finish_attempt(has_succeeded=report.outcome == "succeeded")
-        if runtime_env.SETUP.runs_jobs and report.outcome == "failed":
-            self._finish_failed_job(report, request, leftovers)
-            report.wants_exit, report.finished_at_ms = is_clean, syscalls.boottime_ms()
-            return report, False
         # A stop request can interrupt the task anywhere and leave its modules inconsistent. After a missing module or a
         # disk error, the node may have been repaired by the next attempt.
         is_intact = report.outcome in ("succeeded", "failed") and not (missing_module or report.disk_error)
-        can_continue = is_clean and is_intact and not (kind.isolated or _must_recycle(request))
-        report.wants_exit = can_continue and self._prepare_replacement(request, leftovers)
+        state = _State.UNUSABLE
+        if runtime_env.SETUP.runs_jobs and report.outcome == "failed":
+            self._finish_failed_job(report, request, leftovers)
+            state = _State.EXITING if is_clean else _State.UNUSABLE
+        elif is_clean and is_intact and not (kind.isolated or _must_recycle(request)):
+            state = _State.EXITING if self._prepare_replacement(request, leftovers) else _State.CONSUMING
         report.finished_at_ms = syscalls.boottime_ms()
-        return report, can_continue and not report.wants_exit
+        return report, state
 
     def _finish_failed_job(
         self, report: AttemptReport, request: RunRequest, leftovers: LeftoverTracker
@@ -529,6 +562,13 @@ def _set_up_diagnostics(owner: InterpreterOwner) -> None:
     if owner.is_job:
         runtime_env.SETUP.runs_jobs = True
         failed_jobs.install_default_hook()
+
+
+def _describe_failed_calls(outcomes: tuple[bool, ...]) -> Reason | None:
+    """Return the note for a successful chunk in which calls failed."""
+    if all(outcomes):
+        return None
+    return Reason.of(ReasonCode.SOME_CALLS_FAILED if any(outcomes) else ReasonCode.ALL_CALLS_FAILED)
 
 
 def _exit_if_forked(parent_pid: int) -> None:
