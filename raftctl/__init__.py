@@ -4,7 +4,6 @@ SDK classes are imported lazily, so that a task does not load gRPC merely becaus
 """
 
 import importlib
-import sys
 from typing import TYPE_CHECKING
 
 import raftd  # noqa: F401  # rejects Windows
@@ -186,18 +185,9 @@ else:
             if name in found:
                 return globals().setdefault(name, found[name])
 
-        from opcode import opname
-
         from raftctl.base.dask_names import DASK_EQUIVALENTS
 
         hint = DASK_EQUIVALENTS.get(name, "Client().call(fn, *args)")
-        if name in DASK_EQUIVALENTS:
-            # `from raftctl import x` discards an AttributeError's message, but `hasattr` requires that type.
-            caller = sys._getframe(1)  # noqa: SLF001  # documented, despite the underscore
-            if opname[caller.f_code.co_code[caller.f_lasti]] == "IMPORT_FROM":
-                raise ImportError(
-                    f"cannot import name {name!r} from {__name__!r}; try: {hint}", name=__name__
-                )
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}; try: {hint}")
 
 

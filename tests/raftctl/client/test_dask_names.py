@@ -25,7 +25,7 @@ def test_hasattr_is_false_for_dask_names() -> None:
 @pytest.mark.parametrize(
     ("statement", "error", "hint"),
     [
-        ("from raftctl import as_completed", ImportError, "client.as_completed(futures)"),
+        ("raftctl.as_completed", AttributeError, "client.as_completed(futures)"),
         ("raftctl.fire_and_forget", AttributeError, "client.enqueue"),
         ("raftctl.LocalCluster(n_workers=3)", TypeError, "nodes=3"),
         ("client.scatter", AttributeError, "initializer=load"),
