@@ -36,7 +36,6 @@ from raftctl.client.reads.explanations import format_next_step, format_summary
 from raftctl.views import data, failures, resources, style, task_times
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag, suggest_timeout_flag
 from raftd.base.cron import format_timestamp
-from raftd.base.explanation_codes import ExplanationCode
 from raftd.base.reason_messages import COMMAND_NOT_FOUND_HINT
 from raftd.base.reasons import ReasonCode
 from raftd.errors import EVICTED
@@ -480,9 +479,9 @@ def render_explanation(explanation: Explanation) -> RenderableType:
     header.append_text(style.colorize(str(task.state))).append(f"  {sanitize(task.title)}")
     summary = format_summary(explanation).removeprefix(f"{task.task_id} ")
     parts: list[RenderableType] = [header, Text(f"It {summary}")]
-    if waits := _list_other_waits(explanation):
-        parts += [Text(), style.render_heading("Also waiting for")]
-        parts += [Text(f"  {wait}") for wait in waits]
+    if explanation.waits:
+        parts += [Text(), style.render_heading("Waiting for")]
+        parts += [Text(f"  {wait}") for wait in explanation.waits]
     if explanation.nodes:
         table = style.make_table("Nodes", "NODE", "FITS", "NOW", "REASON")
         for node in explanation.nodes:
@@ -490,18 +489,6 @@ def render_explanation(explanation: Explanation) -> RenderableType:
             table.add_row(node.node, _render_bool(node.fits), _render_bool(node.available), reasons)
         parts += [Text(), table]
     return _prepend_staleness(explanation.read, *parts)
-
-
-def _list_other_waits(explanation: Explanation) -> Sequence[str]:
-    """Return the wait conditions that the summary does not state. It usually states the first."""
-    waits = explanation.waits
-    if explanation.task.schedule is not None:
-        return ()
-    if explanation.code == ExplanationCode.NO_HEALTHY_NODE:
-        return waits
-    if explanation.ahead_count and explanation.code != ExplanationCode.INPUT_UNREADABLE:
-        return waits[1:-1]  # the last is the queue position
-    return waits[1:]
 
 
 def render_reasons(explanations: Sequence[Explanation]) -> Group:

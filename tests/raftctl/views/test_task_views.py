@@ -74,7 +74,7 @@ def test_details_omit_what_is_empty() -> None:
     assert "result" not in text
 
 
-def test_explanation_states_each_fact_once() -> None:
+def test_explanation_lists_every_wait_condition() -> None:
     explanation = m.Explanation(
         make_task(19, m.TaskState.PENDING),
         "t19 is waiting for a slot to become free; 2 tasks are before it in the queue",
@@ -84,8 +84,7 @@ def test_explanation_states_each_fact_once() -> None:
         read=m.ReadInfo(stale=False, applied_index=7, served_by="n1", leader="n1", term=2),
     )
     text = render_text(tasks.render_explanation(explanation))
-    for fact in ("t19", "a slot", "fair share", "2 tasks"):
-        assert text.count(fact) == 1, fact
+    assert set(explanation.waits) <= {line.strip() for line in text.splitlines()}
 
 
 def test_truncated_title_keeps_array_values() -> None:
