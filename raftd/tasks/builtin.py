@@ -1,40 +1,26 @@
 """The built-in task kinds: noop, sleep, shell, render-tile and python.
 
 Servers import this module to validate submissions, so Mitsuba and cloudpickle are imported lazily.
-
-The ``python`` kind calls a function serialized with cloudpickle. Unpickling runs arbitrary code, so it happens only in
-slots on nodes that allow this kind, and in the SDK for results. The ``raftd`` process itself never unpickles.
-
-- Arguments: the submitter's Python version (``3.11``).
-- Payload: the pickled tuple ``(function, args, kwargs)`` (``raftd.tasks.pickles``).
-- Result: the pickled return value, or ``(exception, formatted traceback)`` on failure. Either can carry warnings
-  (``raftd.tasks.call_warnings``).
+The ``python`` kind is implemented in ``raftd.tasks.execution``.
 """
 
 from __future__ import annotations
 
 import math
-import os
 import re
 import shlex
 import sys
 import time
-import traceback
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from typing import Any
 
-from raftd import __version__
 from raftd.errors import InvalidArguments
 from raftd.spec.file_names import from_utf8
-from raftd.tasks import call_output, call_warnings, render, unsent_state
-from raftd.tasks.context import AttemptCancelled, AttemptFailed, TaskContext
-from raftd.tasks.coroutines import invoke
-from raftd.tasks.failure import NotStarted
+from raftd.tasks import render
+from raftd.tasks.context import TaskContext
+from raftd.tasks.execution import RemoteError as RemoteError  # noqa: PLC0414  # pickles look it up here
+from raftd.tasks.execution import run_call
 from raftd.tasks.kind import Args, TaskKind, task
 from raftd.tasks.render import frame
-from raftd.tasks.runtime_env import SETUP
-from raftd.tasks.tracebacks import INTERNAL_MODULE, format_traceback
 
 MAX_SLEEP_S = 7 * 24 * 3600.0
 MAX_PROGRAM_NAME = 4096
@@ -162,23 +148,6 @@ def render_tile(ctx: TaskContext, args: Args) -> bytes:
     return run(ctx, args)
 
 
-class RemoteError(Exception):
-    """A stand-in for a task exception that cannot be pickled.
-
-    Args:
-        name: the original exception's qualified type name.
-        text: its message.
-    """
-
-    def __init__(self, name: str, text: str) -> None:
-        super().__init__(name, text)
-        self.name = name
-        self.text = text
-
-    def __str__(self) -> str:
-        return f"{self.name}: {self.text}" if self.text else self.name
-
-
 def _check_python(args: Sequence[str]) -> None:
     """Raise ``InvalidArguments`` unless the only argument is a Python version."""
     if args and args[0].endswith(".py"):
@@ -207,75 +176,13 @@ def python(ctx: TaskContext, args: Args) -> bytes:
     Raises:
         AttemptFailed: the function raised, or its result cannot be pickled. Contains the pickled exception.
     """
-    pid = os.getpid()
     _check_python(args)
     if args[0] != PYTHON_VERSION:  # this node's `python` label is wrong
         raise InvalidArguments(
             f"the function was pickled by Python {args[0]}, but this node runs Python {PYTHON_VERSION}",
             hint=f"submit it from Python {PYTHON_VERSION}",
         )
-    # Lazy: servers import this module to validate submissions.
-    from raftd.tasks.call_logging import begin_call
-    from raftd.tasks.main_program import load, missing_module, set_up
-    from raftd.tasks.pickles import dump_result
-
-    function: Any = None
-    try:
-        is_first_call = not SETUP.is_done
-        begin_call(set_up)
-        if is_first_call:
-            ctx._leftovers.reset()  # what the initializer started is meant to last
-        function, positional, keywords = load(ctx.payload)
-        try:
-            result = invoke(function, *positional, **keywords)
-        finally:
-            if unsent_state.UNCHECKED:
-                unsent_state.check()
-        return call_warnings.add_to(dump_result(result))
-    except (NotStarted, AttemptCancelled):
-        raise
-    except BaseException as error:  # including SystemExit: the submitter is waiting for a result
-        if os.getpid() != pid:
-            raise  # in a forked child; only the parent reports a result
-        if (
-            function is None
-            and isinstance(error, ImportError | AttributeError)
-            and INTERNAL_MODULE.search(str(error))
-        ):
-            # The pickle refers to a name from a newer raftd or raftctl.
-            raise NotStarted(f"raftd {__version__} on this node cannot read the function: {error}") from None
-        pickled = describe_exception(error)
-        reason = f"{type(error).__name__}: {error}"
-        raise AttemptFailed(reason, pickled, missing_module=missing_module(error)) from error
-
-
-def describe_exception(error: BaseException, hint: str = "") -> bytes:
-    """Print a failed call's traceback. Return the pickled exception, including `hint`."""
-    traceback_text = format_traceback(error)
-    pickled = call_warnings.add_to(_pickle_error(error, traceback_text + hint))
-    if not SETUP.runs_jobs:  # their interpreter passes the exception to `sys.excepthook`
-        call_output.WRITER.write(call_output.Diagnostic(traceback_text))
-    return pickled
-
-
-def _pickle_error(error: BaseException, traceback_text: str) -> bytes:
-    from raftd.tasks.main_program import add_advice, load
-    from raftd.tasks.pickles import dump_result
-
-    add_advice(error)
-    if any(entry.f_code is dump_result.__code__ for entry, _ in traceback.walk_tb(error.__traceback__)):
-        vars(error).setdefault("__notes__", []).append("the function's return value cannot be pickled")
-    name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
-    try:
-        data = dump_result((error, traceback_text))
-        # Some exceptions can be pickled but not unpickled.
-        if isinstance(load(data, is_call=False)[0], BaseException):
-            return data
-    except Exception as cause:  # custom pickling code can raise anything
-        text = f"raftd: {name} cannot be pickled: {type(cause).__name__}: {cause}\n"
-        with suppress(ValueError, OSError):  # the function may have closed stderr
-            print(text, end="", file=sys.stderr)
-    return dump_result((RemoteError(name, str(error)), traceback_text))
+    return run_call(ctx)
 
 
 KINDS: Mapping[str, TaskKind] = {kind.name: kind for kind in (noop, sleep, shell, render_tile, python)}

@@ -17,6 +17,7 @@ from raftd.spec.attempt_ids import ATTEMPT_ID_VARIABLE
 from raftd.tasks import call_warnings, locations
 from raftd.tasks.context import AttemptCancelled, current_context, run_finish_callbacks
 from raftd.tasks.coroutines import invoke, is_coroutine, run_coroutine
+from raftd.tasks.execution import describe_exception
 from raftd.tasks.failure import InputError, NotStarted
 
 SLOW_CALL_S = 0.05
@@ -83,7 +84,6 @@ class EachItem(EachRow):
 
     def __call__(self, start: int, rows: Sequence[tuple[Any, ...]]) -> list[Any]:
         """Like `EachRow`, but raise `ItemsFailed` at the end if any call raised."""
-        from raftd.tasks.builtin import describe_exception
         from raftd.tasks.main_program import missing_module
         from raftd.tasks.pickles import dump_result
 
@@ -140,7 +140,6 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
         A ``(succeeded, pickled result or exception)`` pair for each call that ran, and the elapsed seconds. Nothing
             runs if an earlier attempt crashed, since any of the calls may be the culprit.
     """
-    from raftd.tasks.builtin import describe_exception
     from raftd.tasks.main_program import load, missing_module
     from raftd.tasks.pickles import dump_result
 

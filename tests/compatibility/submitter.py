@@ -29,6 +29,7 @@ from raftd.tasks import (
     chunks,
     coroutines,
     dask_values,
+    execution,
     failure,
     library_settings,
     locations,
@@ -189,7 +190,7 @@ def main() -> None:
     report = {
         "calls": {name: data.hex() for name, data in calls.items()},
         "blobs": [data.hex() for data in blobs.values()],
-        "failure": builtin.describe_exception(errors.TaskFailed("failed", "retry")).hex(),
+        "failure": execution.describe_exception(errors.TaskFailed("failed", "retry")).hex(),
         "names": {name: sorted(facts) for name, facts in names.items() if name.startswith("raft")},
     }
     print(json.dumps(report))

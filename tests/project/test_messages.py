@@ -47,7 +47,7 @@ TEXT_OPERATIONS = {
 FOREIGN_MESSAGES = {
     "raftctl/base/failures.py": "strerror, as quoted by a node that failed to start",
     "raftctl/client/pickling.py": "multiprocessing",
-    "raftd/tasks/builtin.py": "pickle",
+    "raftd/tasks/execution.py": "pickle",
     "raftd/tasks/missing_files.py": "NumPy",
     "raftd/tasks/render/tile.py": "Mitsuba",
 }

@@ -122,7 +122,7 @@ async def test_exception_is_returned_with_its_traceback(tmp_path: Path) -> None:
         assert str(error) == "division by zero"
         assert describe_reason(report.reason) == "ZeroDivisionError: division by zero"
         assert "return 1 / value" in text or "in divide" in text
-        assert "builtin.py" not in text  # the traceback omits our own frames
+        assert "raftd/tasks" not in text  # the traceback omits our own frames
         assert Decoder().feed(harness.output(1, "stderr")) == [Diagnostic(text)]
 
         error, _ = decode_error(await harness.run(python_task(2, raise_system_exit)))

@@ -171,7 +171,7 @@ async def test_undecodable_task_is_requeued(tmp_path: Path) -> None:
         assert "cannot decrypt" in describe_reason(report.reason)
 
         # The pickle refers to a function that this version lacks.
-        payload = b"craftd.tasks.pickles\nadded_later\n."
+        payload = b"craftd.tasks.chunks\nadded_later\n."
         report = await harness.run(make_assignment(3, "python", PYTHON_VERSION, payload=payload))
         assert report.outcome is AttemptOutcome.NOT_STARTED
         assert "added_later" in describe_reason(report.reason)
