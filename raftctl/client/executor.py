@@ -41,12 +41,12 @@ from raftd.errors.futures import ClusterLost
 from raftd.tasks.chunks import EachRow
 from raftd.tasks.context import FINISH_CALLBACKS
 from raftd.tasks.runtime_env import entered
+from raftd.tasks.stamps import Stamps
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext
 
     from raftctl.client.calls.dask_references import GraphReferences
-    from raftd.tasks.pickles import Stamps
 else:
     BaseContext = Any  # for `validate_call`; multiprocessing is slow to import
 

@@ -13,15 +13,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from raftctl.client import pickling
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.tasks.call_parts import PART_BYTES, Step, call_in_parts, call_with_values, load_steps
 from raftd.tasks.pickle_parts import Part, part_of
-
-if TYPE_CHECKING:
-    from raftd.tasks.pickles import Stamps
+from raftd.tasks.stamps import Stamps
 
 MAX_PARTS = 100
 """The part size grows to stay within this count, not counting the small parts that can lie between large ones."""

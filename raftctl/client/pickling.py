@@ -17,14 +17,12 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from operator import is_
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, ModuleType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from raftd.errors import DeserializationError
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.tasks.pickle_parts import known_part
-
-if TYPE_CHECKING:
-    from raftd.tasks.pickles import Stamps
+from raftd.tasks.stamps import Stamps
 
 MAX_NAME_CHARS = 100
 

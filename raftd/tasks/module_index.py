@@ -15,14 +15,12 @@ import sys
 from _thread import RLock
 from collections.abc import Callable, Collection, Iterable, Iterator
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
-from typing import Any, TypeAlias
+from typing import Any
 
 from raftd.tasks import cloudpickle
 from raftd.tasks.random_generators import is_generator
 from raftd.tasks.runtime_env import OF_PROJECT, own_places
-
-Home: TypeAlias = tuple[str, str]
-"""A module name and an attribute name."""
+from raftd.tasks.stamps import Home
 
 METHOD_TYPES = MethodType, BuiltinMethodType
 

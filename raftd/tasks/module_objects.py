@@ -20,9 +20,10 @@ from typing import Any, NamedTuple, TypeAlias
 
 from raftd.tasks import call_warnings, cloudpickle, object_state, random_generators
 from raftd.tasks.import_hooks import when_imported
-from raftd.tasks.module_index import METHOD_TYPES, Home, has_identity, iter_attributes, owner_of
+from raftd.tasks.module_index import METHOD_TYPES, has_identity, iter_attributes, owner_of
 from raftd.tasks.object_state import CONTENTS, SCALAR_TYPES, Digest, read_fields, write_fields
 from raftd.tasks.runtime_env import MISMATCHED_PACKAGES
+from raftd.tasks.stamps import Home
 
 Table: TypeAlias = Sequence[tuple[Home, Any, str | None]]
 """The home, copy and stamp of each object. The stamp is None if each process keeps its own state."""

@@ -13,7 +13,8 @@ from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any, NamedTuple, TypeAlias
 
 from raftd.tasks import cloudpickle
-from raftd.tasks.module_index import METHOD_TYPES, Home, has_identity
+from raftd.tasks.module_index import METHOD_TYPES, has_identity
+from raftd.tasks.stamps import Home
 
 Fields: TypeAlias = dict[tuple[str, Any], Any]
 """An object's state, keyed by ``("item", key)``, ``("attribute", name)``, ``("slot", name)``, or one of these:"""

@@ -37,11 +37,12 @@ from raftd.tasks import (
     random_generators,
     type_hints,
 )
-from raftd.tasks.module_index import INDEX, Home, has_identity, owner_of
+from raftd.tasks.module_index import INDEX, has_identity, owner_of
 from raftd.tasks.module_objects import NESTED, STATELESS, TABLE, Table
 from raftd.tasks.object_state import SCALAR_TYPES, held_values, is_stateless
 from raftd.tasks.pickle_parts import known_part
 from raftd.tasks.runtime_env import ModuleObjects, own_places
+from raftd.tasks.stamps import Home, Stamp, Stamps
 
 MAIN_NAMES = ("__main__", "__mp_main__")
 """The main module's names. multiprocessing children use the second."""
@@ -276,26 +277,6 @@ _ALL_GLOBALS = _DeferredCall(main_program.variables, (True,))
 
 _MAX_MEMO_BYTES = 512 * 1024
 """A variable is searched for module objects if the pickler's memo is this small, which means about 10,000 objects."""
-
-
-class Stamp(NamedTuple):
-    """Describes a value that calls receive. Only `digest` is sent.
-
-    Attributes:
-        digest: changes whenever the value does. For a random generator, only when it is another object.
-        generator_id: that of the user's random generator that the value is, or of the first one within it.
-        generator_state: the digest of its state, if the value is a generator or a generator's method.
-    """
-
-    digest: str
-    generator_id: str = ""
-    generator_state: str = ""
-
-
-ValueKey: TypeAlias = str | Home
-"""The name of a global or class attribute, or an imported object's home."""
-
-Stamps: TypeAlias = dict[ValueKey, Stamp]
 
 
 def stamp(value: Any) -> str:

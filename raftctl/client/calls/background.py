@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftctl.client import pickling, wire
 from raftctl.client.calls.core import Call
@@ -21,9 +21,7 @@ from raftctl.client.submission import EnqueueOptions, Submission, resolve_synony
 from raftd import errors
 from raftd.spec.file_names import BACKGROUND_JOB, SINGLE_CALL_VARIABLE
 from raftd.tasks.call_warnings import issue_once
-
-if TYPE_CHECKING:
-    from raftd.tasks.pickles import Stamps
+from raftd.tasks.stamps import Stamps
 
 _SCHEDULE_WARNING = (
     "every run of the schedule {name!r} gets the state that these objects have now: {objects}\n"

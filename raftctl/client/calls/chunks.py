@@ -12,7 +12,7 @@ import contextvars
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftctl.client import parts, pickling
 from raftctl.client.calls.chunk_core import STRIPE_WIDTH, ChunkCore
@@ -35,9 +35,7 @@ from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.chunks import run_chunk, run_single
 from raftd.tasks.locations import encode_item
-
-if TYPE_CHECKING:
-    from raftd.tasks.pickles import Stamps
+from raftd.tasks.stamps import Stamps
 
 _CONNECTION_ERRORS = ClusterLost, errors.ClientClosed
 _LIMIT_REASONS = ReasonCode.RESULT_TOO_LARGE, ReasonCode.MEMORY_LIMIT_EXCEEDED, ReasonCode.OUT_OF_MEMORY

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import Any, Protocol, Self
 
 from raftctl.client import pickling
 from raftctl.client.calls.chunks import announce_exceeded_limit, iter_outcomes, may_succeed_individually
@@ -25,9 +25,7 @@ from raftctl.client.calls.futures import Future, add_inline_callback, set_outcom
 from raftctl.client.calls.submitter import CallSubmitter
 from raftd.errors import RaftdError
 from raftd.tasks.chunks import dask_task, run_chunk
-
-if TYPE_CHECKING:
-    from raftd.tasks.pickles import Stamps
+from raftd.tasks.stamps import Stamps
 
 SLOT_POLL_S = 5.0
 """How often a running graph checks for added or lost slots."""

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, count
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -33,9 +33,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import PROJECT, SINGLE_CALL_VARIABLE
 from raftd.tasks.call_warnings import issue_once
 from raftd.tasks.chunks import EachItem, EachRow
-
-if TYPE_CHECKING:
-    from raftd.tasks.pickles import Stamps
+from raftd.tasks.stamps import Stamps
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 

@@ -14,7 +14,6 @@ import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -24,10 +23,8 @@ from raftd.spec.file_names import GLOBALS_VARIABLE, RELOADS_VARIABLE
 from raftd.tasks import random_generators
 from raftd.tasks.call_warnings import issue_once
 from raftd.tasks.runtime_env import MainProgram, ModuleObjects, entered, own_modules, own_places
+from raftd.tasks.stamps import Stamps, ValueKey
 from raftd.tasks.unsent_state import LOST
-
-if TYPE_CHECKING:
-    from raftd.tasks.pickles import Stamps, ValueKey
 
 WARNING_RESTARTS = 3
 """Clients, joblib and a notebook's executors warn when one value has caused this many restarts."""

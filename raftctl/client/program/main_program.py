@@ -22,10 +22,10 @@ from raftctl.client.program.modules import MODULE_TRACKER
 from raftd.base.paths import is_file
 from raftd.tasks import library_settings
 from raftd.tasks.runtime_env import Forwarding, MainProgram, Setup, entered, is_installed
+from raftd.tasks.stamps import Home, Stamps
 
 if TYPE_CHECKING:
-    from raftd.tasks.module_index import Home
-    from raftd.tasks.pickles import Definition, Stamps
+    from raftd.tasks.pickles import Definition
 
 log = logging.getLogger(__name__)  # warnings go to stderr unless logging is configured
 

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import field
 from msgspec.structs import replace
@@ -45,9 +45,7 @@ from raftd.spec.file_names import (
 from raftd.spec.shells import USER_SHELLS
 from raftd.spec.submitter_ids import with_variant
 from raftd.tasks.runtime_env import SETUP, RuntimeEnv, encrypt, entered
-
-if TYPE_CHECKING:
-    from raftd.tasks.pickles import Stamps
+from raftd.tasks.stamps import Stamps
 
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
 """Never inherited, because the node sets them for each task."""
