@@ -117,7 +117,7 @@ def run_program(runner: Runner, sources: dict[str, str], steps: Steps, directory
 def main() -> None:
     runner = {"pools": run_on_pools, "cluster": run_on_cluster}[sys.argv[1]]
     if runner is run_on_cluster:
-        for name in ("raftctl.client.executor", "raftd.tasks.pickles", "joblib"):
+        for name in ("raftctl.client.executor", "raftd.tasks.cloudpickle", "joblib"):  # in every release
             import_module(name)
     for seed, sources, steps in json.load(sys.stdin):
         with tempfile.TemporaryDirectory() as directory:
