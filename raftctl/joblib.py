@@ -23,8 +23,8 @@ from multiprocessing import get_context
 from typing import Any
 
 import raftctl  # its classes load lazily: task processes import this module too, and do not need gRPC
-from raftd.tasks import memmaps
-from raftd.tasks.coroutines import invoke
+from raftd.tasks.python.coroutines import invoke
+from raftd.tasks.python.runners import memmaps
 
 try:
     import joblib  # type: ignore[import-untyped]  # joblib has no types

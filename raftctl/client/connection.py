@@ -89,7 +89,9 @@ class Connection:
         self, endpoints: Endpoints, timeout_s: float | None, unreachable_timeout_s: float, max_in_flight: int
     ) -> None:
         if attempt_token() and in_function_task():
-            import_module("raftd.tasks.package_versions")  # a nested call may first need it after an upgrade
+            import_module(
+                "raftd.tasks.python.reporting.package_versions"
+            )  # a nested call may first need it after an upgrade
         self.fork_guard = ForkGuard()
         self.endpoints = endpoints
         self.router = Router(endpoints, endpoints.timeout_s(timeout_s))

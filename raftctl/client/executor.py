@@ -38,10 +38,10 @@ from raftctl.discovery.find import find_endpoints
 from raftd.base.reasons import ReasonCode
 from raftd.errors import ClientClosed, RaftdError, Unavailable
 from raftd.errors.futures import ClusterLost
-from raftd.tasks.chunks import EachRow
 from raftd.tasks.context import FINISH_CALLBACKS
-from raftd.tasks.runtime_env import entered
-from raftd.tasks.stamps import Stamps
+from raftd.tasks.environment.runtime_env import entered
+from raftd.tasks.python.runners.chunks import EachRow
+from raftd.tasks.python.state.stamps import Stamps
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext

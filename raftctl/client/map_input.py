@@ -1,12 +1,12 @@
-"""Writes the input of a named ``map``, in the format of ``raftd.tasks.map_input``."""
+"""Writes the input of a named ``map``, in the format of ``raftd.tasks.python.runners.map_input``."""
 
 from collections.abc import Iterable
 from itertools import groupby
 
 from raftctl.client import pickling
-from raftd.tasks.call_parts import PART_BYTES
-from raftd.tasks.map_input import SPAN, run_row
-from raftd.tasks.pickle_parts import part_of
+from raftd.tasks.python.pickling.pickle_parts import part_of
+from raftd.tasks.python.runners.call_parts import PART_BYTES
+from raftd.tasks.python.runners.map_input import SPAN, run_row
 
 MAX_BLOBS = 32
 """Kept small because every message about a task lists all its blobs."""

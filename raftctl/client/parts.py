@@ -17,9 +17,15 @@ from typing import Any, NamedTuple
 
 from raftctl.client import pickling
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
-from raftd.tasks.call_parts import PART_BYTES, Step, call_in_parts, call_with_values, load_steps
-from raftd.tasks.pickle_parts import Part, part_of
-from raftd.tasks.stamps import Stamps
+from raftd.tasks.python.pickling.pickle_parts import Part, part_of
+from raftd.tasks.python.runners.call_parts import (
+    PART_BYTES,
+    Step,
+    call_in_parts,
+    call_with_values,
+    load_steps,
+)
+from raftd.tasks.python.state.stamps import Stamps
 
 MAX_PARTS = 100
 """The part size grows to stay within this count, not counting the small parts that can lie between large ones."""

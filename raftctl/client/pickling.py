@@ -21,8 +21,8 @@ from typing import Any, NamedTuple
 
 from raftd.errors import DeserializationError
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
-from raftd.tasks.pickle_parts import known_part
-from raftd.tasks.stamps import Stamps
+from raftd.tasks.python.pickling.pickle_parts import known_part
+from raftd.tasks.python.state.stamps import Stamps
 
 MAX_NAME_CHARS = 100
 
@@ -216,7 +216,10 @@ def dump_arguments(args: tuple[Any, ...], *, by_name: bool, stamps: Stamps | Non
 
 def dump_value(value: object, by_name: bool, stamps: Stamps | None = None) -> list[bytes]:
     """Pickle a value in pieces. Each large string or array is a separate piece."""
-    from raftd.tasks.pickles import CallPickler, NamePickler  # imported lazily: it loads cloudpickle
+    from raftd.tasks.python.pickling.pickles import (  # imported lazily: it loads cloudpickle
+        CallPickler,
+        NamePickler,
+    )
 
     writer = _PieceWriter()
     try:
@@ -249,7 +252,7 @@ def _pickle_function(fn: FunctionType) -> _PickledFunction:
         if len(contents) == len(last.contents) and all(map(is_, contents, last.contents)):
             return last
     from raftd.tasks.cloudpickle import by_value_modules
-    from raftd.tasks.pickles import CallPickler
+    from raftd.tasks.python.pickling.pickles import CallPickler
 
     names = tuple(_referenced_names(fn.__code__))
     contents = tuple(_iter_contents(fn, names))

@@ -27,7 +27,7 @@ from itertools import islice
 from typing import Any, NoReturn
 
 from raftd.slot import syscalls
-from raftd.tasks import locations
+from raftd.tasks.python.reporting import locations
 
 # Both signals are ignored by default, so they cannot kill a task that has reset its handlers or called ``exec``.
 REQUEST_SIGNAL = signal.SIGWINCH

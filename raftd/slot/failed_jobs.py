@@ -12,8 +12,8 @@ from operator import attrgetter
 
 from raftd.slot import interpreter_shutdown, syscalls
 from raftd.slot.leftovers import LeftoverTracker
-from raftd.tasks import call_output
-from raftd.tasks.tracebacks import format_traceback
+from raftd.tasks.environment.tracebacks import format_traceback
+from raftd.tasks.python.reporting import call_output
 
 _POLL_S = 0.05
 

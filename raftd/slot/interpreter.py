@@ -81,7 +81,7 @@ from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.undeclared_files import UndeclaredFiles
 from raftd.slot.work_dirs import WorkDir
 from raftd.spec.file_names import GLOBALS_VARIABLE, SCHEDULED_AT_VARIABLE
-from raftd.tasks import call_output, call_warnings, registry, runtime_env, unsent_state
+from raftd.tasks import registry
 from raftd.tasks.context import (
     STOP_CALLBACKS,
     AttemptCancelled,
@@ -90,10 +90,13 @@ from raftd.tasks.context import (
     run_finish_callbacks,
     set_current_context,
 )
-from raftd.tasks.env_changes import EnvChanges
+from raftd.tasks.environment import runtime_env
+from raftd.tasks.environment.env_changes import EnvChanges
 from raftd.tasks.failure import NotStarted
 from raftd.tasks.kind import TaskKind, check_env
-from raftd.tasks.locations import NO_ITEM
+from raftd.tasks.python.reporting import call_output, call_warnings
+from raftd.tasks.python.reporting.locations import NO_ITEM
+from raftd.tasks.python.state import unsent_state
 
 MAX_CHILDREN = 500
 """An interpreter with more children than this is recycled after the attempt.
@@ -441,7 +444,7 @@ class Interpreter:
                 project=self._project_dir,
             )
             if launch.runtime.main is not None:
-                from raftd.tasks import main_program  # lazy: it imports cloudpickle
+                from raftd.tasks.python.state import main_program  # lazy: it imports cloudpickle
 
                 copy_dir = self._project_dir or (self._modules_dir if launch.runtime.modules else None)
                 main_program.enter(launch.runtime.main, copy_dir, request.env.get(GLOBALS_VARIABLE, ""))
@@ -456,13 +459,15 @@ class Interpreter:
                     unsent_state.configure([*request.env, *added], is_local=is_local)
                     # In the other cases, the call uses the caller's packages.
                     if self._project_dir or not launch.runtime.path:
-                        import_module("raftd.tasks.package_versions")  # an upgrade may replace it meanwhile
+                        import_module(
+                            "raftd.tasks.python.reporting.package_versions"
+                        )  # an upgrade may replace it meanwhile
                         call_warnings.IMPORTS.watch(self._report_packages)
                 if self._project_dir is None:  # otherwise `import_first` already did this
                     hide_node_packages()
                     installation.guard_imports()
             if launch.runtime.packages:
-                from raftd.tasks.package_versions import compare  # lazy: slow to import
+                from raftd.tasks.python.reporting.package_versions import compare  # lazy: slow to import
 
                 in_project = self._project_dir is not None
                 compare(launch.runtime.packages, os.environ["RAFTD_NODE"], in_project=in_project)
@@ -472,7 +477,7 @@ class Interpreter:
         env = submitted = launch.env_in(os.getcwd())
         if launch.runtime is not None and launch.runtime.main is not None:
             if self._env_changes is None:
-                from raftd.tasks.main_program import ENV_CHANGES  # lazy: it imports cloudpickle
+                from raftd.tasks.python.state.main_program import ENV_CHANGES  # lazy: it imports cloudpickle
 
                 self._env_changes = ENV_CHANGES
                 ENV_CHANGES.install()
@@ -490,7 +495,7 @@ class Interpreter:
     def _report_packages(self, modules: set[str]) -> call_warnings.PackageReport | None:
         """Return the versions of the packages that provide these newly imported modules."""
         try:
-            from raftd.tasks.package_versions import imported  # lazy: slow to import
+            from raftd.tasks.python.reporting.package_versions import imported  # lazy: slow to import
 
             packages = {module: package for module, package in imported().items() if module in modules}
             return (packages, os.environ["RAFTD_NODE"], bool(self._project_dir)) if packages else None

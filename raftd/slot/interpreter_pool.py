@@ -32,8 +32,8 @@ from raftd.slot.syscalls import HASH_SEED
 from raftd.slot.work_dirs import remove_tree
 from raftd.spec.file_names import PROJECT
 from raftd.spec.submitter_ids import MAX_VARIANTS, with_variant
+from raftd.tasks.environment.runtime_env import MainProgram
 from raftd.tasks.failure import AttemptFailed
-from raftd.tasks.runtime_env import MainProgram
 
 KEEP_ALIVE_MS = 60_000
 """How long an idle interpreter stays warm, to spare the next attempt its slow imports."""
@@ -53,7 +53,7 @@ _SKIP_FLAGS = ("-I", "-E", "-B")
 """Options that interpreters do not inherit.
 
 ``-I`` and ``-E`` ignore ``PYTHONHASHSEED``, so hashes would differ between slots. ``-B`` is applied at run time instead
-(``raftd.tasks.main_program``).
+(``raftd.tasks.python.state.main_program``).
 """
 
 
@@ -285,7 +285,7 @@ class InterpreterPool:
         pin_sdk()
         if kind == "python":
             # Preload, so that all forks share the import.
-            importlib.import_module("raftd.tasks.pickles")
+            importlib.import_module("raftd.tasks.python.pickling.pickles")
         importlib.import_module("raftd.tasks.files")  # a task may first need it after an upgrade
         slot_pid = os.getpid()
         pid = os.fork()

@@ -1,6 +1,6 @@
 """An attempt's launch parameters: environment variables, working directory, umask and rlimits.
 
-Most come from the submitter's runtime environment (``raftd.tasks.runtime_env``), the rest from the node.
+Most come from the submitter's runtime environment (``raftd.tasks.environment.runtime_env``), the rest from the node.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from raftd.base import capacity
 from raftd.slot import environ, syscalls
 from raftd.slot.frames import RunRequest
 from raftd.spec.file_names import PROJECT, from_utf8
-from raftd.tasks import builtin, runtime_env
+from raftd.tasks import builtin
 from raftd.tasks.context import AttemptFailed, TaskContext
-from raftd.tasks.runtime_env import RuntimeEnv
+from raftd.tasks.environment import runtime_env
+from raftd.tasks.environment.runtime_env import RuntimeEnv
 
 _THREAD_VARIABLES = tuple(map(str.encode, capacity.THREAD_VARIABLES))
 

@@ -11,8 +11,8 @@ import threading
 from typing import Any
 
 from raftd.slot import syscalls
-from raftd.tasks import coroutines
 from raftd.tasks.context import Leftovers
+from raftd.tasks.python import coroutines
 
 
 class _Baseline:

@@ -13,7 +13,7 @@ from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot.attempt_link import AttemptLink
 from raftd.slot.frames import OomQuery, OomResponse, RunRequest
 from raftd.slot.leftovers import list_children
-from raftd.tasks import call_warnings
+from raftd.tasks.python.reporting import call_warnings
 
 VICTIM_WAIT_MS = 1_000
 """How long a slot delays a success after an OOM kill, so that a victim in another slot is reported first."""

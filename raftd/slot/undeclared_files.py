@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from raftd.slot.work_dirs import walk_visible
-from raftd.tasks import call_warnings
-from raftd.tasks.runtime_env import SETUP
+from raftd.tasks.environment.runtime_env import SETUP
+from raftd.tasks.python.reporting import call_warnings
 
 _Stamps = dict[str, tuple[int, int]]
 """The mtime and size of each path."""

@@ -18,7 +18,7 @@ MAP_INPUT = "blob:map-"
 """Input file prefix for the tasks of a named SDK ``map``."""
 
 RUNTIME_ENV = "blob:runtime_env"
-"""The encrypted blob that holds the submitter's runtime environment (``raftd.tasks.runtime_env``)."""
+"""The encrypted blob that holds the submitter's runtime environment (``raftd.tasks.environment.runtime_env``)."""
 
 RUNTIME_ENV_VARIABLE = "RAFTD_RUNTIME_ENV"
 """Holds the key that decrypts ``RUNTIME_ENV``, followed by ``:POSITION`` if several tasks share the blob."""

@@ -1,7 +1,7 @@
 """The built-in task kinds: noop, sleep, shell, render-tile and python.
 
 Servers import this module to validate submissions, so Mitsuba and cloudpickle are imported lazily.
-The ``python`` kind is implemented in ``raftd.tasks.execution``.
+The ``python`` kind is implemented in ``raftd.tasks.python.execution``.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from raftd.errors import InvalidArguments
 from raftd.spec.file_names import from_utf8
 from raftd.tasks import render
 from raftd.tasks.context import TaskContext
-from raftd.tasks.execution import RemoteError as RemoteError  # noqa: PLC0414  # pickles look it up here
-from raftd.tasks.execution import run_call
 from raftd.tasks.kind import Args, TaskKind, task
+from raftd.tasks.python.execution import RemoteError as RemoteError  # noqa: PLC0414  # pickles look it up here
+from raftd.tasks.python.execution import run_call
 from raftd.tasks.render import frame
 
 MAX_SLEEP_S = 7 * 24 * 3600.0

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import cloudpickle.cloudpickle as _installed
 
-from raftd.tasks.runtime_env import own_places
+from raftd.tasks.environment.runtime_env import own_places
 
 if TYPE_CHECKING:
 

@@ -23,6 +23,7 @@ from typing import Any
 import msgspec
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
 
+from raftd.tasks.pickled_names import ALIASES
 from tests.compatibility.sources import MODULES, PACKAGES, parse
 
 REQUIRED = "requires "
@@ -97,11 +98,12 @@ def _wire_field(message: Any, field: FieldDescriptorProto) -> str:
 
 
 def classes() -> dict[str, type]:
+    real_modules = {alias: module for alias, (module, _) in ALIASES.items()}
     return {
         f"{module}:{value.__name__}": value
         for module in MODULES
         for value in vars(import_module(module)).values()
-        if isinstance(value, type) and value.__module__ == module
+        if isinstance(value, type) and real_modules.get(value.__module__, value.__module__) == module
     }
 
 

@@ -23,22 +23,13 @@ from raftctl import Client, TaskState
 from raftctl.client import map_input, parts, pickling
 from raftd import errors
 from raftd.base.digests import digest_of
-from raftd.tasks import (
-    builtin,
-    call_warnings,
-    chunks,
-    coroutines,
-    dask_values,
-    execution,
-    failure,
-    library_settings,
-    locations,
-    main_program,
-    memmaps,
-    pickles,
-    type_hints,
-)
-from raftd.tasks.call_parts import FutureValue
+from raftd.tasks import builtin, failure
+from raftd.tasks.python import coroutines, execution, type_hints
+from raftd.tasks.python.pickling import pickles
+from raftd.tasks.python.reporting import call_warnings, locations
+from raftd.tasks.python.runners import chunks, dask_values, memmaps
+from raftd.tasks.python.runners.call_parts import FutureValue
+from raftd.tasks.python.state import library_settings, main_program
 
 FACTOR = 3
 MISSING = object()

@@ -16,8 +16,9 @@ from raftd import __version__, errors
 from raftd.base.formats import version_key
 from raftd.security import attempt_tokens
 from raftd.spec.attempt_ids import format_attempt_id, parse_attempt_id
-from raftd.tasks import call_output, call_warnings, runtime_env
-from raftd.tasks.pickles import dump_result
+from raftd.tasks.environment import runtime_env
+from raftd.tasks.python.pickling.pickles import dump_result
+from raftd.tasks.python.reporting import call_output, call_warnings
 from tests.compatibility.calls import compute_fingerprints, run_call, run_submitter
 from tests.compatibility.generate.samples import write_samples
 from tests.compatibility.releases import RELEASES, Release, release_fixture

@@ -47,8 +47,8 @@ TEXT_OPERATIONS = {
 FOREIGN_MESSAGES = {
     "raftctl/base/failures.py": "strerror, as quoted by a node that failed to start",
     "raftctl/client/pickling.py": "multiprocessing",
-    "raftd/tasks/execution.py": "pickle",
-    "raftd/tasks/missing_files.py": "NumPy",
+    "raftd/tasks/python/execution.py": "pickle",
+    "raftd/tasks/python/reporting/missing_files.py": "NumPy",
     "raftd/tasks/render/tile.py": "Mitsuba",
 }
 """Modules that parse another library's message, because no error code is available."""
@@ -65,6 +65,8 @@ SHARED_CODE = (
     "raftd/leader/*.py",
     "raftd/spec/*.py",
     "raftd/tasks/*.py",
+    "raftd/tasks/environment/*.py",
+    "raftd/tasks/python/**/*.py",
     "raftd/base/cron.py",
     "raftd/backup/create.py",
 )
@@ -72,7 +74,7 @@ SHARED_CODE = (
 
 PYTHON_ONLY = re.compile(
     r"raftctl/client/(calls/|executor|models|pickling|process/|program/main_program)"
-    r"|raftd/tasks/(builtin|main_program|memmaps|missing_files|package_versions|pickles)"
+    r"|raftd/tasks/(builtin|python/)"
     r"|raftd/scheduler/planning/exclusions"
 )
 """Matches the modules whose advice concerns Python calls."""

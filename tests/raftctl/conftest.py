@@ -13,7 +13,7 @@ from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd.base import capacity
-from raftd.tasks import runtime_env
+from raftd.tasks.environment import runtime_env
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner

@@ -20,8 +20,8 @@ from raftctl.client.routing.retry import retry
 from raftctl.client.submission import EnqueueOptions, Submission, resolve_synonym
 from raftd import errors
 from raftd.spec.file_names import BACKGROUND_JOB, SINGLE_CALL_VARIABLE
-from raftd.tasks.call_warnings import issue_once
-from raftd.tasks.stamps import Stamps
+from raftd.tasks.python.reporting.call_warnings import issue_once
+from raftd.tasks.python.state.stamps import Stamps
 
 _SCHEDULE_WARNING = (
     "every run of the schedule {name!r} gets the state that these objects have now: {objects}\n"

@@ -1,6 +1,6 @@
 """Sends the chunks that `chunk_core` plans, and distributes their outcomes to the individual futures.
 
-The function is pickled once, and each call's arguments separately. ``raftd.tasks.chunks`` is the node side.
+The function is pickled once, and each call's arguments separately. ``raftd.tasks.python.runners.chunks`` is the node side.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from raftd import errors
 from raftd.base.reasons import ReasonCode
 from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.chunks import run_chunk, run_single
-from raftd.tasks.locations import encode_item
-from raftd.tasks.stamps import Stamps
+from raftd.tasks.python.reporting.locations import encode_item
+from raftd.tasks.python.runners.chunks import run_chunk, run_single
+from raftd.tasks.python.state.stamps import Stamps
 
 _CONNECTION_ERRORS = ClusterLost, errors.ClientClosed
 _LIMIT_REASONS = ReasonCode.RESULT_TOO_LARGE, ReasonCode.MEMORY_LIMIT_EXCEEDED, ReasonCode.OUT_OF_MEMORY

@@ -24,8 +24,8 @@ from raftctl.client.calls.dask_references import DaskTask, GraphReferences, pin_
 from raftctl.client.calls.futures import Future, add_inline_callback, set_outcome
 from raftctl.client.calls.submitter import CallSubmitter
 from raftd.errors import RaftdError
-from raftd.tasks.chunks import dask_task, run_chunk
-from raftd.tasks.stamps import Stamps
+from raftd.tasks.python.runners.chunks import dask_task, run_chunk
+from raftd.tasks.python.state.stamps import Stamps
 
 SLOT_POLL_S = 5.0
 """How often a running graph checks for added or lost slots."""

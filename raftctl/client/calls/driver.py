@@ -39,7 +39,7 @@ from raftctl.discovery.endpoints import Endpoints
 from raftd import errors
 from raftd.errors.futures import ClusterLost
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks import call_warnings
+from raftd.tasks.python.reporting import call_warnings
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 

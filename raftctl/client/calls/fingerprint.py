@@ -24,7 +24,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from raftd.errors import InvalidArguments
-from raftd.tasks.runtime_env import entered
+from raftd.tasks.environment.runtime_env import entered
 
 _SCALARS: Mapping[type, Callable[[Any], str]] = {
     int: hex,  # `str` limits the number of digits

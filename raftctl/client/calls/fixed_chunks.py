@@ -1,7 +1,7 @@
 """Chunks of a user-specified size (``chunksize``).
 
 Each chunk is one ordinary call. ``Client.map`` still returns a future per item, which `split_futures` derives from the
-chunk's future. ``raftd.tasks.chunks.EachItem`` is the node side.
+chunk's future. ``raftd.tasks.python.runners.chunks.EachItem`` is the node side.
 """
 
 # ruff: noqa: SLF001  # an item shares its chunk's internal state, which `Future` hides from users
@@ -20,7 +20,7 @@ from raftctl.client import pickling
 from raftctl.client.calls.futures import Future, add_inline_callback, notify_cancelled, set_outcome
 from raftd.errors import DeserializationError
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.chunks import EachRow, ItemsFailed
+from raftd.tasks.python.runners.chunks import EachRow, ItemsFailed
 
 Row = tuple[Any, ...]
 """One call's arguments."""

@@ -31,10 +31,10 @@ from raftd import errors
 from raftd.base.reasons import ReasonCode
 from raftd.errors.futures import TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks import call_warnings
-from raftd.tasks.call_parts import FutureValue
-from raftd.tasks.locations import ITEM_ATTRIBUTE
-from raftd.tasks.runtime_env import own_modules
+from raftd.tasks.environment.runtime_env import own_modules
+from raftd.tasks.python.reporting import call_warnings
+from raftd.tasks.python.reporting.locations import ITEM_ATTRIBUTE
+from raftd.tasks.python.runners.call_parts import FutureValue
 
 T = TypeVar("T")
 
@@ -569,7 +569,7 @@ def set_outcome(future: Future[Any], task: pb.TaskFinished, data: bytes) -> None
     with contextlib.suppress(concurrent.futures.InvalidStateError):
         try:
             if report := call_warnings.issue(data):
-                from raftd.tasks.package_versions import check_report  # lazy: slow to import
+                from raftd.tasks.python.reporting.package_versions import check_report  # lazy: slow to import
 
                 for subject, text in check_report(*report):
                     call_warnings.issue_once(subject, text)

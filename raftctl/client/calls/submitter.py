@@ -31,9 +31,9 @@ from raftctl.client.submission import OPTIONS, CallOptions, EnqueueOptions, Subm
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import PROJECT, SINGLE_CALL_VARIABLE
-from raftd.tasks.call_warnings import issue_once
-from raftd.tasks.chunks import EachItem, EachRow
-from raftd.tasks.stamps import Stamps
+from raftd.tasks.python.reporting.call_warnings import issue_once
+from raftd.tasks.python.runners.chunks import EachItem, EachRow
+from raftd.tasks.python.state.stamps import Stamps
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 

@@ -11,7 +11,7 @@ from raftctl.client.process.grpc_fork import FORK_HINT
 from raftd import errors
 from raftd.base.digests import digest_of
 from raftd.spec.submitter_ids import MAX_VARIANTS, with_variant
-from raftd.tasks import runtime_env
+from raftd.tasks.environment import runtime_env
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 

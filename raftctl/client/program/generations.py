@@ -20,11 +20,11 @@ from msgspec.structs import replace
 from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup
 from raftctl.client.program.modules import MODULE_TRACKER
 from raftd.spec.file_names import GLOBALS_VARIABLE, RELOADS_VARIABLE
-from raftd.tasks import random_generators
-from raftd.tasks.call_warnings import issue_once
-from raftd.tasks.runtime_env import MainProgram, ModuleObjects, entered, own_modules, own_places
-from raftd.tasks.stamps import Stamps, ValueKey
-from raftd.tasks.unsent_state import LOST
+from raftd.tasks.environment.runtime_env import MainProgram, ModuleObjects, entered, own_modules, own_places
+from raftd.tasks.python.reporting.call_warnings import issue_once
+from raftd.tasks.python.state import random_generators
+from raftd.tasks.python.state.stamps import Stamps, ValueKey
+from raftd.tasks.python.state.unsent_state import LOST
 
 WARNING_RESTARTS = 3
 """Clients, joblib and a notebook's executors warn when one value has caused this many restarts."""
@@ -161,7 +161,7 @@ class Generations:
 
     def _check_program(self, environ: Mapping[bytes, bytes]) -> None:
         """Start new processes if a module, an imported object or the environment has changed."""
-        from raftd.tasks.pickles import stamp_homes
+        from raftd.tasks.python.pickling.pickles import stamp_homes
 
         if MODULE_TRACKER.reloads != self._reloads:
             self._start_over((), new_processes=True)
@@ -184,7 +184,7 @@ class Generations:
 
     def _dump_new_objects(self) -> tuple[ModuleObjects, Stamps]:
         """Return the tables, extended by the objects that are new in ``__main__``, and the stamps of those."""
-        from raftd.tasks.pickles import dump_module_objects
+        from raftd.tasks.python.pickling.pickles import dump_module_objects
 
         if self._setup is not None and self._setup.imports_main:
             return {}, {}
@@ -259,7 +259,7 @@ class Generations:
 
     def _warn_about_module_generators(self) -> None:
         """Warn about the generators that never travel, but that a new import may seed again."""
-        from raftd.tasks.module_index import INDEX
+        from raftd.tasks.python.state.module_index import INDEX
 
         modules = [module for name, module in own_modules(sys.modules).items() if name in self._modules]
         values = [value for module in modules for value in list(vars(module).values())]

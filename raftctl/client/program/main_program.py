@@ -20,12 +20,12 @@ from raftctl.client.parts import pickle_call
 from raftctl.client.process.identity import new_submitter_id
 from raftctl.client.program.modules import MODULE_TRACKER
 from raftd.base.paths import is_file
-from raftd.tasks import library_settings
-from raftd.tasks.runtime_env import Forwarding, MainProgram, Setup, entered, is_installed
-from raftd.tasks.stamps import Home, Stamps
+from raftd.tasks.environment.runtime_env import Forwarding, MainProgram, Setup, entered, is_installed
+from raftd.tasks.python.state import library_settings
+from raftd.tasks.python.state.stamps import Home, Stamps
 
 if TYPE_CHECKING:
-    from raftd.tasks.pickles import Definition
+    from raftd.tasks.python.pickling.pickles import Definition
 
 log = logging.getLogger(__name__)  # warnings go to stderr unless logging is configured
 
@@ -118,7 +118,7 @@ class MainTracker:
 
     def _describe(self, variables: Mapping[str, Any]) -> MainProgram:
         spec, file = variables.get("__spec__"), variables.get("__file__")
-        from raftd.tasks.pickles import OF_MODULE, find_homes  # lazy: slow to import
+        from raftd.tasks.python.pickling.pickles import OF_MODULE, find_homes  # lazy: slow to import
 
         excluded_names = OF_MODULE.union(("__doc__",), _ipython_names(variables))
         variables = {name: value for name, value in dict(variables).items() if name not in excluded_names}
@@ -144,7 +144,7 @@ class MainTracker:
 
     def _dump_definitions(self, variables: Mapping[str, Any]) -> dict[str, Definition]:
         """Pickle the program's functions, classes, modules and constants."""
-        from raftd.tasks.pickles import dump_definition
+        from raftd.tasks.python.pickling.pickles import dump_definition
 
         definitions: dict[str, Definition] = {}
         code: dict[str, tuple[weakref.ref[Any], Definition]] = {}
@@ -195,7 +195,9 @@ class ExecutorSetup:
         self.payload: tuple[Setup, dict[str, bytes]] = Setup(self._source, keeps_env=True), {}
         self.max_tasks = max_tasks
         if max_tasks:
-            from raftd.tasks.main_program import set_max_tasks_per_child  # lazy: it imports cloudpickle
+            from raftd.tasks.python.state.main_program import (
+                set_max_tasks_per_child,  # lazy: it imports cloudpickle
+            )
 
             self._initializer = set_max_tasks_per_child
             self._initargs = max_tasks, initializer, self._initargs

@@ -20,10 +20,8 @@ from types import ModuleType
 from raftd.base.digests import digest_of
 from raftd.base.paths import is_dir, is_file
 from raftd.errors import InvalidRequest
-from raftd.tasks.checksums import checksum_module
-from raftd.tasks.files import iter_files
-from raftd.tasks.path_modules import FINDER, PathModule, search_meta_path
-from raftd.tasks.runtime_env import (
+from raftd.tasks.environment.path_modules import FINDER, PathModule, search_meta_path
+from raftd.tasks.environment.runtime_env import (
     OF_PROJECT,
     encode_modules,
     is_installed,
@@ -32,6 +30,8 @@ from raftd.tasks.runtime_env import (
     own_path,
     own_places,
 )
+from raftd.tasks.files import iter_files
+from raftd.tasks.python.state.checksums import checksum_module
 
 MAX_MODULES_BYTES = 32 * 1024 * 1024
 """The maximum total size of the local modules sent to other machines."""

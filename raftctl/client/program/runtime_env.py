@@ -1,6 +1,6 @@
 """Captures the runtime environment that tasks inherit: working directory, environment variables and modules.
 
-``raftd.tasks.runtime_env`` defines the format and applies it in the task.
+``raftd.tasks.environment.runtime_env`` defines the format and applies it in the task.
 
 On a local cluster, ``shell`` and ``python`` tasks inherit everything, including the umask and resource limits. Remote
 machines have different software and paths, so tasks there inherit only `FORWARDED_VARIABLES`, the local Python modules,
@@ -44,8 +44,8 @@ from raftd.spec.file_names import (
 )
 from raftd.spec.shells import USER_SHELLS
 from raftd.spec.submitter_ids import with_variant
-from raftd.tasks.runtime_env import SETUP, RuntimeEnv, encrypt, entered
-from raftd.tasks.stamps import Stamps
+from raftd.tasks.environment.runtime_env import SETUP, RuntimeEnv, encrypt, entered
+from raftd.tasks.python.state.stamps import Stamps
 
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
 """Never inherited, because the node sets them for each task."""
@@ -443,7 +443,9 @@ class RuntimeEnvPacker:
             elif is_function and options.send_modules:
                 spec.modules, modules = MODULE_TRACKER.modules()
             if is_function and not (self.is_local and options.send_modules):  # a project sends no modules
-                from raftd.tasks import package_versions  # imported lazily: importlib.metadata is slow
+                from raftd.tasks.python.reporting import (
+                    package_versions,  # imported lazily: importlib.metadata is slow
+                )
 
                 spec.packages = package_versions.imported()
             self._encoded = self._with_setup(self._encode(spec, modules), spec)

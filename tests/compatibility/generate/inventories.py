@@ -27,7 +27,7 @@ STRUCTS = r"""
     base.config:NodeConfig base.filesystem:Inode base.last_error:LastError
     codec.entries:(_BatchHeader|_Changes|_Bootstrap) leader.decommission:DecommissionProgress output.batches:Piece
     rpc.principal:Principal reads.queries:TaskCounts security.join_file:JoinFile
-    storage.wal:LogEnd tasks.runtime_env:(MainProgram|Setup|RuntimeEnv|_VersionHeader) dask_values:StoredValue
+    storage.wal:LogEnd environment.runtime_env:(MainProgram|Setup|RuntimeEnv|_VersionHeader) dask_values:StoredValue
 """
 ENUMS = r"""
     replies:\w+Change segment:\w+Kind cli.options:OutputFormat discovery.process:ProcessState
@@ -37,7 +37,7 @@ ENUMS = r"""
 CONSTANTS = r"""
     storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL) (?<!frames):_?MAGIC :MARK
     :PACKED_BLOB_BYTES :QUIET_TAG locations:([A-Z_]+|encode_item)
-    :SCENE_PIN :UNWRAPPED tasks.map_input:SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
+    :SCENE_PIN :UNWRAPPED runners.map_input:SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
     render.image:HEADER render.scenes:ROOT_NAME dashboard.attempts:COLUMNS
     discovery.cluster_files:(DATA|ERROR|LOG|STDERR) discovery.last:_LEADER_FILE
     backup_archive:(MANIFEST|BLOBS|CHECKSUM|MISSING|SINGLE_HOST|STATE) base.config:(ALLOW_ALL|ENVIRONMENT_PREFIX)
@@ -51,8 +51,8 @@ CONSTANTS = r"""
     slot.syscalls:SLOT_NAME
     storage.segment:(TEMP_NAME|_BASE|_ENTRY|_HARD_STATE|_HEADER|_HEADER_CHECKED|_SEGMENT_HEADER|_TAG)
     storage.snapshot_files:(SUFFIX|TEMP_SUFFIX|_BLOCK|_CRC|_HEADER|_TRAILER) storage.wal:_MARK
-    tasks.call_warnings:_ONCE tasks.files:TASK_DIR tasks.main_program:MEMBERS tasks.registry:GROUP
-    tasks.module_objects:(NESTED|STATELESS|TABLE) reads.selectors:(PARTLY_RETRIED|WITHOUT_JOB)
+    reporting.call_warnings:_ONCE tasks.files:TASK_DIR state.main_program:MEMBERS tasks.registry:GROUP
+    state.module_objects:(NESTED|STATELESS|TABLE) reads.selectors:(PARTLY_RETRIED|WITHOUT_JOB)
     render.bundle:ROOT_NAME render.tile:HEADER
     transport.channels:(CLUSTER|FROM_NAME|FROM_STORE|TO_STORE)
 """

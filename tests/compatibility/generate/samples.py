@@ -6,7 +6,8 @@ from pathlib import Path
 
 from raftd.security import attempt_tokens
 from raftd.spec.attempt_ids import format_attempt_id
-from raftd.tasks import call_logging, call_output, runtime_env
+from raftd.tasks.environment import runtime_env
+from raftd.tasks.python.reporting import call_logging, call_output
 from tests.compatibility.calls import compute_fingerprints, run_call, run_submitter
 from tests.compatibility.releases import Release
 

@@ -15,7 +15,7 @@ from raftctl.cli import dispatch
 from raftctl.cli.options import GlobalOptions
 from raftctl.discovery import defaults
 from raftd.errors import ExitCode
-from raftd.tasks.runtime_env import RuntimeEnv
+from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 

@@ -25,7 +25,7 @@ from raftctl.client.sync_client import Client
 from raftd.errors import BlobNotFound
 from raftd.scheduler.state.commands import DeleteBlobs
 from raftd.spec.limits import MAX_FILES, MAX_PAYLOAD_BYTES
-from raftd.tasks.pickles import stamp
+from raftd.tasks.python.pickling.pickles import stamp
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import FunctionRunner
@@ -260,7 +260,7 @@ def test_task_side_does_not_require_blake3() -> None:
     code = textwrap.dedent("""
         import sys
         sys.modules["blake3"] = None  # makes its import fail
-        import raftd.tasks.call_parts
-        import raftd.tasks.pickles
+        import raftd.tasks.python.runners.call_parts
+        import raftd.tasks.python.pickling.pickles
     """)
     subprocess.run((sys.executable, "-c", code), check=True)

@@ -20,7 +20,7 @@ import pytest
 
 from raftctl.client import pickling
 from raftctl.client.pickling import dump_call
-from raftd.tasks import pickles
+from raftd.tasks.python.pickling import pickles
 
 # Globals for the pickled functions to capture.
 factor = 2

@@ -32,7 +32,7 @@ from raftctl.client.program.modules import ModuleTracker
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
 from raftd.errors import ClientClosed
 from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
-from raftd.tasks.runtime_env import RuntimeEnv
+from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.tasks.runtime_env import decode_runtime_env

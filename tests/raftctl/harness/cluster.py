@@ -38,7 +38,7 @@ from raftd.slot.frames import AttemptReport, RunRequest, add_failure_result, add
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.storage.identity import Identity
-from raftd.tasks import runtime_env
+from raftd.tasks.environment import runtime_env
 from raftd.wire.proto_mapper import parse_id
 from tests.raftctl.harness.faults import ALL_METHODS, Failure
 from tests.raftctl.harness.node import ELECTION_TICKS, Node, ignore_machine_load

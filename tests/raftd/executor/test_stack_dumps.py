@@ -27,12 +27,12 @@ from raftd.executor import stack_dumps
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.tasks import chunks
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.call_output import Decoder, plain_text
-from raftd.tasks.chunks import EachRow, run_chunk
 from raftd.tasks.context import current_context
-from raftd.tasks.locations import encode_item
+from raftd.tasks.python.reporting.call_output import Decoder, plain_text
+from raftd.tasks.python.reporting.locations import encode_item
+from raftd.tasks.python.runners import chunks
+from raftd.tasks.python.runners.chunks import EachRow, run_chunk
 from tests.raftd.executor import buggy_calls
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.support.waiting import eventually

@@ -12,7 +12,7 @@ from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
-from raftd.tasks.runtime_env import RuntimeEnv, encode_modules, encrypt
+from raftd.tasks.environment.runtime_env import RuntimeEnv, encode_modules, encrypt
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 
 

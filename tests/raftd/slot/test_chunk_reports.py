@@ -10,14 +10,14 @@ from raftctl.client.pickling import dump_call
 from raftd.base.reasons import ReasonCode, code_of
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.chunks import run_chunk
+from raftd.tasks.python.runners.chunks import run_chunk
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 
 pytestmark = pytest.mark.ci
 
 # The inputs are passed to exec(). This one also keeps the chunk from returning early on a slow machine.
 SUCCEEDS = """
-from raftd.tasks import chunks
+from raftd.tasks.python.runners import chunks
 
 chunks.SLOW_CALL_S = 100
 chunks.LIMIT_S = 100

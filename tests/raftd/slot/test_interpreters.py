@@ -19,7 +19,7 @@ import pytest
 
 from raftd.slot import interpreter_pool, syscalls
 from raftd.spec.submitter_ids import MAX_VARIANTS, with_variant
-from raftd.tasks.runtime_env import MainProgram, RuntimeEnv
+from raftd.tasks.environment.runtime_env import MainProgram, RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment
 from tests.raftd.executor.slot_processes import interpreters
 from tests.raftd.slot.assignments import make_harness, python_task, run_call, with_runtime_env

@@ -25,9 +25,9 @@ from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.interpreter import MAX_CHILDREN
 from raftd.slot.syscalls import process_table
-from raftd.tasks import chunks
 from raftd.tasks.context import current_context
-from raftd.tasks.runtime_env import RuntimeEnv
+from raftd.tasks.environment.runtime_env import RuntimeEnv
+from raftd.tasks.python.runners import chunks
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import slot_pid, wait_until_started
 from tests.raftd.slot.assignments import make_harness, python_task, run_call, with_runtime_env

@@ -13,7 +13,8 @@ from raftd.base.reasons import ReasonCode
 from raftd.executor.oom_monitor import OomMonitor
 from raftd.scheduler.state.attach import AttemptFinished
 from raftd.slot import oom_kills
-from raftd.tasks import call_warnings, chunks
+from raftd.tasks.python.reporting import call_warnings
+from raftd.tasks.python.runners import chunks
 from tests.raftd.slot.assignments import make_harness, python_task
 
 pytestmark = pytest.mark.ci

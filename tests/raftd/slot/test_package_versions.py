@@ -17,9 +17,9 @@ import pytest
 
 from raftctl.client.pickling import dump_call
 from raftctl.client.program.main_program import MAIN_TRACKER
-from raftd.tasks import call_warnings
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.runtime_env import RuntimeEnv
+from raftd.tasks.environment.runtime_env import RuntimeEnv
+from raftd.tasks.python.reporting import call_warnings
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import with_runtime_env
 from tests.raftd.slot.projects import write_files
@@ -46,7 +46,7 @@ sys.path.append(site_packages)
 
 from raftctl import RaftExecutor  # loads the SDK's own dependencies, which must not be reported
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
-from raftd.tasks.runtime_env import read
+from raftd.tasks.environment.runtime_env import read
 
 # No state directory means a remote cluster. Without modules, the runtime environment is the only blob.
 packer = RuntimeEnvPacker(state_dir=None, cluster="").with_options(send_modules=False)

@@ -20,7 +20,7 @@ from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.syscalls import process_table
 from raftd.spec.file_names import SHELL_VARIABLE
-from raftd.tasks.runtime_env import RuntimeEnv
+from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.slot.assignments import python_task, run_call, with_runtime_env
 from tests.support.waiting import eventually

@@ -21,8 +21,8 @@ from raftd.spec.file_names import STDIN
 from raftd.spec.records import BlobRef
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.builtin import RemoteError
-from raftd.tasks.call_output import Decoder, Diagnostic
 from raftd.tasks.context import current_context
+from raftd.tasks.python.reporting.call_output import Decoder, Diagnostic
 from tests.raftd.executor.fakes import WAIT_S, make_assignment, token
 from tests.raftd.executor.slot_processes import has_first_interpreter
 from tests.raftd.slot.assignments import make_harness, python_task, run_call

@@ -26,9 +26,9 @@ from raftd.spec.file_names import (
     RUNTIME_ENV,
     RUNTIME_ENV_VARIABLE,
 )
-from raftd.tasks import cipher
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.runtime_env import (
+from raftd.tasks.environment import cipher
+from raftd.tasks.environment.runtime_env import (
     MainProgram,
     RuntimeEnv,
     own_modules,

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.syscalls import descendants_in_order, process_table, send_signal
-from raftd.tasks.chunks import EachRow, run_chunk
+from raftd.tasks.python.runners.chunks import EachRow, run_chunk
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import plugin_env
 from tests.raftd.slot.assignments import python_task, run_call

@@ -15,7 +15,7 @@ from raftd.slot import syscalls
 from raftd.slot.frames import RunRequest
 from raftd.slot.launch import Launch, ThreadBudget
 from raftd.tasks.context import TaskContext
-from raftd.tasks.runtime_env import RuntimeEnv
+from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import ExecutorHarness
 from tests.raftd.executor.slot_processes import slot_pid
 from tests.raftd.slot.assignments import make_harness, python_task, run_call, with_runtime_env

@@ -12,11 +12,11 @@ from raftd.errors import BlobUnreadable, StorageError
 from raftd.executor.health import MAX_FREE_ATTEMPTS
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.file_names import STDIN
-from raftd.tasks.call_parts import call_in_parts
-from raftd.tasks.chunks import run_chunk
 from raftd.tasks.context import TaskContext, set_current_context
 from raftd.tasks.failure import NotStarted
-from raftd.tasks.map_input import run_row
+from raftd.tasks.python.runners.call_parts import call_in_parts
+from raftd.tasks.python.runners.chunks import run_chunk
+from raftd.tasks.python.runners.map_input import run_row
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 
 pytestmark = pytest.mark.requires(files=["/proc/self/mem"])

@@ -7,7 +7,7 @@ from tempfile import NamedTemporaryFile
 
 from raftd.base.digests import digest_of
 from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
-from raftd.tasks.runtime_env import RuntimeEnv, read
+from raftd.tasks.environment.runtime_env import RuntimeEnv, read
 
 
 def decode_runtime_env(variable: str, blob: bytes) -> RuntimeEnv:

@@ -20,8 +20,8 @@ from raftd.executor.supervisor_client import SlotPipes
 from raftd.slot.frames import AttemptReport, RunRequest, SlotReady, add_result, encode
 from raftd.slot.syscalls import boottime_ms
 from raftd.tasks import builtin
-from raftd.tasks.call_logging import begin_call  # noqa: F401  # a later import makes the client rescan its modules
 from raftd.tasks.context import TaskContext, set_current_context
+from raftd.tasks.python.reporting.call_logging import begin_call  # noqa: F401  # a later import makes the client rescan its modules
 from tests.raftd.tasks.fake_link import FakeLink
 from tests.verification.budget.counter import ROLE
 

@@ -10,9 +10,15 @@ MUTANTS = (
     Mutant(
         "reapply unchanged library settings",
         "an initializer's library setting persists until the client changes it",
-        (Edit("raftd/tasks/library_settings.py", "if values.get(name) != previous.get(name):", "if True:"),),
+        (
+            Edit(
+                "raftd/tasks/python/state/library_settings.py",
+                "if values.get(name) != previous.get(name):",
+                "if True:",
+            ),
+        ),
         checks=(TESTS,),
-        tests=("tests/raftd/tasks/test_library_settings.py",),
+        tests=("tests/raftd/tasks/python/state/test_library_settings.py",),
     ),
     Mutant(
         "cancel named calls on Ctrl-C",
@@ -134,7 +140,11 @@ MUTANTS = (
     Mutant(
         "continue a chunk in a forked child",
         "each call of a chunk runs once",
-        (Edit("raftd/tasks/chunks.py", "RESULTS_BYTES or os.getpid() != pid", "RESULTS_BYTES"),),
+        (
+            Edit(
+                "raftd/tasks/python/runners/chunks.py", "RESULTS_BYTES or os.getpid() != pid", "RESULTS_BYTES"
+            ),
+        ),
         checks=(TESTS,),
         tests=("tests/raftctl/client/calls/test_chunks.py",),
     ),
@@ -148,14 +158,14 @@ MUTANTS = (
     Mutant(
         "let a chunk with failed items succeed",
         "an item's exception reaches its future and fails its task",
-        (Edit("raftd/tasks/chunks.py", "if errors:", "if False:"),),
+        (Edit("raftd/tasks/python/runners/chunks.py", "if errors:", "if False:"),),
         checks=(TESTS,),
         tests=("tests/raftctl/client/calls/test_fixed_chunks.py",),
     ),
     Mutant(
         "pickle an SDK class by its internal module",
         "pickles name only raftd.tasks and raftd.errors",
-        (Edit("raftd/tasks/pickles.py", "if _is_sdk_class(value):", "if False:"),),
+        (Edit("raftd/tasks/python/pickling/pickles.py", "if _is_sdk_class(value):", "if False:"),),
         checks=(TESTS,),
         tests=("tests/compatibility/test_samples.py",),
     ),

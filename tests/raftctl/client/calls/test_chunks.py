@@ -27,8 +27,8 @@ from raftctl.client.pickling import dump_arguments, load_value
 from raftctl.client.sync_client import Client
 from raftd import errors
 from raftd.errors.futures import ClusterLost, TaskCancelled
-from raftd.tasks import chunks
 from raftd.tasks.context import current_context
+from raftd.tasks.python.runners import chunks
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.waiting import wait_until

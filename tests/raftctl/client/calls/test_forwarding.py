@@ -19,8 +19,8 @@ from raftctl.client.calls import forwarding
 from raftctl.client.calls.chunk_core import STRIPE_WIDTH, ChunkCore
 from raftctl.client.reads import output_follower
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.call_logging import encode_record
-from raftd.tasks.call_output import Diagnostic, encode
+from raftd.tasks.python.reporting.call_logging import encode_record
+from raftd.tasks.python.reporting.call_output import Diagnostic, encode
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import wait_until

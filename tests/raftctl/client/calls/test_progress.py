@@ -26,8 +26,8 @@ from raftctl.client.calls.progress import (
 )
 from raftctl.client.models import LogChunk, OutputStream
 from raftd.errors.futures import ClusterLost
-from raftd.tasks import call_output
-from raftd.tasks.call_logging import encode_record
+from raftd.tasks.python.reporting import call_output
+from raftd.tasks.python.reporting.call_logging import encode_record
 from tests.support.waiting import wait_until
 
 TIMEOUT_S = 20

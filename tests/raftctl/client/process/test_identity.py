@@ -14,7 +14,7 @@ from raftctl.client.process.identity import current_submitter_id
 from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
 from raftd.spec.submitter_ids import MAX_VARIANTS
-from raftd.tasks import runtime_env
+from raftd.tasks.environment import runtime_env
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
 

@@ -21,7 +21,7 @@ from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.sync_client import Client
 from raftd.errors import InvalidRequest
 from raftd.spec.file_names import PROJECT, RUNTIME_ENV
-from raftd.tasks.runtime_env import own_places
+from raftd.tasks.environment.runtime_env import own_places
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
 

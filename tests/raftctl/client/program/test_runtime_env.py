@@ -28,7 +28,7 @@ from raftd import __version__
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
-from raftd.tasks.runtime_env import RuntimeEnv
+from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.tasks.runtime_env import decode_runtime_env
 
@@ -357,7 +357,7 @@ def test_array_task_id_is_invalid_unless_the_node_replaces_it(cluster: ThreadedC
 PRINT_INTERPRETER = """
 import os, pathlib
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
-from raftd.tasks.runtime_env import read
+from raftd.tasks.environment.runtime_env import read
 
 os.remove("current")  # a deployment can repoint it while this program runs
 packed = RuntimeEnvPacker(pathlib.Path(), "default").pack()

@@ -13,7 +13,7 @@ from raftctl.client.routing import timeouts
 from raftd import errors
 from raftd.services.scheduler.output_reads import handler
 from raftd.spec.limits import MAX_LOG_CURSORS
-from raftd.tasks import call_output
+from raftd.tasks.python.reporting import call_output
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 

@@ -7,7 +7,7 @@ import pytest
 
 from raftctl.client.reads import output_follower
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks import call_output
+from raftd.tasks.python.reporting import call_output
 from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
