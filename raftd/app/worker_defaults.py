@@ -23,8 +23,8 @@ from raftd.base.addresses import node_port, split_address
 from raftd.base.config import NodeConfig
 from raftd.base.filesystem import LockHeld, LocksUnsupported, RealFileSystem, lock_file
 from raftd.errors import StorageError
-from raftd.slot.syscalls import boottime_ms
-from raftd.slot.work_dirs import remove_tree
+from raftd.slot.attempt.work_dirs import remove_tree
+from raftd.slot.system.syscalls import boottime_ms
 from raftd.storage.directory import LOCK_FILE, acquire_lock
 
 log = logging.getLogger(__name__)

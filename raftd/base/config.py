@@ -79,7 +79,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         temporary: set for a worker without ``--data-dir``. Its directory is deleted on exit.
         any_host: set for a worker without ``--listen``. It listens on the address that routes to the members.
         any_port: set for a worker with neither ``--listen`` nor ``--advertise``. It may fall back to other ports.
-        shutdown_at_ms: the worker's shutdown deadline (``raftd.slot.syscalls.boottime_ms``), or 0 for none.
+        shutdown_at_ms: the worker's shutdown deadline (``raftd.slot.system.syscalls.boottime_ms``), or 0 for none.
         error_file: where to record a fatal error (``raftd.base.last_error``).
         cluster_dir: set for a node of a local cluster, which passes large blobs as files (``raftd.base.blob_files``).
         initial_lease_ms: the lease to commit if this member writes a new cluster's first commands; 0 for none.

@@ -8,8 +8,8 @@ slot terminates them and waits for their exit before it starts (``RunRequest.sto
 from __future__ import annotations
 
 from raftd.executor.slot_states import AttemptState
-from raftd.slot.frames import InterpreterOwner
-from raftd.slot.syscalls import ProcessId, is_running
+from raftd.slot.protocol.frames import InterpreterOwner
+from raftd.slot.system.syscalls import ProcessId, is_running
 
 _Key = tuple[int, InterpreterOwner]
 """(slot index, owner). A slot has at most one interpreter per owner."""

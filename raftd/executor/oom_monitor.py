@@ -31,7 +31,7 @@ class OomMonitor:
     from how an attempt died. There is no change notification; call ``killed_recently`` periodically.
 
     A kill is identified by the counter's value before it. Slots report which kills occurred while a program ran
-    (``raftd.slot.oom_kills``), since raftd learns too late when a program starts and ends.
+    (``raftd.slot.attempt.oom_kills``), since raftd learns too late when a program starts and ends.
     """
 
     def __init__(self, clock: Clock) -> None:

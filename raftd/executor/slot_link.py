@@ -32,8 +32,16 @@ from raftd.executor.slot_states import AttemptState
 from raftd.executor.stack_dumps import DumpFile
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.store import STDERR, STDOUT, AttemptOutput
-from raftd.slot import syscalls
-from raftd.slot.frames import BlobResponse, Decoder, Frame, OutputPipes, QueueWriter, StoreBlob, encode
+from raftd.slot.protocol.frames import (
+    BlobResponse,
+    Decoder,
+    Frame,
+    OutputPipes,
+    QueueWriter,
+    StoreBlob,
+    encode,
+)
+from raftd.slot.system import syscalls
 from raftd.spec.records import BlobRef
 
 log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ the leader.
 The supervisor's parent is the *guard*, which kills all descendants if the supervisor dies. The guard has its own
 process name, command line and session, so it survives when all raftd processes are killed by name. As a subreaper, it
 also catches daemonized processes. If the guard is killed as well, the kernel kills the task programs (see
-``raftd.slot.programs``), and the next supervisor finds the remaining processes by their mark (see
+``raftd.slot.program.programs``), and the next supervisor finds the remaining processes by their mark (see
 ``syscalls.mark_process``).
 """
 
@@ -36,8 +36,8 @@ from typing import NoReturn
 
 from raftd.base import installation
 from raftd.base.backoff import ExponentialBackoff
-from raftd.slot import syscalls
-from raftd.slot.syscalls import (
+from raftd.slot.system import syscalls
+from raftd.slot.system.syscalls import (
     HASH_SEED,
     LOCK_FD,
     QUEUE_FD,

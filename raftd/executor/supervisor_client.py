@@ -36,7 +36,7 @@ from raftd.executor.supervisor import (
     SupervisorMessage,
     decode,
 )
-from raftd.slot import syscalls
+from raftd.slot.system import syscalls
 from raftd.storage.errors import storage_errors
 
 log = logging.getLogger(__name__)

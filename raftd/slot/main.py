@@ -25,10 +25,18 @@ from raftd.base import installation
 from raftd.base.attempt_stats import Usage
 from raftd.base.paths import is_dir
 from raftd.base.reasons import Reason, ReasonCode
-from raftd.slot import debugging, oom_score, syscalls
-from raftd.slot.attempt_link import AttemptLink
-from raftd.slot.children import ChildReaper
-from raftd.slot.frames import (
+from raftd.slot.attempt.attempt_link import AttemptLink
+from raftd.slot.attempt.launch import Environment, Launch, ThreadBudget
+from raftd.slot.attempt.oom_kills import VICTIM_WAIT_MS, OomKillCounter
+from raftd.slot.attempt.work_dirs import make_run_dir
+from raftd.slot.patches import debugging
+from raftd.slot.program.programs import (
+    BuildFailed,
+    ProgramRunner,
+    describe_spawn_error,
+    usage_monitor,
+)
+from raftd.slot.protocol.frames import (
     AttemptReport,
     Channel,
     CommandLine,
@@ -45,19 +53,12 @@ from raftd.slot.frames import (
     read_report,
     shorten,
 )
-from raftd.slot.interpreter_pool import InterpreterPool, InterpreterProcess
-from raftd.slot.launch import Environment, Launch, ThreadBudget
-from raftd.slot.oom_kills import VICTIM_WAIT_MS, OomKillCounter
-from raftd.slot.programs import (
-    BuildFailed,
-    ProgramRunner,
-    describe_spawn_error,
-    usage_monitor,
-)
-from raftd.slot.resource_limits import USAGE_POLL_MS, is_sigkill, status_reason
-from raftd.slot.stdio import ReservedFd, has_unread_output, open_placeholders, set_up_stdio
-from raftd.slot.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
-from raftd.slot.work_dirs import make_run_dir
+from raftd.slot.python.interpreter_pool import InterpreterPool, InterpreterProcess
+from raftd.slot.system import oom_score, syscalls
+from raftd.slot.system.children import ChildReaper
+from raftd.slot.system.resource_limits import USAGE_POLL_MS, is_sigkill, status_reason
+from raftd.slot.system.stdio import ReservedFd, has_unread_output, open_placeholders, set_up_stdio
+from raftd.slot.system.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.tasks import builtin
 from raftd.tasks.context import AttemptCancelled, AttemptFailed
 from raftd.tasks.failure import NotStarted

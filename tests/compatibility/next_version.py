@@ -67,7 +67,9 @@ _FIELD_EDITS = (
     _insert_after(
         "raftd/codec/api.py", "ProtoMapper(AttemptStats, pb.Attempt, only_record=[", '"slot_pid", '
     ),
-    _insert_before("raftd/slot/programs.py", "exit_status=shell_status(status)", "slot_pid=os.getpid(), "),
+    _insert_before(
+        "raftd/slot/program/programs.py", "exit_status=shell_status(status)", "slot_pid=os.getpid(), "
+    ),
     _insert_before(_TASKS, "    @property\n    def attempts_since_retry", "    last_slot_pid: int = 0\n"),
     _insert_after("raftd/codec/api.py", '{"id": "task_id"},\n    only_record=[', '"last_slot_pid",'),
     _insert_before("raftd/scheduler/rules/occupy_vacate.py", "    if output_files and settled.", _GATED_RULE),

@@ -36,7 +36,7 @@ from raftctl import Client
 from raftd import __version__
 from raftd.base.formats import FORMAT
 from raftd.errors import ExitCode
-from raftd.slot.syscalls import SLOT_MODULE, descendants, process_table, send_signal
+from raftd.slot.system.syscalls import SLOT_MODULE, descendants, process_table, send_signal
 from tests.compatibility.next_version import NEXT_FORMAT, NEXT_VERSION, build_next_version, copy_checkout
 from tests.e2e import upgrade_client
 from tests.e2e.live_screen import DOWN, ENTER, ESC, TAB, watch_status

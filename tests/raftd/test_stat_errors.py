@@ -16,7 +16,7 @@ from raftd.base.digests import digest_of
 from raftd.base.filesystem import RealFileSystem
 from raftd.blobs.packs import PackStore
 from raftd.errors import StorageError
-from raftd.slot.work_dirs import remove_tree
+from raftd.slot.attempt.work_dirs import remove_tree
 from raftd.storage.identity import IDENTITY_FILE
 from raftd.tasks.files import archive_entries, expand_pattern, find_outputs, list_files
 from tests.raftd.app.members import bootstrap_config, running_member

@@ -1,7 +1,7 @@
 """Encryption of runtime environment blobs (``raftd.tasks.environment.runtime_env``).
 
 Import this module lazily: ``cryptography`` costs 6 ms and 8 MB. Within this file that import must stay at module level,
-because an interpreter may later see only the submitter's packages (``raftd.slot.own_packages``).
+because an interpreter may later see only the submitter's packages (``raftd.slot.patches.own_packages``).
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ from raftd.scheduler.state.attach import Assignment, LeasePolicy, UsageSample
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.security import join_file
 from raftd.security.tls import TlsConfig
-from raftd.slot.syscalls import boottime_ms
+from raftd.slot.system.syscalls import boottime_ms
 from raftd.spec.records import FencingToken
 from raftd.storage.key_files import read_certificate, read_trusted
 from raftd.transport.attach_client import GrpcAttachStream, GrpcAttachTransport

@@ -48,7 +48,7 @@ CONSTANTS = r"""
     spec.file_names:(MAP_INPUT|NOT_IN_BACKUP|PINNED_PREFIX|PROJECT|STDIN|RUNTIME_ENV|_INDEX_SEPARATOR)
     security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)
     scheduler.status:REMOVED
-    slot.syscalls:SLOT_NAME
+    system.syscalls:SLOT_NAME
     storage.segment:(TEMP_NAME|_BASE|_ENTRY|_HARD_STATE|_HEADER|_HEADER_CHECKED|_SEGMENT_HEADER|_TAG)
     storage.snapshot_files:(SUFFIX|TEMP_SUFFIX|_BLOCK|_CRC|_HEADER|_TRAILER) storage.wal:_MARK
     reporting.call_warnings:_ONCE tasks.files:TASK_DIR state.main_program:MEMBERS tasks.registry:GROUP

@@ -34,7 +34,7 @@ from raftd.scheduler.state.model import Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.security import join_file
-from raftd.slot.frames import AttemptReport, RunRequest, add_failure_result, add_result
+from raftd.slot.protocol.frames import AttemptReport, RunRequest, add_failure_result, add_result
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.storage.identity import Identity

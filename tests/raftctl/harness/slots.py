@@ -11,7 +11,7 @@ from raftd.executor.executor import Executor
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.slot_states import AttemptState
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.frames import AttemptReport, RunRequest
+from raftd.slot.protocol.frames import AttemptReport, RunRequest
 
 
 class FakeSlotPool(SlotPool):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.slot.syscalls import process_table, send_signal
+from raftd.slot.system.syscalls import process_table, send_signal
 from tests.support.waiting import wait_until
 
 

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from raftd.scheduler.state.attach import Assignment
-from raftd.slot.syscalls import children, process_table
+from raftd.slot.system.syscalls import children, process_table
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.support.waiting import eventually
 

@@ -16,7 +16,7 @@ from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_states import AttemptState, Phase, SlotProcessState
 from raftd.scheduler.state.attach import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.frames import AttemptReport, Frame, ProcessExited, RunRequest, StopAcknowledged
+from raftd.slot.protocol.frames import AttemptReport, Frame, ProcessExited, RunRequest, StopAcknowledged
 from raftd.spec.records import BlobRef
 from tests.raftd.executor.fakes import make_assignment, token
 from tests.support.reasons import task_error

@@ -11,8 +11,8 @@ from raftd.executor.oom_monitor import OOM_WINDOW_MS, OomMonitor
 from raftd.executor.slot_link import SlotLink
 from raftd.executor.slot_pool import SlotPool
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot import oom_kills
-from raftd.slot.frames import AttemptReport, Frame
+from raftd.slot.attempt import oom_kills
+from raftd.slot.protocol.frames import AttemptReport, Frame
 from tests.raftd.executor.fakes import ExecutorHarness, FakeClock, make_assignment
 from tests.raftd.slot.projects import write_files
 

@@ -9,9 +9,9 @@ import pytest
 from raftd.base.config import NodeConfig
 from raftd.base.reason_messages import describe_reason
 from raftd.executor.config import ExecutorConfig
-from raftd.slot import syscalls
-from raftd.slot.resource_limits import status_reason
-from raftd.slot.syscalls import descendants_in_order
+from raftd.slot.system import syscalls
+from raftd.slot.system.resource_limits import status_reason
+from raftd.slot.system.syscalls import descendants_in_order
 
 
 def test_descendants_and_children() -> None:

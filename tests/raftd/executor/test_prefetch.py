@@ -16,7 +16,7 @@ import pytest
 from raftd.executor.slot_link import SlotLink
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.frames import Frame, LargeRequest, QueueReader, QueueWriter, RunRequest
+from raftd.slot.protocol.frames import Frame, LargeRequest, QueueReader, QueueWriter, RunRequest
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import slot_pid
 from tests.raftd.slot.assignments import make_harness, python_task

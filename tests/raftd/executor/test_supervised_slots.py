@@ -22,7 +22,7 @@ from raftd.executor import supervisor_client
 from raftd.executor.supervisor import FDS_COUNT
 from raftd.scheduler.state.attach import AttemptLease
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.syscalls import boottime_ms, children, process_table
+from raftd.slot.system.syscalls import boottime_ms, children, process_table
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token
 from tests.raftd.executor.process_fixtures import ProcessTree
 from tests.raftd.executor.slot_processes import wait_until_started

@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from raftd.slot.syscalls import children, descendants, process_table, send_signal
+from raftd.slot.system.syscalls import children, descendants, process_table, send_signal
 from tests.raftd.executor.process_fixtures import ProcessTree
 from tests.support.waiting import wait_until
 

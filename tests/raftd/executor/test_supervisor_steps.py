@@ -16,8 +16,8 @@ import pytest
 
 from raftd.executor import supervisor
 from raftd.executor.supervisor import ExitCause, Op, SupervisorMessage
-from raftd.slot import syscalls
-from raftd.slot.syscalls import boottime_ms
+from raftd.slot.system import syscalls
+from raftd.slot.system.syscalls import boottime_ms
 from tests.support.waiting import wait_until
 
 WAIT_S = 30.0

@@ -11,8 +11,8 @@ from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_link import BlobTransfers
 from raftd.output.store import OutputStore
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.frames import Continue, encode
-from raftd.slot.syscalls import boottime_ms, is_running, process_id, unread_bytes
+from raftd.slot.protocol.frames import Continue, encode
+from raftd.slot.system.syscalls import boottime_ms, is_running, process_id, unread_bytes
 from tests.raftd.executor.fakes import ExecutorHarness, FakeStore, make_assignment
 
 
@@ -71,7 +71,7 @@ async def test_task_that_reads_its_own_output_pipe_succeeds(
         """Act like a ``cat /dev/stdout`` that runs between raftd's size query and its read."""
         return len(os.read(fd, unread_bytes(fd)))
 
-    monkeypatch.setattr("raftd.slot.syscalls.unread_bytes", count_and_consume)
+    monkeypatch.setattr("raftd.slot.system.syscalls.unread_bytes", count_and_consume)
     errors: list[BaseException] = []
     with halt_on_errors(errors.append):
         async with ExecutorHarness(tmp_path) as harness:

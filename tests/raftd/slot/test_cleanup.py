@@ -25,7 +25,7 @@ from raftd.base.reason_messages import describe_reason
 from raftd.errors import Unavailable
 from raftd.executor.supervisor_client import process_mark
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.syscalls import descendants, find_marked, process_table, send_signal
+from raftd.slot.system.syscalls import descendants, find_marked, process_table, send_signal
 from raftd.tasks.context import current_context
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.process_fixtures import ProcessTree

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from raftd import __version__
 from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.frames import RunRequest
+from raftd.slot.protocol.frames import RunRequest
 from raftd.spec.file_names import (
     NOT_IN_BACKUP,
     PROJECT,

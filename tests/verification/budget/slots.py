@@ -17,8 +17,8 @@ import msgspec
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.supervisor_client import SlotPipes
-from raftd.slot.frames import AttemptReport, RunRequest, SlotReady, add_result, encode
-from raftd.slot.syscalls import boottime_ms
+from raftd.slot.protocol.frames import AttemptReport, RunRequest, SlotReady, add_result, encode
+from raftd.slot.system.syscalls import boottime_ms
 from raftd.tasks import builtin
 from raftd.tasks.context import TaskContext, set_current_context
 from raftd.tasks.python.reporting.call_logging import begin_call  # noqa: F401  # a later import makes the client rescan its modules

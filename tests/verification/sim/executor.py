@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, TypeVarTuple
 from raftd.base.attempt_stats import AttemptStats
 from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.supervisor import ExitCause
-from raftd.slot.frames import (
+from raftd.slot.protocol.frames import (
     AttemptReport,
     BlobResponse,
     FetchBlob,

@@ -24,7 +24,7 @@ from raftd.executor.slot_states import AttemptState
 from raftd.output.store import OutputStore
 from raftd.scheduler.state.attach import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.frames import Frame, RunRequest
+from raftd.slot.protocol.frames import Frame, RunRequest
 from raftd.spec.records import BlobRef, FencingToken
 from tests.raftd.executor.slot_world import check_agreement
 from tests.verification.sim.blobs import NodeBlobs, file_content

@@ -18,7 +18,7 @@ import pytest
 
 from raftctl.commands.submit.shell_values import build_shell_argv
 from raftctl.errors import UsageError
-from raftd.slot.scripts import with_shell
+from raftd.slot.program.scripts import with_shell
 from raftd.spec.arrays import ArrayRange, Value
 from raftd.spec.placeholders import fill
 

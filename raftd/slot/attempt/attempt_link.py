@@ -1,0 +1,294 @@
+"""A running attempt's connection to raftd: stop requests, progress reports and blob access.
+
+The slot uses it for programs, and interpreters use it for Python tasks. They share one socket to raftd, and only the
+process that is running the attempt reads from it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+import socket
+import time
+from _thread import allocate_lock, get_ident
+from collections.abc import Callable
+from pathlib import Path
+
+from raftd.slot.attempt.work_dirs import WorkDir
+from raftd.slot.patches import debugging
+from raftd.slot.patches.sigterm import RecordingHandler
+from raftd.slot.protocol.frames import (
+    AttemptReport,
+    BlobResponse,
+    Channel,
+    FetchBlob,
+    Frame,
+    ProgressReport,
+    RunRequest,
+    SignalRequest,
+    StopRequest,
+    StoreBlob,
+    shorten,
+)
+from raftd.tasks.context import AttemptCancelled, BlobUnavailable, TaskContext
+
+_THROTTLE_S = 0.1
+_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.ESTALE)
+
+_FDS_CLOSED = "the task closed its slot's file descriptors"
+
+
+class AttemptLink:
+    """Implements ``raftd.tasks.context.Link`` over the socket to raftd.
+
+    Args:
+        run_dir: this process's scratch directory.
+        workdir: provides the attempts' working directories. By default they are created in ``run_dir``.
+
+    Attributes:
+        in_setup: whether the current attempt's task code has yet to start.
+        stopped: whether the current attempt has received a stop request.
+        handler_was_replaced: whether the last attempt left its own SIGTERM handler installed, or ever ignored SIGTERM.
+    """
+
+    def __init__(self, channel: Channel, run_dir: Path, workdir: WorkDir | None = None) -> None:
+        self.channel = channel
+        self.run_dir = run_dir
+        self.in_setup = True
+        self.stopped = False
+        self.handler_was_replaced = False
+        self._handler = RecordingHandler(self._on_sigterm)
+        self._token = ""
+        self._context: TaskContext | None = None
+        self._workdir = workdir or WorkDir(run_dir)
+        self._interruptible = False
+        self._sigterm_pending = False
+        self._progress_at, self._done_sent = 0.0, False
+        self._main_thread = get_ident()
+        self._send_lock = allocate_lock()  # held by non-main threads while they send
+        self._masked_threads: set[int] = set()  # forking threads that already had SIGTERM blocked
+        self._blob_request_count = 0
+
+    def begin_attempt(self, request: RunRequest) -> TaskContext:
+        """Reset the per-attempt state and return the new attempt's context."""
+        self._token = request.token
+        self.in_setup = True
+        self.stopped = False
+        RecordingHandler.was_received = RecordingHandler.was_ignored = False
+        self._progress_at, self._done_sent = 0.0, False
+        self._context = TaskContext(
+            self,
+            task_id=f"t{request.task_id}",
+            attempt=request.attempt,
+            fencing_token=request.token,
+            crashes=request.crashes,
+            array_index=request.array_index,
+            payload=request.payload,
+            files=request.files,
+        )
+        return self._context
+
+    def diagnose(self, report: AttemptReport, error: BaseException | None = None) -> AttemptReport:
+        """Record in a failure report whether the node is to blame. ``error`` must not come from task code."""
+        if report.outcome == "failed":
+            report.in_setup = self.in_setup
+            is_disk_error = isinstance(error, OSError) and error.errno in _DISK_ERRNOS
+            # Lenient: an unreadable directory is a disk error too.
+            report.disk_error |= is_disk_error or not os.path.isdir(self.run_dir)
+        return report
+
+    def finish_attempt(self) -> None:
+        """Mute progress from lingering threads, which could interleave with a large ``AttemptReport``."""
+        with self._send_lock:
+            self._token = ""
+
+    # --- stopping ---------------------------------------------------------------------------------------------------
+
+    def install_sigterm_handler(self) -> None:
+        """Install the handler that turns a stop request into ``AttemptCancelled``."""
+        self.handler_was_replaced = self._handler.install()
+
+    def poll_stop(self) -> None:
+        """Set ``stopped`` if a stop request arrived, even if the task handled, ignored or blocked SIGTERM."""
+        if self.channel.intact:
+            self._drain_socket()
+            if self.channel.has_frames:
+                self.consume_stop()
+
+    def prepare_for_forks(self) -> None:
+        """Give forked children the default SIGTERM action, as multiprocessing expects, and keep them off the socket.
+
+        SIGTERM is blocked across the fork because Python drops a signal that reaches the child before its handlers are
+        reset. A ``Pool`` that terminated a worker in that window would wait for it forever.
+        """
+        os.register_at_fork(
+            before=self._block_sigterm, after_in_parent=self._unblock_sigterm, after_in_child=self._after_fork
+        )
+
+    def _block_sigterm(self) -> None:
+        if signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]):
+            self._masked_threads.add(get_ident())
+
+    def _unblock_sigterm(self) -> None:
+        if get_ident() in self._masked_threads:
+            self._masked_threads.remove(get_ident())
+        else:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+    def _after_fork(self) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        self._unblock_sigterm()
+        # Only ``_main_thread`` reads the socket, and no thread has id 0. This also mutes the child's progress reports,
+        # since it cannot tell whether the attempt is still running.
+        self._main_thread = 0
+
+    def enable_interrupts(self) -> None:
+        """Allow stop requests to interrupt the task, and deliver any that is pending.
+
+        Raises:
+            AttemptCancelled: a stop request was pending.
+        """
+        self._interruptible = True
+        if self._sigterm_pending or self.channel.has_frames:
+            self._on_sigterm()
+
+    def disable_interrupts(self) -> None:
+        """Defer stop requests until the next ``enable_interrupts``."""
+        self._interruptible = False
+
+    def expect_stop(self) -> None:
+        """Poll for a stop request once interrupts are enabled, in case another process received its signal."""
+        self._sigterm_pending = True
+
+    def _on_sigterm(self, *_: object) -> None:
+        """Drain the socket and raise ``AttemptCancelled`` if it held a stop request for the current attempt.
+
+        raftd sends the request first and SIGTERM second. Python runs this handler in the main thread between bytecodes;
+        a task that is stuck in native code is killed after the grace period.
+        """
+        if not self._interruptible:
+            self._sigterm_pending = True
+            return
+        self._interruptible = False
+        self._sigterm_pending = True
+        while self._sigterm_pending:  # another signal may arrive meanwhile
+            self._sigterm_pending = False
+            self._drain_socket()
+        self._interruptible = True
+        if self.consume_stop():
+            raise AttemptCancelled("the attempt was stopped")
+
+    def _drain_socket(self) -> None:
+        try:
+            while self.channel.receive(socket.MSG_DONTWAIT):
+                continue
+        except BlockingIOError:
+            return
+
+    def consume_stop(self) -> bool:
+        """Consume buffered stop requests. If one targets the current attempt, set ``stopped`` and return True.
+
+        If the task has closed the socket, no request can arrive, so SIGTERM alone counts as one.
+        """
+        should_stop = not self.channel.intact
+        while (stop := self.channel.pop(StopRequest)) is not None:
+            should_stop = should_stop or stop.token == self._token
+        if should_stop:
+            self.stopped = True
+            if self._context is not None:
+                self._context.cancelled = True
+        return should_stop
+
+    def consume_signals(self) -> list[int]:
+        """Consume buffered signal requests and return the signals meant for the current attempt."""
+        signals = []
+        while (request := self.channel.pop(SignalRequest)) is not None:
+            if request.token == self._token:
+                signals.append(request.number)
+        return signals
+
+    # --- called by the task's context (raftd.tasks.context.Link) ----------------------------------------------------
+
+    def progress(self, fraction: float, message: str) -> None:
+        """Report progress, throttled to once per 100 ms. The first report of completion is always sent."""
+        now = time.monotonic()
+        done = fraction >= 1
+        if not self._main_thread or (now - self._progress_at < _THROTTLE_S and (self._done_sent or not done)):
+            return
+        self._progress_at, self._done_sent = now, done
+        # Coerce here, so that a bad value raises in the task and raftd only ever sees a float and valid UTF-8.
+        frame = ProgressReport(self._token, float(fraction), shorten(message))
+        if get_ident() != self._main_thread:
+            with self._send_lock:
+                if self._token:
+                    self.channel.send(frame)  # only the main thread can be interrupted
+            return
+        # An interrupt during the send could leave a torn frame on the socket.
+        was_interruptible, self._interruptible = self._interruptible, False
+        self.channel.send(frame)
+        if was_interruptible:
+            self.enable_interrupts()
+
+    def fetch_blob(self, digest: str) -> Path:
+        """Block until raftd has fetched a blob, and return its local path."""
+        self._require_main_thread()
+        response = self._request_blob(lambda request_id: FetchBlob(request_id, digest), f"blob {digest}")
+        return Path(os.fsdecode(response.path))
+
+    def store_blob(self, source: bytes | Path) -> str:
+        """Block until raftd has stored a blob, and return its digest."""
+        self._require_main_thread()
+        if isinstance(source, Path):
+            return self._store_file(source, is_temporary=False)
+        # The name is unique, because raftd may still claim the file of an interrupted request.
+        path = self.run_dir / f"{self._token}.{self._blob_request_count}.blob"
+        try:
+            path.write_bytes(source)
+            return self._store_file(path, is_temporary=True)
+        finally:
+            path.unlink(missing_ok=True)
+
+    def _store_file(self, path: Path, *, is_temporary: bool) -> str:
+        file = bytes(path.absolute())
+        response = self._request_blob(
+            lambda request_id: StoreBlob(request_id, file, is_temporary), f"blob {path}"
+        )
+        return response.digest
+
+    def _require_main_thread(self) -> None:
+        if get_ident() != self._main_thread:
+            raise RuntimeError("a task can use blobs only in its main thread")
+
+    def _request_blob(self, make_request: Callable[[str], Frame], label: str) -> BlobResponse:
+        """Send a blob request and wait for its response."""
+        self._blob_request_count += 1
+        was_interruptible, self._interruptible = self._interruptible, False
+        request_id = f"{self._token}/{self._blob_request_count}"
+        connected = self.channel.send(make_request(request_id))
+        while True:
+            response = self.channel.pop(BlobResponse)
+            if response is not None and response.request_id == request_id:
+                break  # other responses are left over from interrupted requests
+            if response is None:
+                if not connected:
+                    self._interruptible = was_interruptible
+                    raise OSError(f"{label}: {_FDS_CLOSED}")
+                if self.consume_stop():
+                    debugging.answer_request()  # SIGTERM may not have arrived yet
+                    raise AttemptCancelled("the attempt was stopped")
+                connected = self.channel.receive()
+        if was_interruptible:
+            self.enable_interrupts()
+        if response.error:
+            error_type = BlobUnavailable if response.retryable else OSError
+            raise error_type(f"{label}: {response.error}")
+        return response
+
+    def make_workdir(self) -> Path:
+        """Return the attempt's private directory."""
+        return self._workdir.get_or_create(self._token)
+
+    def clean_workdir(self) -> str:
+        """Discard the contents of the attempt's private directory. See ``WorkDir.clean`` for the result."""
+        return self._workdir.clean()

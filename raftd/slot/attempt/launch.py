@@ -1,0 +1,249 @@
+"""An attempt's launch parameters: environment variables, working directory, umask and rlimits.
+
+Most come from the submitter's runtime environment (``raftd.tasks.environment.runtime_env``), the rest from the node.
+"""
+
+from __future__ import annotations
+
+import locale
+import os
+import re
+import resource
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cache
+
+from msgspec.structs import replace
+
+from raftd.base import capacity
+from raftd.slot.protocol.frames import RunRequest
+from raftd.slot.system import environ, syscalls
+from raftd.spec.file_names import PROJECT, from_utf8
+from raftd.tasks import builtin
+from raftd.tasks.context import AttemptFailed, TaskContext
+from raftd.tasks.environment import runtime_env
+from raftd.tasks.environment.runtime_env import RuntimeEnv
+
+_THREAD_VARIABLES = tuple(map(str.encode, capacity.THREAD_VARIABLES))
+
+_NOT_INHERITED = frozenset(
+    b"""OLDPWD SHLVL _ GPG_TTY SSH_TTY SSH_CLIENT SSH_CONNECTION BASH_XTRACEFD NODE_CHANNEL_FD
+    INVOCATION_ID JOURNAL_STREAM LISTEN_FDNAMES LISTEN_FDS LISTEN_PID NOTIFY_SOCKET SYSTEMD_EXEC_PID
+    WATCHDOG_PID WATCHDOG_USEC""".split()
+)
+"""Variables specific to the submitter's or node's own shell, terminal, descriptors or systemd unit.
+
+``SSH_CLIENT`` must be dropped along with ``SHLVL``: bash sources ``~/.bashrc`` if it sees only the former.
+"""
+
+_MAKE_FLAGS = frozenset((b"MAKEFLAGS", b"MFLAGS", b"CARGO_MAKEFLAGS"))
+_JOBSERVER = rb"(-j\d* (-\S+ )*)?--jobserver-\S+"
+"""make's jobserver options, which refer to a pipe that attempts do not inherit."""
+
+_GPU_ORDER = capacity.GPU_ORDER.encode()
+_GPU_VARIABLES = frozenset(map(str.encode, capacity.GPU_VARIABLES))
+
+_RECOUNT_INTERVAL_MS = 10_000
+
+
+class ThreadBudget:
+    """Divides the machine's cores among the slots of all nodes running on it."""
+
+    def __init__(self) -> None:
+        self._core_count = capacity.cores()
+        self._slot_count = 0
+        self._recount_at_ms = 0
+
+    def threads_for(self, slots: int) -> int:
+        """Return the thread count for an attempt that occupies ``slots`` slots."""
+        now_ms = syscalls.boottime_ms()
+        if now_ms >= self._recount_at_ms:
+            self._slot_count = max(1, syscalls.count_slots())
+            self._recount_at_ms = now_ms + _RECOUNT_INTERVAL_MS
+        return max(1, self._core_count * slots // self._slot_count)
+
+
+@cache
+def _rlimits_by_name() -> dict[str, int]:
+    # RLIMIT_RTTIME holds the process mark. On macOS, Python cannot set RLIMIT_STACK (CPython issue 142317).
+    excluded = "RLIMIT_RTTIME" if syscalls.LINUX else "RLIMIT_STACK"
+    names = (name for name in dir(resource) if name.startswith("RLIMIT_") and name != excluded)
+    return {name: getattr(resource, name) for name in names}
+
+
+class Launch:
+    """The launch parameters for one attempt.
+
+    Args:
+        context: used to fetch blobs.
+        threads: the thread count for numeric libraries.
+
+    Attributes:
+        runtime: the submitter's runtime environment, if any.
+        env: the attempt's environment variables. To start a process, use ``env_in``, which fixes up ``PWD``.
+
+    Raises:
+        OSError, ValueError: the runtime environment is unreadable.
+    """
+
+    def __init__(
+        self, request: RunRequest, context: TaskContext, node_env: dict[bytes, bytes], threads: int
+    ) -> None:
+        runtime = runtime_env.read(request.env, request.runtime_env, context.input)
+        if not request.allows_code:
+            request, runtime = _strip_code(request, runtime)
+        self.request = request
+        self.context = context
+        self.runtime = runtime
+        submitter_env = runtime.env if runtime is not None else {}
+        self.env: dict[bytes, bytes] = dict(node_env if runtime is None else runtime.environment(node_env))
+        for variable in self.env.keys() & _NOT_INHERITED:
+            if variable.decode() not in request.env:  # keep variables set explicitly with --env
+                del self.env[variable]
+        for flags in self.env.keys() & _MAKE_FLAGS:
+            self.env[flags] = re.sub(_JOBSERVER, b"", self.env[flags])
+        # Python buffers 8 KiB when writing to a pipe, which would stall `raftctl logs -f`.
+        self.env.setdefault(b"PYTHONUNBUFFERED", b"1")
+        self._attempt_env = request.environment(submitter_env)
+        for name, value in self._attempt_env.items():
+            self.env[os.fsencode(name)] = os.fsencode(value)
+        for variable in _THREAD_VARIABLES:
+            self.env.setdefault(variable, b"%d" % threads)
+        # Apple's BLAS has no fallback.
+        self.env.setdefault(b"VECLIB_MAXIMUM_THREADS", self.env[b"OMP_NUM_THREADS"])
+        if request.gpus:
+            self.env = with_gpus(self.env, request, node_env)
+
+    def fixed_variables(self) -> set[str]:
+        """Return the names of the variables that describe this attempt or were set with ``env=``."""
+        gpu_variables = (*capacity.GPU_VARIABLES, capacity.GPU_ORDER) if self.request.gpus else ()
+        return {*self._attempt_env, *self.request.env, *gpu_variables}
+
+    def env_in(self, directory: str) -> dict[bytes, bytes]:
+        """Return the environment for a process running in ``directory``, an absolute path.
+
+        Some programs, such as Blender, trust ``PWD``. The inherited value is kept only if it resolves to this directory
+        or the user set it explicitly.
+        """
+        path, inherited_pwd = os.fsencode(directory), self.env.get(b"PWD", b"")
+        if inherited_pwd == path or "PWD" in self.request.env:
+            return self.env
+        with suppress(OSError):  # the inherited directory does not exist here
+            if os.path.isabs(inherited_pwd) and os.path.samefile(inherited_pwd, path):
+                return self.env
+        return self.env | {b"PWD": os.path.realpath(path) if b"/.." in path else path}
+
+    def directory(self) -> str | None:
+        """Return the submitter's working directory, or None to use a private one.
+
+        Raises:
+            AttemptFailed: a required directory is unavailable on this node.
+        """
+        return None if self.runtime is None else self.runtime.directory()
+
+    def recode(self, text: str) -> str:
+        """Transcode a path or argument so that it has the same bytes as in the submitter's locale."""
+        return from_utf8(text) if self.runtime is None else self.runtime.recode(from_utf8(text))
+
+    @property
+    def umask(self) -> int | None:
+        """The submitter's umask, or None to keep the node's."""
+        return None if self.runtime is None else self.runtime.umask
+
+    def limits(self) -> dict[int, tuple[int, int]]:
+        """Return the submitter's rlimits as (soft, hard) pairs by resource.
+
+        Only root can raise a hard limit, so for other users the values are clamped to ours.
+        """
+        rlimits = {}
+        for name, (soft, hard) in ({} if self.runtime is None else self.runtime.limits).items():
+            rlimit = _rlimits_by_name().get(name)
+            if rlimit is not None:  # None if it exists only on the submitter's OS
+                ceiling = hard if os.geteuid() == 0 else _min_rlimit(hard, resource.getrlimit(rlimit)[1])
+                rlimits[rlimit] = (_min_rlimit(soft, ceiling), ceiling)
+        return rlimits
+
+
+def with_gpus(
+    env: dict[bytes, bytes], request: RunRequest, node_env: dict[bytes, bytes]
+) -> dict[bytes, bytes]:
+    """Return a copy of ``env`` that exposes only the attempt's GPUs."""
+    gpu_env = {name: value for name, value in env.items() if name not in _GPU_VARIABLES}
+    gpu_env[request.gpu_variable.encode()] = ",".join(request.gpus).encode()
+    if request.gpu_variable == capacity.NVIDIA and capacity.NVIDIA.encode() not in node_env:
+        gpu_env[_GPU_ORDER] = b"PCI_BUS_ID"  # match nvidia-smi; CUDA defaults to fastest first
+    elif _GPU_ORDER in node_env:  # all tasks on a node must agree on the GPU numbering
+        gpu_env[_GPU_ORDER] = node_env[_GPU_ORDER]
+    return gpu_env
+
+
+def _strip_code(request: RunRequest, runtime: RuntimeEnv | None) -> tuple[RunRequest, RuntimeEnv | None]:
+    """Strip everything that could inject code into a task: modules, pickles and environment variables.
+
+    Only third-party kinds keep their variables, since they can reject them (``TaskKind.env``).
+    """
+    if PROJECT in request.files:
+        raise AttemptFailed("installing a project requires a node that allows shell or python")
+    if request.kind in builtin.KINDS:
+        return replace(request, env={}), None
+    return request, None if runtime is None else RuntimeEnv(env=runtime.env, with_node_env=True)
+
+
+_LOCALE_VARIABLES = (b"TZ", b"LC_ALL", b"LC_CTYPE", b"LANG")
+"""The variables that select the time zone and text encoding."""
+
+
+class Environment:
+    """Updates the process environment incrementally, since rewriting all of it takes 60 us.
+
+    It bypasses ``os.environb``, which is slower and leaks replaced values (see ``raftd.slot.system.environ``).
+
+    Attributes:
+        original: the environment at construction time.
+    """
+
+    def __init__(self) -> None:
+        self._environ = os.environ
+        # Bypass os.environ, which decodes every value on access.
+        self._data: dict[bytes, bytes] = vars(os.environ)["_data"]
+        self.original = dict(self._data)
+        self._locale_values = tuple([self._data.get(name) for name in _LOCALE_VARIABLES])
+
+    def set(self, env: dict[bytes, bytes], submitted: dict[bytes, bytes] | None = None) -> None:
+        """Replace the process environment with ``env``.
+
+        Args:
+            submitted: ``env`` without the tasks' own changes, which must not switch the locale or time zone.
+        """
+        os.environ = self._environ  # noqa:B003  # a task may have replaced the object
+        data = self._data
+        get = data.get
+        # Compare by identity: consecutive attempts from one program share most value objects.
+        for name in [name for name, value in env.items() if get(name) is not value]:
+            environ.set_variable(name, env[name])
+            data[name] = env[name]
+        if len(data) > len(env):
+            for name in data.keys() - env.keys():
+                os.unsetenv(name)
+                del data[name]
+        locale_values = tuple(map((submitted or env).get, _LOCALE_VARIABLES))
+        if locale_values != self._locale_values:
+            # Python and libc read these variables only at startup.
+            self._locale_values = locale_values
+            time.tzset()
+            with suppress(locale.Error):  # the locale is not installed here
+                locale.setlocale(locale.LC_CTYPE, "")
+
+
+def set_limits(limits: Mapping[int, tuple[int, int]]) -> None:
+    """Set this process's rlimits, which its children inherit."""
+    for rlimit, pair in limits.items():
+        resource.setrlimit(rlimit, pair)
+
+
+def _min_rlimit(first: int, second: int) -> int:
+    """Return the stricter of two rlimit values, allowing for ``RLIM_INFINITY``."""
+    if resource.RLIM_INFINITY in (first, second):
+        return second if first == resource.RLIM_INFINITY else first
+    return min(first, second)

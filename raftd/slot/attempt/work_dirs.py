@@ -1,0 +1,148 @@
+"""Layout and cleanup of slot and attempt directories.
+
+``<data>/work`` has one directory per slot process, containing:
+
+- ``TOKEN``: a program's working directory, reused by the next program if left empty.
+- ``TOKEN.result``: a result staged for the result store.
+- ``python-N``: an interpreter's directory. It holds working directories (``TOKEN``), staged blobs (``TOKEN.blob``),
+  ``shared_memory`` markers (``*.shm``) and, if the task closed all sockets, the last report (``report``).
+
+A slot cleans up after itself; raftd does so if the slot is killed.
+"""
+
+from __future__ import annotations
+
+import os
+from _thread import allocate_lock
+from collections.abc import Iterator
+from pathlib import Path
+
+from raftd.base.paths import exists, is_dir, is_symlink
+from raftd.slot.patches import shared_memory
+
+
+def make_run_dir(work_dir: Path, supervisor_pid: int, serial: int) -> Path:
+    """Create a slot's directory. The name has a random suffix because containers reuse pids."""
+    run_dir = work_dir / f"{supervisor_pid}-{serial}-{os.urandom(4).hex()}"
+    run_dir.mkdir(0o700, parents=True)
+    return run_dir
+
+
+def visible_files(directory: Path) -> Iterator[str]:
+    """Yield file paths recursively, skipping hidden entries and ``__pycache__``."""
+    return (file for _, files in walk_visible(directory) for file in files)
+
+
+def walk_visible(directory: Path) -> Iterator[tuple[str, list[str]]]:
+    """Like `visible_files`, but yield each directory with its files."""
+    for parent, directories, files in os.walk(directory):
+        directories[:] = [name for name in directories if not name.startswith((".", "__pycache__"))]
+        yield parent, [os.path.join(parent, name) for name in files if not name.startswith(".")]
+
+
+def remove_tree(path: Path) -> None:
+    """Remove a tree, including read-only parts such as Go's module cache. Other users' files may remain."""
+    import shutil  # lazy: slow to import, and rarely needed
+
+    shutil.rmtree(path, ignore_errors=True)
+    if is_symlink(path):
+        path.unlink()
+    elif exists(path):
+        _make_writable(str(path))
+        for parent, names, _ in os.walk(path):
+            for name in names:  # before os.walk descends into them
+                _make_writable(os.path.join(parent, name))
+        shutil.rmtree(path, ignore_errors=True)
+
+
+def _make_writable(directory: str) -> None:
+    try:
+        if not is_symlink(directory):
+            os.chmod(directory, 0o700)
+    except OSError:  # unreadable, or owned by another user
+        return
+
+
+def remove_run_dir(run_dir: Path) -> None:
+    """Remove the directory and leaked shared memory of a slot that has exited."""
+    shared_memory.remove_leaked(run_dir.glob("python-*"))
+    remove_tree(run_dir)
+
+
+def remove_slot_files(run_dir: Path, token: str) -> None:
+    """Clean up after a dead slot and its last attempt.
+
+    Results from earlier attempts may not be stored yet, so they are kept, along with the directory.
+
+    Args:
+        token: the attempt that died with the slot, if any.
+    """
+    try:
+        shared_memory.remove_leaked(run_dir.glob("python-*"))
+        for entry in run_dir.iterdir():
+            if is_dir(entry) and not is_symlink(entry):
+                remove_tree(entry)
+        if token:
+            for file in (*run_dir.glob(f"{token}.*.blob"), run_dir / f"{token}.result"):
+                file.unlink(missing_ok=True)
+        if not any(run_dir.iterdir()):
+            run_dir.rmdir()
+    except OSError as error:
+        import logging  # lazy: slots load this module but never log
+
+        logging.getLogger(__name__).warning(
+            "failed to remove %s, will retry at the next startup: %s", run_dir, error
+        )
+
+
+class WorkDir:
+    """The running attempt's working directory.
+
+    An untouched directory is reused, because creating and removing one costs several times as much as the rest of a
+    short task.
+
+    Args:
+        parent: where working directories are created.
+        initial_dir: a directory for the first attempt, or None to create one.
+        keep: whether later attempts also use ``initial_dir``, including any changes made to it.
+    """
+
+    def __init__(self, parent: Path, initial_dir: Path | None = None, *, keep: bool = False) -> None:
+        self._parent = parent
+        self._keep = keep
+        self._path = initial_dir
+        self._fingerprint: tuple[int, ...] = ()
+        self._used = initial_dir is not None
+        self._lock = allocate_lock()  # a task's threads may request the directory concurrently
+
+    def get_or_create(self, name: str) -> Path:
+        """Return the directory, creating it as ``name`` on first use or if it was deleted while idle."""
+        with self._lock:
+            if self._path is None or not (self._used or is_dir(self._path)):
+                path = self._parent / name
+                path.mkdir(0o700)
+                self._path, self._fingerprint = path, _fingerprint(path)
+        self._used = True
+        return self._path
+
+    def clean(self) -> str:
+        """Remove the directory if the attempt modified it. Return the name of a visible file that it held, or ""."""
+        name = ""
+        if self._path is not None and self._used and not self._keep:
+            self._used = False
+            if not self._is_unchanged(self._path):
+                name = next(visible_files(self._path), "").removeprefix(f"{self._path}/")
+                remove_tree(self._path)
+                self._path = None
+        return name
+
+    def _is_unchanged(self, path: Path) -> bool:
+        try:
+            return not os.listdir(path) and _fingerprint(path) == self._fingerprint
+        except OSError:
+            return False
+
+
+def _fingerprint(path: Path) -> tuple[int, ...]:
+    status = os.lstat(path)
+    return status.st_dev, status.st_ino, status.st_mode, status.st_uid, status.st_gid

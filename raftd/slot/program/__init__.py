@@ -1,0 +1,1 @@
+"""Runs external programs, and builds the virtualenvs of projects. Start with ``programs``."""

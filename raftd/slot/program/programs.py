@@ -1,0 +1,401 @@
+"""Running an external program as an attempt, and cleaning up its process tree."""
+
+from __future__ import annotations
+
+import errno
+import os
+import resource
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from types import MappingProxyType
+from typing import IO
+
+from msgspec.structs import replace
+
+from raftd.base.attempt_stats import STAGING, STORING, AttemptStats, Usage
+from raftd.base.reasons import Reason, ReasonCode
+from raftd.slot.attempt.attempt_link import AttemptLink
+from raftd.slot.attempt.launch import Launch, set_limits
+from raftd.slot.attempt.work_dirs import visible_files
+from raftd.slot.program.log_files import REPLICATION_INTERVAL_MS, LogFiles, open_log_files
+from raftd.slot.program.scripts import describe_exec_error, diagnose_script, exec_error_status, with_shell
+from raftd.slot.protocol.frames import AttemptReport, FilePhase, RunRequest, describe_error, shorten
+from raftd.slot.system import oom_score, syscalls
+from raftd.slot.system.children import ChildReaper
+from raftd.slot.system.process_tree import ProcessTree, RootFinder
+from raftd.slot.system.resource_limits import (
+    USAGE_POLL_MS,
+    UsageMonitor,
+    is_sigkill,
+    shell_status,
+    status_reason,
+)
+from raftd.spec.file_names import PROJECT, SHELL_VARIABLE, STDIN, from_utf8
+from raftd.tasks.context import AttemptFailed
+
+_INTERRUPT_GRACE_MS = 500
+"""How long to wait for the descendants of a stopped or interrupted program, which received the same signal."""
+
+_NO_LOG_FILES = LogFiles({})
+
+
+class ProgramRunner:
+    """Runs a slot's programs, one at a time."""
+
+    def __init__(self, link: AttemptLink, children: ChildReaper) -> None:
+        self._link = link
+        self._children = children
+        self._submitter_limits: object = None
+        """The rlimits submitted with the previous program."""
+        self._limits: Mapping[int, tuple[int, int]] = {}
+        """The subset that differs from the slot's own rlimits."""
+        self._times_ms: dict[str, int] = {}
+        """The current attempt's time for ``STAGING`` and ``STORING``, if it had these phases."""
+
+    def run(self, argv: Sequence[str], launch: Launch) -> AttemptReport:
+        """Stage the input files, run the program and store its output files.
+
+        A program with input or output files runs in a private directory. In the submitter's directory, it could
+        overwrite the user's files or return files that it did not write.
+
+        Raises:
+            BuildFailed: the project's dependencies could not be installed.
+        """
+        request, context = launch.request, launch.context
+        if shell := launch.env.pop(SHELL_VARIABLE.encode(), b""):
+            argv = with_shell(argv, os.fsdecode(shell), search_path(launch.env))
+        if not context.files and not request.outputs:  # staged file names use the node's encoding
+            argv = list(map(launch.recode, argv))
+        if not request.files and not request.outputs:
+            directory = launch.directory()
+            with open_log_files(launch, directory) as logs:
+                if directory:
+                    return self.execute(argv, launch, directory, logs=logs)
+                workdir = self._link.make_workdir()
+                return _flag_new_files(self.execute(argv, launch, workdir, logs=logs), workdir, set())
+        workdir = self._link.make_workdir()
+        directory = None if context.files or request.outputs else launch.directory()
+        has_inputs = context.files or STDIN in request.files
+        with ExitStack() as stack:
+            with self._enter_phase(STAGING) if has_inputs else nullcontext():
+                if context.files:
+                    context.files._write_to(workdir)
+                payload_file = context.payload_file
+                logs = stack.enter_context(open_log_files(launch, directory))
+                variables = self.enter_project(launch, workdir, stack) if PROJECT in request.files else {}
+                if request.outputs:
+                    context.files._record_baseline(request.outputs, workdir)
+                inputs = None if request.outputs or directory else set(visible_files(workdir))
+            report = self.execute(argv, launch, directory or workdir, variables, logs, payload_file)
+        if inputs is not None:
+            with self._measure(STAGING) if has_inputs else nullcontext():
+                return _flag_new_files(report, workdir, inputs)
+        if report.outcome == "succeeded" and request.outputs:
+            try:
+                with self._enter_phase(STORING):
+                    context.files._add_matching(request.outputs, workdir)
+            except AttemptFailed as error:  # possibly because a leftover process was killed
+                return AttemptReport(
+                    request.token,
+                    "failed",
+                    Reason.of(ReasonCode.TASK_ERROR, shorten(str(error))),
+                    killed=report.killed,
+                    stats=AttemptStats(usage=report.stats.usage),
+                )
+            report.output_files = context._output_files
+        return report
+
+    def clean_up(self, report: AttemptReport) -> None:
+        """Empty the working directory after ``run``, even if that raised, and add the file times to the report."""
+        if not self._times_ms:
+            self._link.clean_workdir()
+            return
+        # Deleting many files takes seconds, which must not pass for the program's run time.
+        with self._measure(STAGING if STAGING in self._times_ms else STORING):
+            self._link.clean_workdir()
+        times_ms, self._times_ms = self._times_ms, {}
+        report.stats = replace(
+            report.stats, staging_ms=times_ms.get(STAGING), storing_ms=times_ms.get(STORING)
+        )
+
+    @contextmanager
+    def _enter_phase(self, phase: str) -> Iterator[None]:
+        """Measure a phase, and announce it to raftd."""
+        self._link.channel.send(FilePhase(phase))
+        try:
+            with self._measure(phase):
+                yield
+        finally:
+            self._link.channel.send(FilePhase(""))
+
+    @contextmanager
+    def _measure(self, phase: str) -> Iterator[None]:
+        started_at_ms = syscalls.boottime_ms()
+        try:
+            yield
+        finally:
+            self._times_ms[phase] = self._times_ms.get(phase, 0) + syscalls.boottime_ms() - started_at_ms
+
+    def enter_project(self, launch: Launch, directory: Path, stack: ExitStack) -> dict[str, str]:
+        """Return the variables that activate a project's virtualenv, building it if necessary.
+
+        Args:
+            directory: a copy of the project.
+            stack: pins the virtualenv against eviction until it is closed.
+
+        Raises:
+            BuildFailed: the dependencies could not be installed.
+        """
+        from raftd.slot.program import projects  # lazy: few tasks use a project
+
+        uv = projects.find_uv(search_path(launch.env))
+        if uv is None:
+            raise AttemptFailed("installing a project requires uv on this node: pip install uv")
+        launch.env.pop(b"VIRTUAL_ENV", None)
+
+        def build(command: Sequence[str], variables: dict[str, str]) -> None:
+            report = self.execute(command, launch, directory, variables)
+            if report.outcome != "succeeded":
+                raise BuildFailed(report)
+            if report.killed:
+                print(f"raftd: {report.killed}", file=sys.stderr)
+
+        cache = self._link.run_dir.parent.parent / "environments"
+        variables = stack.enter_context(projects.environment(cache, directory, uv, build, launch.env))
+        path = os.pathsep.join((f"{variables['VIRTUAL_ENV']}/bin", search_path(launch.env)))
+        return variables | {"PATH": path}
+
+    def execute(
+        self,
+        argv: Sequence[str],
+        launch: Launch,
+        directory: Path | str,
+        variables: Mapping[str, str] = MappingProxyType({}),
+        logs: LogFiles = _NO_LOG_FILES,
+        payload_file: Path | None = None,
+    ) -> AttemptReport:
+        """Run a program to completion and kill its leftover processes. The result is the tail of its stdout.
+
+        Args:
+            variables: extra environment variables.
+            logs: output redirections.
+            payload_file: the context's ``payload_file``, if it has been fetched already.
+        """
+        request, children = launch.request, self._children
+        extra_env = {os.fsencode(name): os.fsencode(value) for name, value in variables.items()}
+        env = launch.env_in(str(directory)) | extra_env
+        path = search_path(env)
+        children.was_terminated = False
+        children.reset_usage()
+        payload_file = payload_file or launch.context.payload_file
+        with hangup_pipe() as pipe, open_payload(request.payload, payload_file) as stdin:
+            try:
+                with oom_score.for_task(request.memory_bytes):
+                    child = subprocess.Popen(
+                        list(map(from_utf8, argv)),
+                        stdin=stdin,
+                        stdout=logs.descriptors.get(1),
+                        stderr=logs.descriptors.get(2),
+                        cwd=directory,
+                        env=env,
+                        process_group=0,
+                        pass_fds=[pipe],
+                        umask=-1 if launch.umask is None else launch.umask,
+                        preexec_fn=self._limits_setter(launch),  # noqa:PLW1509  # slots are single-threaded
+                    )
+            except OSError as error:
+                if error.filename is None or error.errno == errno.E2BIG:
+                    raise  # not a problem with the executable
+                return _exec_failure(
+                    request.token, error, describe_exec_error(error, argv, str(directory), path)
+                )
+            self._link.in_setup = False
+            syscalls.kill_group_on_hangup(pipe, child.pid)
+            child.returncode = 0  # `children` reaps it, so Popen must not
+            try:
+                usage = usage_monitor(request, child.pid, children.task_roots)
+                violation = self._wait_for_exit(child.pid, usage, logs)
+                status = children.pop_status(child.pid)
+                if violation:  # the whole tree is being killed, so do not report stragglers
+                    children.kill_task_processes()
+                is_interrupted = self._link.stopped or shell_status(status) == 128 + signal.SIGINT
+                wait_ms = _INTERRUPT_GRACE_MS if is_interrupted else request.leftover_wait_ms
+                if self._link.stopped:  # a shell exits immediately, but its child may be checkpointing
+                    wait_ms += request.grace_ms
+                violation = self._wait_for_leftovers(child.pid, usage, wait_ms) or violation
+            finally:
+                killed = children.kill_task_processes()  # closing the pipe first would kill them unreported
+        reason = violation or status_reason(status)
+        peak_bytes = max(children.peak_bytes, 0 if usage is None else usage.peak_bytes)
+        report = AttemptReport(
+            request.token,
+            "succeeded",
+            result="stdout",
+            sigterm=children.was_terminated or status == signal.SIGTERM,
+            sigkill=not violation and is_sigkill(status),
+            killed=_describe_killed(killed),
+            stats=AttemptStats(exit_status=shell_status(status), usage=Usage(peak_bytes, children.cpu_ms)),
+        )
+        if reason:
+            only_status = not violation
+            if only_status and (problem := diagnose_script(argv, str(directory), path)):
+                reason, only_status = reason.with_note(shorten(problem), ": "), False
+            report.outcome, report.result = "failed", "none"
+            report.reason, report.only_status = reason, only_status
+        return report
+
+    def _limits_setter(self, launch: Launch) -> Callable[[], None] | None:
+        """Return a ``preexec_fn`` that sets the program's rlimits.
+
+        Return None if they match the slot's, so that ``subprocess`` can avoid copying the slot's address space.
+        """
+        submitter_limits = None if launch.runtime is None else launch.runtime.limits
+        if submitter_limits is not self._submitter_limits:  # consecutive programs usually share a submitter
+            limits = launch.limits().items()
+            self._limits = {rlimit: pair for rlimit, pair in limits if pair != resource.getrlimit(rlimit)}
+            self._submitter_limits = submitter_limits
+        return partial(set_limits, self._limits) if self._limits else None
+
+    def _wait_for_exit(self, pid: int, usage: UsageMonitor | None, logs: LogFiles) -> Reason | None:
+        """Wait for a program to exit, forwarding signals. Return the reason if it exceeded a limit."""
+        violation: Reason | None = None
+        self._forward_signals(pid)  # a stop request may have arrived with the attempt
+        while not self._children.has_exited(pid):
+            if usage is not None and (violation := violation or usage.check_limits()):
+                # Repeat on every iteration, because the processes may still be forking.
+                self._signal_all(signal.SIGKILL)
+            if logs.descriptors:
+                self._receive(0 if logs.copy() else REPLICATION_INTERVAL_MS)
+            else:
+                self._receive(None if usage is None else USAGE_POLL_MS)
+            self._forward_signals(pid)
+        return violation
+
+    def _wait_for_leftovers(self, pid: int, usage: UsageMonitor | None, wait_ms: int) -> Reason | None:
+        """Wait for processes that outlive the program, such as the gzip in ``tee >(gzip > all.gz)``.
+
+        Returns:
+            A failure reason if a stop request, signal or limit cut the wait short. The attempt must not succeed in that
+                case, because their output may be incomplete.
+        """
+        deadline_ms = syscalls.boottime_ms() + wait_ms
+        while self._children.has_task_processes() and syscalls.boottime_ms() < deadline_ms:
+            self._receive(USAGE_POLL_MS)
+            self._children.has_exited(pid)  # reap zombies
+            if self._link.consume_stop() or self._link.consume_signals():
+                return Reason.of(ReasonCode.STOPPED, "interrupted after the program exited")
+            if usage is not None and (violation := usage.check_limits()):
+                return violation
+        return None
+
+    def _receive(self, timeout_ms: int | None) -> None:
+        """Block until raftd sends a frame, a child exits or the timeout expires."""
+        channel = self._link.channel
+        if self._children.wait([channel.fileno()], timeout_ms) and not channel.receive():
+            self._children.exit()  # raftd has exited
+
+    def _forward_signals(self, pid: int) -> None:
+        """Forward signals to the program's process group, like a terminal, and stop requests to its whole tree."""
+        for signum in self._link.consume_signals():
+            syscalls.send_signal((-pid,), signal.Signals(signum))
+        if self._link.consume_stop():
+            self._signal_all(signal.SIGTERM)
+            self._signal_all(signal.SIGCONT)  # a suspended process handles SIGTERM only after SIGCONT
+
+    def _signal_all(self, signum: signal.Signals) -> None:
+        table = syscalls.process_table()
+        roots = self._children.task_roots(table)
+        syscalls.send_signal(roots | syscalls.descendants(roots, table), signum)
+
+
+class BuildFailed(Exception):
+    """A project's dependencies could not be installed. ``report`` describes the failed uv run."""
+
+    def __init__(self, report: AttemptReport) -> None:
+        super().__init__(report.reason)
+        self.report = report
+
+
+def _exec_failure(token: str, error: OSError, message: str) -> AttemptReport:
+    """Return the report for a program that could not be executed."""
+    reason = Reason.of(ReasonCode.LAUNCH_FAILED, shorten(message))
+    return AttemptReport(token, "failed", reason, stats=AttemptStats(exit_status=exec_error_status(error)))
+
+
+def _flag_new_files(report: AttemptReport, workdir: Path, inputs: set[str]) -> AttemptReport:
+    """Record in the report whether the program created files that will be lost with its temporary directory."""
+    if report.outcome == "succeeded" and not inputs.issuperset(visible_files(workdir)):
+        report.stats = replace(report.stats, undeclared_files_deleted=True)
+    return report
+
+
+def _describe_killed(names: Mapping[int, str]) -> str:
+    """List killed processes on one line, omitting their arguments, which may contain passwords."""
+    summary = ", ".join(f"{name} (pid {pid})" for pid, name in sorted(names.items()))
+    return summary and shorten(f"killed leftover processes: {summary}")
+
+
+def search_path(env: Mapping[bytes, bytes]) -> str:
+    """Return the effective ``PATH`` of an environment."""
+    return os.fsdecode(env.get(b"PATH", os.defpath.encode()))
+
+
+@contextmanager
+def hangup_pipe() -> Iterator[int]:
+    """Yield the read end of a pipe for ``syscalls.kill_group_on_hangup``.
+
+    Only the slot holds the write end, so the kernel kills the program's process group when the slot dies. This works
+    even if raftd, the supervisor and its parent, the guard, are all killed simultaneously.
+    """
+    reader, writer = os.pipe()
+    reader = syscalls.move_to_high_fd(reader)
+    try:
+        yield reader
+    finally:
+        os.close(reader)
+        os.close(writer)
+
+
+def open_payload(payload: bytes, payload_file: Path | None) -> IO[bytes]:
+    """Open the payload for use as stdin.
+
+    An inline payload goes into an anonymous file. It might not fit in a pipe buffer, and the slot would then have to
+    feed it while the task runs.
+
+    Args:
+        payload_file: the payload's blob file, if it is not inline.
+    """
+    if payload_file is not None:
+        return payload_file.open("rb")
+    if not payload:
+        return open(os.devnull, "rb", buffering=0)
+    if hasattr(os, "memfd_create"):
+        file: IO[bytes] = os.fdopen(os.memfd_create("stdin"), "w+b")
+    else:
+        from tempfile import mkstemp  # lazy: slow, and needed only on macOS and with conda's Python
+
+        fd, path = mkstemp()
+        os.unlink(path)
+        file = os.fdopen(fd, "w+b")
+    file.write(payload)
+    file.seek(0)
+    return file
+
+
+def usage_monitor(request: RunRequest, pid: int, find_roots: RootFinder) -> UsageMonitor | None:
+    """Return a ``UsageMonitor`` for a new process, or None if there are no limits to enforce or no /proc."""
+    if not (request.memory_bytes or request.node_limit_bytes) or not syscalls.LINUX:
+        return None
+    return UsageMonitor(request.node_limit_bytes, request.memory_bytes, ProcessTree(pid, find_roots))
+
+
+def describe_spawn_error(error: Exception) -> str:
+    """Describe a failure to start a process that is unrelated to the executable itself."""
+    if isinstance(error, OSError) and error.errno == errno.E2BIG:
+        return "an argument or environment variable is too long for this system; use an input file instead"
+    return describe_error(error)

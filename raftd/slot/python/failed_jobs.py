@@ -1,0 +1,92 @@
+"""A failed background job ends its interpreter, as an uncaught exception would.
+
+The next job then cannot inherit its open transaction or broken connection, and error trackers see the exception.
+"""
+
+import os
+import sys
+import threading
+import time
+from contextlib import suppress
+from operator import attrgetter
+
+from raftd.slot.attempt.leftovers import LeftoverTracker
+from raftd.slot.python import interpreter_shutdown
+from raftd.slot.system import syscalls
+from raftd.tasks.environment.tracebacks import format_traceback
+from raftd.tasks.python.reporting import call_output
+
+_POLL_S = 0.05
+
+_POOL_HELPERS = {
+    "multiprocessing.forkserver": "_forkserver._forkserver_pid",
+    "multiprocessing.resource_tracker": "_resource_tracker._pid",
+    "loky.backend.resource_tracker": "_resource_tracker._pid",
+    "joblib.externals.loky.backend.resource_tracker": "_resource_tracker._pid",
+}
+"""Where these modules keep the pid of a process that does no work, and exits only after its parent."""
+
+
+def install_default_hook() -> None:
+    """Replace Python's exception hook, which shows raftd's frames and reads source lines from disk."""
+    if sys.excepthook is sys.__excepthook__:  # keep one from `sitecustomize`
+        sys.excepthook = _default_hook
+    vars(sys)["__excepthook__"] = _default_hook
+
+
+def _default_hook(_cls: object, error: BaseException, _trace: object) -> None:
+    _print(format_traceback(error))
+
+
+def call_hook(error: BaseException) -> None:
+    """Pass a job's exception to ``sys.excepthook``. If that raises, print both exceptions."""
+    try:
+        sys.excepthook(type(error), error, error.__traceback__)
+    except BaseException as hook_error:  # including SystemExit: the failure has yet to be reported
+        hook_error.__suppress_context__ = True
+        _print(f"Error in sys.excepthook:\n{format_traceback(hook_error)}\n")
+        _print(f"Original exception was:\n{format_traceback(error)}")
+
+
+def wait_for_earlier_jobs(leftovers: LeftoverTracker, timeout_s: float) -> None:
+    """Let the non-daemon threads and the child processes of earlier jobs finish."""
+    deadline_s = time.monotonic() + timeout_s
+    if threads := leftovers.list_earlier_threads():
+        interpreter_shutdown.wait_for_threads(threads, timeout_s)
+    pids = leftovers.list_earlier_children()
+    while pids and time.monotonic() < deadline_s:
+        table = _read_process_table()
+        if pids := ((pids | syscalls.descendants(pids, table)) & table.keys()) - _list_pool_helpers():
+            time.sleep(_POLL_S)
+
+
+def name_remaining_work() -> None:
+    """Print the threads and processes that end with this interpreter."""
+    threads = set(threading.enumerate()) - {threading.main_thread()}
+    names = sorted(
+        f"thread {thread.name}" for thread in threads if thread.name != interpreter_shutdown.HOOK_THREAD
+    )
+    for child in sorted(syscalls.descendants((os.getpid(),), _read_process_table()) - _list_pool_helpers()):
+        names.append(f"{syscalls.process_name(child)} (pid {child})")
+    if names:
+        _print(f"raftd: ending the interpreter, and with it: {', '.join(names)}\n")
+
+
+def _list_pool_helpers() -> set[int]:
+    pids = set()
+    for module, attribute in _POOL_HELPERS.items():
+        with suppress(AttributeError):  # the module is not imported
+            pids.add(attrgetter(attribute)(sys.modules.get(module)))
+    return pids
+
+
+def _read_process_table() -> syscalls.ProcessTable:
+    try:
+        return syscalls.process_table()
+    except OSError as error:  # the job used up the descriptors
+        _print(f"raftd: cannot list child processes, so any are killed: {error}\n")
+        return {}
+
+
+def _print(text: str) -> None:
+    call_output.WRITER.write(call_output.Diagnostic(text))

@@ -1,0 +1,1 @@
+"""Operating system interfaces: processes, descriptors, memory and environment variables. Start with ``syscalls``."""

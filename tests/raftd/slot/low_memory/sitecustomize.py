@@ -1,5 +1,0 @@
-"""Simulates low memory in any interpreter that has this directory on its PYTHONPATH."""
-
-from raftd.slot import syscalls
-
-syscalls.is_memory_low = lambda: True
