@@ -35,9 +35,9 @@ from raftctl.client.submission import CallOptions
 from raftctl.client.sync_client import Client
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
-from raftd.base.reasons import ReasonCode
 from raftd.errors import ClientClosed, RaftdError, Unavailable
 from raftd.errors.futures import ClusterLost
+from raftd.spec.reasons import ReasonCode
 from raftd.tasks.context import FINISH_CALLBACKS
 from raftd.tasks.environment.runtime_env import entered
 from raftd.tasks.python.runners.chunks import EachRow

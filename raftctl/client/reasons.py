@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from typing import Protocol
 
 from raftctl.base.hints import prog
-from raftd.base.reasons import ReasonCode
 from raftd.errors import TaskFailed
+from raftd.spec.reasons import ReasonCode
 from raftd.spec.resources import format_memory, rounded_up
 
 _MAX_DIGITS = 18

@@ -13,7 +13,7 @@ from raftctl.base.durations import format_duration
 from raftctl.base.record import Record
 from raftctl.client.models import Attempt, Task
 from raftctl.client.reasons import suggest_memory
-from raftd.base.reasons import ReasonCode
+from raftd.spec.reasons import ReasonCode
 
 _DELIMITERS = r"\s'\"`()\[\]{}<>,:;="
 _VARIABLE_TOKEN = (

@@ -17,7 +17,7 @@ from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views.failure_groups import shorten_reason
 from raftctl.views.occupancy import find_unhealthy
 from raftctl.views.style import BUSY_COLOUR, STATE_STYLES
-from raftd.base.reasons import ReasonCode
+from raftd.spec.reasons import ReasonCode
 
 RETENTION_S = 120
 MAX_LINES = 200

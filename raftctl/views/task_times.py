@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from raftctl.base.durations import format_duration
 from raftctl.base.record import Record
 from raftctl.client.models import Attempt, Job, Resources, Task, TaskState
-from raftd.base.attempt_stats import STAGING, STORING
+from raftd.spec.attempt_stats import STAGING, STORING
 from raftd.spec.file_names import PINNED_PREFIX
 
 _MIN_RUN_MS = 20

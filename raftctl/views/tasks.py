@@ -36,10 +36,10 @@ from raftctl.client.reads.explanations import format_next_step, format_summary
 from raftctl.views import data, failures, resources, style, task_times
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag, suggest_timeout_flag
 from raftd.base.cron import format_timestamp
-from raftd.base.reason_messages import COMMAND_NOT_FOUND_HINT
-from raftd.base.reasons import ReasonCode
 from raftd.errors import EVICTED
 from raftd.spec.file_names import PINNED_PREFIX, STDIN, from_utf8
+from raftd.spec.reason_messages import COMMAND_NOT_FOUND_HINT
+from raftd.spec.reasons import ReasonCode
 from raftd.spec.resources import MIB, format_memory, format_memory_request
 
 _MAX_JOB_FILES = 8

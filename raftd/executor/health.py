@@ -20,13 +20,13 @@ from msgspec.structs import replace
 from raftd.base.backoff import until_next_multiple_s
 from raftd.base.durability import sync_directory
 from raftd.base.fd_limits import is_exhausted
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.errors import StorageError
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_states import AttemptState
 from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.reasons import Reason, ReasonCode
 
 log = logging.getLogger(__name__)
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftd.base import capacity
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.config import Clock
+from raftd.spec.reasons import Reason, ReasonCode
 
 OOM_WINDOW_MS = 10_000
 """A failure this soon after an OOM kill is attributed to it.

@@ -52,7 +52,6 @@ from contextlib import contextmanager
 from hmac import compare_digest
 from typing import Protocol
 
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.errors import StaleToken, TooManyWaiting
 from raftd.executor.slot_states import (
     REPORT_OUTCOMES,
@@ -65,6 +64,7 @@ from raftd.executor.slot_states import (
 )
 from raftd.scheduler.state.attach import MAX_WAITING, Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import BlobRef, FencingToken
 
 IDLE_TIMEOUT_MS = 10_000

@@ -8,12 +8,12 @@ from collections.abc import Set as AbstractSet
 from itertools import islice, takewhile
 
 from raftd.base.cron import fire_times
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.errors import InvalidRequest
 from raftd.scheduler.rules.schedules import MAX_CLOCK_SKEW_MS, MAX_COALESCED, has_active_run
 from raftd.scheduler.state.commands import Cancel, Fire
 from raftd.scheduler.state.model import Schedule, Task
 from raftd.scheduler.state.replicated import State
+from raftd.spec.reasons import Reason, ReasonCode
 
 _FIRE_COST = 20
 """Parsing an expression and creating a run cost about as much as counting this many missed occurrences."""

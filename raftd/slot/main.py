@@ -22,9 +22,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from raftd.base import installation
-from raftd.base.attempt_stats import Usage
 from raftd.base.paths import is_dir
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot.attempt.attempt_link import AttemptLink
 from raftd.slot.attempt.launch import Environment, Launch, ThreadBudget
 from raftd.slot.attempt.oom_kills import VICTIM_WAIT_MS, OomKillCounter
@@ -59,6 +57,8 @@ from raftd.slot.system.children import ChildReaper
 from raftd.slot.system.resource_limits import USAGE_POLL_MS, is_sigkill, status_reason
 from raftd.slot.system.stdio import ReservedFd, has_unread_output, open_placeholders, set_up_stdio
 from raftd.slot.system.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
+from raftd.spec.attempt_stats import Usage
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.tasks import builtin
 from raftd.tasks.context import AttemptCancelled, AttemptFailed
 from raftd.tasks.failure import NotStarted

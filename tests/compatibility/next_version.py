@@ -61,7 +61,7 @@ _VERSION_EDITS = (
 )
 _FIELD_EDITS = (
     _insert_before(
-        "raftd/base/attempt_stats.py", "    @property\n    def may_have_output", "    slot_pid: int = 0\n"
+        "raftd/spec/attempt_stats.py", "    @property\n    def may_have_output", "    slot_pid: int = 0\n"
     ),
     _insert_after(f"protos/{_PROTO}", "message AttemptStats {\n", "  uint32 slot_pid = 999;\n"),
     _insert_after(

@@ -17,7 +17,6 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from raftd.base.reasons import ReasonCode
 from raftd.codec.entries import decode_batch, decode_bootstrap, decode_conf_change
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler import rules
@@ -25,6 +24,7 @@ from raftd.scheduler.rules.request_ids import graph_digest, request_digest, retr
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import Batch, Command, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.replicated import State
+from raftd.spec.reasons import ReasonCode
 from tests.compatibility.generate.logs import write_logs
 from tests.compatibility.log_corpus import History, LogEntry, StateHasher, state_tables
 from tests.compatibility.releases import Release, release_fixture

@@ -24,7 +24,6 @@ from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftd.base.digests import digest_of
 from raftd.base.formats import FORMAT
-from raftd.base.reason_messages import describe_reason
 from raftd.errors import RaftdError
 from raftd.pb import admin_pb2, blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
@@ -34,6 +33,7 @@ from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import TaskState
 from raftd.security.attempt_tokens import SECRET_BYTES
 from raftd.services.worker import WorkerService
+from raftd.spec.reason_messages import describe_reason
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import Purpose, RpcFailed
 from raftd.wire.stream import StatusTracker

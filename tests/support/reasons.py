@@ -1,6 +1,6 @@
 """Reasons as a node reports them."""
 
-from raftd.base.reasons import Reason, ReasonCode
+from raftd.spec.reasons import Reason, ReasonCode
 
 SEGFAULT = Reason.of(ReasonCode.KILLED_BY_SIGNAL, signal=11).wrapped(ReasonCode.PROCESS_DIED)
 LEASE_EXPIRED = Reason.of(ReasonCode.LEASE_EXPIRED)

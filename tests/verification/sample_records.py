@@ -8,10 +8,10 @@ from typing import Any, get_args, get_origin
 from msgspec import Struct
 from msgspec.structs import fields, replace
 
-from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.scheduler.state import members, model
 from raftd.scheduler.state.model import Attempt, Dependency, Job, Task, TaskSpec, TaskState
 from raftd.spec.arrays import ArrayRange, Parameter, Value
+from raftd.spec.attempt_stats import AttemptStats, Usage
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings

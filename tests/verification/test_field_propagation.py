@@ -28,7 +28,6 @@ import raftd.spec
 from raftctl.client import models, wire
 from raftctl.client.submission import Graph, Submission
 from raftctl.views import data
-from raftd.base.attempt_stats import AttemptStats
 from raftd.base.formats import FORMAT
 from raftd.codec.api import decode_submission, encode_job, encode_task
 from raftd.codec.entries import (
@@ -55,6 +54,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import pack, unpack
 from raftd.scheduler.state.wall_clock import WallClock
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.attempt_stats import AttemptStats
 from raftd.spec.encoding import Record, SparseRecord
 from raftd.spec.settings import Settings
 from tests.raftd.codec.formats import previous_format

@@ -30,9 +30,9 @@ from raftctl.client.calls.futures import (
     write_error,
 )
 from raftd import errors
-from raftd.base.reasons import ReasonCode
 from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.reasons import ReasonCode
 from raftd.tasks.python.reporting.locations import encode_item
 from raftd.tasks.python.runners.chunks import run_chunk, run_single
 from raftd.tasks.python.state.stamps import Stamps

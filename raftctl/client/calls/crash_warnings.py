@@ -8,8 +8,8 @@ from typing import Any
 
 from raftctl.client.calls.futures import Future, map_items
 from raftctl.client.models import Attempt
-from raftd.base.reasons import PROCESS_CRASH_CODES
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.reasons import PROCESS_CRASH_CODES
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 

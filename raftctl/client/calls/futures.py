@@ -28,9 +28,9 @@ from raftctl.client.calls import task_callbacks
 from raftctl.client.calls.unretrieved import mark_retrieved
 from raftctl.client.reasons import failure_error, int_field
 from raftd import errors
-from raftd.base.reasons import ReasonCode
 from raftd.errors.futures import TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.reasons import ReasonCode
 from raftd.tasks.environment.runtime_env import own_modules
 from raftd.tasks.python.reporting import call_warnings
 from raftd.tasks.python.reporting.locations import ITEM_ATTRIBUTE

@@ -15,9 +15,9 @@ from raftctl.client.reads.explanations import describe_pending
 from raftctl.client.routing.channels import attempt_token
 from raftctl.client.routing.sender import Sender
 from raftctl.discovery.endpoints import Endpoints
-from raftd.base.explanation_codes import ExplanationCode
 from raftd.errors import RaftdError
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.explanation_codes import ExplanationCode
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 

@@ -10,9 +10,9 @@ from raftctl.client.models import Explanation, NodeRow, Resources, Task
 from raftctl.client.routing.probe import fetch_status
 from raftctl.client.routing.sender import Sender
 from raftctl.discovery.cluster_record import HOST
-from raftd.base.explanation_codes import ExplanationCode
 from raftd.errors import RaftdError
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.explanation_codes import ExplanationCode
 from raftd.spec.resources import WHOLE_GPU, format_memory
 
 EXPLAIN_TIMEOUT_S = 1.0

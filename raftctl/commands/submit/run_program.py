@@ -28,8 +28,8 @@ from raftctl.commands.waiting.messages import format_submitted, post_submit_erro
 from raftctl.commands.waiting.oom_warnings import warn_oom_kill_after_output
 from raftd import errors
 from raftd.base.cancellation import task_group
-from raftd.base.reasons import ReasonCode
 from raftd.errors import ExitCode, RaftdError
+from raftd.spec.reasons import ReasonCode
 
 _SUBMIT_GRACE_S = 1.0
 """How long to wait for an in-flight submission after Ctrl-C. Cancelling the task requires its id."""

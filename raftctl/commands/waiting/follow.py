@@ -33,7 +33,7 @@ from raftctl.commands.waiting.transcript import Transcript, redirected_streams
 from raftd import errors
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.cancellation import cancel_and_wait
-from raftd.base.reasons import ReasonCode
+from raftd.spec.reasons import ReasonCode
 
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.02, 0.5
 """Backoff between output requests. It starts low because most attempts start quickly."""

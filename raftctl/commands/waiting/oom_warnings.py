@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from raftctl.cli import output
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Task, TaskState
-from raftd.base.reasons import ReasonCode
 from raftd.errors import RaftdError
+from raftd.spec.reasons import ReasonCode
 
 _MAX_NAMED_TASKS = 20
 

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.blobs.ref import SMALL_BLOB_BYTES
 from raftd.errors import InvalidArguments, RaftdError
 from raftd.leader.attach.session import COMMIT_TIMEOUT_S, Session, split_batches
@@ -22,6 +21,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import BlobRef, FencingToken
 from raftd.tasks.files import check_name as check_file_name
 

@@ -21,7 +21,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.scheduler.planning.machine_sizes import MachineSizes
 from raftd.scheduler.rules.crashes import MAX_OOM_MACHINES, crash_signature
 from raftd.scheduler.state.attach import AttemptFinished
@@ -29,6 +28,7 @@ from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.model import Attempt, AttemptOutcome, Node, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.task_class import TaskClass, WorkloadKey, classify, workload_key
+from raftd.spec.reasons import Reason, ReasonCode, code_of
 
 MAX_FAILURES = 3
 MAX_TOLERANCE = 32

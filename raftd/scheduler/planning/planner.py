@@ -17,7 +17,6 @@ from copy import copy
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
 
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.planning.fair_share import (
     MAX_PROBES,
     BlockedTasks,
@@ -48,6 +47,7 @@ from raftd.scheduler.state.model import Health, StopReason, Task, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.task_class import TaskClass, classify
 from raftd.spec.limits import MAX_TIME_MS
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import FencingToken
 
 MAX_COMMANDS = 512

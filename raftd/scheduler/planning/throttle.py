@@ -16,12 +16,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
-from raftd.base.reasons import ReasonCode, code_of
 from raftd.scheduler.planning.machine_sizes import MachineSizes
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.model import Node, OomLimit, Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.task_class import WorkloadKey, classify, workload_key
+from raftd.spec.reasons import ReasonCode, code_of
 
 DRAIN_TIMEOUT_MS = 30_000
 """How long a task counts toward the limit, from its start or the latest kill."""

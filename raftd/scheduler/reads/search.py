@@ -6,9 +6,9 @@ import fnmatch
 import re
 from collections.abc import Callable
 
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import Task
 from raftd.scheduler.state.task_text import task_title
+from raftd.spec.reason_messages import describe_reason
 
 MAX_PATTERN_CHARS = 1_000
 

@@ -6,12 +6,12 @@ See docs/reference/failures.md for the whole failure policy.
 
 from __future__ import annotations
 
-from raftd.base.attempt_stats import AttemptStats
-from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.model import OomLimit, Task
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.task_class import classify
+from raftd.spec.attempt_stats import AttemptStats
+from raftd.spec.reasons import Reason, ReasonCode, code_of
 from raftd.spec.resources import MIB
 
 MAX_OOM_MACHINES = 2

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules.cancellation import finish_pending
 from raftd.scheduler.rules.guards import MAX_NAME_CHARS
 from raftd.scheduler.rules.nodes import revoke_worker
@@ -20,6 +19,7 @@ from raftd.scheduler.state.replies import (
     Reply,
 )
 from raftd.spec.limits import MAX_DURATION_MS
+from raftd.spec.reasons import Reason, ReasonCode
 
 MAX_INVITATIONS = 1_000
 

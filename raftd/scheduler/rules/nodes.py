@@ -11,8 +11,6 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from raftd.base.attempt_stats import AttemptStats
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules.blob_records import remove_location
 from raftd.scheduler.rules.guards import MAX_TEXT_CHARS, guard_registration
 from raftd.scheduler.rules.occupy_vacate import finish_attempt
@@ -39,7 +37,9 @@ from raftd.scheduler.state.replies import (
     Reply,
     WaitingChanged,
 )
+from raftd.spec.attempt_stats import AttemptStats
 from raftd.spec.limits import MAX_LABELS, MAX_TIME_MS
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.settings import Settings
 
 OUT_OF_MEMORY_WINDOW_MS = 60_000

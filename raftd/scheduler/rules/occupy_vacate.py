@@ -19,8 +19,6 @@ from types import MappingProxyType
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftd.base.attempt_stats import NO_STATS, AttemptStats, Usage
-from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.scheduler.rules.blob_records import is_valid_ref, record_locations
 from raftd.scheduler.rules.crashes import count_running, is_oom_victim, lower_oom_limit, repeated_crash_nodes
 from raftd.scheduler.rules.parents import record_if_failed
@@ -54,6 +52,7 @@ from raftd.scheduler.state.replies import (
     Vacated,
     task_not_found,
 )
+from raftd.spec.attempt_stats import NO_STATS, AttemptStats, Usage
 from raftd.spec.limits import (
     MAX_ATTEMPT_HISTORY,
     MAX_FILE_NAME_CHARS,
@@ -61,6 +60,7 @@ from raftd.spec.limits import (
     MAX_INLINE_RESULT_BYTES,
     MAX_TIME_MS,
 )
+from raftd.spec.reasons import Reason, ReasonCode, code_of
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import MAX_MEMORY_MIB, MIB, Resources
 

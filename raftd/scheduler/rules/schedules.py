@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules.cancellation import finish_pending
 from raftd.scheduler.rules.limits import QUOTA_DIVISOR, largest_share, task_label
 from raftd.scheduler.rules.task_creation import add_task
@@ -17,6 +16,7 @@ from raftd.scheduler.state.model import Schedule, Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.replies import Affected, Rejection, Reply, TaskChange
 from raftd.scheduler.state.wall_clock import format_utc
+from raftd.spec.reasons import Reason, ReasonCode
 
 MAX_SCHEDULES = 1_000
 """The leader scans every schedule several times per second."""

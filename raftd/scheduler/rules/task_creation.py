@@ -13,7 +13,6 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from raftd.base.reasons import Reason
 from raftd.scheduler.rules.array_files import ArraySpecs
 from raftd.scheduler.rules.cancellation import cancel_unmaterialized, finish_pending
 from raftd.scheduler.rules.dependencies import Resolution, update_template
@@ -25,6 +24,7 @@ from raftd.scheduler.state.replies import JobChange, TaskChange, TaskChanged
 from raftd.scheduler.state.sizes import values_bytes
 from raftd.spec.arrays import ArrayRange, Value
 from raftd.spec.limits import MAX_TIME_MS
+from raftd.spec.reasons import Reason
 
 ArrayTask: TypeAlias = tuple[TaskSpec, int | None, tuple[Value, ...]]
 """A task's spec, array index and parameter values."""

@@ -13,9 +13,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import TypeAlias
 
-from raftd.base.attempt_stats import NO_STATS, AttemptStats
 from raftd.base.formats import FORMAT, RELEASE
-from raftd.base.reasons import Reason
 from raftd.scheduler.state.model import (
     AttemptOutcome,
     Condition,
@@ -29,7 +27,9 @@ from raftd.scheduler.state.model import (
     TaskState,
 )
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.attempt_stats import NO_STATS, AttemptStats
 from raftd.spec.encoding import Record
+from raftd.spec.reasons import Reason
 from raftd.spec.records import BlobRef, FencingToken
 
 

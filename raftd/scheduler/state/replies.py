@@ -11,10 +11,10 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from raftd.base.reasons import Reason
 from raftd.errors import RaftdError, from_code
 from raftd.scheduler.state.members import MemberRecord
 from raftd.scheduler.state.model import Attempt, Job, Node, StopReason, Task, TaskState
+from raftd.spec.reasons import Reason
 from raftd.spec.records import BlobRef, FencingToken
 
 

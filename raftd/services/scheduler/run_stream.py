@@ -12,7 +12,6 @@ from itertools import islice
 from typing import Any, TypeAlias
 
 from raftd.base.background import BackgroundTasks
-from raftd.base.reasons import PROCESS_CRASH_CODES, code_of
 from raftd.blobs.fetcher import BlobFetcher
 from raftd.blobs.ref import PACKED_BLOB_BYTES
 from raftd.codec.api import encode_rejection, encode_task_crashed, encode_task_finished
@@ -33,6 +32,7 @@ from raftd.services import ownership
 from raftd.services.member_service import ServingMember
 from raftd.services.scheduler.submissions import SubmissionHandler
 from raftd.spec.encoding import encoded_bytes
+from raftd.spec.reasons import PROCESS_CRASH_CODES, code_of
 from raftd.wire.proto_mapper import parse_id
 from raftd.wire.stream import respond
 

@@ -9,10 +9,10 @@ import time
 from contextlib import suppress
 
 from raftd.base import capacity
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot.attempt.attempt_link import AttemptLink
 from raftd.slot.attempt.leftovers import list_children
 from raftd.slot.protocol.frames import OomQuery, OomResponse, RunRequest
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.tasks.python.reporting import call_warnings
 
 VICTIM_WAIT_MS = 1_000

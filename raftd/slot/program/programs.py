@@ -17,8 +17,6 @@ from typing import IO
 
 from msgspec.structs import replace
 
-from raftd.base.attempt_stats import STAGING, STORING, AttemptStats, Usage
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot.attempt.attempt_link import AttemptLink
 from raftd.slot.attempt.launch import Launch, set_limits
 from raftd.slot.attempt.work_dirs import visible_files
@@ -35,7 +33,9 @@ from raftd.slot.system.resource_limits import (
     shell_status,
     status_reason,
 )
+from raftd.spec.attempt_stats import STAGING, STORING, AttemptStats, Usage
 from raftd.spec.file_names import PROJECT, SHELL_VARIABLE, STDIN, from_utf8
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.tasks.context import AttemptFailed
 
 _INTERRUPT_GRACE_MS = 500

@@ -10,7 +10,7 @@ import os
 import shlex
 from collections.abc import Sequence
 
-from raftd.base.reason_messages import COMMAND_NOT_FOUND_HINT
+from raftd.spec.reason_messages import COMMAND_NOT_FOUND_HINT
 from raftd.spec.shells import SHELLS, USER_SHELLS
 
 UTF_8_BOM, UTF_16_BOMS = b"\xef\xbb\xbf", (b"\xff\xfe", b"\xfe\xff")

@@ -18,12 +18,11 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
-from raftd.base.attempt_stats import NO_STATS, AttemptStats
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.base.replacing import replacing
 from raftd.slot.system.stdio import ReservedFd
 from raftd.slot.system.syscalls import LINUX, ProcessId
 from raftd.spec.arrays import SLURM_TASK_ID
+from raftd.spec.attempt_stats import NO_STATS, AttemptStats
 from raftd.spec.file_names import (
     BACKGROUND_JOB,
     PROJECT,
@@ -32,6 +31,7 @@ from raftd.spec.file_names import (
     SINGLE_CALL_VARIABLE,
     input_files,
 )
+from raftd.spec.reasons import Reason, ReasonCode
 
 MAGIC = bytes.fromhex("f5a37c0e91d84b26")
 _SIZE = struct.Struct("!I")

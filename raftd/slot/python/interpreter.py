@@ -36,8 +36,6 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from raftd.base import installation
-from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot.attempt import oom_kills
 from raftd.slot.attempt.attempt_link import AttemptLink
 from raftd.slot.attempt.launch import Environment, Launch, set_limits
@@ -84,6 +82,8 @@ from raftd.slot.system.stdio import (
 )
 from raftd.slot.system.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.spec.file_names import GLOBALS_VARIABLE, SCHEDULED_AT_VARIABLE
+from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.tasks import registry
 from raftd.tasks.context import (
     STOP_CALLBACKS,

@@ -19,9 +19,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.slot.system.process_tree import ProcessTree
 from raftd.slot.system.syscalls import descendants_in_order, parse_stat, read_stats
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.resources import MIB, format_memory, format_memory_request
 
 _TICK_MS = 1000 // os.sysconf("SC_CLK_TCK")

@@ -27,7 +27,6 @@ from typing import cast
 from raftd.app.bootstrap import create_worker_dir
 from raftd.app.credentials import accept_invitation
 from raftd.base.config import NodeConfig
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor import attach_loop
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.config import ExecutorConfig
@@ -40,6 +39,7 @@ from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.security import join_file
 from raftd.security.tls import TlsConfig
 from raftd.slot.system.syscalls import boottime_ms
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import FencingToken
 from raftd.storage.key_files import read_certificate, read_trusted
 from raftd.transport.attach_client import GrpcAttachStream, GrpcAttachTransport

@@ -3,8 +3,8 @@
 import pytest
 
 from raftctl.client.reasons import failure_error, suggest_memory
-from raftd.base.reasons import ReasonCode
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.reasons import ReasonCode
 
 
 def exceeded_memory(used_mib: str) -> pb.TaskFinished:

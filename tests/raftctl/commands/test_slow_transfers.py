@@ -12,10 +12,10 @@ import pytest
 from raftctl import BlobRef
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Submission
-from raftd.base.attempt_stats import STAGING
 from raftd.base.digests import digest_of
 from raftd.base.frame_size import MIN_FRAME_BYTES
 from raftd.pb import admin_pb2
+from raftd.spec.attempt_stats import STAGING
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually, wait_until

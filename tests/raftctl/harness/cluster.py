@@ -22,10 +22,8 @@ from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord, Node
 from raftctl.discovery.endpoints import Endpoints
 from raftd.app.bootstrap import create_bootstrap_dir, create_joining_dir, create_worker_dir
 from raftd.app.credentials import accept_invitation
-from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.formats import FORMAT
-from raftd.base.reasons import Reason
 from raftd.codec.api import encode_task
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.authentication.tokens import InvitationToken
@@ -36,7 +34,9 @@ from raftd.scheduler.state.replies import Rejection
 from raftd.security import join_file
 from raftd.slot.protocol.frames import AttemptReport, RunRequest, add_failure_result, add_result
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.attempt_stats import AttemptStats, Usage
 from raftd.spec.file_names import RUNTIME_ENV
+from raftd.spec.reasons import Reason
 from raftd.storage.identity import Identity
 from raftd.tasks.environment import runtime_env
 from raftd.wire.proto_mapper import parse_id

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.executor import Executor
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.slot_states import AttemptState
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.protocol.frames import AttemptReport, RunRequest
+from raftd.spec.reasons import Reason, ReasonCode
 
 
 class FakeSlotPool(SlotPool):

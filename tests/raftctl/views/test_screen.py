@@ -28,8 +28,8 @@ from raftctl.views.status import Details, render_warnings
 from raftctl.views.style import to_ascii
 from raftctl.views.task_list import FAILURES, TaskList, make_row
 from raftctl.views.ui_state import Command, Pane, UiState
-from raftd.base.reasons import ReasonCode
 from raftd.errors import NoLeader
+from raftd.spec.reasons import ReasonCode
 from tests.raftctl.views.samples import NOW, make_attempt, make_node_info, make_node_row, make_task, make_view
 
 DETAILS = Details(user="me")

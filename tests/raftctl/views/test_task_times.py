@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from raftctl.client import models as m
 from raftctl.views import data
 from raftctl.views.task_times import format_phases, summarize_job
-from raftd.base.attempt_stats import STAGING
+from raftd.spec.attempt_stats import STAGING
 from tests.raftctl.views.samples import NOW, make_attempt, make_task
 
 SUBMITTED_MS = NOW - 61_000

@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.attempt_stats import AttemptStats
 from raftd.codec.attach_messages import DOWN, UP, decode_up
 from raftd.errors import IncompatibleVersion
 from raftd.pb import scheduler_pb2 as pb
@@ -23,6 +22,7 @@ from raftd.scheduler.state.attach import (
     Welcome,
 )
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.spec.attempt_stats import AttemptStats
 from raftd.spec.records import BlobRef, FencingToken
 from tests.support.reasons import task_error
 

@@ -10,7 +10,6 @@ import pytest
 
 from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT, release_number
-from raftd.base.reasons import Reason
 from raftd.codec.entries import (
     decode_batch,
     encode_batch,
@@ -73,6 +72,7 @@ from raftd.scheduler.state.model import (
 )
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import encode
+from raftd.spec.reasons import Reason
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from tests.raftd.codec.golden_files import golden
 

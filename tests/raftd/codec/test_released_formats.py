@@ -16,7 +16,6 @@ from hypothesis import given
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.codec.entries import encode_batch
 from raftd.errors import IncompatibleVersion
@@ -32,6 +31,7 @@ from raftd.scheduler.state.released_formats import (
 )
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
+from raftd.spec.attempt_stats import AttemptStats, Usage
 from raftd.spec.encoding import encode, encoded_bytes
 from raftd.spec.records import Backoff, FencingToken
 from tests.raftd.codec.formats import SCHEMA_DIR, describe, previous_format

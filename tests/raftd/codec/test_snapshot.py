@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftd.base.formats import BASE_FORMAT, FORMAT
-from raftd.base.reasons import MAX_REASON_CHARS
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import IncompatibleVersion, StorageError
 from raftd.scheduler.state.commands import SetPriority
@@ -22,6 +21,7 @@ from raftd.scheduler.state.model import Attempt, AttemptOutcome, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import encode
+from raftd.spec.reasons import MAX_REASON_CHARS
 from raftd.spec.records import BlobRef, FencingToken
 from raftd.spec.settings import Settings
 from tests.raftd.codec.golden_files import golden

@@ -11,12 +11,12 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from functools import partial
 
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_states import AttemptState, Phase, SlotProcessState
 from raftd.scheduler.state.attach import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.protocol.frames import AttemptReport, Frame, ProcessExited, RunRequest, StopAcknowledged
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import BlobRef
 from tests.raftd.executor.fakes import make_assignment, token
 from tests.support.reasons import task_error

@@ -5,14 +5,14 @@ from pathlib import Path
 import pytest
 
 from raftd.base import capacity
-from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.executor.oom_monitor import OOM_WINDOW_MS, OomMonitor
 from raftd.executor.slot_link import SlotLink
 from raftd.executor.slot_pool import SlotPool
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.attempt import oom_kills
 from raftd.slot.protocol.frames import AttemptReport, Frame
+from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import Reason, ReasonCode, code_of
 from tests.raftd.executor.fakes import ExecutorHarness, FakeClock, make_assignment
 from tests.raftd.slot.projects import write_files
 

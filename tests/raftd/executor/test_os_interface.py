@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from raftd.base.config import NodeConfig
-from raftd.base.reason_messages import describe_reason
 from raftd.executor.config import ExecutorConfig
 from raftd.slot.system import syscalls
 from raftd.slot.system.resource_limits import status_reason
 from raftd.slot.system.syscalls import descendants_in_order
+from raftd.spec.reason_messages import describe_reason
 
 
 def test_descendants_and_children() -> None:

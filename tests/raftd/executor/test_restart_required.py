@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from raftctl.client.pickling import dump_call
 from raftd import __version__
 from raftd.base import installation
-from raftd.base.reasons import ReasonCode, code_of
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.reasons import ReasonCode, code_of
 from raftd.tasks.builtin import PYTHON_VERSION
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.executor.slot_world import SlotWorld

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.base.reason_messages import describe_reason
 from raftd.executor.slot_core import (
     SIGTERM_WAIT_MS,
 )
 from raftd.scheduler.state.attach import MAX_WAITING, Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.spec.reason_messages import describe_reason
 from tests.raftd.executor.fakes import make_assignment
 from tests.raftd.executor.slot_world import LEASE_MS, SlotWorld
 

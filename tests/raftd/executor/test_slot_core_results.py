@@ -7,8 +7,8 @@ three, and ``run`` repeats that. ``calls`` lists raftd's requests, such as "stop
 
 from __future__ import annotations
 
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.spec.reason_messages import describe_reason
 from raftd.spec.records import BlobRef
 from tests.raftd.executor.slot_world import GRACE_MS, SlotWorld
 

@@ -19,12 +19,12 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.reason_messages import describe_reason
 from raftd.executor.slot_core import (
     ACKNOWLEDGE_MARGIN_MS,
     TERM_MARGIN_MS,
 )
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.spec.reason_messages import describe_reason
 from tests.raftd.executor.fakes import make_assignment
 from tests.raftd.executor.slot_world import GRACE_MS, SlotWorld
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from raftd.base import capacity
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.reason_messages import describe_reason
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import (
     PYTHON,

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from raftd.base.digests import digest_of
-from raftd.base.reason_messages import describe_reason
 from raftd.errors import QueueFull, StorageError, Unavailable
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.reason_messages import describe_reason
 from raftd.spec.records import BlobRef
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import (

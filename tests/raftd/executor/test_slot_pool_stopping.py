@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.protocol.frames import StopRequest
+from raftd.spec.reason_messages import describe_reason
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.process_fixtures import ProcessTree
 from tests.raftd.executor.slot_processes import (

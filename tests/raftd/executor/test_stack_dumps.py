@@ -20,13 +20,13 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.calls.futures import Future, set_outcome
-from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import Reason
 from raftd.errors import InvalidRequest, NotRunning, Unavailable
 from raftd.executor import stack_dumps
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import Reason
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
 from raftd.tasks.python.reporting.call_output import Decoder, plain_text

@@ -16,13 +16,13 @@ from typing import Any
 import pytest
 
 from raftd.base.fd_limits import INHERITED_LIMIT
-from raftd.base.reason_messages import describe_reason
 from raftd.errors import IncarnationLost, StorageError
 from raftd.executor import supervisor_client
 from raftd.executor.supervisor import FDS_COUNT
 from raftd.scheduler.state.attach import AttemptLease
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.system.syscalls import boottime_ms, children, process_table
+from raftd.spec.reason_messages import describe_reason
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token
 from tests.raftd.executor.process_fixtures import ProcessTree
 from tests.raftd.executor.slot_processes import wait_until_started

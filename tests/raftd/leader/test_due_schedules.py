@@ -11,7 +11,6 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.reason_messages import describe_reason
 from raftd.leader.due_schedules import due_commands
 from raftd.scheduler.reads import queries
 from raftd.scheduler.reads.explain import explain
@@ -23,6 +22,7 @@ from raftd.scheduler.state.commands import (
     SetSettings,
 )
 from raftd.scheduler.state.model import TaskState
+from raftd.spec.reason_messages import describe_reason
 from tests.raftd.base.dates import AUTUMN, BERLIN, SPRING, epoch_ms
 from tests.raftd.leader.cron_world import HOUR, MINUTE, NOON, SCHEDULE_ID, CronWorld, make_schedule
 from tests.raftd.scheduler.world import SchedulerWorld

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.rules import schedules
 from raftd.scheduler.state.commands import (
     Command,
@@ -27,6 +26,7 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.model import Dependency, Eligibility, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.reason_messages import describe_reason
 from raftd.spec.records import BlobRef
 from tests.raftd.base.dates import BERLIN
 from tests.raftd.leader.cron_world import HOUR, MINUTE, NOON, SCHEDULE_ID, CronWorld, make_schedule

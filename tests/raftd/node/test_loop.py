@@ -12,7 +12,6 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftd.base.reasons import Reason
 from raftd.errors import (
     DeadlineExceeded,
     OutcomeUnknown,
@@ -25,6 +24,7 @@ from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message
 from raftd.raft.types import LostEntries
 from raftd.scheduler.state.commands import Cancel, NodeLost
 from raftd.scheduler.state.replies import Accepted, Rejection
+from raftd.spec.reasons import Reason
 from tests.raftd.node.cluster import Member, MemberCluster
 from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.node.proposals import make_register, make_submit, submit

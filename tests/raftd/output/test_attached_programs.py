@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.reason_messages import describe_reason
 from raftd.errors import InvalidRequest, NotRunning
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.reason_messages import describe_reason
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token
 from tests.raftd.output.reading import read
 from tests.support.waiting import eventually

@@ -14,9 +14,7 @@ from typing import Any, TypeAlias
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftd.base.attempt_stats import AttemptStats
 from raftd.base.formats import FORMAT
-from raftd.base.reasons import Reason
 from raftd.codec.entries import decode_batch, decode_conf_change, encode_batch, encode_conf_change, to_core
 from raftd.raft.membership import InvalidConfChange, next_configuration
 from raftd.raft.types import Configuration
@@ -80,6 +78,8 @@ from raftd.scheduler.state.model import (
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.validation.membership import validate_changes
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.attempt_stats import AttemptStats
+from raftd.spec.reasons import Reason
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings

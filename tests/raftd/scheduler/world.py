@@ -12,9 +12,7 @@ from typing import TypeVar
 
 from msgspec import structs
 
-from raftd.base.attempt_stats import NO_STATS, AttemptStats
 from raftd.base.formats import FORMAT
-from raftd.base.reasons import Reason
 from raftd.scheduler.planning import planner
 from raftd.scheduler.planning.fair_share import PlannerState
 from raftd.scheduler.reads import queries
@@ -57,6 +55,8 @@ from raftd.scheduler.state.replicated import State, prefetched_on
 from raftd.scheduler.state.replies import Accepted, Effect, Occupied, Registered, Rejection, Reply
 from raftd.scheduler.validation.commands import validate_command
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.attempt_stats import NO_STATS, AttemptStats
+from raftd.spec.reasons import Reason
 from raftd.spec.records import BlobRef, FencingToken
 from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings

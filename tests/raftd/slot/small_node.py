@@ -7,9 +7,9 @@ from typing import Any
 import cloudpickle
 from msgspec.structs import replace
 
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.reason_messages import describe_reason
 from raftd.spec.resources import MIB
 from tests.raftd.executor.fakes import ExecutorHarness, token
 from tests.raftd.executor.slot_processes import program_task

@@ -21,11 +21,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.reason_messages import describe_reason
 from raftd.errors import Unavailable
 from raftd.executor.supervisor_client import process_mark
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.system.syscalls import descendants, find_marked, process_table, send_signal
+from raftd.spec.reason_messages import describe_reason
 from raftd.tasks.context import current_context
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.process_fixtures import ProcessTree

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from raftd.base.capacity import AMD, NVIDIA
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.system.syscalls import is_running, process_id, process_table
+from raftd.spec.reason_messages import describe_reason
 from raftd.spec.resources import MIB
 from tests.raftd.executor.fakes import WAIT_S, make_assignment, token
 from tests.raftd.slot.assignments import python_task

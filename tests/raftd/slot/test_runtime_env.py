@@ -16,7 +16,6 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftd import __version__
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.protocol.frames import RunRequest
 from raftd.spec.file_names import (
@@ -26,6 +25,7 @@ from raftd.spec.file_names import (
     RUNTIME_ENV,
     RUNTIME_ENV_VARIABLE,
 )
+from raftd.spec.reason_messages import describe_reason
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.environment import cipher
 from raftd.tasks.environment.runtime_env import (

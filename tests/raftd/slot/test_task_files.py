@@ -12,12 +12,12 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.attempt_stats import STAGING
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.program.log_files import LogFiles
+from raftd.spec.attempt_stats import STAGING
 from raftd.spec.file_names import STDIN
+from raftd.spec.reason_messages import describe_reason
 from raftd.spec.records import BlobRef
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context

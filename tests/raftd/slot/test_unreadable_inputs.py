@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.reasons import ReasonCode, code_of
 from raftd.errors import BlobUnreadable, StorageError
 from raftd.executor.health import MAX_FREE_ATTEMPTS
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.file_names import STDIN
+from raftd.spec.reasons import ReasonCode, code_of
 from raftd.tasks.context import TaskContext, set_current_context
 from raftd.tasks.failure import NotStarted
 from raftd.tasks.python.runners.call_parts import call_in_parts

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, TypeVar, cast
 
 from msgspec.structs import replace
 
-from raftd.base.reasons import Reason
 from raftd.errors import NoLeader, NotLeader, OutcomeUnknown, RaftdError, TooManyUncommitted
 from raftd.node.clock import START_MS
 from raftd.scheduler.rules.request_ids import created_ms, graph_digest, request_digest, retry_digest
@@ -34,6 +33,7 @@ from raftd.scheduler.state.model import Condition, Dependency, Schedule, TaskSpe
 from raftd.scheduler.state.replies import Accepted, Rejection, Reply
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
+from raftd.spec.reasons import Reason
 from raftd.spec.records import Backoff
 from raftd.spec.resources import Resources
 from tests.verification.sim.clock import EPOCH_MS

@@ -12,8 +12,6 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, TypeVarTuple
 
-from raftd.base.attempt_stats import AttemptStats
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.executor.supervisor import ExitCause
 from raftd.slot.protocol.frames import (
     AttemptReport,
@@ -26,7 +24,9 @@ from raftd.slot.protocol.frames import (
     StopRequest,
     StoreBlob,
 )
+from raftd.spec.attempt_stats import AttemptStats
 from raftd.spec.file_names import STDIN
+from raftd.spec.reasons import Reason, ReasonCode
 from tests.raftd.executor.slot_world import FakeProcess
 from tests.verification.sim.blobs import file_content
 from tests.verification.sim.clock import MachineClock

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from raftd.base.reasons import ReasonCode, code_of
 from raftd.node.clock import START_MS
 from raftd.raft.messages import (
     Message,
@@ -16,6 +15,7 @@ from raftd.raft.messages import (
 from raftd.raft.ready import Transition
 from raftd.raft.types import Entry, EntryType, Event, InvariantViolation
 from raftd.scheduler.state.replies import Reply, SlotFreed
+from raftd.spec.reasons import ReasonCode, code_of
 from raftd.storage.replay import RecoveredLog
 from tests.raftd.raft import invariants as core_invariants
 from tests.raftd.raft.safety import SafetyChecker, Violation

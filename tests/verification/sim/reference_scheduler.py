@@ -22,7 +22,6 @@ from typing import Any
 from msgspec import structs
 
 from raftd.base.formats import BASE_FORMAT
-from raftd.base.reasons import ReasonCode, code_of
 from raftd.scheduler.rules.crashes import MAX_OOM_MACHINES
 from raftd.scheduler.state.commands import (
     Cancel,
@@ -69,6 +68,7 @@ from raftd.scheduler.state.replies import (
     TaskChange,
     TaskChanged,
 )
+from raftd.spec.reasons import ReasonCode, code_of
 from raftd.spec.records import FencingToken
 from raftd.spec.settings import Placement, Settings
 from tests.verification.sim.trace import Trace

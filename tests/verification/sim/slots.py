@@ -12,7 +12,6 @@ from pathlib import Path
 from random import Random
 from typing import ParamSpec, TypeVar, cast
 
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.errors import StaleToken, TooManyWaiting
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.oom_monitor import NO_KILLS, OomMonitor
@@ -25,6 +24,7 @@ from raftd.output.store import OutputStore
 from raftd.scheduler.state.attach import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.protocol.frames import Frame, RunRequest
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import BlobRef, FencingToken
 from tests.raftd.executor.slot_world import check_agreement
 from tests.verification.sim.blobs import NodeBlobs, file_content

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.commands import SetLabels
 from raftd.scheduler.state.model import TaskSpec, TaskState
+from raftd.spec.reason_messages import describe_reason
 from tests.support import EFFORT
 from tests.verification.sim.scenario import Scenario
 

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
 from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
-from raftd.base.reasons import ReasonCode
+from raftd.spec.reasons import ReasonCode
 from tests.verification.linearizability.checker import (
     Counterexample,
     Operation,

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from raftctl.client.models import AttemptOutcome, FencingToken, TaskState
-from raftd.base.reasons import ReasonCode
+from raftd.spec.reasons import ReasonCode
 from tests.verification.workload import history, ledger
 from tests.verification.workload.audit import REPORT_DELAY_MS, audit
 from tests.verification.workload.history import AttemptView, Event, History, TaskView, load

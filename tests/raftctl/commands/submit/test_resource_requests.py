@@ -10,10 +10,10 @@ import pytest
 from raftctl import Client, Submission
 from raftctl.client.models import Resources
 from raftctl.client.submission import Graph
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.errors import ExitCode, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.slot.system.resource_limits import memory_request_reason
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.resources import MIB
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster

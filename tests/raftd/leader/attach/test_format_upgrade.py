@@ -14,13 +14,13 @@ import pytest
 from msgspec.structs import replace
 
 from raftd import __version__
-from raftd.base.attempt_stats import AttemptStats
 from raftd.base.formats import FORMAT
 from raftd.errors import (
     VersionTooOld,
 )
 from raftd.scheduler.state.attach import AttachUp, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.attempt_stats import AttemptStats
 from tests.raftd.codec.formats import previous_format
 from tests.raftd.leader.attach.attaching import WAIT_S, attach_executor, start_tasks, try_hello
 from tests.raftd.node.cluster import MemberCluster

@@ -13,7 +13,6 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.leader.attach.session import (
     MAX_PROGRESS_CHARS,
 )
@@ -24,6 +23,7 @@ from raftd.scheduler.state.attach import (
     Heartbeat,
 )
 from raftd.scheduler.state.model import AttemptOutcome, TaskState
+from raftd.spec.reasons import Reason, ReasonCode, code_of
 from raftd.spec.records import BlobRef, FencingToken
 from tests.raftd.leader.attach.attaching import WAIT_S, attach_executor, start_tasks
 from tests.raftd.node.cluster import MemberCluster

@@ -6,8 +6,6 @@ node can take the work. Nodes have one slot.
 
 import pytest
 
-from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.planning import exclusions
 from raftd.scheduler.planning.exclusions import MAX_BACKOFF_MS, MAX_FAILURES
 from raftd.scheduler.reads.explain import explain
@@ -16,6 +14,8 @@ from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.commands import Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility
 from raftd.spec.limits import MAX_ATTEMPT_HISTORY
+from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import Reason, ReasonCode
 from tests.raftd.scheduler.planning.leader import Leader
 from tests.raftd.scheduler.world import SchedulerWorld
 

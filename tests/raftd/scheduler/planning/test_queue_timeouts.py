@@ -4,7 +4,6 @@ Each node has one slot. ``occupy`` starts a task on n1, ``prefetch`` queues one 
 to completion. ``InFlight`` holds the commands that are proposed but not yet applied.
 """
 
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.planning.planner import InFlight, next_wakeup_ms
 from raftd.scheduler.state.commands import (
     Expire,
@@ -17,6 +16,7 @@ from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskSpec, Ta
 from raftd.scheduler.state.replies import Expired, TaskChange, TaskChanged
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.limits import MAX_ATTEMPT_HISTORY
+from raftd.spec.reasons import Reason, ReasonCode
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
 TIMEOUT_MS = 1_000

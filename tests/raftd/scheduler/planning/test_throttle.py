@@ -10,7 +10,6 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.attempt_stats import AttemptStats, Usage
 from raftd.scheduler.planning.machine_sizes import LARGEST_WAIT_MS
 from raftd.scheduler.planning.throttle import DRAIN_TIMEOUT_MS, EXCLUSIVE_MS, SIBLING_DRAIN_TIMEOUT_MS
 from raftd.scheduler.reads.explain import explain
@@ -20,6 +19,7 @@ from raftd.scheduler.state.commands import Cancel, Command, Occupy, SetPaused
 from raftd.scheduler.state.model import AttemptOutcome, Task, TaskSpec, TaskState
 from raftd.scheduler.state.tables import TaskTable
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.attempt_stats import AttemptStats, Usage
 from raftd.spec.records import Backoff
 from raftd.spec.resources import MIB, Resources
 from raftd.spec.settings import Settings

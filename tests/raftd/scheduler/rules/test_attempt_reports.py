@@ -7,9 +7,6 @@ The state machine sees the advanced clock only in its next entry; ``world.apply(
 
 import pytest
 
-from raftd.base.attempt_stats import AttemptStats, Usage
-from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import MAX_REASON_CHARS, Reason
 from raftd.scheduler.rules.blob_records import find_blob
 from raftd.scheduler.state.commands import RecordBlob, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, TaskState
@@ -17,7 +14,10 @@ from raftd.scheduler.state.replies import (
     Recorded,
     Vacated,
 )
+from raftd.spec.attempt_stats import AttemptStats, Usage
 from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
+from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import MAX_REASON_CHARS, Reason
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld

@@ -7,7 +7,6 @@
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.reasons import ReasonCode, code_of
 from raftd.codec.api import encode_task
 from raftd.scheduler.reads.queries import build_assignment, list_blobs
 from raftd.scheduler.rules.blob_records import is_unused
@@ -24,6 +23,7 @@ from raftd.scheduler.state.replies import Accepted, Affected, Named
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import name_for_index
 from raftd.spec.limits import MAX_FILES
+from raftd.spec.reasons import ReasonCode, code_of
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, submission

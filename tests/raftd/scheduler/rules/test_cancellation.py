@@ -6,9 +6,6 @@ unless stated), and ``run`` does both. ``effects`` and ``last_effects`` cover on
 
 import pytest
 
-from raftd.base.attempt_stats import AttemptStats
-from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.state.commands import Cancel, MarkStopping, Occupy, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Dependency, StopReason, TaskState
 from raftd.scheduler.state.replies import (
@@ -20,6 +17,9 @@ from raftd.scheduler.state.replies import (
     TaskChange,
     TaskChanged,
 )
+from raftd.spec.attempt_stats import AttemptStats
+from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import FencingToken
 from tests.raftd.scheduler.world import SchedulerWorld
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.planning.exclusions import MIN_CRASH_WAIT_MS
 from raftd.scheduler.state.model import AttemptOutcome, TaskState
+from raftd.spec.reasons import Reason, ReasonCode
 from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.reasons import SEGFAULT
 

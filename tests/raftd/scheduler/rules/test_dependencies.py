@@ -7,11 +7,11 @@
 
 import pytest
 
-from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.state.commands import Cancel, Expire, Occupy
 from raftd.scheduler.state.model import AttemptOutcome, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import JobChanged, Rejection, TaskChange, TaskChanged
+from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.rules.dependency_conditions import finished, job_finished, job_ok, ok
 from tests.raftd.scheduler.world import SchedulerWorld, submission

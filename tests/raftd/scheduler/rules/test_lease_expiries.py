@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome, TaskState
+from raftd.spec.reason_messages import describe_reason
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.reasons import LEASE_EXPIRED

@@ -2,7 +2,6 @@
 
 import pytest
 
-from raftd.base.reasons import ReasonCode, code_of
 from raftd.scheduler.state.commands import (
     Batch,
     DeleteNode,
@@ -15,6 +14,7 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility, NodeRole, StopReason, TaskState
 from raftd.scheduler.state.replies import Marked, NodeChange, NodeChanged, NodeDeleted, NodeUpdated, Rejection
+from raftd.spec.reasons import ReasonCode, code_of
 from raftd.spec.records import BlobRef
 from tests.raftd.scheduler.world import SchedulerWorld
 

@@ -11,8 +11,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules.nodes import OUT_OF_MEMORY_WINDOW_MS
 from raftd.scheduler.state.commands import DeclareDead, DeleteNode, NodeLost, Occupy, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Health, NodeRole, TaskState
@@ -28,6 +26,8 @@ from raftd.scheduler.state.replies import (
     TaskChange,
     TaskChanged,
 )
+from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import Reason, ReasonCode
 from tests.raftd.scheduler.world import SchedulerWorld, registration
 
 

@@ -8,8 +8,6 @@ The state machine sees the advanced clock only in its next entry; ``world.apply(
 
 import pytest
 
-from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import Reason, ReasonCode, code_of
 from raftd.scheduler.rules.occupy_vacate import REQUEUE_BACKOFF_FIRST_MS, REQUEUE_BACKOFF_MAX_MS
 from raftd.scheduler.state.commands import NodeLost, Occupy, Vacate
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
@@ -23,6 +21,8 @@ from raftd.scheduler.state.replies import (
     Vacated,
 )
 from raftd.spec.limits import MAX_ATTEMPT_HISTORY
+from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import Reason, ReasonCode, code_of
 from raftd.spec.records import FencingToken
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 

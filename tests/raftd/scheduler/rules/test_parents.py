@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.reason_messages import describe_reason
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import IncompatibleVersion
 from raftd.scheduler.planning.planner import InFlight
@@ -13,6 +12,7 @@ from raftd.scheduler.state.commands import Cancel, Occupy, Purge
 from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskSpec, TaskState
 from raftd.scheduler.state.released_formats import check_compatible
 from raftd.scheduler.state.replicated import ApplyContext
+from raftd.spec.reason_messages import describe_reason
 from tests.raftd.scheduler.world import BOOTSTRAP, SchedulerWorld, submission
 
 PARENT = 1

@@ -6,12 +6,12 @@ An input such as "t1:a" or "j1:*.csv" selects output files of a task or job, and
 
 import pytest
 
-from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import Reason, ReasonCode
 from raftd.scheduler.rules import upstream_files
 from raftd.scheduler.state.commands import GraphTask
 from raftd.scheduler.state.model import TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
+from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.rules.file_passing import reload_state, run_with_outputs, submit
 from tests.raftd.scheduler.world import SchedulerWorld, graph, submission

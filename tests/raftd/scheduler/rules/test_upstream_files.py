@@ -9,12 +9,12 @@ In a pattern, "{}" is the consumer's array index. In a graph, "#0" is its first 
 
 import pytest
 
-from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import ReasonCode, code_of
 from raftd.scheduler.state.commands import GraphEdge, GraphTask, Purge
 from raftd.scheduler.state.model import AttemptOutcome, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import ReasonCode, code_of
 from tests.raftd.scheduler.rules.file_passing import (
     digest,
     received_files,

@@ -9,11 +9,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftd.base.reasons import Reason
 from raftd.scheduler.state import tables
 from raftd.scheduler.state.model import Attempt, AttemptOutcome, StopReason, Task, TaskSpec, TaskState
 from raftd.scheduler.state.tables import SharedSpecTask, TaskTable, as_task, pack, unpack
 from raftd.spec.limits import MAX_TIME_MS
+from raftd.spec.reasons import Reason
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from tests.support import EFFORT
 

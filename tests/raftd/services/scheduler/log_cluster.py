@@ -13,7 +13,6 @@ from typing import Any, cast
 
 import pytest
 
-from raftd.base.attempt_stats import AttemptStats
 from raftd.errors import OutputLost, PeerUnreachable, RaftdError
 from raftd.node.member_directory import MemberDirectory, MemberView
 from raftd.output.replicas import ReplicaStore
@@ -24,6 +23,7 @@ from raftd.rpc.grpc_status import status_code, trailing_metadata
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services.scheduler.logs import LogsHandler
+from raftd.spec.attempt_stats import AttemptStats
 from raftd.transport.channels import RemoteNode
 from raftd.transport.peer_client import PeerClient, RpcFailed
 from tests.raftd.scheduler.world import SchedulerWorld

@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base.attempt_stats import AttemptStats
 from raftd.errors import PermissionDenied
 from raftd.output import replicator
 from raftd.output.replicator import choose_targets
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services.scheduler.output_reads import handler
+from raftd.spec.attempt_stats import AttemptStats
 from tests.raftd.scheduler.world import store_of
 from tests.raftd.services.scheduler.log_cluster import LogCluster, fill_disk, make_stderr_batch, replicating
 from tests.support.host_faults import exhausted_descriptors

@@ -15,13 +15,13 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base.attempt_stats import AttemptStats
 from raftd.errors import OutputLost, PeerUnreachable
 from raftd.output import replicator
 from raftd.output.store import OutputStore
 from raftd.pb import scheduler_pb2 as pb
 from raftd.services.scheduler.output_reads import handler
 from raftd.services.scheduler.output_reads.local import CHUNK_BYTES, read_local
+from raftd.spec.attempt_stats import AttemptStats
 from tests.raftd.scheduler.world import store_of
 from tests.raftd.services.scheduler.log_cluster import LogCluster, make_stderr_batch, replicating
 from tests.support.logs_rpc import logs_request, read_data

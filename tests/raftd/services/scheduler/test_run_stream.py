@@ -14,12 +14,12 @@ from pathlib import Path
 import grpc
 import pytest
 
-from raftd.base.reasons import Reason
 from raftd.blobs.ref import compute_ref
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.services.scheduler import run_stream
+from raftd.spec.reasons import Reason
 from raftd.spec.records import BlobRef
 from tests.raftd.blobs.fakes import FakeSmallBlobs
 from tests.raftd.services.members import grpc_cluster

@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.base import capacity
-from raftd.base.reasons import ReasonCode
 from raftd.executor.oom_monitor import OomMonitor
 from raftd.scheduler.state.attach import AttemptFinished
 from raftd.slot.attempt import oom_kills
+from raftd.spec.reasons import ReasonCode
 from raftd.tasks.python.reporting import call_warnings
 from raftd.tasks.python.runners import chunks
 from tests.raftd.slot.assignments import make_harness, python_task

@@ -15,8 +15,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.pickling import dump_call
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.reason_messages import describe_reason
 from raftd.tasks.builtin import PYTHON_VERSION
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.projects import with_project, write_files

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base.reason_messages import describe_reason
+from raftd.spec.reason_messages import describe_reason
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.projects import with_project, write_files
 

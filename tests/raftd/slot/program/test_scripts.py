@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.program.scripts import DOS2UNIX, describe_exec_error, diagnose_script
+from raftd.spec.reason_messages import describe_reason
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 
 BOM = b"\xef\xbb\xbf"

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from raftctl.client.pickling import dump_call
-from raftd.base.reasons import ReasonCode, code_of
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.reasons import ReasonCode, code_of
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.python.runners.chunks import run_chunk
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment

@@ -13,11 +13,11 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.reason_messages import describe_reason
 from raftd.errors import BlobNotFound, NoLeader, PeerUnreachable
 from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.file_names import STDIN
+from raftd.spec.reason_messages import describe_reason
 from raftd.spec.records import BlobRef
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.builtin import RemoteError

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base.reason_messages import describe_reason
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.reason_messages import describe_reason
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.executor.slot_processes import (
     has_first_interpreter,

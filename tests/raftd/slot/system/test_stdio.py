@@ -15,10 +15,10 @@ from pathlib import Path
 import cloudpickle
 import pytest
 
-from raftd.base.reason_messages import describe_reason
 from raftd.executor.slot_pool import DAEMONIZED_REASON
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.protocol.frames import Decoder, FetchBlob, SlotReady, StopRequest, encode
+from raftd.spec.reason_messages import describe_reason
 from raftd.tasks.context import current_context
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import interpreters, plugin_env, slot_pid, wait_until_started

@@ -13,9 +13,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftd.base.attempt_stats import NO_STATS, AttemptStats
 from raftd.pb import scheduler_pb2 as pb
 from raftd.services.scheduler.output_reads.attempt import AttemptRead
+from raftd.spec.attempt_stats import NO_STATS, AttemptStats
 from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support import EFFORT
 

@@ -6,9 +6,9 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.base.reason_messages import describe_reason
-from raftd.base.reasons import MAX_REASON_CHARS, Reason, ReasonCode
 from raftd.spec.encoding import encoded_bytes
+from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import MAX_REASON_CHARS, Reason, ReasonCode
 
 REFERENCE = Path(__file__).parents[3] / "docs/reference/reasons.md"
 

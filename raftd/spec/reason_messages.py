@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 
-from raftd.base.reasons import Reason, ReasonCode, format_location
+from raftd.spec.reasons import Reason, ReasonCode, format_location
 
 COMMAND_NOT_FOUND_HINT = "install it or use its full path; for an alias or shell function: bash -ic 'COMMAND'"
 

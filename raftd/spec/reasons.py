@@ -1,7 +1,7 @@
 """Why a task or an attempt failed or was stopped: a code with fields, and optional free text.
 
 Code branches only on codes and fields. Rules never store a sentence, so a message can be reworded without a new format:
-``raftd.base.reason_messages`` renders it on each read. Like ``AttemptStats``, the record follows the schema evolution
+``raftd.spec.reason_messages`` renders it on each read. Like ``AttemptStats``, the record follows the schema evolution
 rules of ``raftd.spec.encoding``, and lives here because slots need it.
 """
 
