@@ -2,5 +2,5 @@
 
 Start with `connection`, then `async_client`. `sync_client` wraps it in blocking methods, and `executor` builds on that.
 
-This module imports nothing, because task processes import `pickling` and `parts` and must not load gRPC.
+This module imports nothing, because task processes import `serialization` and must not load gRPC.
 """

@@ -48,7 +48,7 @@ from raftctl.client.models import (
     TaskState,
     is_unacknowledged,
 )
-from raftctl.client.option_parsers import parse_duration_s
+from raftctl.client.options.option_parsers import parse_duration_s
 from raftctl.client.reads import selectors
 from raftctl.client.reads.cluster_view import RECENT_COUNT
 from raftctl.client.reads.dependencies import DependencyResolver, resolve_dependencies

@@ -48,7 +48,7 @@ from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
 from raftctl.client.calls.futures import Future, count_calls, is_cleanup, is_named, is_unacknowledged
 from raftctl.client.calls.interrupts import Canceller
-from raftctl.client.calls.named_map import MapRegistry
+from raftctl.client.calls.maps.named_map import MapRegistry
 from raftctl.client.calls.submitter import CallSubmitter
 from raftctl.client.calls.unretrieved import describe_unacknowledged, format_error
 from raftctl.client.models import Accepted, Task

@@ -17,20 +17,21 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, overload
 
 from raftctl.base.arguments import Duration, attribute_error, to_s, validate_call
-from raftctl.client.calls import dask_shuffle, interrupts
-from raftctl.client.calls.chunks import ChunkDriver, ChunkedFuture
+from raftctl.client.calls import interrupts
+from raftctl.client.calls.dask import dask_shuffle
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
-from raftctl.client.calls.fixed_chunks import map_items, split_rows, validate_chunksize
 from raftctl.client.calls.futures import Future, add_inline_callback, first_seen_s, is_cleanup, peek_error
 from raftctl.client.calls.interpreters import stop_interpreters
+from raftctl.client.calls.maps.chunks import ChunkDriver, ChunkedFuture
+from raftctl.client.calls.maps.fixed_chunks import map_items, split_rows, validate_chunksize
 from raftctl.client.calls.progress import CallProgress, iter_with_progress
 from raftctl.client.calls.unretrieved import mark_retrieved
 from raftctl.client.connection import IDLE_POLL_S, get_connection
 from raftctl.client.diagnostics import brief_status
-from raftctl.client.pickling import function_name
 from raftctl.client.process import weak_sets
 from raftctl.client.process.exit import register_exit_hook
 from raftctl.client.program.main_program import ExecutorSetup
+from raftctl.client.serialization.pickling import function_name
 from raftctl.client.submission import CallOptions
 from raftctl.client.sync_client import Client
 from raftctl.discovery.endpoints import Endpoints
@@ -46,7 +47,7 @@ from raftd.tasks.python.state.stamps import Stamps
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext
 
-    from raftctl.client.calls.dask_references import GraphReferences
+    from raftctl.client.calls.dask.dask_references import GraphReferences
 else:
     BaseContext = Any  # for `validate_call`; multiprocessing is slow to import
 
@@ -304,7 +305,7 @@ class RaftExecutor(concurrent.futures.Executor):
             InvalidArguments: the graph has a disk shuffle or stores into an in-memory array, or Dask is older than
                 2025. None of the graph's tasks has run.
         """
-        from raftctl.client.calls import dask_graph, dask_scheduler  # lazy: most programs need neither
+        from raftctl.client.calls.dask import dask_graph, dask_scheduler  # lazy: most programs need neither
 
         graph = dask_graph.adapt(graph, keys, lambda: self._max_workers)
         pool = self._pool
@@ -502,7 +503,9 @@ class _Pool:
 
     def create_references(self, output_keys: set[object]) -> GraphReferences | None:
         """Return a tracker for one Dask graph's stored values, or None unless all nodes are known to load them."""
-        from raftctl.client.calls.dask_references import GraphReferences  # lazy: most programs do not need it
+        from raftctl.client.calls.dask.dask_references import (
+            GraphReferences,  # lazy: most programs do not need it
+        )
 
         connection = self._connection
         with contextlib.suppress(Unavailable, ClientClosed):  # the calls wait through an outage, or report it

@@ -21,8 +21,8 @@ from msgspec.structs import astuple, force_setattr
 from raftctl.base.arguments import Coerced, Duration, coerce_argument
 from raftctl.base.identifiers import is_selector
 from raftctl.base.record import Record
-from raftctl.client import option_parsers as parsers
 from raftctl.client.models import Dependency, Selector
+from raftctl.client.options import option_parsers as parsers
 from raftctl.client.process.user import current_user
 from raftd.errors import InvalidRequest, OptionTypeError
 from raftd.spec.arrays import ArrayRange

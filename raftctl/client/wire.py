@@ -18,7 +18,7 @@ from raftctl.base.identifiers import MAX_RANGE, is_selector
 from raftctl.base.record import Record
 from raftctl.client import models as m
 from raftctl.client import nodes as n
-from raftctl.client.placeholders import (
+from raftctl.client.options.placeholders import (
     reject_path_traversal,
     reject_placeholders,
     reject_unused_parameters,

@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 
 from raftctl import Client, TaskState
-from raftctl.client import map_input, parts, pickling
+from raftctl.client.serialization import map_input, parts, pickling
 from raftd import errors
 from raftd.base.digests import digest_of
 from raftd.tasks import builtin, failure

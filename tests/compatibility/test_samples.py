@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import raftctl
-from raftctl.client import pickling
+from raftctl.client.serialization import pickling
 from raftd import __version__, errors
 from raftd.base.formats import version_key
 from raftd.security import attempt_tokens

@@ -46,7 +46,7 @@ TEXT_OPERATIONS = {
 
 FOREIGN_MESSAGES = {
     "raftctl/base/failures.py": "strerror, as quoted by a node that failed to start",
-    "raftctl/client/pickling.py": "multiprocessing",
+    "raftctl/client/serialization/pickling.py": "multiprocessing",
     "raftd/tasks/python/execution.py": "pickle",
     "raftd/tasks/python/reporting/missing_files.py": "NumPy",
     "raftd/tasks/render/tile.py": "Mitsuba",
@@ -73,7 +73,7 @@ SHARED_CODE = (
 """Code whose errors reach both the CLI and the SDK."""
 
 PYTHON_ONLY = re.compile(
-    r"raftctl/client/(calls/|executor|models|pickling|process/|program/main_program)"
+    r"raftctl/client/(calls/|executor|models|serialization/|process/|program/main_program)"
     r"|raftd/tasks/(builtin|python/)"
     r"|raftd/scheduler/planning/exclusions"
 )

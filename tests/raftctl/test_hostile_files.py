@@ -26,7 +26,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftctl import Client
-from raftctl.client.placeholders import reject_path_traversal
+from raftctl.client.options.placeholders import reject_path_traversal
 from raftctl.client.submission import Submission
 from raftd.base.replacing import replacing
 from raftd.errors import BlobCorrupt, ExitCode, InvalidRequest, UnsafePath

@@ -7,16 +7,17 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from raftctl.client import pickling, wire
+from raftctl.client import wire
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.futures import Future, extract_futures
-from raftctl.client.calls.named_map import MapRegistry
+from raftctl.client.calls.maps.named_map import MapRegistry
 from raftctl.client.calls.requests import request_age_ms
 from raftctl.client.calls.submitter import CallSubmitter, validate_callable
 from raftctl.client.models import Accepted, Task
-from raftctl.client.parts import pickle_call
 from raftctl.client.program.generations import format_key, list_own_objects
 from raftctl.client.routing.retry import retry
+from raftctl.client.serialization import pickling
+from raftctl.client.serialization.parts import pickle_call
 from raftctl.client.submission import EnqueueOptions, Submission, resolve_synonym
 from raftd import errors
 from raftd.spec.file_names import BACKGROUND_JOB, SINGLE_CALL_VARIABLE

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, overload
 from raftctl.base.arguments import attribute_error
 from raftctl.client.calls import background
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.named_map import MapRegistry
+from raftctl.client.calls.maps.named_map import MapRegistry
 from raftctl.client.calls.submitter import (
     DEFAULT_TEMPLATE,
     ENQUEUE_OPTIONS,

@@ -30,7 +30,7 @@ from raftctl.client import wire
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.requests import RequestBudget, new_request_id, set_request_age
 from raftctl.client.models import Accepted
-from raftctl.client.parts import NO_CALL, PickledCall
+from raftctl.client.serialization.parts import NO_CALL, PickledCall
 from raftd import errors
 from raftd.base.backoff import ExponentialBackoff
 from raftd.pb import scheduler_pb2 as pb

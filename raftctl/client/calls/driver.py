@@ -19,14 +19,14 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftctl.base.text import pluralize
-from raftctl.client import pickling, wire
+from raftctl.client import wire
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls import futures
 from raftctl.client.calls.blob_store import CallBlobStore
 from raftctl.client.calls.core import Action, Call, CallCore, Request, Stage
 from raftctl.client.calls.crash_warnings import CrashWarner
-from raftctl.client.calls.forwarding import OutputForwarder
 from raftctl.client.calls.futures import Completer, Future
+from raftctl.client.calls.output.forwarding import OutputForwarder
 from raftctl.client.calls.run_stream import RunStream
 from raftctl.client.calls.unretrieved import DroppedCalls
 from raftctl.client.calls.wait_monitor import WaitMonitor
@@ -35,6 +35,7 @@ from raftctl.client.routing.retry import retry
 from raftctl.client.routing.rpc_errors import select_error
 from raftctl.client.routing.sender import Sender
 from raftctl.client.routing.wait_notifier import WaitNotifier
+from raftctl.client.serialization import pickling
 from raftctl.discovery.endpoints import Endpoints
 from raftd import errors
 from raftd.errors.futures import ClusterLost

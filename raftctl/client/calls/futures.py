@@ -23,10 +23,10 @@ from functools import partial
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from raftctl.base.arguments import Duration, to_s
-from raftctl.client import pickling
 from raftctl.client.calls import task_callbacks
 from raftctl.client.calls.unretrieved import mark_retrieved
 from raftctl.client.reasons import failure_error, int_field
+from raftctl.client.serialization import pickling
 from raftd import errors
 from raftd.errors.futures import TaskCancelled
 from raftd.pb import scheduler_pb2 as pb

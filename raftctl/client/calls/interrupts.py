@@ -33,12 +33,12 @@ from raftctl.client.calls.futures import (
     mark_cleanup,
     submit_time_s,
 )
-from raftctl.client.pickling import RemoteTraceback
 from raftctl.client.process import weak_sets
 from raftctl.client.process.exit import uncaught_exception
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.sender import Sender
+from raftctl.client.serialization.pickling import RemoteTraceback
 from raftctl.discovery.endpoints import Endpoints
 from raftd.errors import RaftdError
 from raftd.pb import scheduler_pb2 as pb

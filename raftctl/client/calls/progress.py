@@ -26,8 +26,8 @@ from raftctl.base.durations import format_rough_duration
 from raftctl.base.identifiers import parse_id
 from raftctl.base.text import pluralize
 from raftctl.client.calls.futures import Future, add_inline_callback, remove_inline_callback, running_task_id
-from raftctl.client.calls.output_printer import display_guards
-from raftctl.client.pickling import RemoteTraceback
+from raftctl.client.calls.output.output_printer import display_guards
+from raftctl.client.serialization.pickling import RemoteTraceback
 from raftd.errors.futures import ClusterLost
 
 if TYPE_CHECKING:

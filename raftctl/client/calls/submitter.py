@@ -15,18 +15,25 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from raftctl.base.dask_names import reject_dask_keywords
-from raftctl.client import pickling, wire
+from raftctl.client import wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.core import Call
-from raftctl.client.calls.fixed_chunks import Row, map_items, split_futures, split_rows, validate_chunksize
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.interrupts import current_interrupt, interrupt_for_new_calls
-from raftctl.client.calls.named_map import MapLayout, MapRegistry, NamedMap
-from raftctl.client.map_input import MapInput
-from raftctl.client.parts import NO_CALL, pickle_call
+from raftctl.client.calls.maps.fixed_chunks import (
+    Row,
+    map_items,
+    split_futures,
+    split_rows,
+    validate_chunksize,
+)
+from raftctl.client.calls.maps.named_map import MapLayout, MapRegistry, NamedMap
 from raftctl.client.program.generations import format_key, list_changed
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
 from raftctl.client.reads.dependencies import find_unresolved
+from raftctl.client.serialization import pickling
+from raftctl.client.serialization.map_input import MapInput
+from raftctl.client.serialization.parts import NO_CALL, pickle_call
 from raftctl.client.submission import OPTIONS, CallOptions, EnqueueOptions, Submission, reject_unknown
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb

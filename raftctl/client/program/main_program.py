@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from raftctl.client.parts import pickle_call
 from raftctl.client.process.identity import new_submitter_id
 from raftctl.client.program.modules import MODULE_TRACKER
+from raftctl.client.serialization.parts import pickle_call
 from raftd.base.paths import is_file
 from raftd.tasks.environment.runtime_env import Forwarding, MainProgram, Setup, entered, is_installed
 from raftd.tasks.python.state import library_settings

@@ -13,7 +13,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import POOL_LABEL, TICKET_LABEL
-from raftctl.client.option_parsers import split_pair
+from raftctl.client.options.option_parsers import split_pair
 from raftctl.commands.pool import engines
 from raftctl.commands.pool.engines import Engine, EngineClient, WorkerSpec, parse_slurm_time_ms
 from raftctl.commands.pool.environment import find_withheld_variables

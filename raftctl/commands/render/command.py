@@ -25,7 +25,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Accepted, Task, TaskState
-from raftctl.client.option_parsers import split_pair
+from raftctl.client.options.option_parsers import split_pair
 from raftctl.client.submission import Submission
 from raftctl.commands.render import image
 from raftctl.commands.render.differences import find_differences, suggest_mitsuba

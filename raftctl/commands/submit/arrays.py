@@ -11,8 +11,8 @@ from raftctl.cli.input_files import read_input
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.client.blobs.files import glob_paths
-from raftctl.client.option_parsers import split_parameter
-from raftctl.client.placeholders import reject_placeholders, validate_templates
+from raftctl.client.options.option_parsers import split_parameter
+from raftctl.client.options.placeholders import reject_placeholders, validate_templates
 from raftctl.client.submission import Submission, option_errors
 from raftctl.client.wire import path_templates
 from raftctl.commands.submit.csv_rows import read_table

@@ -10,7 +10,7 @@ from raftctl.base.text import pluralize
 from raftctl.cli.input_files import read_input
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
-from raftctl.client.placeholders import find_placeholders
+from raftctl.client.options.placeholders import find_placeholders
 from raftctl.errors import UsageError
 from raftd.spec.limits import MAX_KIND_CHARS
 

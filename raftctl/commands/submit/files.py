@@ -32,7 +32,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import resolve_inputs
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Condition
-from raftctl.client.placeholders import find_placeholders, reject_path_traversal
+from raftctl.client.options.placeholders import find_placeholders, reject_path_traversal
 from raftctl.client.reads.dependencies import DependencyResolver
 from raftctl.client.submission import Submission, get_array
 from raftctl.commands.submit.retry_hints import find_retry_target

@@ -9,7 +9,7 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 
 from raftctl.client.models import Value
-from raftctl.client.placeholders import find_placeholders
+from raftctl.client.options.placeholders import find_placeholders
 from raftctl.errors import UsageError
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.placeholders import MODIFIERS, fill, placeholder_regex

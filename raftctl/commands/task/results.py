@@ -18,10 +18,10 @@ from raftctl.cli import interrupts, output
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.read_ahead import ReadAhead
-from raftctl.client.calls.named_map import find_map_marker
+from raftctl.client.calls.maps.named_map import find_map_marker
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Task, TaskResult, TaskState
-from raftctl.client.pickling import load_plain
+from raftctl.client.serialization.pickling import load_plain
 from raftctl.commands.render import image
 from raftctl.commands.waiting.bulk_read import format_subject, read_each
 from raftctl.commands.waiting.downloads import Downloader

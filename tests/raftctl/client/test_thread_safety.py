@@ -23,7 +23,7 @@ import pytest
 from raftctl import Client
 from raftctl.client.calls.caller import Caller
 from raftctl.client.calls.futures import Completer, Future, iter_completed, wait_all
-from raftctl.client.calls.named_map import NamedMap
+from raftctl.client.calls.maps.named_map import NamedMap
 from raftctl.client.calls.submitter import CallSubmitter
 from raftctl.client.process import identity
 from raftctl.client.program import generations, runtime_env

@@ -13,7 +13,7 @@ from raftctl.client.calls.core import (
     Send,
 )
 from raftctl.client.calls.futures import Future
-from raftctl.client.parts import PickledCall
+from raftctl.client.serialization.parts import PickledCall
 from raftd.pb import scheduler_pb2 as pb
 
 MAX_IN_FLIGHT = 5

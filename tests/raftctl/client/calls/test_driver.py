@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from raftctl.client import pickling
 from raftctl.client.calls.futures import Future
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.serialization import pickling
 from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
 from raftd import errors

@@ -116,7 +116,7 @@ def test_call_has_no_parent_under_format_8(monkeypatch: pytest.MonkeyPatch) -> N
 def test_task_does_not_wait_for_map_items_with_their_own_tasks(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.client.calls.chunk_core.STARTUP_S", 0)
+    monkeypatch.setattr("raftctl.client.calls.maps.chunk_core.STARTUP_S", 0)
     enter_task(cluster, monkeypatch)
     executor = RaftExecutor()
     try:

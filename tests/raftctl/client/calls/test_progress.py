@@ -17,7 +17,7 @@ import rich.console
 
 from raftctl.base.durations import format_rough_duration
 from raftctl.client.calls.futures import Future
-from raftctl.client.calls.output_printer import OutputPrinter, hide_progress_bars
+from raftctl.client.calls.output.output_printer import OutputPrinter, hide_progress_bars
 from raftctl.client.calls.progress import (
     CallProgress,
     TaskProgress,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.client.models import Backoff
-from raftctl.client.option_parsers import parse_backoff
+from raftctl.client.options.option_parsers import parse_backoff
 from raftctl.errors import CliError
 from raftd.errors import ExitCode
 from raftd.spec.limits import STDOUT_RESULT_BYTES

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftctl.client.models import Condition, Dependency
-from raftctl.client.option_parsers import parse_array
+from raftctl.client.options.option_parsers import parse_array
 from raftctl.client.reads.dependencies import DependencyResolver
 from raftctl.client.submission import Graph, Submission
 from raftctl.client.wire import Edge

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls import core as call_core
 from raftctl.client.calls.futures import Future
-from raftctl.client.parts import NO_CALL
+from raftctl.client.serialization.parts import NO_CALL
 from raftctl.client.submission import Submission
 from raftctl.discovery.endpoints import Endpoints
 from raftd.errors import NodeUnreachable, Overloaded

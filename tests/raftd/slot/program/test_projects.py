@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client.pickling import dump_call
+from raftctl.client.serialization.pickling import dump_call
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.reason_messages import describe_reason
 from raftd.tasks.builtin import PYTHON_VERSION

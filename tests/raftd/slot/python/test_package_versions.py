@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client.pickling import dump_call
 from raftctl.client.program.main_program import MAIN_TRACKER
+from raftctl.client.serialization.pickling import dump_call
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.environment.runtime_env import RuntimeEnv
 from raftd.tasks.python.reporting import call_warnings

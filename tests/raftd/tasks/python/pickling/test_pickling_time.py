@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftctl.client.pickling import dump_call
+from raftctl.client.serialization.pickling import dump_call
 
 
 class SlowValue:

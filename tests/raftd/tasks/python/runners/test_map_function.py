@@ -18,7 +18,7 @@ pytestmark = pytest.mark.ci
 
 CLIENT = """
 import functools, pathlib, pickle, sys
-from raftctl.client.pickling import dump_call
+from raftctl.client.serialization.pickling import dump_call
 
 class CountsLoads:
     def __reduce__(self):

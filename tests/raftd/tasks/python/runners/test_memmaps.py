@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from raftctl.client.pickling import dump_call
+from raftctl.client.serialization.pickling import dump_call
 from raftd.errors import InvalidArguments
 from raftd.tasks.python.pickling.pickles import dump_definition, dump_result
 from raftd.tasks.python.runners import memmaps

@@ -22,7 +22,7 @@ CLIENT = """
 import sys
 from msgspec import msgpack
 from raftctl.client.program.main_program import MAIN_TRACKER
-from raftctl.client.pickling import dump_call
+from raftctl.client.serialization.pickling import dump_call
 from raftd.tasks.environment.runtime_env import RuntimeEnv
 env = RuntimeEnv(main=MAIN_TRACKER.refresh(), path=tuple(sys.path))
 sys.stdout.buffer.write(msgpack.encode((env, dump_call(function, (), {}))))

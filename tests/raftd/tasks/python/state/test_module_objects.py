@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from raftctl.client.pickling import dump_call
 from raftctl.client.program.main_program import MainTracker
+from raftctl.client.serialization.pickling import dump_call
 from raftd.tasks import cloudpickle
 from raftd.tasks.python.pickling.pickles import dump_module_objects, stamp
 from raftd.tasks.python.reporting import call_warnings

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftctl.client.calls.chunk_core import (
+from raftctl.client.calls.maps.chunk_core import (
     MAX_CHUNK_SIZE,
     SHORT_CALL_S,
     STRIPE_WIDTH,

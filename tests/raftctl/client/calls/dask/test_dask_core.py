@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftctl.client.calls.chunk_core import MAX_CHUNK_SIZE, TARGET_CHUNK_S
-from raftctl.client.calls.dask_core import MAX_BATCH_BYTES, BatchCore, ReadyTask
+from raftctl.client.calls.dask.dask_core import MAX_BATCH_BYTES, BatchCore, ReadyTask
+from raftctl.client.calls.maps.chunk_core import MAX_CHUNK_SIZE, TARGET_CHUNK_S
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from tests.support import EFFORT
 

@@ -14,8 +14,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from raftctl.client import parts, pickling
-from raftctl.client.calls.chunk_core import STRIPE_WIDTH, ChunkCore
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.driver import CallDriver
 from raftctl.client.calls.futures import (
@@ -29,6 +27,8 @@ from raftctl.client.calls.futures import (
     submit_time_s,
     write_error,
 )
+from raftctl.client.calls.maps.chunk_core import STRIPE_WIDTH, ChunkCore
+from raftctl.client.serialization import parts, pickling
 from raftd import errors
 from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb

@@ -18,7 +18,7 @@ import grpc
 import pytest
 
 from raftctl import Client, RaftExecutor, Submission
-from raftctl.client import map_input
+from raftctl.client.serialization import map_input
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.harness.clients import make_client

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from raftctl import Client, RaftExecutor
-from raftctl.client.calls import forwarding
-from raftctl.client.calls.chunk_core import STRIPE_WIDTH, ChunkCore
+from raftctl.client.calls.maps.chunk_core import STRIPE_WIDTH, ChunkCore
+from raftctl.client.calls.output import forwarding
 from raftctl.client.reads import output_follower
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.python.reporting.call_logging import encode_record
@@ -129,7 +129,7 @@ def test_map_does_not_mistake_slow_output_for_slow_calls(
         return chunks
 
     monkeypatch.setattr(ChunkCore, "take_chunks", grow_only_while_reading)
-    monkeypatch.setattr("raftctl.client.calls.chunk_core.STARTUP_S", 0)
+    monkeypatch.setattr("raftctl.client.calls.maps.chunk_core.STARTUP_S", 0)
     # Output is read only once a task finishes, and that read neither succeeds nor times out.
     monkeypatch.setattr(output_follower, "POLL_INTERVAL_S", NEVER_S)
     monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", NEVER_S)

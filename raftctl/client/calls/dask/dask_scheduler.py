@@ -17,12 +17,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Protocol, Self
 
-from raftctl.client import pickling
-from raftctl.client.calls.chunks import announce_exceeded_limit, iter_outcomes, may_succeed_individually
-from raftctl.client.calls.dask_core import BatchCore, ReadyTask
-from raftctl.client.calls.dask_references import DaskTask, GraphReferences, pin_inputs
+from raftctl.client.calls.dask.dask_core import BatchCore, ReadyTask
+from raftctl.client.calls.dask.dask_references import DaskTask, GraphReferences, pin_inputs
 from raftctl.client.calls.futures import Future, add_inline_callback, set_outcome
+from raftctl.client.calls.maps.chunks import announce_exceeded_limit, iter_outcomes, may_succeed_individually
 from raftctl.client.calls.submitter import CallSubmitter
+from raftctl.client.serialization import pickling
 from raftd.errors import RaftdError
 from raftd.tasks.python.runners.chunks import dask_task, run_chunk
 from raftd.tasks.python.state.stamps import Stamps

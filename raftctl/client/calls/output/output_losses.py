@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from raftctl.base.record import Record
 from raftctl.base.text import pluralize
-from raftctl.client.calls.output_printer import LineWriter
+from raftctl.client.calls.output.output_printer import LineWriter
 from raftctl.client.calls.unretrieved import UnretrievedErrors
 from raftctl.client.models import OutputStream
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftctl import RaftExecutor
-from raftctl.client.calls.dask_references import MAX_PINNED_FILES, GraphReferences, pin_inputs
+from raftctl.client.calls.dask.dask_references import MAX_PINNED_FILES, GraphReferences, pin_inputs
 from raftd.base.digests import digest_of
 from raftd.errors import BlobNotFound
 from raftd.tasks.failure import InputError

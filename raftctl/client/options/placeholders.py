@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise, product
 
 from raftctl.base.hints import prog
-from raftctl.client.shell_variables import VariableScanner
+from raftctl.client.options.shell_variables import VariableScanner
 from raftd.errors import InvalidRequest
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.placeholders import MODIFIERS, placeholder_regex, placeholders

@@ -20,7 +20,7 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from raftctl.client.parts import PickledCall, pickle_call
+from raftctl.client.serialization.parts import PickledCall, pickle_call
 from raftctl.client.sync_client import Client
 from raftd.errors import BlobNotFound
 from raftd.scheduler.state.commands import DeleteBlobs

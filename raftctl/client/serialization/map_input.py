@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from itertools import groupby
 
-from raftctl.client import pickling
+from raftctl.client.serialization import pickling
 from raftd.tasks.python.pickling.pickle_parts import part_of
 from raftd.tasks.python.runners.call_parts import PART_BYTES
 from raftd.tasks.python.runners.map_input import SPAN, run_row

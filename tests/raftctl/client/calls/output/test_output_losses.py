@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from raftctl import Client, RaftExecutor
-from raftctl.client.calls import forwarding
+from raftctl.client.calls.output import forwarding
 from raftctl.client.reads import output_follower
 from raftd.errors import ClientClosed
 from raftd.pb import scheduler_pb2 as pb

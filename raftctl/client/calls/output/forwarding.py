@@ -21,8 +21,8 @@ from msgspec import Struct
 
 from raftctl.client.calls import futures
 from raftctl.client.calls.futures import Future, add_inline_callback, output_context
-from raftctl.client.calls.output_losses import Loss, LossReporter
-from raftctl.client.calls.output_printer import OutputPrinter, hide_progress_bars
+from raftctl.client.calls.output.output_losses import Loss, LossReporter
+from raftctl.client.calls.output.output_printer import OutputPrinter, hide_progress_bars
 from raftctl.client.calls.unretrieved import UnretrievedErrors
 from raftctl.client.models import LogChunk
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent, Rerun

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import dropwhile, pairwise, takewhile
 
-from raftctl.client.shell_syntax import ESCAPED_DOLLAR, Word, parse_commands
+from raftctl.client.options.shell_syntax import ESCAPED_DOLLAR, Word, parse_commands
 from raftd.spec.arrays import SLURM_RANGE_VARIABLES, SLURM_TASK_ID
 from raftd.spec.shells import SHELLS
 

@@ -20,12 +20,11 @@ from raftctl.base.record import Record
 from raftctl.client import wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
-from raftctl.client.calls.fixed_chunks import split_futures
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.interrupts import Canceller, interrupt_for_new_calls
+from raftctl.client.calls.maps.fixed_chunks import split_futures
 from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.calls.unretrieved import loop_stopped_error, mark_retrieved
-from raftctl.client.map_input import MapInput
 from raftctl.client.models import Accepted, BlobRef, Task, TaskState
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.program.runtime_env import PackedEnv
@@ -33,6 +32,7 @@ from raftctl.client.reads.pagination import list_tasks, paginate
 from raftctl.client.reads.watch import Watcher, WatchFilter
 from raftctl.client.routing.retry import retry
 from raftctl.client.routing.sender import Sender
+from raftctl.client.serialization.map_input import MapInput
 from raftctl.client.submission import Submission
 from raftd import errors
 from raftd.errors.futures import ClusterLost, TaskCancelled

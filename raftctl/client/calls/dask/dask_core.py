@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from raftctl.client.calls.chunk_core import MAX_CHUNK_SIZE, ChunkSizer
+from raftctl.client.calls.maps.chunk_core import MAX_CHUNK_SIZE, ChunkSizer
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
 
 C = TypeVar("C")

@@ -16,8 +16,8 @@ from functools import partial
 from itertools import islice
 from typing import Any, cast
 
-from raftctl.client import pickling
 from raftctl.client.calls.futures import Future, add_inline_callback, notify_cancelled, set_outcome
+from raftctl.client.serialization import pickling
 from raftd.errors import DeserializationError
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.python.runners.chunks import EachRow, ItemsFailed

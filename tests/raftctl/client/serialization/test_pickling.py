@@ -18,8 +18,8 @@ from typing import Any
 import cloudpickle
 import pytest
 
-from raftctl.client import pickling
-from raftctl.client.pickling import dump_call
+from raftctl.client.serialization import pickling
+from raftctl.client.serialization.pickling import dump_call
 from raftd.tasks.python.pickling import pickles
 
 # Globals for the pickled functions to capture.
@@ -31,7 +31,7 @@ offsets = [1]
 def _enable_function_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another test module registers itself for pickling by value, which disables the cache."""
     monkeypatch.setattr("cloudpickle.cloudpickle._PICKLE_BY_VALUE_MODULES", set())
-    monkeypatch.setattr("raftctl.client.pickling._FunctionCache.last", None)
+    monkeypatch.setattr("raftctl.client.serialization.pickling._FunctionCache.last", None)
 
 
 def run_pickled(data: bytes) -> Any:

@@ -20,10 +20,10 @@ from typing import Any
 
 import pytest
 
-from raftctl.client.calls import chunk_core
-from raftctl.client.calls.chunk_core import STRIPE_WIDTH, ChunkCore
+from raftctl.client.calls.maps import chunk_core
+from raftctl.client.calls.maps.chunk_core import STRIPE_WIDTH, ChunkCore
 from raftctl.client.executor import RaftExecutor
-from raftctl.client.pickling import dump_arguments, load_value
+from raftctl.client.serialization.pickling import dump_arguments, load_value
 from raftctl.client.sync_client import Client
 from raftd import errors
 from raftd.errors.futures import ClusterLost, TaskCancelled

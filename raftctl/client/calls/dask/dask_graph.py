@@ -20,7 +20,7 @@ from functools import partial
 from types import FunctionType
 from typing import Any
 
-from raftctl.client.calls.dask_shuffle import SETTING
+from raftctl.client.calls.dask.dask_shuffle import SETTING
 from raftd.errors import InvalidArguments
 
 Graph = dict[Any, Any]

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from raftctl.client import pickling
+from raftctl.client.serialization import pickling
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from raftd.tasks.python.pickling.pickle_parts import Part, part_of
 from raftd.tasks.python.runners.call_parts import (

@@ -1,0 +1,1 @@
+"""Runs Dask graphs as function calls. Start with `dask_scheduler`."""

@@ -1,0 +1,1 @@
+"""Groups the calls of a ``map`` into tasks: adaptively, by ``chunksize`` or as a job array. Start with `chunk_core`."""

@@ -1,0 +1,1 @@
+"""Turns calls into payloads and blobs, with the picklers in ``raftd.tasks.python``. Start with `pickling`."""
