@@ -8,7 +8,7 @@ slot terminates them and waits for their exit before it starts (``RunRequest.sto
 from __future__ import annotations
 
 from raftd.executor.slot_states import AttemptState
-from raftd.slot.protocol.frames import InterpreterOwner
+from raftd.slot.protocol.owners import InterpreterOwner
 from raftd.slot.system.syscalls import ProcessId, is_running
 
 _Key = tuple[int, InterpreterOwner]

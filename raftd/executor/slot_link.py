@@ -32,15 +32,9 @@ from raftd.executor.slot_states import AttemptState
 from raftd.executor.stack_dumps import DumpFile
 from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.store import STDERR, STDOUT, AttemptOutput
-from raftd.slot.protocol.frames import (
-    BlobResponse,
-    Decoder,
-    Frame,
-    OutputPipes,
-    QueueWriter,
-    StoreBlob,
-    encode,
-)
+from raftd.slot.protocol.attempt_queue import QueueWriter
+from raftd.slot.protocol.channel import Decoder, encode
+from raftd.slot.protocol.frames import BlobResponse, Frame, OutputPipes, StoreBlob
 from raftd.slot.system import syscalls
 from raftd.spec.records import BlobRef
 

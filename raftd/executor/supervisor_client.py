@@ -55,7 +55,7 @@ class SlotPipes:
     """raftd's ends of a slot process's sockets and pipes. The recipient must close them.
 
     Attributes:
-        queue_writer, queue_reader: see ``frames.QueueWriter``.
+        queue_writer, queue_reader: see ``attempt_queue.QueueWriter``.
     """
 
     slot: int

@@ -34,23 +34,21 @@ from raftd.slot.program.programs import (
     describe_spawn_error,
     usage_monitor,
 )
+from raftd.slot.protocol.attempt_queue import QueueReader, dequeue_request
+from raftd.slot.protocol.channel import Channel
 from raftd.slot.protocol.frames import (
     AttemptReport,
-    Channel,
     CommandLine,
     Continue,
     Idle,
     Isolated,
     Outcome,
     ProcessExited,
-    QueueReader,
     RunRequest,
     SlotReady,
     StopAcknowledged,
-    dequeue_request,
-    read_report,
-    shorten,
 )
+from raftd.slot.protocol.reports import read_report, shorten
 from raftd.slot.python.interpreter_pool import InterpreterPool, InterpreterProcess
 from raftd.slot.system import oom_score, syscalls
 from raftd.slot.system.children import ChildReaper

@@ -18,10 +18,10 @@ from pathlib import Path
 from raftd.slot.attempt.work_dirs import WorkDir
 from raftd.slot.patches import debugging
 from raftd.slot.patches.sigterm import RecordingHandler
+from raftd.slot.protocol.channel import Channel
 from raftd.slot.protocol.frames import (
     AttemptReport,
     BlobResponse,
-    Channel,
     FetchBlob,
     Frame,
     ProgressReport,
@@ -29,8 +29,8 @@ from raftd.slot.protocol.frames import (
     SignalRequest,
     StopRequest,
     StoreBlob,
-    shorten,
 )
+from raftd.slot.protocol.reports import shorten
 from raftd.tasks.context import AttemptCancelled, BlobUnavailable, TaskContext
 
 _THROTTLE_S = 0.1

@@ -22,7 +22,8 @@ from raftd.slot.attempt.launch import Launch, set_limits
 from raftd.slot.attempt.work_dirs import visible_files
 from raftd.slot.program.log_files import REPLICATION_INTERVAL_MS, LogFiles, open_log_files
 from raftd.slot.program.scripts import describe_exec_error, diagnose_script, exec_error_status, with_shell
-from raftd.slot.protocol.frames import AttemptReport, FilePhase, RunRequest, describe_error, shorten
+from raftd.slot.protocol.frames import AttemptReport, FilePhase, RunRequest
+from raftd.slot.protocol.reports import describe_error, shorten
 from raftd.slot.system import oom_score, syscalls
 from raftd.slot.system.children import ChildReaper
 from raftd.slot.system.process_tree import ProcessTree, RootFinder

@@ -45,26 +45,20 @@ from raftd.slot.patches import debugging, sigterm
 from raftd.slot.patches.own_packages import hide_node_packages
 from raftd.slot.patches.shared_memory import SharedMemoryTracker
 from raftd.slot.program.programs import open_payload, search_path
+from raftd.slot.protocol.attempt_queue import QueueReader, dequeue_request
+from raftd.slot.protocol.channel import Channel
 from raftd.slot.protocol.frames import (
     AttemptReport,
-    Channel,
     CommandLine,
     Continue,
     Frame,
     Idle,
-    InterpreterOwner,
     Isolated,
     OutputPipes,
-    QueueReader,
     RunRequest,
-    add_failure_result,
-    add_result,
-    dequeue_request,
-    describe_error,
-    interpreter_owner,
-    shorten,
-    write_report,
 )
+from raftd.slot.protocol.owners import InterpreterOwner, interpreter_owner
+from raftd.slot.protocol.reports import add_failure_result, add_result, describe_error, shorten, write_report
 from raftd.slot.python import failed_jobs, interpreter_shutdown
 from raftd.slot.python.input_cache import InputCache
 from raftd.slot.python.undeclared_files import UndeclaredFiles

@@ -24,14 +24,10 @@ from raftd.slot.attempt.work_dirs import remove_tree
 from raftd.slot.patches import shared_memory
 from raftd.slot.patches.own_packages import pin_sdk
 from raftd.slot.program.programs import ProgramRunner, hangup_pipe
-from raftd.slot.protocol.frames import (
-    Channel,
-    Frame,
-    InterpreterOwner,
-    QueueReader,
-    RunRequest,
-    interpreter_owner,
-)
+from raftd.slot.protocol.attempt_queue import QueueReader
+from raftd.slot.protocol.channel import Channel
+from raftd.slot.protocol.frames import Frame, RunRequest
+from raftd.slot.protocol.owners import InterpreterOwner, interpreter_owner
 from raftd.slot.python.interpreter import Interpreter, main, serve
 from raftd.slot.system import oom_score, syscalls
 from raftd.slot.system.children import ChildReaper

@@ -35,7 +35,7 @@ ENUMS = r"""
     reads.health:(Code|Severity) :ExitCode
 """
 CONSTANTS = r"""
-    storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL) (?<!frames):_?MAGIC :MARK
+    storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL) (?<!channel):_?MAGIC :MARK
     :PACKED_BLOB_BYTES :QUIET_TAG locations:([A-Z_]+|encode_item)
     :SCENE_PIN :UNWRAPPED runners.map_input:SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
     render.image:HEADER render.scenes:ROOT_NAME dashboard.attempts:COLUMNS

@@ -32,7 +32,8 @@ from raftd.scheduler.state.model import Task, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.security import join_file
-from raftd.slot.protocol.frames import AttemptReport, RunRequest, add_failure_result, add_result
+from raftd.slot.protocol.frames import AttemptReport, RunRequest
+from raftd.slot.protocol.reports import add_failure_result, add_result
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.attempt_stats import AttemptStats, Usage
 from raftd.spec.file_names import RUNTIME_ENV

@@ -16,7 +16,8 @@ from typing import Self, cast
 
 import cloudpickle
 
-from raftd.slot.protocol.frames import AttemptReport, RunRequest, add_failure_result, add_result
+from raftd.slot.protocol.frames import AttemptReport, RunRequest
+from raftd.slot.protocol.reports import add_failure_result, add_result
 from raftd.spec.file_names import STDIN
 from raftd.tasks.context import TaskContext, current_context, set_current_context
 from tests.raftctl.harness.cluster import ThreadedCluster

@@ -16,7 +16,8 @@ import pytest
 from raftd.executor.slot_link import SlotLink
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.protocol.frames import Frame, LargeRequest, QueueReader, QueueWriter, RunRequest
+from raftd.slot.protocol.attempt_queue import QueueReader, QueueWriter
+from raftd.slot.protocol.frames import Frame, LargeRequest, RunRequest
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import slot_pid
 from tests.raftd.slot.assignments import make_harness, python_task

@@ -9,7 +9,8 @@ from typing import cast
 
 from raftd.executor.slot_link import LinkHandler, SlotLink
 from raftd.executor.supervisor_client import SlotPipes
-from raftd.slot.protocol.frames import CommandLine, Continue, encode
+from raftd.slot.protocol.channel import encode
+from raftd.slot.protocol.frames import CommandLine, Continue
 
 
 @contextmanager

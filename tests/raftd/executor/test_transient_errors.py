@@ -11,7 +11,8 @@ from raftd.executor.oom_monitor import OomMonitor
 from raftd.executor.slot_link import BlobTransfers
 from raftd.output.store import OutputStore
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.protocol.frames import Continue, encode
+from raftd.slot.protocol.channel import encode
+from raftd.slot.protocol.frames import Continue
 from raftd.slot.system.syscalls import boottime_ms, is_running, process_id, unread_bytes
 from tests.raftd.executor.fakes import ExecutorHarness, FakeStore, make_assignment
 

@@ -6,7 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.executor.supervisor import MESSAGE_BYTES, ExitCause, Op, SupervisorMessage, decode
-from raftd.slot.protocol.frames import AttemptReport, BlobResponse, Decoder, RunRequest, encode
+from raftd.slot.protocol.channel import Decoder, encode
+from raftd.slot.protocol.frames import AttemptReport, BlobResponse, RunRequest
 from tests.support.reasons import task_error
 
 

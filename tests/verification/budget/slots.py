@@ -17,7 +17,9 @@ import msgspec
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.supervisor_client import SlotPipes
-from raftd.slot.protocol.frames import AttemptReport, RunRequest, SlotReady, add_result, encode
+from raftd.slot.protocol.channel import encode
+from raftd.slot.protocol.frames import AttemptReport, RunRequest, SlotReady
+from raftd.slot.protocol.reports import add_result
 from raftd.slot.system.syscalls import boottime_ms
 from raftd.tasks import builtin
 from raftd.tasks.context import TaskContext, set_current_context

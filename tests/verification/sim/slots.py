@@ -75,7 +75,7 @@ class SimulatedLink:
         """Always None, because the pool would try to remove the directory."""
         return None
 
-    # Methods of ``frames.QueueWriter``.
+    # Methods of ``attempt_queue.QueueWriter``.
 
     def put(self, request: RunRequest) -> bool:
         is_valid = self._pool.now_ms() < request.deadline_ms

@@ -7,7 +7,8 @@ from typing import cast
 import pytest
 
 from raftd.slot.attempt.attempt_link import AttemptLink
-from raftd.slot.protocol.frames import AttemptReport, Channel
+from raftd.slot.protocol.channel import Channel
+from raftd.slot.protocol.frames import AttemptReport
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,8 @@ import pytest
 
 from raftd.slot.attempt.attempt_link import AttemptLink
 from raftd.slot.attempt.work_dirs import WorkDir
-from raftd.slot.protocol.frames import BlobResponse, Channel, StoreBlob
+from raftd.slot.protocol.channel import Channel
+from raftd.slot.protocol.frames import BlobResponse, StoreBlob
 from tests.support.threads import races
 
 

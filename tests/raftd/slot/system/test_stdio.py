@@ -17,7 +17,8 @@ import pytest
 
 from raftd.executor.slot_pool import DAEMONIZED_REASON
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.protocol.frames import Decoder, FetchBlob, SlotReady, StopRequest, encode
+from raftd.slot.protocol.channel import Decoder, encode
+from raftd.slot.protocol.frames import FetchBlob, SlotReady, StopRequest
 from raftd.spec.reason_messages import describe_reason
 from raftd.tasks.context import current_context
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
