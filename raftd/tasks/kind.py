@@ -9,7 +9,7 @@ from typing import Literal, TypeAlias
 
 from raftd.base.extras import install_hint
 from raftd.errors import InvalidArguments
-from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
 from raftd.tasks.context import TaskContext
 
 Args: TypeAlias = tuple[str, ...]

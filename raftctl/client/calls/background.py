@@ -20,7 +20,7 @@ from raftctl.client.serialization import pickling
 from raftctl.client.serialization.parts import pickle_call
 from raftctl.client.submission import EnqueueOptions, Submission, resolve_synonym
 from raftd import errors
-from raftd.spec.file_names import BACKGROUND_JOB, SINGLE_CALL_VARIABLE
+from raftd.spec.task_variables import BACKGROUND_JOB, SINGLE_CALL_VARIABLE
 from raftd.tasks.python.reporting.call_warnings import issue_once
 from raftd.tasks.python.state.stamps import Stamps
 

@@ -37,7 +37,8 @@ from raftctl.client.serialization.parts import NO_CALL, pickle_call
 from raftctl.client.submission import OPTIONS, CallOptions, EnqueueOptions, Submission, reject_unknown
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.file_names import PROJECT, SINGLE_CALL_VARIABLE
+from raftd.spec.file_names import PROJECT
+from raftd.spec.task_variables import SINGLE_CALL_VARIABLE
 from raftd.tasks.python.reporting.call_warnings import issue_once
 from raftd.tasks.python.runners.chunks import EachItem, EachRow
 from raftd.tasks.python.state.stamps import Stamps

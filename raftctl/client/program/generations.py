@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup
 from raftctl.client.program.modules import MODULE_TRACKER
-from raftd.spec.file_names import GLOBALS_VARIABLE, RELOADS_VARIABLE
+from raftd.spec.task_variables import GLOBALS_VARIABLE, RELOADS_VARIABLE
 from raftd.tasks.environment.runtime_env import MainProgram, ModuleObjects, entered, own_modules, own_places
 from raftd.tasks.python.reporting.call_warnings import issue_once
 from raftd.tasks.python.state import random_generators

@@ -33,17 +33,10 @@ from raftd.base.digests import digest_of
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import SLURM_RANGE_VARIABLES, SLURM_TASK_ID
-from raftd.spec.file_names import (
-    PINNED_PREFIX,
-    PRIVATE_CWD,
-    PROJECT,
-    RUNTIME_ENV,
-    RUNTIME_ENV_VARIABLE,
-    SHELL_VARIABLE,
-    input_files,
-)
+from raftd.spec.file_names import PINNED_PREFIX, PRIVATE_CWD, PROJECT, RUNTIME_ENV, input_files
 from raftd.spec.shells import USER_SHELLS
 from raftd.spec.submitter_ids import with_variant
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE, SHELL_VARIABLE
 from raftd.tasks.environment.runtime_env import SETUP, RuntimeEnv, encrypt, entered
 from raftd.tasks.python.state.stamps import Stamps
 

@@ -41,8 +41,9 @@ from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import UsageError
 from raftd.errors import ExitCode
-from raftd.spec.file_names import SHELL_VARIABLE, from_utf8
+from raftd.spec.file_names import from_utf8
 from raftd.spec.placeholders import fill
+from raftd.spec.task_variables import SHELL_VARIABLE
 
 app = CommandGroup()
 

@@ -26,8 +26,9 @@ from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Accepted, Rejection
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.encoding import encode
-from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.settings import Settings
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
 
 IdempotentCommand: TypeAlias = Submit | Variant | SubmitGraph | Retry
 """Commands and merged submissions that carry a request id."""

@@ -21,12 +21,8 @@ from raftd.scheduler.state.members import Bootstrap
 from raftd.scheduler.state.model import Keys, Node, StopReason, Task, TaskSpec
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.tables import PackedTask, SharedSpecTask, as_task, pack
-from raftd.spec.file_names import (
-    NOT_IN_BACKUP,
-    RUNTIME_ENV,
-    RUNTIME_ENV_VARIABLE,
-    split_runtime_env,
-)
+from raftd.spec.file_names import RUNTIME_ENV
+from raftd.spec.task_variables import NOT_IN_BACKUP, RUNTIME_ENV_VARIABLE, split_runtime_env
 
 SKIPPED_IDS = 1_000_000
 """A restore skips this many ids, plus one per millisecond since the backup, so that no id refers to two tasks.

@@ -35,8 +35,9 @@ from raftd.slot.system.resource_limits import (
     status_reason,
 )
 from raftd.spec.attempt_stats import STAGING, STORING, AttemptStats, Usage
-from raftd.spec.file_names import PROJECT, SHELL_VARIABLE, STDIN, from_utf8
+from raftd.spec.file_names import PROJECT, STDIN, from_utf8
 from raftd.spec.reasons import Reason, ReasonCode
+from raftd.spec.task_variables import SHELL_VARIABLE
 from raftd.tasks.context import AttemptFailed
 
 _INTERRUPT_GRACE_MS = 500

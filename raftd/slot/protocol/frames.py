@@ -13,11 +13,8 @@ import msgspec
 from raftd.slot.system.syscalls import ProcessId
 from raftd.spec.arrays import SLURM_TASK_ID
 from raftd.spec.attempt_stats import NO_STATS, AttemptStats
-from raftd.spec.file_names import (
-    RUNTIME_ENV_VARIABLE,
-    SINGLE_CALL_VARIABLE,
-)
 from raftd.spec.reasons import Reason
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE, SINGLE_CALL_VARIABLE
 
 # Bounded because a task can forge these values, and they must fit in the node's own messages.
 _Mode: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=0o777)]

@@ -7,13 +7,8 @@ from typing import NamedTuple
 from raftd.slot.protocol.frames import (
     RunRequest,
 )
-from raftd.spec.file_names import (
-    BACKGROUND_JOB,
-    PROJECT,
-    RELOADS_VARIABLE,
-    SINGLE_CALL_VARIABLE,
-    input_files,
-)
+from raftd.spec.file_names import PROJECT, input_files
+from raftd.spec.task_variables import BACKGROUND_JOB, RELOADS_VARIABLE, SINGLE_CALL_VARIABLE
 
 
 class InterpreterOwner(NamedTuple):

@@ -75,9 +75,9 @@ from raftd.slot.system.stdio import (
     stderr_backup,
 )
 from raftd.slot.system.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
-from raftd.spec.file_names import GLOBALS_VARIABLE, SCHEDULED_AT_VARIABLE
 from raftd.spec.reason_messages import describe_reason
 from raftd.spec.reasons import Reason, ReasonCode
+from raftd.spec.task_variables import GLOBALS_VARIABLE, SCHEDULED_AT_VARIABLE
 from raftd.tasks import registry
 from raftd.tasks.context import (
     STOP_CALLBACKS,

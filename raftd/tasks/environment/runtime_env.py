@@ -2,7 +2,7 @@
 
 Environment variables can hold secrets, so they must not appear in the log or in any response. The client stores the
 runtime environment as a blob, encrypted because any token holder can read blobs. The key exists only in the task record
-(``raftd.spec.file_names.RUNTIME_ENV_VARIABLE``), and no response includes it.
+(``raftd.spec.task_variables.RUNTIME_ENV_VARIABLE``), and no response includes it.
 
 Calls need the program's own modules as they were at its first call. On a local cluster, the same blob therefore
 includes their source, excluding installed packages. Remote nodes cannot read the program's directory, so they receive
@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from raftd import __version__
 from raftd.base.paths import exists
-from raftd.spec.file_names import RUNTIME_ENV_VARIABLE, split_runtime_env
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE, split_runtime_env
 from raftd.tasks.context import AttemptFailed
 from raftd.tasks.environment import tracebacks
 from raftd.tasks.environment.path_modules import FINDER, PathModule, SubmittedSourceLoader

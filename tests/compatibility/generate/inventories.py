@@ -44,8 +44,8 @@ CONSTANTS = r"""
     blobs.packs:(_HEADER|_INDEX_ENTRY|_INDEX_HEADER|_NAME) codec.entry_summary:NO_OP raftd.errors:INTERNAL_CODE
     monitoring.metrics:OTHER output.store:(STDERR|STDOUT)
     rules.request_ids:OWNER_SEPARATOR
-    spec.arrays:SLURM_\w+
-    spec.file_names:(MAP_INPUT|NOT_IN_BACKUP|PINNED_PREFIX|PROJECT|STDIN|RUNTIME_ENV|_INDEX_SEPARATOR)
+    spec.arrays:SLURM_\w+ spec.task_variables:NOT_IN_BACKUP
+    spec.file_names:(MAP_INPUT|PINNED_PREFIX|PROJECT|STDIN|RUNTIME_ENV|_INDEX_SEPARATOR)
     security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)
     scheduler.status:REMOVED
     system.syscalls:SLOT_NAME

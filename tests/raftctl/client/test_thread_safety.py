@@ -31,7 +31,8 @@ from raftctl.client.program.main_program import MainTracker
 from raftctl.client.program.modules import ModuleTracker
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
 from raftd.errors import ClientClosed
-from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
 from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster

@@ -19,8 +19,9 @@ from raftd.scheduler.state.commands import DeleteBlobs, NameBlob, RecordBlob
 from raftd.scheduler.state.model import Dependency, Invitation, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.settings import Settings
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
 from raftd.wire import backup_archive
 from raftd.wire.backup_archive import check_backup, read_backup
 from tests.raftd.blobs.fakes import store_replica

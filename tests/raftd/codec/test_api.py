@@ -15,8 +15,8 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import GraphEdge, GraphTask
 from raftd.scheduler.state.model import Attempt, Condition, Dependency, TaskSpec, TaskState
 from raftd.scheduler.state.wall_clock import WallClock
-from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
 from raftd.spec.records import FencingToken
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
 from tests.raftd.scheduler.world import SchedulerWorld, graph, submission
 
 WALL_CLOCK = WallClock()

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.environment.runtime_env import RuntimeEnv, encode_modules, encrypt
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment

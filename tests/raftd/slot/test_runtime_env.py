@@ -18,14 +18,9 @@ from msgspec.structs import replace
 from raftd import __version__
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.protocol.frames import RunRequest
-from raftd.spec.file_names import (
-    NOT_IN_BACKUP,
-    PROJECT,
-    RELOADS_VARIABLE,
-    RUNTIME_ENV,
-    RUNTIME_ENV_VARIABLE,
-)
+from raftd.spec.file_names import PROJECT, RUNTIME_ENV
 from raftd.spec.reason_messages import describe_reason
+from raftd.spec.task_variables import NOT_IN_BACKUP, RELOADS_VARIABLE, RUNTIME_ENV_VARIABLE
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.environment import cipher
 from raftd.tasks.environment.runtime_env import (

@@ -6,7 +6,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 from raftd.base.digests import digest_of
-from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
 from raftd.tasks.environment.runtime_env import RuntimeEnv, read
 
 

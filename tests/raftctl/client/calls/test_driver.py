@@ -23,8 +23,8 @@ from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.file_names import RUNTIME_ENV_VARIABLE
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
 from tests.raftctl.client.calls.sample_calls import add, fail, wait_until_accepted
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner

@@ -27,7 +27,8 @@ from raftctl.client.sync_client import Client
 from raftd import __version__
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
 from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.tasks.runtime_env import decode_runtime_env

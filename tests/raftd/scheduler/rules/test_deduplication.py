@@ -16,8 +16,9 @@ from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Rejection
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.settings import Settings
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.invariants import request_records
 from tests.raftd.scheduler.world import START_MS, SchedulerWorld, submission

@@ -25,8 +25,9 @@ from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.validation.submissions import MAX_REQUEST_ID_CHARS, MAX_RETRIES
 from raftd.services.scheduler.submissions import SubmissionHandler
-from raftd.spec.file_names import RUNTIME_ENV, RUNTIME_ENV_VARIABLE
+from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES, MAX_PAYLOAD_BYTES
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
 from tests.raftd.codec.formats import previous_format
 from tests.raftd.node.executors import FakeExecutor
 from tests.raftd.services.members import GrpcMember, grpc_cluster

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.system.syscalls import process_table
-from raftd.spec.file_names import SHELL_VARIABLE
 from raftd.spec.reason_messages import describe_reason
+from raftd.spec.task_variables import SHELL_VARIABLE
 from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.slot.assignments import python_task, run_call, with_runtime_env

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.state.attach import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.spec.file_names import SINGLE_CALL_VARIABLE
+from raftd.spec.task_variables import SINGLE_CALL_VARIABLE
 from tests.raftd.executor.fakes import token
 from tests.raftd.executor.slot_processes import wait_until_started
 from tests.raftd.slot.assignments import make_harness, python_task, run_call
