@@ -503,9 +503,8 @@ class _Pool:
 
     def create_references(self, output_keys: set[object]) -> GraphReferences | None:
         """Return a tracker for one Dask graph's stored values, or None unless all nodes are known to load them."""
-        from raftctl.client.calls.dask.dask_references import (
-            GraphReferences,  # lazy: most programs do not need it
-        )
+        # Lazy: most programs do not need it.
+        from raftctl.client.calls.dask.dask_references import GraphReferences
 
         connection = self._connection
         with contextlib.suppress(Unavailable, ClientClosed):  # the calls wait through an outage, or report it

@@ -53,9 +53,8 @@ def prepare(
     message = submitter.build_message(name, env, options.priority, is_chunk=False)
     message.env[SINGLE_CALL_VARIABLE] = BACKGROUND_JOB
     if options.request_id:
-        from raftctl.client.calls.fingerprint import (
-            fingerprint,  # lazy: it imports every type that it supports
-        )
+        # Lazy: it imports every type that it supports.
+        from raftctl.client.calls.fingerprint import fingerprint
 
         message.fingerprint = fingerprint(fn, args, kwargs)
     if options.cron and (homes := list_own_objects([*stamps, *packer.generations.list_snapshot_objects()])):

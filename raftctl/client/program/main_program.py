@@ -195,9 +195,8 @@ class ExecutorSetup:
         self.payload: tuple[Setup, dict[str, bytes]] = Setup(self._source, keeps_env=True), {}
         self.max_tasks = max_tasks
         if max_tasks:
-            from raftd.tasks.python.state.main_program import (
-                set_max_tasks_per_child,  # lazy: it imports cloudpickle
-            )
+            # Lazy: it imports cloudpickle.
+            from raftd.tasks.python.state.main_program import set_max_tasks_per_child
 
             self._initializer = set_max_tasks_per_child
             self._initargs = max_tasks, initializer, self._initargs

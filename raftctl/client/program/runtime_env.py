@@ -436,9 +436,8 @@ class RuntimeEnvPacker:
             elif is_function and options.send_modules:
                 spec.modules, modules = MODULE_TRACKER.modules()
             if is_function and not (self.is_local and options.send_modules):  # a project sends no modules
-                from raftd.tasks.python.reporting import (
-                    package_versions,  # imported lazily: importlib.metadata is slow
-                )
+                # Lazy: importlib.metadata is slow.
+                from raftd.tasks.python.reporting import package_versions
 
                 spec.packages = package_versions.imported()
             self._encoded = self._with_setup(self._encode(spec, modules), spec)

@@ -8,7 +8,7 @@ An interpreter with GPUs or a memory limit releases the queue after every attemp
 lets the slot measure each attempt, and lets another slot kill the idle interpreter without racing with the next one.
 
 Threads and child processes also survive between attempts. They die with the interpreter, which the slot kills before it
-reports an attempt that was stopped, or in which a failed call left something running (``raftd.slot.attempt.leftovers``).
+reports an attempt that was stopped, or in which a failed call left something running (``attempt.leftovers``).
 A background job ends it with any failure (``raftd.slot.python.failed_jobs``).
 
 stdout and stderr are pipes to raftd, which therefore captures output from native code and child processes too, and can

@@ -80,11 +80,11 @@ class MainProgram(Struct):
         setup: the executor's per-interpreter initialization.
         forwarding: None unless the submitter asks for log records (``raftd.tasks.python.reporting.call_logging``).
         library_settings: see ``raftd.tasks.python.state.library_settings``.
-        module_objects: the pickled table (``raftd.tasks.python.state.module_objects``) of each module attribute that ``__main__``
+        module_objects: the pickled table (``state.module_objects``) of each module attribute that ``__main__``
             refers to, by module and name. It is empty if the object is too expensive to pickle. Modules without tables
             are those whose import may have changed these objects.
         virtual_env: the real path of the virtual environment, if any.
-        checksums: those of the variables in the user's modules, by module and name (``raftd.tasks.python.state.unsent_state``).
+        checksums: those of the variables in the user's modules, by module and name (``state.unsent_state``).
     """
 
     argv: tuple[bytes, ...] = (b"",)
@@ -126,7 +126,7 @@ class RuntimeEnv(Struct):
         limits: the submitter's rlimits, as (soft, hard) pairs by name, such as ``RLIMIT_NOFILE``.
         version: the client version, set by ``encode``.
         encoding: the submitter's filesystem encoding; empty if the task does not share its files.
-        packages: see ``raftd.tasks.python.reporting.package_versions.imported``; empty if the task uses the submitter's own packages.
+        packages: see ``reporting.package_versions.imported``; empty if the task uses the submitter's own packages.
         path_modules: the modules that the submitter loaded by path, by name.
         deleted_env: the variables that the submitter has deleted since its first call.
     """

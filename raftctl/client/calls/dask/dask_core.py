@@ -19,7 +19,7 @@ from raftd.spec.limits import MAX_PAYLOAD_BYTES
 C = TypeVar("C")
 
 MAX_BATCH_BYTES = 4 * MAX_PAYLOAD_BYTES
-"""The limit on a batch's pickled calls. The node limits their results (``raftd.tasks.python.runners.chunks.RESULTS_BYTES``)."""
+"""The limit on a batch's pickled calls. The node limits their results (``runners.chunks.RESULTS_BYTES``)."""
 
 
 @dataclass(frozen=True, order=True, slots=True)

@@ -1,6 +1,7 @@
 """Sends the chunks that `chunk_core` plans, and distributes their outcomes to the individual futures.
 
-The function is pickled once, and each call's arguments separately. ``raftd.tasks.python.runners.chunks`` is the node side.
+The function is pickled once, and each call's arguments separately.
+``raftd.tasks.python.runners.chunks`` is the node side.
 """
 
 from __future__ import annotations
