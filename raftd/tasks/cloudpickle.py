@@ -74,6 +74,8 @@ make_skeleton_class = globals()["_make_skeleton_class"]
 should_pickle_by_reference = globals()["_should_pickle_by_reference"]
 DYNAMIC_CLASS_TRACKER_BY_ID = globals()["_DYNAMIC_CLASS_TRACKER_BY_ID"]
 
+CLASS_RECONSTRUCTOR_NAMES = ("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate")
+
 _BasePickler: Any = globals()["Pickler"]
 DISPATCH_TABLE = _BasePickler._dispatch_table
 

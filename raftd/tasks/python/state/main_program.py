@@ -412,7 +412,7 @@ def add_advice(error: BaseException) -> None:
     """Attach a hint to an exception that probably occurred because the main script has not run here."""
     missing_files.add_note(error)
     names = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
-    cannot_copy = not names.isdisjoint(("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate"))
+    cannot_copy = not names.isdisjoint(cloudpickle.CLASS_RECONSTRUCTOR_NAMES)
     cannot_import = {"load", "<module>"} <= names and not isinstance(error, ImportError | SyntaxError)
     is_django = type(error).__name__ in ("AppRegistryNotReady", "ImproperlyConfigured")
     is_likely = cannot_copy or cannot_import or is_django or _is_unregistered_class(error, "load" in names)
