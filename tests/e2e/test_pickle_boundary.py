@@ -102,6 +102,7 @@ def run_audited(cluster: ProcessCluster, program: str, *expected_modules: str) -
     modules = set(log.read_text().split())
     assert modules >= set(expected_modules)
     assert {module for module in modules if not module.startswith(("raftd.tasks.", "raftd.errors"))} == set()
+    assert not [module for module in modules if module.count(".") > 2], "add it to raftd.tasks.pickled_names"
     return stdout
 
 

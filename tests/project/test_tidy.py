@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from cloudpickle import cloudpickle
 
+from raftd.tasks.pickled_names import ALIASES
 from tests.project.source_files import (
     PACKAGES,
     ROOT,
@@ -194,3 +195,17 @@ def test_only_one_module_uses_private_cloudpickle_names() -> None:
     uses = re.compile(rf"cloudpickle\._[^_]|\b({'|'.join(private)})\b")
     files = [path for name, path in product_modules().items() if name != "raftd.tasks.cloudpickle"]
     assert_none(lines_matching(uses, files), "raftd.tasks.cloudpickle gives each private name a public one")
+
+
+def test_product_code_names_no_pickle_alias() -> None:
+    """Strings count, too: a preload such as ``import_module(alias)`` would succeed, but load nothing."""
+    files = [path for name, path in product_modules().items() if name != "raftd.tasks.pickled_names"]
+    violations = lines_matching(re.compile(rf"\b({'|'.join(map(re.escape, ALIASES))})\b"), files)
+    violations += [
+        f"{relative_name(path)}:{node.lineno}"
+        for path in files
+        for node in ast_nodes(path)
+        if isinstance(node, ast.ImportFrom)
+        if any(f"{node.module}.{alias.name}" in ALIASES for alias in node.names)
+    ]
+    assert_none(violations, "only pickles use the aliases in raftd.tasks.pickled_names")
