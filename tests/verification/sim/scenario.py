@@ -19,11 +19,19 @@ from tests.verification.sim.world import SimulatedWorld
 
 
 class Scenario(SimulatedWorld, ABC):
-    """Three nodes, by default each with four slots, 8G of memory and two GPUs. Subclasses implement ``play``."""
+    """By default three nodes, each with four slots, 8G of memory and two GPUs. Subclasses implement ``play``."""
 
-    def __init__(self, seed: int, slots: int = 4, settings: Settings | None = None) -> None:
+    def __init__(self, seed: int, slots: int = 4, settings: Settings | None = None, nodes: int = 3) -> None:
         super().__init__(
-            Plan(seed=seed, faults=(), fault_s=0, clients=0, slots=slots, settings=settings or Settings())
+            Plan(
+                seed=seed,
+                faults=(),
+                fault_s=0,
+                clients=0,
+                nodes=nodes,
+                slots=slots,
+                settings=settings or Settings(),
+            )
         )
         self._request_count = 0
 
