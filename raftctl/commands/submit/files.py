@@ -75,7 +75,8 @@ async def attach_files(
     submission = await resolver.resolve(replace(submission, inputs=tuple(upstream)))
     names = resolve_inputs(local_paths, get_array(submission))
     uploads = dict.fromkeys(names if local.project is None else [*names, PROJECT], "")
-    await get_connection(client).uploader.check_limits(uploads, get_array(submission))
+    if uploads:
+        await get_connection(client).uploader.check_limits(uploads, get_array(submission))
     submission = replace(UserDefaults(options, client).apply(replace(submission, files=uploads)), files={})
     if submission.kind == "shell":
         directory = get_connection(client).runtime_env.resolve_cwd(replace(submission, files=uploads))
