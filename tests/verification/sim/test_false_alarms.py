@@ -81,7 +81,8 @@ class LastReplicaOnLostDisk(BlobScenario):
 
     async def play(self) -> None:
         leader = await self.leader()
-        victim = next(machine for machine in self.machines if machine.name != leader.name)
+        victim, bystander = (machine for machine in self.machines if machine.name != leader.name)
+        bystander.blob_disk.set_full(True)
         digest = await self.submit_payload(only_on=(victim.name,))
         victim.lost = True
         self.blob_invariants.record_destroyed(victim.name, digest)
