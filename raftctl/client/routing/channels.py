@@ -310,19 +310,18 @@ class ChannelPool:
         return response
 
     async def download(
-        self, address: str, rpc: StreamRpc[Req, Res], request: Req, idle_s: float, initial_s: float = 0.0
+        self, address: str, rpc: StreamRpc[Req, Res], request: Req, idle_s: float
     ) -> AsyncGenerator[Res, None]:
         """Yield the responses of a streaming RPC to one node, failing if the stream stalls.
 
         Args:
             idle_s: the timeout for each response.
-            initial_s: the timeout for the first response, if different.
 
         Raises:
             RaftdError: the node returned an error, or the stream broke or timed out.
         """
         call = rpc(self.stubs(address))(request, metadata=self.metadata)
-        timeout_s = self.latency.extend(initial_s or idle_s)
+        timeout_s = self.latency.extend(idle_s)
         try:
             while True:
                 with self.map_errors(address):
