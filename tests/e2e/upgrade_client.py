@@ -335,15 +335,15 @@ def retry_with_overrides() -> None:
 def retry_with_timeout() -> None:
     """Remove a task's run timeout, which is rejected before format 10."""
     with Client() as client:
-        task = client.submit(raftctl.Submission("noop", run_timeout=1, delay=3_600))
-        client.cancel(task)
+        script = 'test "$RAFTD_ATTEMPT" != 1'
+        task = client.submit(raftctl.Submission("shell", ("sh", "-c", script), run_timeout=600))
+        client.wait(task)
         try:
             client.retry(task, run_timeout=0)
         except raftctl.IncompatibleVersion:
-            assert client.task(task).state == "cancelled"
-        else:
-            assert client.task(task).run_timeout_ms == 0
-            client.cancel(task)
+            client.retry(task)
+        client.result(task)
+        assert client.task(task).run_timeout_ms == (0 if _active_format() >= 10 else 600_000)
 
 
 def dask_graph() -> None:
