@@ -117,7 +117,8 @@ def test_closure_from_an_edited_module_shows_its_submitted_source(
 def test_earlier_call_that_finishes_later_is_not_last(one_slot: ProcessCluster, tmp_path: Path) -> None:
     program = """
         earlier = client.with_options(delay="1h").call(int)
-        client.call(int).result()  # calls are accepted in order
+        while earlier.task_id is None:  # a later call's result can overtake its acceptance
+            client.call(int).result()
         job = client.enqueue(int)
         client.cancel(earlier.task_id)
         client.gather([earlier], return_exceptions=True)
