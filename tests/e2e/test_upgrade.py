@@ -1,4 +1,4 @@
-"""Upgrades from the last release to this checkout, and rejection of the incompatible 0.5.0.
+"""Upgrades from 1.0.0 and the last release to this checkout, and rejection of the incompatible 0.5.0.
 
 Every upgrade includes a format switch. While the checkout still has the released format, it therefore poses as a later
 version with new fields, a new command and a gated rule (``tests.compatibility.next_version``).
@@ -58,9 +58,8 @@ pytestmark = [
     pytest.mark.requires("git", files=[".git"]),
 ]
 
-RELEASED_VERSION = LAST_RELEASE
-RELEASED_FORMAT = 9
-HAS_NEW_FORMAT = FORMAT > RELEASED_FORMAT
+RELEASED_FORMATS = {"1.0.0": 8, "1.1.0": 9}
+HAS_NEW_FORMAT = RELEASED_FORMATS[LAST_RELEASE] < FORMAT
 NEW_VERSION = __version__ if HAS_NEW_FORMAT else NEXT_VERSION
 NEW_FORMAT = FORMAT if HAS_NEW_FORMAT else NEXT_FORMAT
 LEGACY_VERSION = "0.5.0"
@@ -168,24 +167,30 @@ def finish(process: subprocess.Popen[str], code: int = 0) -> str:
     return stdout
 
 
-@pytest.fixture(scope="module")
-def released_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The source code of the last release. Requires a full clone."""
+@pytest.fixture
+def release() -> str:
+    """The version to upgrade from."""
+    return LAST_RELEASE
+
+
+@pytest.fixture
+def released_version(tmp_path_factory: pytest.TempPathFactory, release: str) -> Path:
+    """The source code of `release`. Requires a full clone."""
     source = tmp_path_factory.mktemp("released") / "source"
-    export_source(find_release(RELEASED_VERSION), source, *PACKAGES, "pyproject.toml", HASHER_FILE)
-    add_digest_log(source, source / HASHER_FILE, RELEASED_FORMAT)
+    export_source(find_release(release), source, *PACKAGES, "pyproject.toml", HASHER_FILE)
+    add_digest_log(source, source / HASHER_FILE, RELEASED_FORMATS[release])
     return source
 
 
-@pytest.fixture(scope="module")
-def next_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture
+def next_version(tmp_path_factory: pytest.TempPathFactory, release: str) -> Path:
     """A copy of this checkout, with a made-up format if it has no new one."""
     source = tmp_path_factory.mktemp("next")
     if HAS_NEW_FORMAT:
         copy_checkout(source)
     else:
         build_next_version(source)
-    add_digest_log(source, ROOT / HASHER_FILE, RELEASED_FORMAT)
+    add_digest_log(source, ROOT / HASHER_FILE, RELEASED_FORMATS[release])
     return source
 
 
@@ -216,12 +221,12 @@ def only_on(cluster: ProcessCluster, node: str) -> Iterator[None]:
     cluster.run("node", "uncordon", *others)
 
 
-def assert_versions(cluster: ProcessCluster, *, upgraded: set[str]) -> None:
+def assert_versions(cluster: ProcessCluster, release: str = LAST_RELEASE, *, upgraded: set[str]) -> None:
     """Check each node's version, and that the cluster uses the new format exactly if all nodes are upgraded."""
     cluster.run("cluster", "wait", "--for", "healthy", "--timeout", "120s")
     cluster.run("submit", "--wait", "noop")  # gives the leader a chance to switch too early
-    nodes = {name: NEW_VERSION if name in upgraded else RELEASED_VERSION for name in cluster.nodes()}
-    expected = RELEASED_FORMAT if RELEASED_VERSION in nodes.values() else NEW_FORMAT
+    nodes = {name: NEW_VERSION if name in upgraded else release for name in cluster.nodes()}
+    expected = RELEASED_FORMATS[release] if release in nodes.values() else NEW_FORMAT
     assert cluster.json("version", "--timeout", "60s")["nodes"] == nodes
     wait_until(lambda: cluster.json("version")["format"] == expected, timeout_s=60, what=f"format {expected}")
 
@@ -314,9 +319,11 @@ def scheduled_times(cluster: ProcessCluster) -> list[str]:
 
 
 @pytest.mark.requires(modules=["dask"])
+@pytest.mark.parametrize("release", ["1.0.0", LAST_RELEASE])
 def test_rolling_upgrade(
     make_cluster: ClusterFactory,
     tmp_path: Path,
+    release: str,
     released_version: Path,
     next_version: Path,
     capfd: pytest.CaptureFixture[str],
@@ -326,7 +333,7 @@ def test_rolling_upgrade(
     old = Installation(cluster, tmp_path / "old", released_version)
     new = Installation(cluster, tmp_path / "new", next_version)
     old.start_cluster(members=3, settings='snapshot_entries = 500\nconsistency_check_interval = "2s"\n')
-    assert_versions(cluster, upgraded=set())
+    assert_versions(cluster, release, upgraded=set())
     old.run_steps("watched_job", "enqueue", "fill")
     old.raftctl("run", "-d", "--name=program-schedule", "--cron=* * * * *", "true")
 
@@ -346,25 +353,25 @@ def test_rolling_upgrade(
     ):
         # An old leader with a new executor, then the reverse.
         new.raftctl("node", "restart", "n1")
-        assert_versions(cluster, upgraded={"n1"})
+        assert_versions(cluster, release, upgraded={"n1"})
         use_cluster(leader="n3", executor="n1")
         use_cluster(leader="n1", executor="n2")
 
         # One old worker is enough to keep the old format.
         new.raftctl("node", "restart", "n2")
         new.raftctl("node", "restart", "n3")
-        assert_versions(cluster, upgraded=MEMBERS)
+        assert_versions(cluster, release, upgraded=MEMBERS)
         use_cluster(leader="n2", executor="w1")
 
         # After a rollback, the old version loads the new one's snapshots, and runs the jobs that it accepted.
         new.run_steps("enqueue_jobs")
         old.raftctl("cluster", "restart", "--rolling")
-        assert_versions(cluster, upgraded=set())
+        assert_versions(cluster, release, upgraded=set())
         cluster.run("node", "label", "n1", "jobs=open")
         new.run_steps("collect_jobs", *NEW_FEATURES)
 
         new.raftctl("cluster", "restart", "--rolling", "--drain")
-        assert_versions(cluster, upgraded={*MEMBERS, "w1"})
+        assert_versions(cluster, release, upgraded={*MEMBERS, "w1"})
         run_count = len(scheduled_times(cluster))
         if not HAS_NEW_FORMAT:
             wait_until(lambda: "format" in cluster.nodes()["n1"]["labels"], 60, "the made-up command")
