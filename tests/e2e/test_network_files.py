@@ -117,3 +117,15 @@ def test_array_at_the_file_limit_causes_no_election(site: Site) -> None:
 
     assert site.read_json("job info many")["pending"] == MAX_ARRAY_FILES
     assert site.read_json("status")["term"] == term
+
+
+def test_paired_array_at_the_file_limit_causes_no_election(site: Site) -> None:
+    site.write_inputs(MAX_ARRAY_FILES, 16)
+    site.run("raftctl run -d --name first --delay 1h --each f='in/*' echo {f}")
+    term = site.read_json("status")["term"]
+
+    site.run("raftctl run -d --name second --after first:each --each f='in/*' --in {f} cat {f}")
+    site.run("raftctl cancel second && raftctl retry second")
+
+    assert site.read_json("job info second")["pending"] == MAX_ARRAY_FILES
+    assert site.read_json("status")["term"] == term
