@@ -29,6 +29,7 @@ from raftctl.client.submission import Submission
 from raftd.base.digests import digest_of
 from raftd.base.formats import FORMAT
 from raftd.errors import BlobNotFound, OutcomeUnknown, RaftdError, Unavailable
+from raftd.spec.file_names import name_for_index
 from tests.raftd.backup.contents import read_contents
 from tests.support.process_cluster import ProcessCluster
 from tests.support.waiting import wait_until
@@ -60,6 +61,7 @@ LANES = 3
 WORKER_LANES = 2
 """Lanes pinned to the worker. With only a random share of tasks, its disk usage would vary by 10% without a leak."""
 MAP_COUNT = 50
+ARRAY_FILE_COUNT = 2_000
 PAUSE_S = 15.0
 PLANNED_FAILURES = {
     "raising-parent": TaskState.FAILED,
@@ -67,12 +69,15 @@ PLANNED_FAILURES = {
     functions.square.__name__: TaskState.CANCELLED,  # a fault can end any parent's attempt
     "broken-producer": TaskState.FAILED,
     "blocked-consumer": TaskState.CANCELLED,
+    "timed-out": TaskState.FAILED,
 }
 """By task name, because the watch can report a task before its submitter knows the id."""
 REQUIRED_COUNTS = (
     "scheduled runs",
     "pipelines",
     "fixed pipelines",
+    "raised timeouts",
+    "file arrays",
     "named maps",
     "background jobs",
     "large background jobs",
@@ -160,6 +165,8 @@ class MixedRun:
             ("raising parent", 80, partial(self._run_raising_parent, second)),
             ("cancelled parent", 90, partial(self._run_cancelled_parent, second)),
             ("fix", 45, partial(self._fix_pipeline, first)),
+            ("timeout", 45, partial(self._raise_timeout, second)),
+            ("file array", 900, partial(self._run_file_array, operator)),  # once per quarter of an hour
         ]
         for lane, client in enumerate((first, second) * LANES):
             steps.append((f"files {lane}", 8, partial(self._run_pipeline, client, lane)))
@@ -242,6 +249,41 @@ class MixedRun:
             self._outputs[task_id] = name, digest_of(data)
             self._read(client, task_id, name, data)
         self._checker.count("fixed pipelines")
+
+    def _raise_timeout(self, client: Client, iteration: int) -> None:
+        """Let a task time out, and retry it with a longer run timeout or none."""
+        # Without the gate, the first attempt could finish while its node is frozen.
+        gate = self._cluster.home / f"gate-{iteration}"
+        body = f"until [ -e '{gate}' ]; do sleep 1; done; sleep 3"
+        task_id = self._submit(client, body, name="timed-out", run_timeout=1).task_id
+        self._wait_for(client, task_id, TaskState.FAILED)
+        gate.touch()
+
+        run_timeout_s = 600 if iteration % 2 else 0
+        [requeued] = client.retry(task_id, run_timeout=run_timeout_s)
+        self._record(RETRY, task_id, requeued_count=requeued.requeued_count)
+        task = self._wait_for(client, task_id, TaskState.SUCCEEDED)
+        assert task.run_timeout_ms == 1000 * run_timeout_s, f"wrong run timeout: {task}"
+        self._checker.count("raised timeouts")
+
+    def _run_file_array(self, client: Client, iteration: int) -> None:
+        """Run an array in which each task appends its id to its own input file."""
+        directory = self._cluster.home / f"array-{iteration}"
+        directory.mkdir()
+        contents = [f"{self._seed}/{iteration}/{index}\n".encode() for index in range(ARRAY_FILE_COUNT)]
+        for index, data in enumerate(contents):
+            (directory / str(index)).write_bytes(data)
+        digests = client.upload_files(*directory.iterdir())
+        files = {name_for_index(int(name), "a"): digest for name, digest in digests.items()}
+        body = "(cat a; echo $RAFTD_TASK_ID) >b"
+        job = self._submit(client, body, array=range(ARRAY_FILE_COUNT), files=files, outputs=("b",))
+
+        tasks = client.wait(job.task_ids, timeout=2 * TIMEOUT_S, on_finished=self._observe_task)
+        for task, data in zip(tasks, contents, strict=True):
+            digest = digest_of(data + f"{task.task_id}\n".encode())
+            assert task.output_files["b"].digest == digest, f"wrong output file: {task}"
+            self._outputs[task.task_id] = "b", digest  # the next backup must contain it
+        self._checker.count("file arrays")
 
     def _read(self, client: Client, task_id: str, name: str, expected: bytes) -> None:
         actual: bytes | Exception
