@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from raftd.scheduler.state.model import Task, TaskSpec
 from raftd.scheduler.state.released_formats import canonical_bytes, task_sizer
 from raftd.spec.arrays import ArrayRange, Value
+from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 
 _get_spec = attrgetter("spec")
@@ -147,7 +148,9 @@ class FinishedSizes:
 
 
 def records_bytes(tasks: Sequence[Task]) -> int:
-    """Return the total size of task records, counting equal specs once."""
+    """Return the total size of task records, counting equal specs once.
+
+    The size depends on the version, so rules must not use it. The canonical one would slow down every task.
+    """
     specs = set(map(_get_spec, tasks))
-    specs_bytes = canonical_bytes(*specs) + sum(map(_overhead_bytes, specs))
-    return specs_bytes + sum(map(task_sizer(), map(_without_spec, tasks)))
+    return encoded_bytes(*specs, *map(_without_spec, tasks)) + sum(map(_overhead_bytes, specs))
