@@ -44,8 +44,8 @@ CONSTANTS = r"""
     blobs.packs:(_HEADER|_INDEX_ENTRY|_INDEX_HEADER|_NAME) codec.entry_summary:NO_OP raftd.errors:INTERNAL_CODE
     monitoring.metrics:OTHER output.store:(STDERR|STDOUT)
     rules.request_ids:OWNER_SEPARATOR
-    spec.arrays:SLURM_\w+ spec.task_variables:NOT_IN_BACKUP
-    spec.file_names:(MAP_INPUT|PINNED_PREFIX|PROJECT|STDIN|RUNTIME_ENV|_INDEX_SEPARATOR)
+    spec.arrays:SLURM_\w+ spec.task_variables:(NOT_IN_BACKUP|BACKGROUND_JOB) spec.attempt_stats:(STAGING|STORING)
+    spec.file_names:(MAP_INPUT|PINNED_PREFIX|PROJECT|STDIN|RUNTIME_ENV|INDEX_SEPARATOR)
     security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)
     scheduler.status:REMOVED
     system.syscalls:SLOT_NAME
@@ -53,6 +53,7 @@ CONSTANTS = r"""
     storage.snapshot_files:(SUFFIX|TEMP_SUFFIX|_BLOCK|_CRC|_HEADER|_TRAILER) storage.wal:_MARK
     reporting.call_warnings:_ONCE tasks.files:TASK_DIR state.main_program:MEMBERS tasks.registry:GROUP
     state.module_objects:(NESTED|STATELESS|TABLE) reads.selectors:(PARTLY_RETRIED|WITHOUT_JOB)
+    state.random_generators:STAMP_PREFIX state.unsent_state:LOST
     render.bundle:ROOT_NAME render.tile:HEADER
     transport.channels:(CLUSTER|FROM_NAME|FROM_STORE|TO_STORE)
 """
