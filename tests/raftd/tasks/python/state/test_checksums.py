@@ -62,3 +62,15 @@ X = [Meta("Hostile", (base,), methods)() for base in (object, dict, list, set, s
 HUGE = 10 ** 5000
 """
     assert {"X", "Proxy"} <= compute(monkeypatch, source).keys()
+
+
+def test_checksums_are_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node compares its checksums with a client's, so a change would cause false warnings during upgrades."""
+    source = "A = {'ports': [1, 2.5]}; B = list(range(1000)); C = Box(Slots(Mode.A)); D = 'x' * 1000"
+    assert compute(monkeypatch, CLASSES + source) == {
+        "Slots": 50724,
+        "A": 26907,
+        "B": 11512,
+        "C": 6861,
+        "D": 8487,
+    }
