@@ -139,7 +139,7 @@ def diagnose_tls_error(details: str, tls: TlsConfig) -> tuple[str, str] | None:
     # handshake, the details end with "Handshake read failed (Socket closed)" instead.
     if tls.identity and "failed to connect" in details and details.endswith(": Socket closed"):
         return (
-            "rejected this node's certificate: it has expired, belongs to another cluster, or has an old key",
+            "rejected this node's certificate (expired, from another cluster, or an old key), or is stopping",
             f"check the clocks and restart this node. If a member missed a key rotation, {_STALE_MEMBER_HINT}",
         )
     return next(((diagnosis, hint) for fragment, diagnosis, hint in _TLS_ERRORS if fragment in details), None)
