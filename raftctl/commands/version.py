@@ -55,4 +55,6 @@ async def _fetch_node_infos(options: GlobalOptions, client: AsyncClient) -> dict
         if not options.target.is_default:
             raise
         return {}  # the default cluster need not exist
+    if view.unresponsive:
+        output.notify(options, f"note: version unknown, no response from: {', '.join(view.unresponsive)}")
     return dict(sorted(view.infos.items()))
