@@ -482,14 +482,17 @@ class Supervisor:
         dying = [slot for slot in self._slots if slot.dying]
         if not dying or syscalls.boottime_ms() < self._next_kill_ms:
             return
+        # A dying slot's orphans are reparented to this process, so kill every child that is not a healthy slot. Healthy
+        # slots are subreapers and keep their own orphans.
+        healthy_pids = {slot.pid for slot in self._slots if not slot.dying}
         if syscalls.LINUX:
             # Signal first: the scan allocates memory, so it stalls in a cgroup that exceeds memory.high. The kernel
             # kills a dead slot's program and interpreters (``syscalls.kill_group_on_hangup``), and we adopt the rest.
             self._kill_groups()
+            # If the tasks starve the node of CPU time, both a slot's exit and the scan take seconds.
+            for _ in range(2):  # the second pass finds the processes that were orphaned during the first
+                _kill_trees(syscalls.main_thread_children(os.getpid()) - healthy_pids)
         table = process_table()
-        # A dying slot's orphans are reparented to this process, so kill every child that is not a healthy slot. Healthy
-        # slots are subreapers and keep their own orphans.
-        healthy_pids = {slot.pid for slot in self._slots if not slot.dying}
         roots = children(os.getpid(), table) - healthy_pids
         if not syscalls.LINUX:  # the table lists a dead slot's orphans under that slot
             dead_pids = {slot.pid for slot in dying} - table.keys()
@@ -534,6 +537,15 @@ class Supervisor:
         else:
             self._start_backoffs[slot.index].reset()
             self._start_at_ms[slot.index] = 0
+
+
+def _kill_trees(roots: set[int]) -> None:
+    """Kill these processes and the descendants that can be found without a scan, with their groups, parents first."""
+    pending = list(roots)
+    while pending:
+        pid = pending.pop()
+        pending += syscalls.main_thread_children(pid)
+        send_signal((-pid, pid), signal.SIGKILL)
 
 
 def update_trees(slots: list[SlotProcess], to_kill: set[int], table: ProcessTable) -> None:

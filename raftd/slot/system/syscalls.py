@@ -444,6 +444,15 @@ def child_pids(thread_ids: Iterable[int] = ()) -> set[int]:
     return pids
 
 
+def main_thread_children(pid: int) -> set[int]:
+    """Return the children of a process's main thread without a scan, or nothing if the kernel does not list them."""
+    try:
+        with open(f"/proc/{pid}/task/{pid}/children", "rb", buffering=0) as file:
+            return set(map(int, file.read().split()))
+    except OSError:
+        return set()
+
+
 def send_signal(pids: Iterable[int], signum: signal.Signals) -> set[int]:
     """Signal each process, ignoring those that have exited.
 

@@ -30,12 +30,14 @@ class FakeKernel:
 
     Attributes:
         on_scan: receives each scan's result, and may change it.
+        unlisted: the processes that only a scan finds, such as the children of other threads.
     """
 
     def __init__(self) -> None:
         self.table = {10: os.getpid(), 11: 10, 12: 11, 20: os.getpid(), 21: 20}
         self.sessions = {10: 10, 11: 10, 12: 10, 20: 20, 21: 20}
         self.unkillable: set[int] = set()
+        self.unlisted: set[int] = set()
         self.zombies: list[int] = []
         self.scan_count = 0
         self.on_scan: Callable[[dict[int, int]], None] = lambda _: None
@@ -45,6 +47,9 @@ class FakeKernel:
         table = dict(self.table)
         self.on_scan(table)
         return table
+
+    def children(self, pid: int) -> set[int]:
+        return syscalls.children(pid, self.table) - self.unlisted
 
     def send(self, pids: Iterable[int], number: signal.Signals) -> set[int]:
         """Kill the processes, and reparent their children to the supervisor."""
@@ -63,6 +68,7 @@ class FakeKernel:
 def kernel(monkeypatch: pytest.MonkeyPatch) -> FakeKernel:
     kernel = FakeKernel()
     monkeypatch.setattr(syscalls, "LINUX", True)
+    monkeypatch.setattr(syscalls, "main_thread_children", kernel.children)
     monkeypatch.setattr(supervisor, "process_table", kernel.scan)
     monkeypatch.setattr(supervisor, "send_signal", kernel.send)
     monkeypatch.setattr(os, "waitpid", kernel.waitpid)
@@ -116,14 +122,13 @@ def test_unkillable_process_blocks_only_its_own_slot(
     assert [*instance._start_at_ms] == [second.index, first.index]
 
 
-def test_slot_is_killed_before_first_scan(instance: supervisor.Supervisor, kernel: FakeKernel) -> None:
-    """A scan allocates memory, so it can stall for minutes in a cgroup that exceeds ``memory.high``."""
+def test_tree_is_killed_before_first_scan(instance: supervisor.Supervisor, kernel: FakeKernel) -> None:
+    """A scan takes seconds if the tasks starve the node of CPU time, and minutes above ``memory.high``."""
     scans: list[dict[int, int]] = []
     kernel.on_scan = scans.append
     instance._start_killing(instance._slots[0], ExitCause.EXPIRED)
     kill_until(instance, lambda: len(instance._slots) == 1, "the slot to be removed")
-    assert 10 not in scans[0]
-    assert kernel.table.keys() == {20, 21}
+    assert scans[0].keys() == kernel.table.keys() == {20, 21}
 
 
 def test_daemon_forked_during_scan_dies_before_slot_is_reported(
@@ -137,6 +142,7 @@ def test_daemon_forked_during_scan_dies_before_slot_is_reported(
             kernel.send((11, 12), signal.SIGKILL)
             del table[11], table[12]
 
+    kernel.unlisted = {11, 13}
     kernel.on_scan = fork_and_die
     instance._start_killing(instance._slots[0], ExitCause.EXPIRED)
     kill_until(instance, lambda: len(instance._slots) == 1, "the slot to be removed")
