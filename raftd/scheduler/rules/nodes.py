@@ -78,6 +78,8 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
         if updated != old:
             ctx.change_node(NodeChange.UPDATED if old.health is Health.UP else NodeChange.UP, updated)
         return Registered(command.name, command.incarnation, repeated=True)
+    # Include the slots that nested waits may add again, or their recorded times could overlap the old incarnation's.
+    old_slot_count = len(old.finished_at_ms) if old is not None and state.format >= 10 else 0
     node = Node(
         name=command.name,
         store_id=command.store_id,
@@ -92,7 +94,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
         executing=(None,) * command.slots,
         operator_labels=() if old is None else old.operator_labels,
         drain_deadline_ms=0 if old is None else old.drain_deadline_ms,
-        finished_at_ms=(ctx.now_ms,) * command.slots,
+        finished_at_ms=(ctx.now_ms,) * max(command.slots, old_slot_count),
         invitation=command.invitation,
         temporary=command.temporary and member is None,
         expires_at_ms=command.expires_at_ms,

@@ -208,3 +208,20 @@ def test_attempt_times_never_overlap_on_recreated_slot() -> None:
         world.wait()
         attempts.append(world.task(inner).attempts[-1])
     assert attempts[0].finished_at_ms <= attempts[1].started_at_ms
+
+
+def test_recorded_times_on_added_slot_do_not_predate_restart() -> None:
+    """A report that reaches a new leader can date an attempt too early."""
+    world = SchedulerWorld(["n1"])
+    outer, inner = world.submit(), world.submit()
+    for incarnation in (2, 3):
+        world.register("n1", incarnation)
+        restarted_at_ms = world.now_ms
+        world.advance(60_000)
+        world.occupy(outer)
+        world.wait(outer)
+        world.place()
+
+    world.vacate(inner, started_at_ms=restarted_at_ms - 10)
+
+    assert world.attempt(inner).started_at_ms >= restarted_at_ms
