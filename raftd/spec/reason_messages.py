@@ -55,6 +55,12 @@ _CLAUSES: Mapping[str, list[str]] = {
         ", only {names}",
         " and {more} more",
     ],
+    ReasonCode.INPUT_IN_ARCHIVE: [
+        (
+            "{pattern!r} would skip the files of {source}, which returned an archive (a directory, or over 100 "
+            "files); let each task return its own directory, such as out/SAMPLE, and select 'out/*'"
+        )
+    ],
     ReasonCode.INPUT_LOST: [
         (
             "output file {file!r} of {source} is lost; resubmit that task and use the new id, "

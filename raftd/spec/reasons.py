@@ -97,6 +97,7 @@ class ReasonCode(StrEnum):
 
     # Since format 10
     LEASE_EXPIRY_LIMIT = auto()
+    INPUT_IN_ARCHIVE = auto()
 
 
 PROCESS_CRASH_CODES = (ReasonCode.PROCESS_DIED, ReasonCode.OUT_OF_MEMORY)

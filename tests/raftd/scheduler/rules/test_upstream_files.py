@@ -211,6 +211,50 @@ def test_colliding_directory_names_get_index_prefixes() -> None:
     assert received_files(world, selective) == {"1/": job.task_ids[1]}
 
 
+def run_partly_archived_job(world: SchedulerWorld, pattern: str, archive: str = "./") -> int:
+    """Let t1 and t2 return individual files, and t3 an archive. Return the id of their consumer."""
+    job = world.submit_array(3)
+    consumer = submit(world, f"j{job.job_id}:{pattern}").first_task_id
+    run_with_outputs(world, 1, "out/a.csv", "out/log", first_digest=10)
+    run_with_outputs(world, 2, "out/b.csv", "out/log", first_digest=20)
+    run_with_outputs(world, 3, archive, first_digest=30)
+    return consumer
+
+
+@pytest.mark.parametrize(
+    ("pattern", "archive"),
+    [("*.csv", "./"), ("out/a*", "./"), ("out/log", "./"), ("*/out/log", "./"), ("out/*.csv", "out/")],
+)
+def test_pattern_that_would_skip_archived_files_fails(pattern: str, archive: str) -> None:
+    world = SchedulerWorld(["n1"])
+    consumer = world.task(run_partly_archived_job(world, pattern, archive))
+    assert consumer.state is TaskState.FAILED
+    assert code_of(consumer.reason) == ReasonCode.INPUT_IN_ARCHIVE
+    assert "t3" in describe_reason(consumer.reason)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "archive", "digests"),
+    [
+        ("out/a.csv", "./", {10}),
+        ("out/c.csv", "./", {30}),
+        ("1/out/*", "./", {20, 21}),
+        ("*", "./", {10, 11, 20, 21, 30}),
+        ("out/*.csv", "plots/", {10, 20}),
+    ],
+)
+def test_archive_does_not_affect_other_patterns(pattern: str, archive: str, digests: set[int]) -> None:
+    world = SchedulerWorld(["n1"])
+    consumer = run_partly_archived_job(world, pattern, archive)
+    assert set(received_files(world, consumer).values()) == digests
+
+
+def test_pattern_skips_archived_files_before_format_10() -> None:
+    world = SchedulerWorld(["n1"], format=9)
+    consumer = run_partly_archived_job(world, "*.csv")
+    assert received_files(world, consumer) == {"out/a.csv": 10, "out/b.csv": 20}
+
+
 def test_task_with_inputs_can_be_retried() -> None:
     world = SchedulerWorld(["n1"])
     first = world.submit()
