@@ -77,6 +77,18 @@ PROGRAMS = {
             assert warned("name", "start over") == (name >= "d")
         assert call(os.getpid) == pid
         """,
+    "added and deleted class attributes start over": """
+        class Base: rate = 1
+        class Tuned(Base): pass
+        @functools.cache
+        def cached(): return Tuned.rate
+        def rates(): return Tuned.rate, cached()
+        results = [call(rates)]
+        results += [call(rates) for Tuned.rate in (2, 1, 3)]  # cloudpickle omits the inherited value
+        del Tuned.rate
+        results.append(call(rates))
+        assert results == [(rate, rate) for rate in (1, 2, 1, 3, 1)], results
+        """,
     "closures and order in an imported dict arrive": """
         from project import CFG
         for k in 1, 2, 3:

@@ -448,6 +448,7 @@ class CallPickler(_Pickler):
             stateful = {name: item for name, item in attributes.items() if name[:2] != "__" or callable(item)}
             stamps = self._fingerprint_all(stateful, "the attribute {} of the class {}", value)
             self._record_carried(stateful, f"{value.__name__}.")
+            self.carried[f"{value.__name__}.__dict__"] = Stamp(" ".join(stateful))  # cloudpickle sorts them
             if table := self.build_table(stateful.values()):
                 stamps[TABLE] = table
             return factory, values, (attributes, stamps), None, None, main_program.set_class

@@ -66,6 +66,7 @@ _stamps: dict[str, str | None] = {}  # the latest stamp received for each name
 _pending_objects: dict[str, dict[str, bytes]] = {}  # the part of `MainProgram.module_objects` not yet applied
 _cached_functions: WeakSet[Any] = WeakSet()
 _class_attributes: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()  # those that no call has added
+_stamped_attributes: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()  # those received with a stamp
 
 NO_BYTECODE = "-B"
 """The only Python option that can be applied equally well after startup."""
@@ -597,6 +598,7 @@ def set_attributes(cls: type, state: Any) -> None:
 def set_class(cls: type, state: Any) -> None:
     """Restore a top-level ``__main__`` class. Its attributes are stamped and persist like globals."""
     attributes, stamps = state
+    _delete_stale_attributes(cls, stamps)
     attributes = _select_changed(attributes, stamps, vars(cls), f"{id(cls)}.")
     if TABLE in stamps:
         _defer_link(Link(stamps[TABLE], cls, {name: stamps.get(name, "") for name in attributes}))
@@ -604,6 +606,21 @@ def set_class(cls: type, state: Any) -> None:
     _class_attributes.setdefault(cls, set(vars(cls))).update(attributes)
     _globals[cls.__name__] = shared[cls.__name__] = cls
     _load_annotations(cls)
+
+
+def _delete_stale_attributes(cls: type, stamps: Mapping[str, str]) -> None:
+    """Delete the attributes that only an earlier generation has sent.
+
+    The submitter has deleted them, or set them to the inherited value, which cloudpickle omits.
+    """
+    names = _stamped_attributes.setdefault(cls, set())
+    for name in names - stamps.keys():
+        if _stamps.get(f"{id(cls)}.{name}") is None:
+            names.discard(name)
+            _class_attributes.get(cls, set()).discard(name)
+            if name in vars(cls):
+                type.__delattr__(cls, name)
+    names.update(stamps)
 
 
 @pickled
