@@ -50,7 +50,7 @@ class ModuleTracker:
     edited meanwhile. After a reload, calls use the new version, as the program does.
 
     Attributes:
-        reloads: the number of reloads that changed a module's source or file.
+        reloads: the number of reloads that changed a module's source, file or package data.
     """
 
     def __init__(self) -> None:
@@ -97,7 +97,16 @@ class ModuleTracker:
         return self._version
 
     def _reread(self, module: ModuleType) -> None:
+        """Read a module again, with the package data that it may have just loaded."""
         file = _source_file(module)
+        self._update(file, module)
+        package, _, submodule = module.__name__.partition(".")
+        if file in self._specs or not submodule:  # a submodule's first import must not restart processes
+            for name, path in list(self._files.items()):
+                if name.startswith(f"{package}/") and not name.endswith(_SUFFIXES):
+                    self._update(str(path))
+
+    def _update(self, file: str, module: ModuleType | None = None) -> None:
         if (previous := self._contents.pop(file, None)) is not None and previous != self._read(file, module):
             self.reloads += 1
             self._version += 1

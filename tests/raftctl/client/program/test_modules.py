@@ -118,6 +118,33 @@ def test_modules_are_snapshotted_until_reloaded(directory: Path) -> None:
     assert shipped_files(tracker)["helper.py"] == "# changed"
 
 
+@pytest.mark.parametrize("name", ["pack", "pack.settings"])
+def test_reload_resends_package_data(directory: Path, name: str) -> None:
+    (directory / "pack/settings.py").touch()
+    module = importlib.import_module(name)
+    tracker = ModuleTracker()
+    shipped_files(tracker)
+    (directory / "pack/data/a b.txt").write_text("changed")
+    for _ in range(2):  # only the first reload finds a change
+        importlib.reload(module)
+        assert shipped_files(tracker)["pack/data/a b.txt"] == "changed"
+        assert tracker.reloads == 1
+
+    (directory / "pack/data/a b.txt").unlink()
+    importlib.reload(module)
+    assert "pack/data/a b.txt" not in shipped_files(tracker)
+
+
+def test_package_data_is_as_of_the_package_import(directory: Path) -> None:
+    (directory / "pack/settings.py").touch()
+    tracker = ModuleTracker()
+    shipped_files(tracker)
+    for name in ("pack", "pack.settings"):
+        (directory / "pack/data/a b.txt").write_text(f"before {name}")
+        importlib.import_module(name)
+        assert shipped_files(tracker)["pack/data/a b.txt"] == "before pack"
+
+
 def test_main_program_can_come_from_stdin(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     main = ModuleType("__main__")
     main.__file__ = "<stdin>"
