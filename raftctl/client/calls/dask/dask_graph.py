@@ -1,27 +1,31 @@
 """Adapts a Dask graph to processes that share neither memory nor files. Dask is imported lazily.
 
-Dask assumes that an unknown scheduler runs threads in one process. On a cluster, three of its operations would then
-silently lose data:
+Dask assumes that an unknown scheduler runs threads in one process. On a cluster, four of its operations would then
+silently give wrong results:
 
 - A disk shuffle appends to files in one node's temporary directory. It is rejected.
 - A write to an in-memory array changes the task's copy. It is rejected.
 - A write lock excludes only threads. Dependencies between the writes replace it.
+- A bag's task shuffle hashes a key's pickle, which can differ between processes. The hash function is replaced.
 
 They are recognized by the function that a task calls, because Dask renames keys when it fuses tasks.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import operator
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from enum import Enum
+from functools import cache, partial
 from types import FunctionType
 from typing import Any
 
 from raftctl.client.calls.dask.dask_shuffle import SETTING
 from raftd.errors import InvalidArguments
+from raftd.tasks.python.pickling.pickles import MAIN_NAMES
 
 Graph = dict[Any, Any]
 """Dask's graph nodes by key."""
@@ -79,6 +83,8 @@ def adapt(expression: Any, keys: Any, count_slots: Callable[[], int]) -> Graph:
                     f"the Dask graph shuffles on disk ({SETTING}), which loses or duplicates rows on a cluster",
                     f"dask.config.set({{{SETTING!r}: 'tasks'}}) before you build it; remove any 'disk' argument",
                 )
+            if name == "dask.bag.core.map_chunk":
+                _replace_key_hash(_resolve(task.args[0], scope))
             if name in _WRITES:
                 arguments = inspect.signature(task.func).bind(*task.args, **task.kwargs).arguments
                 _validate_target(_resolve(arguments.get("out"), scope))
@@ -131,6 +137,39 @@ def _resolve(argument: Any, scope: Graph) -> Any:
         argument = None if key in visited else scope.get(key)
         visited.add(key)
     return argument.value if isinstance(argument, DataNode) else argument
+
+
+def _replace_key_hash(function: object) -> None:
+    """If `function` hashes a bag's ``groupby`` keys, change it in place. It stays valid for other schedulers."""
+    if (
+        isinstance(function, partial)
+        and _qualified_name(function.func) == "dask.bag.chunk.groupby_tasks_group_hash"
+    ):
+        function.keywords["hash"] = _create_key_hash()
+
+
+@cache
+def _create_key_hash() -> Callable[[object], int]:
+    """Return Dask's hash function, made independent of the main file's classes.
+
+    Dask pickles those by value, including each process's own ``__file__``, so equal keys would form several groups.
+    The hash only selects a partition, so collisions are safe. As a closure, it needs no code of ours on the node.
+    """
+    from dask.base import tokenize
+
+    def strip_classes(key: Any) -> object:
+        if not isinstance(key, type):
+            if hasattr(key, "__dask_tokenize__"):
+                return key
+            if isinstance(key, Enum):
+                return key.name
+            if dataclasses.is_dataclass(key):
+                key = tuple(getattr(key, field.name) for field in dataclasses.fields(key) if field.compare)
+            if isinstance(key, tuple):
+                return tuple(map(strip_classes, key))
+        return None if getattr(key, "__module__", None) in MAIN_NAMES else key
+
+    return lambda key: int(tokenize(strip_classes(key)), 16)
 
 
 def _validate_target(target: Any) -> None:

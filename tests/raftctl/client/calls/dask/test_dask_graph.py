@@ -1,0 +1,49 @@
+"""Adapted Dask graphs, computed locally. To install Dask and run this file: ``WITH_DASK=1 scripts/test FILE``."""
+
+import dataclasses
+import enum
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raftctl.client.calls.dask.dask_graph import adapt
+
+pytestmark = [pytest.mark.check("dask"), pytest.mark.requires(modules=["dask"])]
+
+
+@pytest.mark.parametrize("shape", ["dataclass", "enum", "instance", "class", "nested"])
+def test_bag_groups_do_not_depend_on_how_a_main_class_pickles(shape: str) -> None:
+    import dask.bag
+
+    @dataclasses.dataclass(frozen=True)
+    class Key:
+        value: object
+        comment: int = dataclasses.field(default=0, compare=False)
+
+    class Parity(enum.Enum):
+        EVEN = 0
+        ODD = 1
+
+    class Members(frozenset[int]):
+        pass
+
+    classes: list[Any] = [Key, Parity, Members]
+    for cls in classes:
+        cls.__module__ = "__main__"
+    factories: dict[str, Callable[[int], object]] = {
+        "dataclass": lambda number: Key(number % 2, number),
+        "enum": lambda number: Parity(number % 2),
+        "instance": lambda number: Members([number % 2]),
+        "class": lambda number: classes[number % 2],
+        "nested": lambda number: (None, Key(Parity(number % 2))),
+    }
+
+    def make_key(number: int) -> object:
+        for cls in classes:
+            cls.origin = number  # stands for `__file__`, which differs between the nodes' processes
+        return factories[shape](number)
+
+    groups = dask.bag.range(24, 3).groupby(make_key, shuffle="tasks")
+    computed = groups.compute(scheduler=lambda graph, keys: dask.get(adapt(graph, keys, lambda: 1), keys))
+    assert [len(items) for _, items in computed] == [12, 12]
