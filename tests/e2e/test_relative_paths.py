@@ -116,7 +116,7 @@ def test_no_warning_without_lost_files(
 
 
 @pytest.mark.parametrize("is_remote", [True, False])
-def test_missing_relative_path_has_a_note_only_on_remote_nodes(
+def test_missing_path_has_a_note_only_on_remote_nodes(
     shared_small_cluster: ProcessCluster, tmp_path: Path, is_remote: bool
 ) -> None:
     program = f"""
@@ -144,6 +144,10 @@ def test_missing_relative_path_has_a_note_only_on_remote_nodes(
                 client.with_options(cwd=os.getcwd()).call(open, "in.csv"),
             ]
             assert not any(map(has_note, others))
+
+            # Dask, for example, makes paths absolute before it sends them.
+            notes = client.call(open, os.path.abspath("in.csv")).exception().__notes__
+            assert any("shared" in note for note in notes) == {is_remote}
     """
     run(shared_small_cluster, tmp_path, program, is_remote=is_remote)
 

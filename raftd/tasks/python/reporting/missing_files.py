@@ -15,21 +15,28 @@ _NOTE = (
     "raftd.tasks.context.current_context().files[NAME]"
 )
 
+_OTHER_PATH_NOTE = (
+    "this path refers to a remote node's file system\n"
+    "try: if it exists only on your machine, use shared storage, or read and write it in your own process"
+)
+
 _ABSOLUTE_PATH = re.compile(r"(?<![\w.])/")
 
 
 def add_note(error: BaseException) -> None:
-    """Attach a hint if the error is about a relative path in a remote node's temporary directory."""
+    """Attach a hint if the error is about a path, and the call runs in a remote node's temporary directory."""
     if not isinstance(error, FileNotFoundError):
         return
     try:
         directory = current_context()._remote_workdir
-        is_explained = directory is not None and _is_inside(_missing_path(error), directory)
+        if directory is None or not (path := _missing_path(error)):
+            return
+        note = _NOTE if _is_inside(path, directory) else _OTHER_PATH_NOTE
     except (RuntimeError, OSError):  # no task is running, or the call deleted its working directory
         return
     # Avoid `add_note`: the class may forbid attribute assignment. A nested call's error may have the note already.
-    if is_explained and _NOTE not in vars(error).setdefault("__notes__", []):
-        vars(error)["__notes__"].append(_NOTE)
+    if note not in vars(error).setdefault("__notes__", []):
+        vars(error)["__notes__"].append(note)
 
 
 def _missing_path(error: FileNotFoundError) -> str:
@@ -46,7 +53,5 @@ def _missing_path(error: FileNotFoundError) -> str:
 
 def _is_inside(path: str, directory: Path) -> bool:
     """Return whether a path is in the directory, or relative to it."""
-    if not path:
-        return False
     location = Path(path) if os.path.isabs(path) else Path.cwd()
     return location.resolve().is_relative_to(directory.resolve())
