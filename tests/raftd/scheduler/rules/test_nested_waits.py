@@ -216,11 +216,11 @@ def test_recorded_times_on_added_slot_do_not_predate_restart() -> None:
     outer, inner = world.submit(), world.submit()
     for incarnation in (2, 3):
         world.register("n1", incarnation)
-        restarted_at_ms = world.now_ms
         world.advance(60_000)
         world.occupy(outer)
         world.wait(outer)
         world.place()
+    restarted_at_ms = world.attempt(inner).occupied_at_ms - 60_000
 
     world.vacate(inner, started_at_ms=restarted_at_ms - 10)
 
