@@ -13,7 +13,6 @@ They are recognized by the function that a task calls, because Dask renames keys
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
 import operator
 from collections import defaultdict
@@ -155,6 +154,7 @@ def _create_key_hash() -> Callable[[object], int]:
     Dask pickles those by value, including each process's own ``__file__``, so equal keys would form several groups.
     The hash only selects a partition, so collisions are safe. As a closure, it needs no code of ours on the node.
     """
+    from cloudpickle import dumps
     from dask.base import tokenize
 
     def strip_classes(key: Any) -> object:
@@ -163,11 +163,10 @@ def _create_key_hash() -> Callable[[object], int]:
                 return key
             if isinstance(key, Enum):
                 return key.name
-            if dataclasses.is_dataclass(key):
-                key = tuple(getattr(key, field.name) for field in dataclasses.fields(key) if field.compare)
             if isinstance(key, tuple):
                 return tuple(map(strip_classes, key))
-        return None if getattr(key, "__module__", None) in MAIN_NAMES else key
+        pickled = dumps(key)
+        return None if any(name.encode() in pickled for name in MAIN_NAMES) else key
 
     return lambda key: int(tokenize(strip_classes(key)), 16)
 

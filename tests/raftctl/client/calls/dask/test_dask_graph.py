@@ -12,7 +12,7 @@ from raftctl.client.calls.dask.dask_graph import adapt
 pytestmark = [pytest.mark.check("dask"), pytest.mark.requires(modules=["dask"])]
 
 
-@pytest.mark.parametrize("shape", ["dataclass", "enum", "instance", "class", "nested"])
+@pytest.mark.parametrize("shape", ["dataclass", "enum", "instance", "class", "nested", "set", "custom eq"])
 def test_bag_groups_do_not_depend_on_how_a_main_class_pickles(shape: str) -> None:
     import dask.bag
 
@@ -28,7 +28,14 @@ def test_bag_groups_do_not_depend_on_how_a_main_class_pickles(shape: str) -> Non
     class Members(frozenset[int]):
         pass
 
-    classes: list[Any] = [Key, Parity, Members]
+    class ByComment(Key):
+        def __eq__(self, other: object) -> bool:
+            return hash(self) == hash(other)
+
+        def __hash__(self) -> int:
+            return self.comment
+
+    classes: list[Any] = [Key, Parity, Members, ByComment]
     for cls in classes:
         cls.__module__ = "__main__"
     factories: dict[str, Callable[[int], object]] = {
@@ -37,6 +44,8 @@ def test_bag_groups_do_not_depend_on_how_a_main_class_pickles(shape: str) -> Non
         "instance": lambda number: Members([number % 2]),
         "class": lambda number: classes[number % 2],
         "nested": lambda number: (None, Key(Parity(number % 2))),
+        "set": lambda number: frozenset([Key(number % 2)]),
+        "custom eq": lambda number: ByComment(number, number % 2),
     }
 
     def make_key(number: int) -> object:
