@@ -77,6 +77,16 @@ PROGRAMS = {
             assert warned("name", "start over") == (name >= "d")
         assert call(os.getpid) == pid
         """,
+    "the __init__ that a protocol adds does not start over": """
+        import typing
+        class Shape(typing.Protocol): pass
+        class Square(Shape): pass
+        seen = []
+        def count(): return seen.append(Square.__name__) or len(seen)
+        assert call(count) == 1
+        Square()
+        assert call(count) == 2
+        """,
     "added and deleted class attributes start over": """
         class Base: rate = 1
         class Tuned(Base): pass

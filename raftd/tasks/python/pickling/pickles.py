@@ -448,7 +448,10 @@ class CallPickler(_Pickler):
             stateful = {name: item for name, item in attributes.items() if name[:2] != "__" or callable(item)}
             stamps = self._fingerprint_all(stateful, "the attribute {} of the class {}", value)
             self._record_carried(stateful, f"{value.__name__}.")
-            self.carried[f"{value.__name__}.__dict__"] = Stamp(" ".join(stateful))  # cloudpickle sorts them
+            # A protocol's subclass gains an `__init__` when it is first instantiated.
+            self.carried[f"{value.__name__}.__dict__"] = Stamp(
+                " ".join(sorted(stateful.keys() - {"__init__"}))
+            )
             if table := self.build_table(stateful.values()):
                 stamps[TABLE] = table
             return factory, values, (attributes, stamps), None, None, main_program.set_class
