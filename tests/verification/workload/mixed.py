@@ -29,7 +29,6 @@ from raftctl.client.submission import Submission
 from raftd.base.digests import digest_of
 from raftd.base.formats import FORMAT
 from raftd.errors import BlobNotFound, OutcomeUnknown, RaftdError, Unavailable
-from raftd.spec.file_names import name_for_index
 from tests.raftd.backup.contents import read_contents
 from tests.support.process_cluster import ProcessCluster
 from tests.support.waiting import wait_until
@@ -273,9 +272,8 @@ class MixedRun:
         contents = [f"{self._seed}/{iteration}/{index}\n".encode() for index in range(ARRAY_FILE_COUNT)]
         for index, data in enumerate(contents):
             (directory / str(index)).write_bytes(data)
-        digests = client.upload_files(*directory.iterdir())
-        files = {name_for_index(int(name), "a"): digest for name, digest in digests.items()}
-        body = "(cat a; echo $RAFTD_TASK_ID) >b"
+        files = client.upload_files(directory / "{}", array=range(ARRAY_FILE_COUNT))
+        body = "(cat {}; echo $RAFTD_TASK_ID) >b"
         job = self._submit(client, body, array=range(ARRAY_FILE_COUNT), files=files, outputs=("b",))
 
         tasks = client.wait(job.task_ids, timeout=2 * TIMEOUT_S, on_finished=self._observe_task)
