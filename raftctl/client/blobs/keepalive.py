@@ -20,7 +20,8 @@ log = logging.getLogger(__name__)
 
 RENEW_INTERVAL_S = 15.0
 """A quarter of the minimum ``blob_retention_ms``."""
-MAX_CONCURRENT_RENEWALS = 64
+MAX_CONCURRENT_RENEWALS = 16
+"""Few enough that an overloaded leader can serve them all within `timeouts.INITIAL_RPC_S`."""
 
 
 class BlobKeepalive:
@@ -100,7 +101,9 @@ class BlobKeepalive:
             await self._renew_all(sample.union(self._retained, *self._pinned.values()))
             if self._has_failed or not 0 <= time.time() - renewed_at_s < self._retention_s / 4:
                 renewed_at_s, self._has_failed = time.time(), False
-                await self._renew_all(set(self.unsubmitted.values()) - sample)
+                due = [ref for ref in self.unsubmitted.values() if ref not in sample]
+                # Filter lazily, because the files may be submitted during a long round.
+                await self._renew_all(ref for ref in due if ref.digest in self.unsubmitted)
 
     async def _renew_all(self, refs: Iterable[BlobRef]) -> None:
         remaining = iter(refs)

@@ -53,15 +53,23 @@ class Router(ChannelPool):
             RaftdError: a non-retryable rejection or, on timeout, the most informative of the nodes' errors.
         """
         failover = Failover(self, timeout_s)
+        waited_s = 0.0
         while True:
             try:
                 address = await failover.next()
                 if work_s:
                     await self.ensure_up(address, min(failover.remaining_s, failover.probe_s), 0)
                 before_send(request)
-                rpc_s = failover.remaining_s + work_s if work_s else min(failover.remaining_s, failover.rpc_s)
+                # Every node forwards to the same leader. If that is slow, a retry with the same timeout would only
+                # lengthen its queue.
+                rpc_s = max(failover.rpc_s, min(2 * waited_s, timeouts.MAX_RPC_S))
+                rpc_s = failover.remaining_s + work_s if work_s else min(failover.remaining_s, rpc_s)
                 call = self.call_node(address, rpc, request, rpc_s)
-                response = await abort_on_new_leader(self, address, call)
+                sent_s = time.monotonic()
+                try:
+                    response = await abort_on_new_leader(self, address, call)
+                finally:
+                    waited_s = max(waited_s, time.monotonic() - sent_s)
                 if time.monotonic() - self.nodes.members_read_at_s >= timeouts.REFRESH_INTERVAL_S:
                     await self.refresh_members(address, failover.remaining_s)
                 return response

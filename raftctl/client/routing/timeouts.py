@@ -11,7 +11,7 @@ INITIAL_PROBE_S = 0.25
 """The liveness probe timeout. `Failover` doubles it after each round, up to `MAX_RPC_S`."""
 
 INITIAL_RPC_S = 2.0
-"""The unary RPC timeout, doubled in the same way."""
+"""The unary RPC timeout, doubled in the same way. `Router.call` also doubles it whenever it expires."""
 
 MAX_RPC_S = 30.0
 
