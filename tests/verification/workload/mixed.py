@@ -61,6 +61,8 @@ WORKER_LANES = 2
 """Lanes pinned to the worker. With only a random share of tasks, its disk usage would vary by 10% without a leak."""
 MAP_COUNT = 50
 ARRAY_FILE_COUNT = 2_000
+ARRAY_PERIOD_S = 900
+"""Once per quarter of an hour. Beside the other activities, an array takes most of that on two cores."""
 PAUSE_S = 15.0
 PLANNED_FAILURES = {
     "raising-parent": TaskState.FAILED,
@@ -165,7 +167,7 @@ class MixedRun:
             ("cancelled parent", 90, partial(self._run_cancelled_parent, second)),
             ("fix", 45, partial(self._fix_pipeline, first)),
             ("timeout", 45, partial(self._raise_timeout, second)),
-            ("file array", 900, partial(self._run_file_array, operator)),  # once per quarter of an hour
+            ("file array", ARRAY_PERIOD_S, partial(self._run_file_array, operator)),
         ]
         for lane, client in enumerate((first, second) * LANES):
             steps.append((f"files {lane}", 8, partial(self._run_pipeline, client, lane)))
@@ -275,12 +277,16 @@ class MixedRun:
         files = client.upload_files(directory / "{}", array=range(ARRAY_FILE_COUNT))
         body = "(cat {}; echo $RAFTD_TASK_ID) >b"
         job = self._submit(client, body, array=range(ARRAY_FILE_COUNT), files=files, outputs=("b",))
+        inputs = dict(zip(job.task_ids, contents, strict=True))
 
-        tasks = client.wait(job.task_ids, timeout=2 * TIMEOUT_S, on_finished=self._observe_task)
-        for task, data in zip(tasks, contents, strict=True):
-            digest = digest_of(data + f"{task.task_id}\n".encode())
+        def check(task: models.Task) -> None:
+            self._observe_task(task)
+            digest = digest_of(inputs.pop(task.task_id) + f"{task.task_id}\n".encode())
             assert task.output_files["b"].digest == digest, f"wrong output file: {task}"
             self._outputs[task.task_id] = "b", digest  # the next backup must contain it
+
+        client.wait(job.task_ids, timeout=ARRAY_PERIOD_S, on_finished=check)
+        assert not inputs, f"{len(inputs)} tasks of {job.job_id} were not reported"
         self._checker.count("file arrays")
 
     def _read(self, client: Client, task_id: str, name: str, expected: bytes) -> None:
