@@ -96,7 +96,7 @@ async function followFeed() {
         if (message.type === 'everything') {
           get('/command-prefix').then(prefix => setText(byId('command-prefix'), prefix), showError)
         }
-        if (message.type !== 'logs' && message.type !== 'raft') {
+        if (!['logs', 'raft', 'alive'].includes(message.type)) {
           tasks.invalidate()
           details.invalidate()
         }
