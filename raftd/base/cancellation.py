@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
@@ -35,10 +36,17 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
 
     This avoids ``except*`` because Python 3.11.2 (Debian 12) rewraps exceptions raised from such a handler.
     """
+    parent = asyncio.current_task()
+    assert parent is not None
+    cancel_count = parent.cancelling()
     try:
         async with asyncio.TaskGroup() as group:
             yield group
     except BaseExceptionGroup as failures:
+        # If a task fails after the block has ended, older versions leave the parent marked as cancelled. Its
+        # ``asyncio.timeout`` blocks would then raise ``CancelledError`` instead of ``TimeoutError``.
+        if sys.version_info < (3, 13) and parent.cancelling() > cancel_count:
+            parent.uncancel()
         error: BaseException = failures
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]

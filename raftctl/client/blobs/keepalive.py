@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 RENEW_INTERVAL_S = 15.0
 """A quarter of the minimum ``blob_retention_ms``."""
 MAX_CONCURRENT_RENEWALS = 16
-"""Few enough that an overloaded leader can serve them all within `timeouts.INITIAL_RPC_S`."""
+"""More would queue at a slow leader, ahead of the nodes' own requests."""
 
 
 class BlobKeepalive:

@@ -7,7 +7,7 @@ from raftctl.client import models as m
 from raftctl.client import wire
 from raftctl.client.reads.pagination import paginate
 from raftctl.client.routing.sender import Sender
-from raftd.base.cancellation import task_group
+from raftd.base.cancellation import cancel_and_wait
 from raftd.pb import scheduler_pb2 as pb
 
 MAX_CONCURRENT_READS = 16
@@ -43,7 +43,11 @@ async def read_tasks(sender: Sender, job_id: str, task_ids: Sequence[str]) -> tu
         async with semaphore:
             return await read_task(sender, task_id)
 
-    async with task_group() as group:
-        reads = [group.create_task(read_one(task_id)) for task_id in task_ids]
-    results = [read.result() for read in reads]
+    # A failing task group can swallow a cancellation, and a wait would then retry beyond its timeout.
+    reads = [asyncio.create_task(read_one(task_id)) for task_id in task_ids]
+    try:
+        results = await asyncio.gather(*reads)
+    except Exception:
+        await cancel_and_wait(*reads)
+        raise
     return [task for task, _ in results], min((index for _, index in results), default=0)

@@ -202,7 +202,7 @@ async def test_hung_node_uses_only_part_of_timeout(
         """Check the router's timeout, then replace it so that machine load cannot affect the outcome."""
         node = cluster.nodes[router.nodes.name_of(address)]
         if isinstance(message, CancelRequest):
-            assert timeout_s == timeouts.INITIAL_RPC_S or node.name == "n2"  # a retry may get more
+            assert timeout_s == timeouts.INITIAL_RPC_S or len(attempts) == 2  # the retry may get more
             attempts.append(node.name)
         return await call_node(router, address, rpc, message, timeout_s=0.01 if node.hangs else 60.0)
 
