@@ -84,7 +84,7 @@ def check_overwrite(files: Iterable[Path], *, force: bool) -> None:
 
 def write_new_member(directory: ClusterDirectory, record: ClusterRecord, node: NodeRecord) -> None:
     """Write the join file for a member that is about to be added."""
-    template = join_file.read(directory.newest_join_file(record))
+    template = directory.read_join_file(record)
     write(directory.join_file(node), template.for_new_member(node.name, node.address, _member_specs(record)))
 
 
@@ -99,7 +99,7 @@ async def invite_workers(directory: ClusterDirectory, record: ClusterRecord, cli
     names = chain([INVITATION], (f"{INVITATION}-{number}" for number in count(2)))
     name = next(name for name in names if name not in valid_names)
     token = await client.admin.invite(name, join_file.WORKER)
-    template = join_file.read(directory.newest_join_file(record))
+    template = directory.read_join_file(record)
     content = template.for_invitation(name, join_file.WORKER, token, _member_specs(record))
     write(directory.invitation_file, content)
 
@@ -116,7 +116,7 @@ def refresh_invitation(directory: ClusterDirectory, record: ClusterRecord) -> No
     if not exists(directory.invitation_file):
         return
     current = join_file.read(directory.invitation_file)
-    certificates = join_file.read(directory.newest_join_file(record)).signing_certificates
+    certificates = directory.read_join_file(record).signing_certificates
     updated = replace(current, members=_member_specs(record), signing_certificates=certificates)
     if updated != current:
         write(directory.invitation_file, updated)

@@ -59,6 +59,7 @@ from raftd.base.formats import BASE_FORMAT
 from raftd.base.paths import LOST_AND_FOUND, exists, is_dir, is_symlink, list_names
 from raftd.base.replacing import replacing
 from raftd.errors import (
+    ConfigError,
     CorruptState,
     LegacyCluster,
     NotFound,
@@ -67,6 +68,7 @@ from raftd.errors import (
     Remedy,
 )
 from raftd.security import join_file
+from raftd.security.join_file import JoinFile
 
 DATA: Final = "data"
 LOG: Final = "raftd.log"
@@ -237,10 +239,23 @@ class ClusterDirectory:
 
         Only running members update their files during ``cluster rotate-key``, so older files may be stale.
         """
-        files = [path for path in map(self.join_file, record.possible_members) if exists(path)]
-        if not files:
+        modified_ns = {}
+        for path in map(self.join_file, record.possible_members):
+            with contextlib.suppress(FileNotFoundError):
+                modified_ns[path] = path.stat().st_mtime_ns
+        if not modified_ns:
             raise CorruptState(f"the join files in {self.path} are missing", lost_majority_hint(self.name))
-        return max(files, key=lambda path: path.stat().st_mtime_ns)
+        return max(modified_ns, key=lambda path: modified_ns[path])
+
+    def read_join_file(self, record: ClusterRecord) -> JoinFile:
+        """Load `newest_join_file`. Raises CorruptState or ConfigError."""
+        while True:
+            path = self.newest_join_file(record)
+            try:
+                return join_file.read(path)
+            except ConfigError:
+                if exists(path):  # otherwise, another command has just removed that member
+                    raise
 
     def has_store(self, name: str) -> bool:
         """Return whether a node has a data directory."""
@@ -392,7 +407,12 @@ class ClusterDirectory:
         This covers a launcher that was killed between spawning the node and writing ``pid.json``.
         """
         lock = self.data(name) / "lock"
-        pid = lock.read_bytes().strip() if self._is_locked(name) else b""
+        if not self._is_locked(name):
+            return None
+        try:
+            pid, locked_at_s = lock.read_bytes().strip(), lock.stat().st_mtime
+        except FileNotFoundError:  # the holder was a command that deleted the node
+            return None
         if not pid.isdigit() or (identity := identify(int(pid))) is None:
             return None
         # The pid may come from another host. The marker rules that out, but is readable only on Linux and only until
@@ -400,7 +420,7 @@ class ClusterDirectory:
         is_marked = read_environment(identity.pid).get(MARKER_VARIABLE, "").endswith(f"/{name}/{self.inode}")
         if LINUX and not is_marked and not is_exiting(identity):
             return None
-        return NodeProcess(identity.pid, identity.started, format_iso(1000 * lock.stat().st_mtime))
+        return NodeProcess(identity.pid, identity.started, format_iso(1000 * locked_at_s))
 
     def live_process(self, name: str) -> ProcessIdentity | None:
         """Return a node's process if it is running or frozen on this machine."""
@@ -530,7 +550,7 @@ class ClusterDirectory:
 
     def endpoints(self, record: ClusterRecord) -> Endpoints:
         """Build the cluster's endpoints. Raises CorruptState or ConfigError if its join files are unusable."""
-        credentials = join_file.read(self.newest_join_file(record))
+        credentials = self.read_join_file(record)
         return Endpoints(
             tuple((node.name, node.address) for node in record.possible_members),
             credentials.token,

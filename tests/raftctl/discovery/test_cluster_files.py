@@ -6,11 +6,13 @@ cluster while it is being created (``complete=False``), with the nodes n1 on por
 
 import errno
 import fcntl
+import itertools
 import json
 import os
 import stat
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -85,6 +87,42 @@ def test_endpoints_list_all_nodes_and_hide_token(directory: ClusterDirectory) ->
     assert endpoints.addresses == (("n1", "127.0.0.1:4001"), ("n2", "127.0.0.1:4002"))
     assert endpoints.token == member_files[0].token
     assert endpoints.token not in repr(endpoints)
+
+
+@pytest.mark.parametrize("stat_count", [1, 2, 3])
+def test_client_connects_while_a_member_is_removed(
+    directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch, stat_count: int
+) -> None:
+    """The newest join file is deleted after its status has been read `stat_count` times."""
+    n1_file, _ = bootstrap(directory)
+    os.utime(directory.join_file(RECORD.node("n1")), times=(1, 1))
+    removed, real_stat, counter = directory.join_file(RECORD.node("n2")), os.stat, itertools.count(1)
+
+    def stat_and_delete(path: Any, **options: Any) -> os.stat_result:
+        status = real_stat(path, **options)
+        if str(path) == str(removed) and next(counter) == stat_count:
+            removed.unlink()
+        return status
+
+    monkeypatch.setattr(os, "stat", stat_and_delete)
+    assert cluster_files.load_endpoints("c").token == n1_file.token
+
+
+def test_node_has_no_process_while_its_files_are_deleted(
+    directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`delete` holds the node's lock, and then removes the lock file."""
+    bootstrap(directory)
+    lock = directory.data("n1") / "lock"
+    lock.parent.mkdir(parents=True)
+    lock.touch()
+
+    def fail_and_delete(_descriptor: int, _operation: int) -> None:
+        lock.unlink(missing_ok=True)
+        raise BlockingIOError(errno.EAGAIN, "locked")
+
+    monkeypatch.setattr(fcntl, "flock", fail_and_delete)
+    assert directory.process("n1") is None
 
 
 def test_newest_join_file_provides_signing_certificates(directory: ClusterDirectory) -> None:
