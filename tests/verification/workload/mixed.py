@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
+import math
 import os
 import subprocess
 import threading
@@ -61,8 +61,9 @@ WORKER_LANES = 2
 """Lanes pinned to the worker. With only a random share of tasks, its disk usage would vary by 10% without a leak."""
 MAP_COUNT = 50
 ARRAY_FILE_COUNT = 2_000
-ARRAY_PERIOD_S = 900
-"""Once per quarter of an hour. Beside the other activities, an array takes most of that on two cores."""
+ARRAY_TIMEOUT_S = 900
+"""The array saturates two cores for about ten minutes, and the other activities fall behind. It therefore runs only at
+the start: the growth checks need equal load in the last two quarters."""
 PAUSE_S = 15.0
 PLANNED_FAILURES = {
     "raising-parent": TaskState.FAILED,
@@ -167,7 +168,7 @@ class MixedRun:
             ("cancelled parent", 90, partial(self._run_cancelled_parent, second)),
             ("fix", 45, partial(self._fix_pipeline, first)),
             ("timeout", 45, partial(self._raise_timeout, second)),
-            ("file array", ARRAY_PERIOD_S, partial(self._run_file_array, operator)),
+            ("file array", self._duration_s, partial(self._run_file_array, operator)),
         ]
         for lane, client in enumerate((first, second) * LANES):
             steps.append((f"files {lane}", 8, partial(self._run_pipeline, client, lane)))
@@ -190,7 +191,7 @@ class MixedRun:
 
     def _repeat(self, name: str, period_s: float, step: Callable[[int], None]) -> None:
         """Call `step` once per period, catching up after a fault so that every quarter of the run has equal load."""
-        for iteration in itertools.count():
+        for iteration in range(math.ceil(self._duration_s / period_s)):
             if self._stopping.wait(max(0.2, iteration * period_s - self._now_s())):
                 return
             with self._guard(f"{name}, round {iteration}"):
@@ -285,7 +286,7 @@ class MixedRun:
             assert task.output_files["b"].digest == digest, f"wrong output file: {task}"
             self._outputs[task.task_id] = "b", digest  # the next backup must contain it
 
-        client.wait(job.task_ids, timeout=ARRAY_PERIOD_S, on_finished=check)
+        client.wait(job.task_ids, timeout=ARRAY_TIMEOUT_S, on_finished=check)
         assert not inputs, f"{len(inputs)} tasks of {job.job_id} were not reported"
         self._checker.count("file arrays")
 
