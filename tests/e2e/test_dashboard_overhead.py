@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ import pytest
 from google.protobuf.message import Message
 
 from raftctl.dashboard.access import TOKEN_HEADER
+from raftd.node.clock import TIMESTAMP_INTERVAL_MS
 from raftd.pb import admin_pb2, scheduler_pb2
 from raftd.spec.arrays import ArrayRange
 from tests.e2e.dashboard import TIMEOUT_S, get_asset_sizes, kill_on_exit
@@ -142,7 +144,9 @@ def test_idle_page_does_little_work(page: Page) -> None:
     wait_idle(page)
     counts = page.run("counts")
     elapsed_s = time.monotonic() - start_s
-    for name, limit in (("frames", 1), ("updates", 2), ("requests", 0)):
+    # The task list is reloaded after any log entry, and an idle leader appends one to persist the cluster time.
+    entry_rate = math.ceil(1000 * elapsed_s / TIMESTAMP_INTERVAL_MS) / elapsed_s
+    for name, limit in (("frames", 1), ("updates", 2), ("requests", entry_rate)):
         assert_within_limit("idle page", counts[name] / elapsed_s, limit, unit=f"{name} per second")
 
 
