@@ -119,13 +119,15 @@ def test_array_at_the_file_limit_causes_no_election(site: Site) -> None:
     assert site.read_json("status")["term"] == term
 
 
-def test_paired_array_at_the_file_limit_causes_no_election(site: Site) -> None:
+def test_paired_array_at_the_file_limit_interrupts_no_task(site: Site) -> None:
+    """It is applied in one step, which can take longer than the election timeout."""
     site.write_inputs(MAX_ARRAY_FILES, 16)
     site.run("raftctl run -d --name first --delay 1h --each f='in/*' echo {f}")
-    term = site.read_json("status")["term"]
+    site.run("raftctl run -d --name bystander sleep 1h")
 
     site.run("raftctl run -d --name second --after first:each --each f='in/*' --in {f} cat {f}")
     site.run("raftctl cancel second && raftctl retry second")
 
     assert site.read_json("job info second")["pending"] == MAX_ARRAY_FILES
-    assert site.read_json("status")["term"] == term
+    bystander = site.read_json("task info bystander")
+    assert (bystander["state"], len(bystander["attempts"])) == ("running", 1)
