@@ -181,6 +181,9 @@ async def node_info(client: Connected, node: str, *, timeout: Duration | None = 
     except errors.NodeNotFound:
         address, worker = sender.router.nodes.best, node
     response = await sender.router.call_node(address, lambda s: s.admin.NodeInfo, request, limit_s, worker)
+    if response.raft_role == "leader" and not worker:
+        # Otherwise the first node to respond stays the proxy, even if it has not joined and knows no workers.
+        sender.router.nodes.set_leader(response.name, address)
     return wire.NODE_INFO.from_message(response)
 
 

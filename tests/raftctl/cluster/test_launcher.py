@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 
-from raftctl import Client, LocalCluster
+from raftctl import AsyncClient, Client, LocalCluster
 from raftctl.client import admin_steps
-from raftctl.cluster import ports, startup
+from raftctl.cluster import ports, readiness, startup
 from raftctl.cluster.launcher import Launcher
 from raftctl.discovery import cluster_files
 from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
@@ -231,6 +231,23 @@ def test_restart_reports_interrupted_replacement(raftctl: Raftctl, directory: Cl
 
     raftctl("node replace n1 n3")
     assert raftctl("cluster start").err == ""
+
+
+def test_worker_is_found_after_an_unjoined_node_responded_first(
+    raftctl: Raftctl, directory: ClusterDirectory
+) -> None:
+    async def probe_in_order(*names: str) -> list[str]:
+        with pytest.raises(LookupError):
+            async with Launcher(directory).add("unjoined"):
+                raise LookupError
+        responders: list[str] = []
+        async with AsyncClient("c") as client:
+            for node in map(directory.require().node, names):
+                responders += await readiness.probe_nodes(client, [node], TIMEOUT_S)
+        return responders
+
+    raftctl("cluster up -n 1 --workers 1")
+    assert asyncio.run(probe_in_order("unjoined", "n1", "w1")) == ["unjoined", "n1", "w1"]
 
 
 @pytest.mark.ci
