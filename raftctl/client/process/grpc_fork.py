@@ -21,7 +21,7 @@ SHUTDOWN_TIMEOUT_S = 2.0  # gRPC needs about a millisecond, but another library 
 SHUTDOWN_POLL_S = 0.001
 
 _THREADS_DIR = "/proc/self/task"
-_NATIVE_THREADS = b"event_engine\n", b"lifeguard\n"
+_NATIVE_THREAD_PREFIXES = b"event_engine", b"lifeguard", b"grpc_"
 
 
 class _ForkMonitor:
@@ -77,7 +77,7 @@ def _find_pollers() -> list[int]:
 def _has_native_threads() -> bool:
     for native_id in list_names(_THREADS_DIR):
         with suppress(OSError):  # the thread has exited
-            if Path(_THREADS_DIR, native_id, "comm").read_bytes() in _NATIVE_THREADS:
+            if Path(_THREADS_DIR, native_id, "comm").read_bytes().startswith(_NATIVE_THREAD_PREFIXES):
                 return True
     return False
 

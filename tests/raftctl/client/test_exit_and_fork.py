@@ -234,3 +234,26 @@ def test_forked_child_can_create_client_unless_parent_is_connected(
 ) -> None:
     result = run_program(cluster, CHILD_CLIENT_PROGRAM.format(before_fork=before_fork), warnings="ignore")
     assert result.stdout.strip() == expected
+
+
+SLOW_SHUTDOWN_PROGRAM = """
+import os, pathlib, pickle, sys, threading
+from raftctl import Client
+
+with Client(pickle.loads(bytes.fromhex(sys.argv[1]))) as client:
+    client.status()
+
+thread = threading.Timer(0.5, lambda: None)  # stands in for a native thread that is slow to exit
+thread.start()
+pathlib.Path(f"/proc/self/task/{{thread.native_id}}/comm").write_text("{name}")
+if not os.fork():
+    os._exit(0)
+print("running" if thread.is_alive() else "exited")
+"""
+
+
+@pytest.mark.requires(files=["/proc/self/comm"])
+@pytest.mark.parametrize("name", ["event_engine", "grpc_shutdown", "grpc_global_tim"])
+def test_fork_after_close_waits_for_grpc_threads(cluster: ThreadedCluster, name: str) -> None:
+    result = run_program(cluster, SLOW_SHUTDOWN_PROGRAM.format(name=name), warnings="ignore")
+    assert result.stdout == "exited\n"
