@@ -111,6 +111,7 @@ def run_quorum_patch(campaign: Campaign, replacement: str) -> Result:
 
 
 @pytest.mark.nightly
+@pytest.mark.timeout(600)  # a survivor runs every soak seed
 def test_equivalent_mutant_survives(campaign: Campaign) -> None:
     result = run_quorum_patch(campaign, "return 1 + voter_count // 2")
     assert not result.killed
