@@ -102,7 +102,8 @@ class Installation:
 
     def install(self, source: Path) -> None:
         """Replace the installed version as pip does: delete all its files and bytecode, then write the new files."""
-        for directory in list(self._packages.glob("raft*")):
+        # Sorting removes the metadata first, as pip and uv do. Nodes detect an incomplete installation by its absence.
+        for directory in sorted(self._packages.glob("raft*")):
             shutil.rmtree(directory)
         for name in PACKAGES:
             shutil.copytree(
