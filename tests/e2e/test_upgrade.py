@@ -58,7 +58,7 @@ pytestmark = [
     pytest.mark.requires("git", files=[".git"]),
 ]
 
-RELEASED_FORMATS = {"1.0.0": 8, "1.1.0": 9}
+RELEASED_FORMATS = {"1.0.0": 8, "1.1.0": 9, "1.2.0": 10}
 HAS_NEW_FORMAT = RELEASED_FORMATS[LAST_RELEASE] < FORMAT
 NEW_VERSION = __version__ if HAS_NEW_FORMAT else NEXT_VERSION
 NEW_FORMAT = FORMAT if HAS_NEW_FORMAT else NEXT_FORMAT

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.support import ROOT
 
-LAST_RELEASE = "1.1.0"
+LAST_RELEASE = "1.2.0"
 """The baseline of the upgrade and speed checks."""
 
 
