@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import raftd  # noqa: F401  # rejects Windows
 
-__version__ = "1.2.0"
+__version__ = "1.3.0.dev0"
 
 __all__ = [
     "Accepted",

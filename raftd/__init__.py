@@ -2,7 +2,7 @@
 
 import sys
 
-__version__ = "1.2.0"
+__version__ = "1.3.0.dev0"
 
 # Every command and the SDK import this package before any module that Windows lacks.
 if sys.platform == "win32":

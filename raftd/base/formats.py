@@ -16,7 +16,7 @@ BASE_FORMAT = 8
 backups and join files. It does not change when ``FORMAT`` is bumped.
 """
 
-FORMAT = 10
+FORMAT = 11
 """The newest readable format. The cluster switches to it once all nodes support it."""
 
 _VERSION_PATTERN = r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})(?:(\.dev|a|b|rc)(\d{1,9}))?"
