@@ -74,3 +74,18 @@ def _read_network_namespace(process: Path) -> str:
         return os.readlink(process / "ns" / "net")
     except OSError:
         return ""  # the process has exited
+
+
+@pytest.mark.parametrize("is_isolated", [False, True])
+def test_non_root_user_can_run_the_project(tmp_path: Path, is_isolated: bool) -> None:
+    with network("m1", directory=tmp_path) as hosts:
+        root = hosts["m1"]
+        if is_isolated:
+            root.isolate_files()
+        user = root.as_non_root()
+
+        user.run("raftctl --version && rm $(mktemp) && id -u > uid")
+
+        assert int((user.home / "uid").read_text()) == user.uid != 0
+        assert int(user.run("awk '/CapEff/ {print $2}' /proc/self/status"), 16) == 0
+        assert int(root.run("id -u")) == 0

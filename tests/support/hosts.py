@@ -14,16 +14,21 @@ Requires root and `ip`. Mark tests with `hosts` to skip them where these are una
 import os
 import shlex
 import signal
+import stat
 import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+
+from tests.support import ROOT
 
 COMMAND_TIMEOUT_S = 60.0
 SUBNET = "10.77.0"
 FIRST_NUMBER = 11
+NOBODY = 65534
 
 _NAMESPACES = ("--net", "--uts", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 _SIGNALS = "INT,TERM,QUIT"
@@ -41,6 +46,20 @@ ip address add "$address/24" dev eth0
 ip link set eth0 up
 echo connected
 exec env --ignore-signal=CHLD cat
+"""
+# Covers the directory $1 with a public one, and mounts the other arguments there. They stay reachable through the
+# working directory.
+_EXPOSE_SCRIPT = """
+set -e
+umask 022
+ancestor=$1
+shift
+cd "$ancestor"
+mount -t tmpfs -o mode=755 tmpfs "$ancestor"
+for name; do
+    mkdir -p "$ancestor/$name"
+    mount --no-canonicalize --rbind "./$name" "$ancestor/$name"
+done
 """
 _SWITCH = """
 set -e
@@ -84,6 +103,7 @@ class Host:
         pid: a process in the host's namespaces, as seen from the test.
         programs: the processes launched with `start`.
         variables: additional environment variables for every command.
+        uid: the user and group that run the commands.
     """
 
     name: str
@@ -92,6 +112,7 @@ class Host:
     pid: int
     programs: list[Program] = field(default_factory=list)
     variables: dict[str, str] = field(default_factory=dict)
+    uid: int = 0
 
     def run(self, line: str, *, code: int = 0, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
         """Run a bash command, check its exit code, and return its combined stdout and stderr."""
@@ -139,6 +160,29 @@ class Host:
         self.run(shlex.join(["mount", "--rbind", str(view), str(parent)]))
         self.variables["TMPDIR"] = str(parent / "tmp")
 
+    def as_non_root(self) -> "Host":
+        """Return this host as seen by an ordinary user, who is subject to the quotas and permissions that root ignores.
+
+        The user takes over the home and temporary directories, so call `isolate_files` first. This object still runs
+        commands as root, for example to mount a small disk.
+        """
+        parent = self.home.parent
+        parent.chmod(0o755)
+        self._expose(parent, ROOT, Path(sys.prefix), Path(sys.base_prefix))
+        owned = [str(self.home), *filter(None, [self.variables.get("TMPDIR")])]
+        self.run(shlex.join(["chown", "-R", f"{NOBODY}:{NOBODY}", *owned]))
+        return replace(self, uid=NOBODY)
+
+    def _expose(self, *paths: Path) -> None:
+        """Let all users of this host reach these paths. A private ancestor such as /root then shows nothing else."""
+        by_ancestor: defaultdict[Path, list[Path]] = defaultdict(list)
+        for path in sorted({path.resolve() for path in paths}):
+            if private := [parent for parent in path.parents if not parent.stat().st_mode & stat.S_IXOTH]:
+                by_ancestor[private[-1]].append(path)
+        for ancestor, children in by_ancestor.items():
+            names = [str(child.relative_to(ancestor)) for child in children]
+            self.run(shlex.join(["sh", "-c", _EXPOSE_SCRIPT, "sh", str(ancestor), *names]))
+
     def unplug(self) -> None:
         """Take the network interface down."""
         self.run("ip link set eth0 down")
@@ -165,6 +209,8 @@ class Host:
         # `Program.stop` sends to the process group.
         namespaces = ("--net", "--uts", "--mount", f"--pid=/proc/{self.pid}/ns/pid_for_children")
         enter = ["env", f"--ignore-signal={_SIGNALS}", "nsenter", f"--target={self.pid}", *namespaces]
+        if self.uid:
+            enter += [f"--setuid={self.uid}", f"--setgid={self.uid}"]
         return [*enter, "env", f"--default-signal={_SIGNALS}", f"--chdir={self.home}", "bash", "-c", line]
 
 

@@ -1,5 +1,6 @@
 """A cluster whose nodes and client each have their own host, with their own temporary, home and working directories."""
 
+import os
 import shutil
 import textwrap
 from collections.abc import Iterator
@@ -32,16 +33,18 @@ class SharedNothingCluster:
 
 
 @contextmanager
-def shared_nothing_cluster(directory: Path, size: int = 2) -> Iterator[SharedNothingCluster]:
+def shared_nothing_cluster(
+    directory: Path, size: int = 2, *, non_root: bool = False
+) -> Iterator[SharedNothingCluster]:
     """Start the members m1, m2 and so on in an empty directory. The test needs the `hosts` marker."""
     names = [f"m{number}" for number in range(1, size + 1)]
     with network(*names, "laptop", directory=directory) as hosts:
         for host in hosts.values():
             host.isolate_files()
-        *nodes, client = hosts.values()
+        *nodes, client = (host.as_non_root() if non_root else host for host in hosts.values())
         client.run("raftctl cluster prepare farm --lease 6s " + " ".join(f"{name}:7411" for name in names))
         for node in nodes:
-            shutil.copy2(client.home / f"{node.name}.join", node.home)
+            os.chown(shutil.copy2(client.home / f"{node.name}.join", node.home), node.uid, node.uid)
             node.start(f"exec raftd run --join-file {node.name}.join --label host={node.name}")
         client.variables["RAFTCTL_JOIN_FILE"] = str(client.home / "m1.join")
         client.run("raftctl cluster wait --for healthy --timeout 2m", timeout_s=PROGRAM_TIMEOUT_S)
