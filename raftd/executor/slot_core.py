@@ -82,6 +82,9 @@ TERM_MARGIN_MS = 250
 ACKNOWLEDGE_MARGIN_MS = 10_000
 """How long an idle slot may take to acknowledge a stop signal, beyond its interpreter's grace period for exiting."""
 
+DEQUEUE_TIMEOUT_MS = 10_000
+"""How long past its run timeout an attempt may wait for a slot process that does not dequeue it."""
+
 KILL_TIMEOUT_MS = 10_000
 """An attempt that survives SIGKILL for this long is considered blocked in the kernel."""
 
@@ -351,6 +354,12 @@ class SlotCore:
         if attempt is not None and attempt.token_str == token_str:
             attempt.fraction, attempt.message = fraction, message
 
+    def on_storing(self, index: int) -> None:
+        """End the run timeout of a slot's current attempt, whose program has exited and whose outputs are next."""
+        attempt = self._slots[index].current
+        if attempt is not None and attempt.stop_outcome is None:  # otherwise, the timer is its grace period
+            self._stop_timer(attempt)
+
     def on_report(self, index: int, report: Report) -> bool:
         """Handle an attempt's final report. The attempt must have stopped running and its output must be drained.
 
@@ -596,9 +605,11 @@ class SlotCore:
         return attempt.assignment.grace_ms or self._grace_ms
 
     def _time_out(self, attempt: AttemptState) -> None:
+        attempt.overdue_at_ms = attempt.overdue_at_ms or self._port.now_ms()
+        is_stuck = self._port.now_ms() >= attempt.overdue_at_ms + DEQUEUE_TIMEOUT_MS
         with self._drained_queues([attempt]):
-            # If it was still queued, the process was busy throughout and never started it.
-            if attempt.phase is Phase.SENT:
+            # If it was still queued, the process was busy throughout and never started it. Its timeout starts over.
+            if attempt.phase is Phase.SENT or is_stuck:
                 self._stop(attempt, StopReason.TIMED_OUT)
 
     def _begin_stop(

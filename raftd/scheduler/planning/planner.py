@@ -42,7 +42,7 @@ from raftd.scheduler.state.commands import (
     Submit,
     UseFormat,
 )
-from raftd.scheduler.state.indexes import due_ids, key_order, key_task_id
+from raftd.scheduler.state.indexes import due_ids, key_order
 from raftd.scheduler.state.model import Health, StopReason, Task, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.task_class import TaskClass, classify
@@ -61,9 +61,6 @@ MIN_NODES = 4
 
 _PROBES_PER_PLACEMENT = 8  # the typical cost of a placement, not counted as waste
 _PROBES_PER_CLASS = 2  # the overhead of including a class in a plan, in probes
-
-RUN_TIMEOUT_GRACE_MS = 10_000
-"""Executors enforce run timeouts. As a backstop, the leader stops an attempt that overruns by this much."""
 
 
 @dataclass(slots=True)
@@ -223,7 +220,7 @@ def plan(
     commands += _plan_node_losses(view, observations)
     budget = view.in_flight.stop_budget(max_commands)
     commands += _plan_node_deletions(view, now_ms, budget - len(commands))
-    commands += _plan_timeouts(view, now_ms, budget - len(commands))
+    commands += _plan_queue_timeouts(view, now_ms, budget - len(commands))
     commands += _plan_drains(view, now_ms, budget - len(commands))
     commands += _plan_client_timeouts(view, observations, budget - len(commands))
     if view.state.failed_parents:
@@ -263,7 +260,6 @@ def next_wakeup_ms(state: State, now_ms: int) -> int | None:
         map(key_order, indexes.delayed),
         map(key_order, indexes.queue_deadlines),
         map(key_order, indexes.job_deadlines),
-        (key_order(key) + RUN_TIMEOUT_GRACE_MS for key in indexes.run_deadlines),
         (deadline_ms for deadline_ms, _ in indexes.unready),
     )
     next_ms = [next((at_ms for at_ms in times if at_ms > now_ms), MAX_TIME_MS) for times in ascending_ms]
@@ -292,15 +288,9 @@ def _plan_node_deletions(view: PlanningView, now_ms: int, limit: int) -> Sequenc
     return [DeleteNode(name) for _, name in due if name not in view.in_flight.deleting][: max(limit, 0)]
 
 
-def _plan_timeouts(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
+def _plan_queue_timeouts(view: PlanningView, now_ms: int, limit: int) -> list[Command]:
+    """Fail overdue pending tasks. Run timeouts are up to the executors, which alone know when a program exits."""
     commands: list[Command] = []
-    for key in view.state.indexes.run_deadlines:
-        if len(commands) >= limit or key_order(key) + RUN_TIMEOUT_GRACE_MS > now_ms:
-            break
-        task_id = key_task_id(key)
-        if task_id not in view.in_flight.stopping:
-            attempt = view.state.tasks[task_id].attempts[-1]
-            commands.append(MarkStopping(task_id, attempt.number, attempt.token, StopReason.TIMED_OUT))
     for task_id in view.state.indexes.overdue(now_ms):
         if len(commands) >= limit:
             break

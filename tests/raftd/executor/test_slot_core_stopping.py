@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from raftd.executor.slot_core import (
     ACKNOWLEDGE_MARGIN_MS,
+    DEQUEUE_TIMEOUT_MS,
     TERM_MARGIN_MS,
 )
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
@@ -91,7 +92,7 @@ def test_attempt_can_override_grace_period(
 
     # A second stop neither shortens nor restarts the grace period.
     world.advance_time(10_000)
-    world.stop(1, StopReason.TIMED_OUT)  # the leader also enforces the timeout
+    world.stop(1, StopReason.TIMED_OUT)  # a leader before 1.3 also enforces the timeout
     world.advance_time(LONG_GRACE_MS - 10_000)
     assert world.calls == ["stop 1"]
 
@@ -235,6 +236,32 @@ def test_unstarted_attempt_does_not_time_out() -> None:
     assert world.calls == []
     world.run()
     assert world.outcomes() == {1: AttemptOutcome.SUCCEEDED}
+
+
+def test_attempt_times_out_in_a_slot_that_never_dequeues_it() -> None:
+    world = SlotWorld()
+    world.renew(10 * DEQUEUE_TIMEOUT_MS)
+    world.assign(1, run_timeout_ms=100)
+    world.advance_time(100 + DEQUEUE_TIMEOUT_MS)
+    assert world.outcomes() == {1: AttemptOutcome.TIMED_OUT}
+
+
+def test_run_timeout_ends_when_storing_begins() -> None:
+    world = start_with_long_grace()
+    world.core.on_storing(0)
+    world.advance_time(10 * RUN_TIMEOUT_MS)
+    assert world.calls == []
+
+    world.stop(1)
+    assert world.calls == ["stop 1"]
+
+
+def test_storing_does_not_end_a_grace_period() -> None:
+    world = start_with_long_grace()
+    world.stop(1)
+    world.core.on_storing(0)
+    world.advance_time(LONG_GRACE_MS + TERM_MARGIN_MS)
+    assert world.calls == ["stop 1", "kill slot 0"]
 
 
 def test_run_timeout_restarts_after_retraction() -> None:

@@ -621,7 +621,6 @@ def _check_indexes(state: State, tasks: Tasks) -> None:
         "job_deadlines",
         "prefetching",
         "upstream_failed",
-        "run_deadlines",
         "schedules",
         "unready",
         "evictable",

@@ -1,4 +1,4 @@
-"""The planner proposes each node loss, client timeout, run timeout and format upgrade exactly once.
+"""The planner proposes each node loss, client timeout and format upgrade exactly once.
 
 A command must not be repeated while it is ``InFlight`` (proposed but not yet applied), nor after it is applied.
 ``Observations`` is what only the leader knows. Its ``expired`` maps each (node, incarnation) with an expired lease to
@@ -6,24 +6,26 @@ the attempts that still hold their own lease, and ``format`` is the newest forma
 By default, a node has one slot and incarnation 1.
 """
 
+from collections.abc import Callable
+
+import pytest
+
 from raftd.base.formats import BASE_FORMAT
 from raftd.scheduler.planning.planner import (
-    RUN_TIMEOUT_GRACE_MS,
     InFlight,
     Observations,
     PlanningView,
-    next_wakeup_ms,
     plan,
 )
 from raftd.scheduler.state.commands import (
     Cancel,
     Command,
-    MarkStopping,
     NodeLost,
     Occupy,
+    SetEligibility,
     UseFormat,
 )
-from raftd.scheduler.state.model import AttemptOutcome, Health, StopReason, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Eligibility, Health, StopReason, TaskSpec, TaskState
 from raftd.spec.records import FencingToken
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
@@ -105,25 +107,35 @@ def test_tasks_of_expired_client_are_cancelled_once() -> None:
     assert world.state.indexes.clients.keys() == {"b"}
 
 
-def test_leader_enforces_run_timeout_after_grace_period() -> None:
+def overrun_timeout() -> tuple[SchedulerWorld, int]:
+    """Return a world and a task whose attempt on n1 is long past its run timeout, as if it were storing outputs."""
     world = SchedulerWorld(["n1"])
     task_id = world.submit(run_timeout_ms=1_000)
-    token = world.occupy(task_id).token
-    assert next_wakeup_ms(world.state, world.now_ms) == world.now_ms + 1_000 + RUN_TIMEOUT_GRACE_MS
-
-    world.advance(1_000 + RUN_TIMEOUT_GRACE_MS - 1)
+    world.occupy(task_id)
+    world.advance(3_600_000)
     assert world.plan() == ()
+    return world, task_id
 
+
+def test_drain_stops_an_attempt_that_is_past_its_run_timeout() -> None:
+    world, task_id = overrun_timeout()
+    world.propose(SetEligibility("n1", Eligibility.DRAINING, deadline_ms=1))
     world.advance(1)
-    in_flight = InFlight()
-    commands = world.plan(in_flight)
-    assert commands == (MarkStopping(task_id, attempt=1, token=token, reason=StopReason.TIMED_OUT),)
+    world.apply(*world.plan())
+    assert world.attempt(task_id).stopping is StopReason.DRAINED
 
-    in_flight.add(commands)
-    assert world.plan(in_flight) == ()
-    world.apply(*commands)
-    in_flight.remove(commands)
-    assert world.plan(in_flight) == ()
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param(lambda world, _: world.lose_node("n1"), id="node loss"),
+        pytest.param(lambda world, task_id: world.vacate(task_id, AttemptOutcome.CRASHED), id="disk error"),
+    ],
+)
+def test_fault_after_the_run_timeout_is_no_failure(fault: Callable[[SchedulerWorld, int], object]) -> None:
+    world, task_id = overrun_timeout()
+    fault(world, task_id)
+    assert (world.task(task_id).state, world.task(task_id).failures) == (TaskState.PENDING, 0)
 
 
 def test_format_upgrade_is_proposed_once() -> None:

@@ -12,7 +12,6 @@ import pytest
 
 from raftd.scheduler.reads import queries
 from raftd.scheduler.state.commands import MarkStopping, Occupy, Vacate
-from raftd.scheduler.state.indexes import key_task_id
 from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskState
 from raftd.scheduler.state.replies import (
     Assigned,
@@ -268,13 +267,12 @@ def test_running_attempt_cannot_be_retracted() -> None:
     world.retract(second)
     world.advance(10_000)
 
-    # Promotion clears the pending retraction and starts the run timeout.
+    # Promotion clears the pending retraction.
     world.vacate(head)
     assert world.attempt(second).stopping is None
     attempt = world.attempt(second)
     retraction = MarkStopping(second, attempt.number, attempt.token, StopReason.RETRACTED)
     assert world.expect_rejection(retraction) == "rejected"
-    assert [key_task_id(key) for key in world.state.indexes.run_deadlines] == [second]
 
     # The executor may have given up the attempt before it learned of the promotion, so this report is accepted.
     world.vacate(second, AttemptOutcome.RETRACTED)
@@ -287,7 +285,6 @@ def test_run_timeout_does_not_apply_while_prefetched() -> None:
     head, second = world.submit(), world.submit(run_timeout_ms=500)
     world.occupy(head)
     world.prefetch(second)
-    assert not list(world.state.indexes.run_deadlines)
     attempt = world.attempt(second)
     time_out = MarkStopping(second, attempt.number, attempt.token, StopReason.TIMED_OUT)
     assert world.expect_rejection(time_out) == "rejected"
