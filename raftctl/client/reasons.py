@@ -45,4 +45,6 @@ def failure_error(message: str, task_id: str, task: HasReason) -> TaskFailed:
         return TaskFailed(message, f"request {size} of memory", parameter="mem")
     if task.reason_code == ReasonCode.RUN_TIMEOUT:
         return TaskFailed(message, f"{prog()} logs {task_id}, or allow more time", parameter="run_timeout")
+    if task.reason_code == ReasonCode.OUTPUTS_NOT_STORED:
+        return TaskFailed(message, f"copy the kept outputs, or fix the cause and {prog()} retry {task_id}")
     return TaskFailed(message, f"{prog()} logs {task_id}")

@@ -110,6 +110,7 @@ class NodeComponents:
             blob_sink=blobs.writer,
             fatal=self.halt,
             check_storage=self._check_storage,
+            has_headroom=lambda: self.directory.identity.worker or self.blobs.disk.has_headroom(),
         )
 
     def _check_storage(self) -> None:

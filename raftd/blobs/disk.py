@@ -335,6 +335,10 @@ class DiskBlobs:
         if not self._make_space(min(MIN_FREE_BYTES, shutil.disk_usage(root).total // 10)):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
+    def has_headroom(self) -> bool:
+        """Return whether the half of the headroom that only the log may use is free after eviction."""
+        return self._make_space(self._headroom_bytes // 2)
+
     def put(self, data: bytes, *, pinned: bool = True) -> BlobRef:
         """Durably store an in-memory blob. Raises like ``Upload``."""
         # Unpinned blobs are task inputs, and tasks must still be able to start when replicas have filled the disk.

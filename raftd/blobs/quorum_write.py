@@ -24,12 +24,14 @@ class TransferTimeouts:
         timeout_s: give up if no node has made progress for this long.
         renew_interval_s: how often to renew a finished replica while other transfers are in flight. Must be well below
             the grace period for unrecorded replicas in ``raftd.node.blob_gc``.
+        give_up_s: how long to retry an attempt's upload while no try gets further than an earlier one.
     """
 
     hedge_delay_s: float = 1.0
     stall_s: float = 5.0
     timeout_s: float = 20.0
     renew_interval_s: float = 5.0
+    give_up_s: float = 3600.0
 
 
 class QuorumWrite:

@@ -6,15 +6,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from typing import NamedTuple
 
 from raftd.base.digests import digest_of
 from raftd.errors import (
     BlobNotFound,
     BlobUnreadable,
+    DiskFull,
     InvalidArguments,
     InvalidRequest,
     PayloadTooLarge,
+    RaftdError,
     Unavailable,
 )
 from raftd.spec.records import BlobRef
@@ -30,6 +33,19 @@ MAX_NAME_BYTES = 255
 UNREADABLE_HINT = "check the disks of the nodes that store it; their logs have the read errors"
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
+
+
+class UploadProgress(NamedTuple):
+    """The progress of an attempt's current uploads.
+
+    Attributes:
+        sent_bytes: how much of ``size_bytes`` a quorum has received.
+        full_nodes: the members that had no space in the last try, if that failed.
+    """
+
+    sent_bytes: int = 0
+    size_bytes: int = 0
+    full_nodes: tuple[str, ...] = ()
 
 
 class BadDigest(InvalidArguments):
@@ -72,10 +88,16 @@ class NotEnoughReplicas(Unavailable):
     Attributes:
         locations: the nodes that store a replica.
         failures: an error message for every other node that was tried.
+        full_nodes: those of them that are out of disk space.
     """
 
     def __init__(
-        self, digest: str, needed: int, locations: tuple[str, ...], failures: dict[str, str]
+        self,
+        digest: str,
+        needed: int,
+        locations: tuple[str, ...],
+        failures: dict[str, str],
+        full_nodes: Collection[str] = (),
     ) -> None:
         reasons = "; ".join(f"{name}: {reason}" for name, reason in sorted(failures.items()))
         super().__init__(
@@ -85,6 +107,24 @@ class NotEnoughReplicas(Unavailable):
         )
         self.locations = locations
         self.failures = failures
+        self.full_nodes = tuple(sorted(full_nodes))
+
+
+class TooManyDisksFull(DiskFull):
+    """So many voters, the ``full_nodes``, are out of disk space that a write cannot reach a quorum."""
+
+    def __init__(self, full_nodes: Collection[str], hint: str) -> None:
+        self.full_nodes = tuple(sorted(full_nodes))
+        super().__init__(f"too many disks are full: {', '.join(self.full_nodes)}", hint=hint)
+
+
+class UploadStalled(RaftdError):
+    """An attempt's upload has kept failing without making progress, so it is not retried again."""
+
+
+def find_full_nodes(error: RaftdError) -> tuple[str, ...]:
+    """Return the members that had no space for a failed quorum write."""
+    return error.full_nodes if isinstance(error, NotEnoughReplicas | TooManyDisksFull) else ()
 
 
 def check_digest(digest: str) -> str:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import os
 import stat
 from collections import Counter
@@ -26,6 +27,7 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
+from raftd.base.backoff import ExponentialBackoff
 from raftd.base.blob_files import OwnedFile
 from raftd.base.frame_size import MAX_FRAME_BYTES
 from raftd.base.stall_detection import MonitoredTask, record_progress
@@ -34,12 +36,26 @@ from raftd.blobs.local import GROUP_BYTES, GROUP_COUNT, Blob, Chunk, LocalBlobs,
 from raftd.blobs.peer_health import PeerHealth
 from raftd.blobs.protocols import BlobDirectory, PeerBlobs, RecordLocations
 from raftd.blobs.quorum_write import QuorumWrite, TransferTimeouts, has_majority
-from raftd.blobs.ref import ContentMismatch, NotEnoughReplicas
+from raftd.blobs.ref import (
+    ContentMismatch,
+    NotEnoughReplicas,
+    TooManyDisksFull,
+    UploadProgress,
+    UploadStalled,
+    find_full_nodes,
+)
 from raftd.blobs.repairer import ReplicaRepairer
-from raftd.errors import CHECK_DISK, BlobNotFound, DiskFull, StorageError
+from raftd.errors import CHECK_DISK, BlobNotFound, DiskFull, RaftdError, StorageError
 from raftd.scheduler.reads.blob_replication import quorum_size
 from raftd.scheduler.state.model import BlobRecord
 from raftd.spec.records import BlobRef
+
+log = logging.getLogger(__name__)
+
+MIN_RETRY_S = 0.1
+MAX_RETRY_S = 1.0
+FULL_RETRY_S = 10.0
+"""The retry delay while members are full. Space is freed slowly, and every try verifies the whole blob again."""
 
 MAX_CONCURRENT_BATCHES = 2
 """The pipeline depth: one batch can be in transit while another is written to disk."""
@@ -60,6 +76,12 @@ class _Upload:
 
     size_bytes: int
     sent_bytes: Counter[str] = field(default_factory=Counter)
+    full_nodes: tuple[str, ...] = ()
+
+    def quorum_bytes(self, voters: Collection[str]) -> int:
+        """Return how many bytes a quorum has received in the current try."""
+        sizes, quorum = sorted(self.sent_bytes.values()), quorum_size(voters)
+        return sizes[-quorum] if len(sizes) >= quorum else 0
 
 
 class BlobWriter:
@@ -107,9 +129,12 @@ class BlobWriter:
     async def put(self, data: bytes, task_id: int) -> BlobRef:
         """Store a blob for a task's running attempt, and add it to the directory.
 
+        It waits while there is no quorum, no leader or no space on the members.
+
         Raises:
             StorageError: this node's disk is full or has failed.
-            RaftdError: there is no quorum or no leader. It is safe to retry.
+            UploadStalled: that wait exceeded ``TransferTimeouts.give_up_s``.
+            RaftdError: if it is retryable, the local copy could not be written or has been lost.
         """
         return await self._publish(self._local.ingest(data), task_id)
 
@@ -139,21 +164,56 @@ class BlobWriter:
         upload = _Upload(blob.ref.size_bytes)
         self._uploads[upload] = task_id
         try:
-            await self._record_locations(blob.ref, (), task_id)
-            await self._record_locations(blob.ref, await self.replicate([blob], upload.sent_bytes), task_id)
+            with self._local.protect([blob.ref]):
+                await self._upload(blob, upload, task_id)
         finally:
             del self._uploads[upload]
             if self._is_worker:
                 await self._local.unpin(blob)
         return blob.ref
 
-    def upload_progress(self, task_id: int) -> tuple[int, int]:
-        """Return the bytes sent to a quorum and the total bytes of a task's current uploads."""
-        quorum = quorum_size(self._directory.voters())
+    async def _upload(self, blob: Blob, upload: _Upload, task_id: int) -> None:
+        """Run the three steps, with retries. A retry in the caller would copy the file again, and need its space."""
+        now_s, backoff = asyncio.get_running_loop().time, ExponentialBackoff(MIN_RETRY_S, MAX_RETRY_S)
+        furthest_bytes, deadline_s, last_message = -1, 0.0, ""
+        while True:
+            try:
+                await self._record_locations(blob.ref, (), task_id)
+                await self._record_locations(
+                    blob.ref, await self.replicate([blob], upload.sent_bytes), task_id
+                )
+                return
+            except RaftdError as error:
+                if not error.retryable or (blob.data is None and not self._local.stat(blob.ref.digest)):
+                    raise
+                if (sent_bytes := upload.quorum_bytes(self._directory.voters())) > furthest_bytes:
+                    furthest_bytes, deadline_s = sent_bytes, now_s() + self._timeouts.give_up_s
+                elif now_s() >= deadline_s:
+                    minutes = self._timeouts.give_up_s / 60
+                    raise UploadStalled(f"no progress for {minutes:g} minutes: {error.message}") from error
+                if error.message != last_message:
+                    last_message = error.message
+                    log.warning(
+                        "t%d: storing %d bytes failed, retrying: %s",
+                        task_id,
+                        upload.size_bytes,
+                        error.message,
+                    )
+                upload.full_nodes = find_full_nodes(error)
+                delay_s = FULL_RETRY_S if isinstance(error, DiskFull) else backoff.next_delay()
+            upload.sent_bytes.clear()
+            await asyncio.sleep(delay_s)
+
+    def upload_progress(self, task_id: int) -> UploadProgress:
+        """Return the progress of a task's current uploads."""
+        voters = self._directory.voters()
         uploads = [upload for upload, owner in self._uploads.items() if owner == task_id]
-        sent = [sorted(upload.sent_bytes.values()) for upload in uploads]
-        total = sum(upload.size_bytes for upload in uploads)
-        return sum(sizes[-quorum] for sizes in sent if len(sizes) >= quorum), total
+        sent_bytes = sum(upload.quorum_bytes(voters) for upload in uploads)
+        # Once a quorum is receiving data, the last failure is history.
+        full_nodes = () if sent_bytes else {name for upload in uploads for name in upload.full_nodes}
+        return UploadProgress(
+            sent_bytes, sum(upload.size_bytes for upload in uploads), tuple(sorted(full_nodes))
+        )
 
     async def replicate(
         self, blobs: Sequence[Blob], sent_bytes: Counter[str] | None = None
@@ -240,9 +300,11 @@ class BlobWriter:
         if has_majority(locations, voters):
             return tuple(sorted(locations))
         if write.full and not has_majority(set(voters) - write.full, voters):
-            raise DiskFull(f"too many disks are full: {', '.join(sorted(write.full))}", hint=DISK_FULL_HINT)
+            raise TooManyDisksFull(write.full, DISK_FULL_HINT)
         voter_locations = tuple(sorted(locations.intersection(voters)))
-        raise NotEnoughReplicas(refs[0].digest, quorum_size(voters), voter_locations, write.failures)
+        raise NotEnoughReplicas(
+            refs[0].digest, quorum_size(voters), voter_locations, write.failures, write.full
+        )
 
     def _rank_nodes(self, nodes: Sequence[str], preferred: Collection[str]) -> list[str]:
         """Order the candidates for a quorum write, breaking ties round-robin."""

@@ -15,6 +15,7 @@ from typing import Protocol, TypeAlias
 from raftd.base.blob_files import OwnedFile
 from raftd.base.capacity import NVIDIA
 from raftd.base.config import NodeConfig
+from raftd.blobs.ref import UploadProgress
 from raftd.scheduler.state.attach import AttachDown, AttachUp
 from raftd.scheduler.state.members import Leader
 from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
@@ -116,7 +117,7 @@ class BlobSink(Protocol):
 
         Raises:
             RaftdError: retryable errors are retried until the lease is lost or the attempt is stopped. Any other error
-                fails the attempt.
+                fails the attempt, such as ``UploadStalled`` after an hour without progress.
         """
         ...
 
@@ -124,8 +125,8 @@ class BlobSink(Protocol):
         """Like ``put``, but a file that is too large for a pack becomes the local replica."""
         ...
 
-    def upload_progress(self, task_id: int) -> tuple[int, int]:
-        """Return (bytes sent, total bytes) for a task's current uploads."""
+    def upload_progress(self, task_id: int) -> UploadProgress:
+        """Return the progress of a task's current uploads."""
         ...
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:

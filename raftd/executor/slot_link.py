@@ -384,7 +384,7 @@ class BlobTransfers:
         self._serve(link, request_id, attempt, lambda: self._fetch(digest))
 
     def store_blob(self, link: SlotLink, request: StoreBlob, attempt: AttemptState | None) -> None:
-        """Upload a file in the background and reply with its digest. Retries transient errors indefinitely."""
+        """Upload a file in the background and reply with its digest. Retries transient errors."""
         task_id = 0 if attempt is None else attempt.assignment.task_id
         self._serve(link, request.request_id, attempt, lambda: self._put_file(request, task_id))
 

@@ -43,6 +43,7 @@ _CLAUSES: Mapping[str, list[str]] = {
     ReasonCode.INVALID_RESULT: ["its result or an output file is invalid"],
     ReasonCode.RESULT_TOO_LARGE: ["its result has {size_bytes} bytes (limit: {limit_bytes})"],
     ReasonCode.TOO_MANY_OUTPUTS: ["it returned {count} files (limit: {limit})"],
+    ReasonCode.OUTPUTS_NOT_STORED: ["cannot store its outputs"],
     ReasonCode.DEPENDENCY_SUCCEEDED: ["it runs only if {dependency} fails, but {dependency} succeeded"],
     ReasonCode.DEPENDENCY_FAILED: ["it depends on {dependency}, which failed"],
     ReasonCode.DEPENDENCY_CANCELLED: ["it depends on {dependency}, which was cancelled"],

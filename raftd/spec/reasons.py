@@ -99,6 +99,9 @@ class ReasonCode(StrEnum):
     LEASE_EXPIRY_LIMIT = auto()
     INPUT_IN_ARCHIVE = auto()
 
+    # Since format 11
+    OUTPUTS_NOT_STORED = auto()
+
 
 PROCESS_CRASH_CODES = (ReasonCode.PROCESS_DIED, ReasonCode.OUT_OF_MEMORY)
 """An attempt's process died on a healthy node. Clients warn of these before the task reruns."""
@@ -136,6 +139,7 @@ class ReasonFields(Location, total=False):
     oom_killer: str
     other_nodes: str
     parent: str
+    path: str
     pattern: str
     schedule: str
     signal: int

@@ -655,4 +655,7 @@ class TaskFiles(Mapping[str, Path]):
             with source.open("rb") as file:
                 mode = mode if file.read(4).startswith(_EXECUTABLE_MAGIC) else 0o600
         time_ns = max(-_MAX_TIME_NS, min(status.st_mtime_ns, _MAX_TIME_NS))
-        self._outputs[name] = (self._put(source), status.st_size, mode, time_ns)
+        try:
+            self._outputs[name] = (self._put(source), status.st_size, mode, time_ns)
+        except OSError as error:
+            raise OSError(f"{name}: {error}") from error

@@ -51,6 +51,7 @@ class Code(StrEnum):
     DATA_LOST = auto()
     ENTRY_FAILED = auto()
     DISK_FULL = auto()
+    NO_SPACE_FOR_OUTPUTS = auto()
     NODE_DOWN = auto()
     NODE_FROZEN = auto()
     NODE_STOPPED = auto()
@@ -139,6 +140,8 @@ def diagnose(view: ClusterView) -> list[Finding]:
             findings.append(replace(finding, hint=None) if node.name in unusable else finding)
         if view.is_responsive(node.name):
             findings += _check_readiness(view, node)
+        if node._blocked_uploads:
+            findings.append(_describe_blocked_uploads(node))
         if node.name in view.infos:
             findings += _check_self_report(view, node, view.infos[node.name])
     findings += _check_connectivity(view, voters)
@@ -362,6 +365,12 @@ def _describe_node_state(view: ClusterView, node: NodeRow, code: Code) -> Findin
             if _min_outage_ms(view.status, node) >= LONG_OUTAGE_MS:
                 hint += f", or {prog()} node {'replace' if node.is_member else 'remove'} {name}"
     return Finding(code, ERROR, name, message, hint)
+
+
+def _describe_blocked_uploads(node: NodeRow) -> Finding:
+    message = f"{node.name} has no space for the outputs of {pluralize(node._blocked_uploads, 'task')}"
+    hint = f"free space on its disk within an hour, as with {prog()} task purge ID"
+    return Finding(Code.NO_SPACE_FOR_OUTPUTS, ERROR, node.name, message, hint)
 
 
 def _has_blocked_port(view: ClusterView, node: NodeRow) -> bool:

@@ -97,6 +97,11 @@ class SessionManager:
         """Return why a connected node is unhealthy, or an empty string."""
         return self._sessions[name].health_error if name in self._sessions else ""
 
+    def count_blocked_uploads(self) -> Counter[str]:
+        """Return how many attempts wait for each member's disk space, to store their outputs or result."""
+        blocked = (session.blocked_uploads().values() for session in self._sessions.values())
+        return Counter(name for attempts in blocked for names in attempts for name in names)
+
     def restart_required(self, name: str) -> bool:
         """Return whether another version was installed over a connected node."""
         return name in self._sessions and self._sessions[name].restart_required

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from raftd.blobs.ref import SMALL_BLOB_BYTES
+from raftd.blobs.ref import SMALL_BLOB_BYTES, find_full_nodes
 from raftd.errors import InvalidArguments, RaftdError
 from raftd.leader.attach.session import COMMIT_TIMEOUT_S, Session, split_batches
 from raftd.node.member_context import MemberContext
@@ -61,7 +61,7 @@ class ResultRecorder:
         """
         state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
         finished = [self.exclusions.observe(state, report, now_ms) for report in finished]
-        finished = await self._store_results(finished)
+        finished = await self._store_results(session, finished)
         vacates = reset_newer_fields(tuple(map(vacate_command, finished)), state.format)
         # Each batch fits in one log entry, and its acknowledgements fit in one message.
         for batch, size in split_batches(vacates, vacate_bytes):
@@ -73,6 +73,7 @@ class ResultRecorder:
             )
             for report, reply in zip(batch, replies, strict=True):
                 session.progress.pop(report.token, None)
+                session.full_nodes.pop(report.token, None)
                 if isinstance(reply, Rejection):
                     log.info(
                         "t%d: rejected result of attempt %d (token %s): %s",
@@ -83,7 +84,9 @@ class ResultRecorder:
                     )
             session.push(AttachDown(recorded=tuple(report.token for report in batch)))
 
-    async def _store_results(self, finished: Sequence[AttemptFinished]) -> Sequence[AttemptFinished]:
+    async def _store_results(
+        self, session: Session, finished: Sequence[AttemptFinished]
+    ) -> Sequence[AttemptFinished]:
         """Move results that are too large for the log into small blobs.
 
         On failure the affected reports are omitted, and the executor resends them a few seconds later.
@@ -100,6 +103,7 @@ class ResultRecorder:
             refs, locations = await self._member.blobs.writer.store(results.values())
         except RaftdError as error:
             log.warning("failed to store %d results: %s", len(results), error.message)
+            session.full_nodes |= dict.fromkeys(results, find_full_nodes(error))
             return [report for report in finished if report.token not in results]
         stored = dict(zip(results, refs, strict=True))
         return [

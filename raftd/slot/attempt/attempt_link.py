@@ -12,7 +12,8 @@ import signal
 import socket
 import time
 from _thread import allocate_lock, get_ident
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from raftd.slot.attempt.work_dirs import WorkDir
@@ -23,7 +24,9 @@ from raftd.slot.protocol.frames import (
     AttemptReport,
     BlobResponse,
     FetchBlob,
+    FilePhase,
     Frame,
+    OutputsKept,
     ProgressReport,
     RunRequest,
     SignalRequest,
@@ -31,12 +34,17 @@ from raftd.slot.protocol.frames import (
     StoreBlob,
 )
 from raftd.slot.protocol.reports import shorten
-from raftd.tasks.context import AttemptCancelled, BlobUnavailable, TaskContext
+from raftd.spec.attempt_stats import STORING
+from raftd.tasks.context import AttemptCancelled, AttemptFailed, BlobUnavailable, TaskContext
 
 _THROTTLE_S = 0.1
 _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.ESTALE)
 
 _FDS_CLOSED = "the task closed its slot's file descriptors"
+
+
+class OutputsNotStored(AttemptFailed):
+    """The task's code succeeded, but storing its declared outputs raised this exception's ``__cause__``."""
 
 
 class AttemptLink:
@@ -93,7 +101,8 @@ class AttemptLink:
         """Record in a failure report whether the node is to blame. ``error`` must not come from task code."""
         if report.outcome == "failed":
             report.in_setup = self.in_setup
-            is_disk_error = isinstance(error, OSError) and error.errno in _DISK_ERRNOS
+            cause = error.__cause__ if isinstance(error, OutputsNotStored) else error
+            is_disk_error = isinstance(cause, OSError) and cause.errno in _DISK_ERRNOS
             # Lenient: an unreadable directory is a disk error too.
             report.disk_error |= is_disk_error or not os.path.isdir(self.run_dir)
         return report
@@ -102,6 +111,47 @@ class AttemptLink:
         """Mute progress from lingering threads, which could interleave with a large ``AttemptReport``."""
         with self._send_lock:
             self._token = ""
+
+    # --- files ------------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def announce_phase(self, phase: str) -> Iterator[None]:
+        """Tell raftd that the block is ``STAGING`` or ``STORING``. Interrupts must be disabled."""
+        self.channel.send(FilePhase(phase))
+        try:
+            yield
+        finally:
+            self.channel.send(FilePhase(""))
+
+    def store_outputs(self, request: RunRequest, context: TaskContext) -> None:
+        """Store the declared outputs of a task whose code has succeeded, or else keep them on this node.
+
+        Raises:
+            AttemptFailed: the task did not produce an output. Nothing is kept.
+            OutputsNotStored: they cannot be stored.
+            AttemptCancelled: the attempt was stopped.
+        """
+        self.disable_interrupts()  # blob requests still notice a stop request
+        with self.announce_phase(STORING):
+            try:
+                context.files._add_matching(request.outputs, context.workdir)
+            except AttemptFailed:
+                raise
+            except AttemptCancelled as error:
+                raise AttemptCancelled(f"{error}{self._keep_outputs(request, context)}") from None
+            except Exception as error:
+                raise OutputsNotStored(f"{error}{self._keep_outputs(request, context)}") from error
+
+    def _keep_outputs(self, request: RunRequest, context: TaskContext) -> str:
+        """Move the outputs out of the working directory. Return a note if that fails, or else ""."""
+        from raftd.slot.attempt.outputs import keep_outputs  # lazy: rarely needed
+
+        try:
+            keep_outputs(context.files, request.outputs, context.workdir, Path(os.fsdecode(request.kept_dir)))
+        except OSError as error:
+            return f"; the outputs could not be kept either: {error}"
+        self.channel.send(OutputsKept())
+        return ""
 
     # --- stopping ---------------------------------------------------------------------------------------------------
 
@@ -233,7 +283,7 @@ class AttemptLink:
     def fetch_blob(self, digest: str) -> Path:
         """Block until raftd has fetched a blob, and return its local path."""
         self._require_main_thread()
-        response = self._request_blob(lambda request_id: FetchBlob(request_id, digest), f"blob {digest}")
+        response = self._request_blob(lambda request_id: FetchBlob(request_id, digest), f"blob {digest}: ")
         return Path(os.fsdecode(response.path))
 
     def store_blob(self, source: bytes | Path) -> str:
@@ -251,17 +301,14 @@ class AttemptLink:
 
     def _store_file(self, path: Path, *, is_temporary: bool) -> str:
         file = bytes(path.absolute())
-        response = self._request_blob(
-            lambda request_id: StoreBlob(request_id, file, is_temporary), f"blob {path}"
-        )
-        return response.digest
+        return self._request_blob(lambda request_id: StoreBlob(request_id, file, is_temporary)).digest
 
     def _require_main_thread(self) -> None:
         if get_ident() != self._main_thread:
             raise RuntimeError("a task can use blobs only in its main thread")
 
-    def _request_blob(self, make_request: Callable[[str], Frame], label: str) -> BlobResponse:
-        """Send a blob request and wait for its response."""
+    def _request_blob(self, make_request: Callable[[str], Frame], prefix: str = "") -> BlobResponse:
+        """Send a blob request and wait for its response. An error message starts with ``prefix``."""
         self._blob_request_count += 1
         was_interruptible, self._interruptible = self._interruptible, False
         request_id = f"{self._token}/{self._blob_request_count}"
@@ -273,7 +320,7 @@ class AttemptLink:
             if response is None:
                 if not connected:
                     self._interruptible = was_interruptible
-                    raise OSError(f"{label}: {_FDS_CLOSED}")
+                    raise OSError(prefix + _FDS_CLOSED)
                 if self.consume_stop():
                     debugging.answer_request()  # SIGTERM may not have arrived yet
                     raise AttemptCancelled("the attempt was stopped")
@@ -282,7 +329,7 @@ class AttemptLink:
             self.enable_interrupts()
         if response.error:
             error_type = BlobUnavailable if response.retryable else OSError
-            raise error_type(f"{label}: {response.error}")
+            raise error_type(prefix + response.error)
         return response
 
     def make_workdir(self) -> Path:

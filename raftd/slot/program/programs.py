@@ -17,12 +17,12 @@ from typing import IO
 
 from msgspec.structs import replace
 
-from raftd.slot.attempt.attempt_link import AttemptLink
+from raftd.slot.attempt.attempt_link import AttemptLink, OutputsNotStored
 from raftd.slot.attempt.launch import Launch, set_limits
 from raftd.slot.attempt.work_dirs import visible_files
 from raftd.slot.program.log_files import REPLICATION_INTERVAL_MS, LogFiles, open_log_files
 from raftd.slot.program.scripts import describe_exec_error, diagnose_script, exec_error_status, with_shell
-from raftd.slot.protocol.frames import AttemptReport, FilePhase, RunRequest
+from raftd.slot.protocol.frames import AttemptReport, RunRequest
 from raftd.slot.protocol.reports import describe_error, shorten
 from raftd.slot.system import oom_score, syscalls
 from raftd.slot.system.children import ChildReaper
@@ -99,16 +99,19 @@ class ProgramRunner:
                 return _flag_new_files(report, workdir, inputs)
         if report.outcome == "succeeded" and request.outputs:
             try:
-                with self._enter_phase(STORING):
-                    context.files._add_matching(request.outputs, workdir)
+                with self._measure(STORING):
+                    self._link.store_outputs(request, context)
             except AttemptFailed as error:  # possibly because a leftover process was killed
-                return AttemptReport(
+                is_unstored = isinstance(error, OutputsNotStored)
+                code = ReasonCode.OUTPUTS_NOT_STORED if is_unstored else ReasonCode.TASK_ERROR
+                failure = AttemptReport(
                     request.token,
                     "failed",
-                    Reason.of(ReasonCode.TASK_ERROR, shorten(str(error))),
+                    Reason.of(code, shorten(str(error))),
                     killed=report.killed,
                     stats=AttemptStats(usage=report.stats.usage),
                 )
+                return self._link.diagnose(failure, error)
             report.output_files = context._output_files
         return report
 
@@ -128,12 +131,8 @@ class ProgramRunner:
     @contextmanager
     def _enter_phase(self, phase: str) -> Iterator[None]:
         """Measure a phase, and announce it to raftd."""
-        self._link.channel.send(FilePhase(phase))
-        try:
-            with self._measure(phase):
-                yield
-        finally:
-            self._link.channel.send(FilePhase(""))
+        with self._link.announce_phase(phase), self._measure(phase):
+            yield
 
     @contextmanager
     def _measure(self, phase: str) -> Iterator[None]:

@@ -27,6 +27,7 @@ from raftd.slot.protocol.frames import (
     OomQuery,
     OomResponse,
     OutputPipes,
+    OutputsKept,
     ProcessExited,
     ProgressReport,
     RunRequest,
@@ -53,6 +54,7 @@ _decoder = msgspec.msgpack.Decoder(
     | SlotReady
     | ProgressReport
     | FilePhase
+    | OutputsKept
     | FetchBlob
     | StoreBlob
     | FetchRequest

@@ -48,6 +48,7 @@ class RunRequest(Frame, tag=1):
         gpu_variable: the environment variable that exposes ``gpus``.
         stop_first: idle interpreters, in any slot, that must exit before the attempt starts.
         exit_grace_ms: the grace period for an idle interpreter's shutdown.
+        kept_dir: where to move ``outputs`` if they cannot be stored.
     """
 
     task_id: int
@@ -80,6 +81,7 @@ class RunRequest(Frame, tag=1):
     stdout: str = ""
     stderr: str = ""
     exit_grace_ms: int = 0
+    kept_dir: bytes = b""
 
     def environment(self, submitter_env: Mapping[bytes, bytes]) -> dict[str, str]:
         """Return the variables to add to the attempt's runtime environment.
@@ -176,6 +178,10 @@ class FilePhase(Frame, tag=26):
     """The running attempt has begun ``STAGING`` or ``STORING``, or has ended it if ``name`` is empty."""
 
     name: str
+
+
+class OutputsKept(Frame, tag=28):
+    """The running attempt's outputs were not stored, and are now in ``RunRequest.kept_dir``."""
 
 
 class FetchBlob(Frame, tag=18):

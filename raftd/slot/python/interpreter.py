@@ -37,7 +37,7 @@ from msgspec.structs import replace
 
 from raftd.base import installation
 from raftd.slot.attempt import oom_kills
-from raftd.slot.attempt.attempt_link import AttemptLink
+from raftd.slot.attempt.attempt_link import AttemptLink, OutputsNotStored
 from raftd.slot.attempt.launch import Environment, Launch, set_limits
 from raftd.slot.attempt.leftovers import LeftoverTracker
 from raftd.slot.attempt.work_dirs import WorkDir
@@ -336,7 +336,7 @@ class Interpreter:
                 result = kind.run(context, request.args)
                 run_finish_callbacks(has_returned=True)
                 if request.outputs:
-                    context.files._add_matching(request.outputs, context.workdir)
+                    self._link.store_outputs(request, context)
                 report.output_files = context._output_files
             except Exception:
                 if os.getpid() == self._pid:
@@ -360,8 +360,10 @@ class Interpreter:
             text, result = self._describe_failure(error)
             if isinstance(error, AttemptFailed):
                 missing_module = shorten(error.missing_module)
-            report.reason = Reason.of(self._failure_code(), text, module=missing_module)
-            self._link.diagnose(report, error if self._link.in_setup else None)
+            report.reason = Reason.of(self._failure_code(error), text, module=missing_module)
+            self._link.diagnose(
+                report, error if self._link.in_setup or isinstance(error, OutputsNotStored) else None
+            )
         else:
             report.outcome = "succeeded"
             report.reason = _describe_failed_calls(context._call_outcomes)
@@ -501,10 +503,12 @@ class Interpreter:
             print(f"raftd: cannot read package versions: {describe_error(error)}", file=sys.stderr)
             return None
 
-    def _failure_code(self) -> ReasonCode:
-        """Classify an exception by when it was raised. Its type and message are up to the task."""
+    def _failure_code(self, error: BaseException) -> ReasonCode:
+        """Classify an exception by when it was raised. The task chooses the types and messages of its own."""
         if self._link.in_setup:
             return ReasonCode.LAUNCH_FAILED
+        if isinstance(error, OutputsNotStored):
+            return ReasonCode.OUTPUTS_NOT_STORED
         return ReasonCode.TASK_ERROR if runtime_env.SETUP.error is None else ReasonCode.SETUP_FAILED
 
     def _describe_failure(self, error: BaseException) -> tuple[str, bytes]:

@@ -5,6 +5,7 @@ The cluster eventually deletes a blob that no task uses, so a client renews its 
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Submission
 from raftd.base.digests import digest_of
 from raftd.base.frame_size import MIN_FRAME_BYTES
+from raftd.blobs.ref import UploadProgress
 from raftd.pb import admin_pb2
 from raftd.spec.attempt_stats import STAGING
 from tests.raftctl.harness.cli_runner import CliRunner
@@ -99,8 +101,8 @@ async def test_stored_blob_is_renewed_during_slow_upload(
 def test_explain_shows_result_upload_progress(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sent_and_total_bytes = (50, 200)
-    monkeypatch.setattr("raftd.blobs.writer.BlobWriter.upload_progress", lambda *_: sent_and_total_bytes)
+    progress = UploadProgress(sent_bytes=50, size_bytes=200)
+    monkeypatch.setattr("raftd.blobs.writer.BlobWriter.upload_progress", lambda *_: progress)
     cluster.start_worker("w1")
     cluster.submit()
     cluster.start_task("t1", on="w1")
@@ -109,6 +111,47 @@ def test_explain_shows_result_upload_progress(
     wait_until(
         lambda: "storing a result: 25% sent" in cli("task", "explain", "t1").out, DEADLINE_S, "a heartbeat"
     )
+
+
+def check_full_member_is_named(cli: CliRunner) -> None:
+    wait_until(lambda: "disk space on n1" in cli("task", "explain", "t1").out, DEADLINE_S, "a report")
+    findings = cli("status", "-o", "json").json()["findings"]
+    assert [item["node"] for item in findings if item["code"] == "no_space_for_outputs"] == ["n1"]
+
+
+def test_member_without_space_for_an_upload_is_named(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    progress = UploadProgress(size_bytes=200, full_nodes=("n1", "forged"))
+    monkeypatch.setattr("raftd.blobs.writer.BlobWriter.upload_progress", lambda *_: progress)
+    cluster.start_worker("w1")
+    cluster.submit()
+    cluster.start_task("t1", on="w1")
+    cluster.call(cluster.nodes["w1"].serving.executor.attach.on_progress)
+    check_full_member_is_named(cli)
+    assert "forged" not in cli("task", "explain", "t1").out
+
+
+def test_member_without_space_for_a_small_result_is_named(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader stores such a result itself. The node resends it with a heartbeat."""
+
+    def is_recorded() -> bool:
+        cluster.call(cluster.nodes["n1"].serving.executor.attach.on_progress)
+        return finished.done()
+
+    monkeypatch.setattr("raftd.executor.attach_loop._RESEND_TIMEOUT_MS", 0)
+    cluster.submit()
+    cluster.start_task("t1")
+    with ThreadPoolExecutor(1) as pool:
+        with monkeypatch.context() as patch:
+            patch.setattr("raftd.base.filesystem.RealFileSystem.available_bytes", lambda *_: 0)
+            finished = pool.submit(cluster.finish_task, "t1", inline=bytes(10_000))
+            check_full_member_is_named(cli)
+        wait_until(is_recorded, DEADLINE_S, "the result")
+        finished.result()
+    assert "no_space_for_outputs" not in cli("status", "-o", "json").out
 
 
 def test_explain_and_status_show_staging(cli: CliRunner, cluster: ThreadedCluster) -> None:

@@ -17,7 +17,7 @@ import pytest
 from raftd.base.frame_size import MAX_FRAME_BYTES, MIN_FRAME_BYTES, AdaptiveFrameSize
 from raftd.base.stall_detection import SharedProgress, record_progress, with_keepalives, with_stall_timeout
 from raftd.blobs.cluster import DEFAULT_TIMEOUTS
-from raftd.blobs.ref import NotEnoughReplicas, compute_ref
+from raftd.blobs.ref import NotEnoughReplicas, UploadProgress, UploadStalled, compute_ref
 from raftd.errors import PeerUnreachable
 from raftd.node.blob_gc import UNRECORDED_MS, BlobGarbageCollector
 from raftd.scheduler.state.model import BlobRecord
@@ -65,10 +65,50 @@ def simulated(test: Callable[[SlowCluster], Coroutine[None, None, None]]) -> Cal
 async def test_slow_upload_reports_progress_and_is_not_hedged(cluster: SlowCluster) -> None:
     upload = asyncio.create_task(cluster.blobs["w1"].writer.put(DATA, TASK_ID))
     await sleep(HALF_TRANSFER_S + FRAME_S / 2)  # between two frames
-    assert cluster.blobs["w1"].writer.upload_progress(TASK_ID) == (len(DATA) // 2, len(DATA))
+    assert cluster.blobs["w1"].writer.upload_progress(TASK_ID) == UploadProgress(len(DATA) // 2, len(DATA))
     assert await upload == REF
     assert len(cluster.network.pushes) == 2
-    assert cluster.blobs["w1"].writer.upload_progress(TASK_ID) == (0, 0)
+    assert cluster.blobs["w1"].writer.upload_progress(TASK_ID) == UploadProgress()
+
+
+@simulated
+async def test_upload_names_full_members_and_resumes(cluster: SlowCluster) -> None:
+    writer, cluster.network.full, cluster.slow = cluster.blobs["w1"].writer, {"n1", "n3"}, set()
+    upload = asyncio.create_task(writer.put(DATA, TASK_ID))
+    await sleep(DEFAULT_TIMEOUTS.give_up_s / 60 + 1)
+    assert writer.upload_progress(TASK_ID).full_nodes == ("n1", "n3")
+
+    cluster.network.full = {"n1"}
+    assert await upload == REF
+
+
+@simulated
+async def test_upload_fails_after_an_hour_without_progress(cluster: SlowCluster) -> None:
+    cluster.network.partitioned, cluster.network.full, cluster.slow = {"n1"}, {"n2", "n3"}, set()
+    started_s = cluster.now_s()
+    with pytest.raises(UploadStalled, match="n2, n3") as raised:
+        await cluster.blobs["w1"].writer.put(bytes(100), TASK_ID)
+    assert not raised.value.retryable
+    assert 3600 <= cluster.now_s() - started_s < 3700
+
+
+@simulated
+async def test_upload_that_gets_further_each_time_is_not_given_up(cluster: SlowCluster) -> None:
+    """The transfer takes over two hours. Each connection breaks, but half an hour later than the previous one."""
+    counts: Counter[str] = Counter()
+    limits = dict.fromkeys(VOTERS, 10)
+
+    async def send_chunk(name: str) -> None:
+        counts[name] += 1
+        if counts[name] > limits[name]:
+            counts[name], limits[name] = 0, limits[name] + 10
+            raise PeerUnreachable("the connection broke")
+        for _ in range(40):
+            await sleep(FRAME_S)
+            record_progress()
+
+    cluster.network.before_chunk = send_chunk
+    assert await cluster.blobs["w1"].writer.put(DATA, TASK_ID) == REF
 
 
 @simulated

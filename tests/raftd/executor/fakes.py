@@ -14,6 +14,7 @@ from typing import Any, Self
 from raftd.base.blob_files import OwnedFile
 from raftd.base.config import SETTINGS, NodeConfig
 from raftd.base.digests import digest_of
+from raftd.blobs.ref import UploadProgress
 from raftd.errors import BlobNotFound, PeerUnreachable, RaftdError
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.executor import Executor
@@ -220,8 +221,8 @@ class FakeStore:
         self.blobs[digest] = data
         return digest
 
-    def upload_progress(self, task_id: int) -> tuple[int, int]:
-        return 0, 0
+    def upload_progress(self, task_id: int) -> UploadProgress:
+        return UploadProgress()
 
     async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:
         return await self.put_file(source.path, task_id)

@@ -79,7 +79,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.validation.membership import validate_changes
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.attempt_stats import AttemptStats
-from raftd.spec.reasons import Reason
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import Resources
 from raftd.spec.settings import Settings
@@ -508,6 +508,7 @@ class HistoryGenerator:
                     OOM_KILL,
                     SEGFAULT,
                     LEASE_EXPIRED,
+                    Reason.of(ReasonCode.OUTPUTS_NOT_STORED),
                     Reason("c" * 99, (("item", "{"),) * 99, "\x00" * 2_000),
                 )
             ),

@@ -261,3 +261,20 @@ def test_victim_does_not_wait_for_largest_machine_that_lacks_module() -> None:
     world.report(AttemptOutcome.FAILED, MISSING_MODULE, "n3")
     world.finish_backoff()
     assert world.planned_node() == "n2"
+
+
+@pytest.mark.parametrize("code", [ReasonCode.OUTPUTS_NOT_STORED, ReasonCode.RESULT_TOO_LARGE])
+@pytest.mark.parametrize(("version", "state"), [(10, TaskState.PENDING), (11, TaskState.FAILED)])
+def test_failure_that_would_recur_is_not_retried(code: ReasonCode, version: int, state: TaskState) -> None:
+    world = PolicyWorld()
+    world.state.format = version
+    world.report(AttemptOutcome.FAILED, Reason.of(code))
+    assert world.task(world.subject).state is state
+
+
+def test_disk_error_while_storing_outputs_reruns() -> None:
+    world = PolicyWorld()
+    world.report(
+        AttemptOutcome.CRASHED, Reason.of(ReasonCode.OUTPUTS_NOT_STORED).wrapped(ReasonCode.DISK_ERROR)
+    )
+    assert world.planned_node() == "n2"

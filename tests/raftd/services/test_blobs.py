@@ -12,6 +12,7 @@ for its own file in ``pinned/``.
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from pathlib import Path
 
@@ -81,12 +82,15 @@ async def test_task_file_is_replicated_and_recorded(tmp_path: Path, node_index: 
 
 
 @pytest.mark.parametrize("node_index", [0, 1], ids=["leader", "follower"])
-async def test_leader_change_during_put_is_retryable(tmp_path: Path, node_index: int) -> None:
+async def test_put_outlasts_a_leader_change(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, node_index: int
+) -> None:
     async with blob_cluster(tmp_path) as nodes:
         nodes[0].log.error = errors.OutcomeUnknown("the leadership was lost")
-        with pytest.raises(errors.RaftdError) as exc_info:
-            await nodes[node_index].cluster.writer.put(DATA, task_id=1)
-        assert exc_info.value.retryable
+        put = asyncio.create_task(nodes[node_index].cluster.writer.put(DATA, task_id=1))
+        await eventually(lambda: "retrying" in caplog.text, 30, "a failed try")
+        nodes[0].log.error = None
+        assert (await put).size_bytes == len(DATA)
 
 
 async def test_put_file_requires_regular_file(tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from raftd.blobs.local import Chunk, LocalBlobs
 from raftd.blobs.packs import PackEntry, PackStore
 from raftd.blobs.protocols import ReplicaReport
 from raftd.blobs.quorum_write import TransferTimeouts
-from raftd.blobs.ref import PACKED_BLOB_BYTES, SMALL_BLOB_BYTES
+from raftd.blobs.ref import PACKED_BLOB_BYTES, SMALL_BLOB_BYTES, UploadProgress
 from raftd.errors import NoLeader, Unavailable
 from raftd.leader.blob_repair import BlobRepairer
 from raftd.leader.decommission import Decommissioner
@@ -151,7 +151,7 @@ class NodeBlobs:
     async def put(self, data: bytes, task_id: int) -> BlobRef:
         return await self.cluster.writer.put(data, task_id)
 
-    def upload_progress(self, task_id: int) -> tuple[int, int]:
+    def upload_progress(self, task_id: int) -> UploadProgress:
         return self.cluster.writer.upload_progress(task_id)
 
     async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:

@@ -17,14 +17,16 @@ from raftd.slot.protocol.frames import (
     AttemptReport,
     BlobResponse,
     FetchBlob,
+    FilePhase,
     Frame,
     Outcome,
+    OutputsKept,
     RunRequest,
     SlotReady,
     StopRequest,
     StoreBlob,
 )
-from raftd.spec.attempt_stats import AttemptStats
+from raftd.spec.attempt_stats import STORING, AttemptStats
 from raftd.spec.file_names import STDIN
 from raftd.spec.reasons import Reason, ReasonCode
 from tests.raftd.executor.slot_world import FakeProcess
@@ -224,6 +226,9 @@ class SlotProcess(FakeProcess):
         report = AttemptReport(request.token, outcome, has_output=rng.random() < 0.1)
         report.started_at_ms = self._started_ms
         report.finished_at_ms = self._supervisor.clock.boottime_ms()
+        if request.kind == "fail" and outcome == "failed" and request.task_id % 5 == 0:
+            report.reason = Reason.of(ReasonCode.OUTPUTS_NOT_STORED)
+            self.frames += [FilePhase(STORING), OutputsKept(), FilePhase("")]
         if request.kind == "python" and outcome == "succeeded" and self._supervisor.missing_module:
             report.outcome = "failed"
             report.reason = Reason.of(ReasonCode.TASK_ERROR, module=self._supervisor.missing_module)

@@ -1,0 +1,65 @@
+"""Expires the outputs that slots kept because they could not be stored (``raftd.slot.attempt.outputs``).
+
+Each attempt has one directory in ``<data>/kept``. Its mtime is when it was kept, so a restart loses no state.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from raftd.base.expendable import skip_on_error
+from raftd.base.paths import list_names
+from raftd.executor.config import ExecutorConfig
+from raftd.slot.attempt.work_dirs import remove_tree
+from raftd.spec.reasons import Reason, ReasonCode
+
+log = logging.getLogger(__name__)
+
+KEPT_DIRECTORY = "kept"
+RETENTION_S = 24 * 3600
+
+
+def add_location(reason: Reason | None, config: ExecutorConfig, directory: Path) -> Reason:
+    """Add to an attempt's reason where its outputs are kept. The text repeats the fields for older leaders."""
+    path = bytes(directory).decode(errors="replace")
+    period = "until this temporary worker exits, and at most a day" if config.node.temporary else "for a day"
+    note = f"the outputs are kept in {config.name}:{path} {period}, unless that disk fills up"
+    return (reason or Reason.of(ReasonCode.STOPPED)).with_note(note).with_fields(node=config.name, path=path)
+
+
+def probe_with_eviction(directory: Path, probe: Callable[[], None], has_headroom: Callable[[], bool]) -> None:
+    """Run a health probe, deleting kept outputs that have expired or whose space the node needs. Blocks.
+
+    Args:
+        probe: raises ``OSError`` if the node is unhealthy. That propagates once nothing is left to delete.
+        has_headroom: returns whether the log has enough free space.
+    """
+    kept: list[tuple[float, Path]] = []
+    with skip_on_error(directory):
+        kept = sorted(
+            ((directory / name).lstat().st_mtime, directory / name) for name in list_names(directory)
+        )
+    for kept_at_s, path in kept:
+        if time.time() - kept_at_s >= RETENTION_S:
+            log.info("deleting the outputs in %s: they were kept for a day", path)
+        elif _is_full(probe) or not has_headroom():
+            log.warning("deleting the outputs in %s early: the disk is full", path)
+        else:
+            return
+        with skip_on_error(path):
+            remove_tree(path)
+    probe()
+
+
+def _is_full(probe: Callable[[], None]) -> bool:
+    try:
+        probe()
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        return True
+    return False

@@ -1,0 +1,153 @@
+"""Outputs that cannot be stored are kept on the node. Real slot processes, with a fake leader and a fake blob store."""
+
+import asyncio
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from raftd.errors import PayloadTooLarge, StorageError
+from raftd.scheduler.state.attach import Assignment, AttemptFinished
+from raftd.scheduler.state.model import AttemptOutcome, StopReason
+from raftd.spec.attempt_stats import STORING
+from raftd.spec.reason_messages import describe_reason
+from raftd.spec.reasons import ReasonCode, code_of
+from raftd.spec.records import BlobRef
+from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
+from tests.raftd.slot.assignments import python_task
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.ci
+
+KINDS = ("shell", "python")
+EXPECTED = {"metrics.txt": "0.9", "model.bin": "weights"}
+
+
+def script_task(script: str, *outputs: str) -> Assignment:
+    return replace(make_assignment(1, "shell", "sh", "-c", script), outputs=outputs)
+
+
+def training_program() -> Assignment:
+    return script_task("printf weights > model.bin; printf 0.9 > metrics.txt; touch scratch", *EXPECTED)
+
+
+def training_call() -> Assignment:
+    files = {**EXPECTED, "scratch": ""}
+
+    def train() -> None:
+        for name, text in files.items():
+            Path(name).write_text(text)
+
+    return replace(python_task(1, train), outputs=tuple(EXPECTED))
+
+
+each_kind = pytest.mark.parametrize("make_task", [training_program, training_call])
+
+
+def kept_dir(report: AttemptFinished) -> Path:
+    assert report.reason is not None
+    path = dict(report.reason.fields)["path"]
+    assert f"n1:{path}" in describe_reason(report.reason)
+    return Path(path)
+
+
+def read_tree(directory: Path) -> dict[str, str]:
+    files = (path for path in directory.rglob("*") if path.is_file())
+    return {str(path.relative_to(directory)): path.read_text() for path in files}
+
+
+@each_kind
+async def test_outputs_outlive_their_attempt_and_a_restart(
+    tmp_path: Path, make_task: Callable[[], Assignment]
+) -> None:
+    async with ExecutorHarness(tmp_path, kinds=KINDS) as harness:
+        harness.store.pending_errors = [PayloadTooLarge("too large")]
+        report = await harness.run(make_task())
+    async with ExecutorHarness(tmp_path):
+        assert read_tree(kept_dir(report)) == EXPECTED
+
+    assert (report.outcome, code_of(report.reason)) == (AttemptOutcome.FAILED, ReasonCode.OUTPUTS_NOT_STORED)
+    assert "metrics.txt: too large" in describe_reason(report.reason)
+    assert "temporary" not in describe_reason(report.reason)
+
+
+@each_kind
+async def test_local_disk_error_keeps_outputs_and_uses_no_retry(
+    tmp_path: Path, make_task: Callable[[], Assignment]
+) -> None:
+    async with ExecutorHarness(tmp_path, kinds=KINDS) as harness:
+        harness.store.pending_errors = [StorageError("no space")]
+        report = await harness.run(make_task())
+
+    assert (report.outcome, code_of(report.reason)) == (AttemptOutcome.CRASHED, ReasonCode.DISK_ERROR)
+    assert read_tree(kept_dir(report)) == EXPECTED
+
+
+@each_kind
+@pytest.mark.parametrize("stop", [StopReason.CANCELLED, StopReason.DRAINED])
+async def test_storing_has_no_run_timeout_but_can_be_stopped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, make_task: Callable[[], Assignment], stop: StopReason
+) -> None:
+    async def never_store(*_: object) -> BlobRef:
+        return await asyncio.Future()
+
+    async with ExecutorHarness(tmp_path, kinds=KINDS) as harness:
+        monkeypatch.setattr(harness.store, "put_file", never_store)
+        harness.leader.start(replace(make_task(), run_timeout_ms=3_600_000))
+        attempt = await eventually(lambda: harness.find_running(token(1)), WAIT_S, "the attempt")
+        assert attempt is not None
+        await eventually(lambda: attempt.file_phase == STORING, WAIT_S, "storing to begin")
+        assert attempt.cancel_timer is None
+
+        harness.leader.stop(token(1), stop)
+        report = await harness.leader.wait_for_report(token(1))
+
+    assert report.outcome is AttemptOutcome.CANCELLED
+    assert read_tree(kept_dir(report)) == EXPECTED
+
+
+async def test_symlinked_outputs_keep_their_content_and_outside_files_stay(tmp_path: Path) -> None:
+    outside = tmp_path / "shared"
+    outside.mkdir()
+    (outside / "table").write_text("rows")
+    script = f"""
+        mkdir -p steps out/empty cache; printf 8 > steps/8; printf 9 > steps/9; touch cache/x; printf a > out/a
+        ln -s steps/9 latest; ln -s latest best; ln -s {outside} shared; printf more >> shared/table; chmod a-w out .
+    """
+    async with ExecutorHarness(tmp_path) as harness:
+        harness.store.pending_errors = [PayloadTooLarge("too large")]
+        kept = kept_dir(await harness.run(script_task(script, "best", "out", "shared/table")))
+
+    assert read_tree(kept) == {"best": "9", "latest": "9", "steps/9": "9", "out/a": "a"}
+    assert sorted(os.listdir(kept)) == ["best", "latest", "out", "shared", "steps"]
+    assert (kept / "out/empty").is_dir()
+    assert (outside / "table").read_text() == "rowsmore"
+
+
+async def test_output_with_an_invalid_name_is_kept(tmp_path: Path) -> None:
+    async with ExecutorHarness(tmp_path) as harness:
+        report = await harness.run(script_task("printf 1 > blob:x", "b*"))
+
+    assert code_of(report.reason) == ReasonCode.OUTPUTS_NOT_STORED
+    assert read_tree(kept_dir(report)) == {"blob:x": "1"}
+
+
+async def test_missing_output_is_an_ordinary_failure(tmp_path: Path) -> None:
+    async with ExecutorHarness(tmp_path) as harness:
+        report = await harness.run(script_task("touch a", "a", "b"))
+
+    assert code_of(report.reason) == ReasonCode.TASK_ERROR
+    assert not os.listdir(tmp_path / "kept")
+
+
+async def test_failure_to_keep_outputs_is_reported(tmp_path: Path) -> None:
+    (tmp_path / "kept").touch()
+    async with ExecutorHarness(tmp_path) as harness:
+        harness.store.pending_errors = [PayloadTooLarge("too large")]
+        report = await harness.run(training_program())
+
+    assert report.reason is not None
+    assert "path" not in dict(report.reason.fields)
+    assert "could not be kept" in describe_reason(report.reason)
