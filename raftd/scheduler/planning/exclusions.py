@@ -116,12 +116,20 @@ class _Workload:
         return streak.failures >= self.tolerance + MAX_FAILURES and now_ms < streak.until_ms
 
     def nodes_missing_modules(
-        self, state: State, task_class: TaskClass, unusable: AbstractSet[str], now_ms: int
+        self,
+        state: State,
+        task: Task | TaskSpec,
+        task_class: TaskClass,
+        unusable: AbstractSet[str],
+        now_ms: int,
     ) -> frozenset[str]:
+        """Return the nodes to avoid. If no node has every module, the task's own come first, then the latest."""
         missing: frozenset[str] = frozenset()
-        for expiry_ms in self.missing.values():
-            # Ignore a module that is missing everywhere: it cannot help to place the program's other calls.
-            names = missing | _unexpired(expiry_ms, now_ms)
+        own = missed_modules(task) if self.missing and isinstance(task, Task) else ()
+        latest_first = reversed(self.missing)
+        for module in sorted(latest_first, key=lambda name: name not in own):
+            # Ignore a module that is missing on all remaining nodes: it cannot help to place the call.
+            names = missing | _unexpired(self.missing[module], now_ms)
             if any(_other_nodes(state, task_class, names | unusable, now_ms)):
                 missing = names
         return missing
@@ -222,7 +230,7 @@ class Exclusions:
         """
         if not self._workloads or (workload := self._workloads.get(key := workload_key(task))) is None:
             return task_class, task_class
-        missing = workload.nodes_missing_modules(state, task_class, unusable, now_ms)
+        missing = workload.nodes_missing_modules(state, task, task_class, unusable, now_ms)
         suspects = workload.suspects()
         # A node that is busy with other work is no alternative: it may stay busy for hours.
         if suspects and not any(
@@ -257,7 +265,7 @@ class Exclusions:
             # A large machine that is excluded is worth waiting for, but not one that lacks a module.
             workload = self._workloads.get(workload_key(task), _Workload())
             unrestricted = replace(task_class, avoided=frozenset())
-            missing = workload.nodes_missing_modules(state, unrestricted, unusable, now_ms)
+            missing = workload.nodes_missing_modules(state, task, unrestricted, unusable, now_ms)
             if too_small and any(_other_nodes(state, unrestricted, too_small | missing | unusable, now_ms)):
                 task_class = task_class.avoiding(too_small)
             # Staying on the machines that it has throttled lets a victim's limits converge.
@@ -268,6 +276,11 @@ class Exclusions:
         if names and any(_other_nodes(state, task_class, names | unusable, now_ms)):
             return task_class.avoiding(names)
         return task_class
+
+
+def missed_modules(task: Task) -> set[str]:
+    """Return the modules that a task's attempts found missing."""
+    return {module for attempt in task.attempts_since_retry if (module := _missing_module(attempt.reason))}
 
 
 def _missing_module(reason: Reason | None) -> str:

@@ -17,6 +17,7 @@ from copy import copy
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
 
+from raftd.scheduler.planning.exclusions import missed_modules
 from raftd.scheduler.planning.fair_share import (
     MAX_PROBES,
     BlockedTasks,
@@ -413,7 +414,9 @@ def _plan_placements(
             queue.record_placement(task_class)
             if len(commands) == limit:
                 break
-        elif restricted != throttled and ranking.fits_anywhere(throttled):
+        elif (restricted != throttled and ranking.fits_anywhere(throttled)) or (
+            task.attempts and _blocks_new_calls(view, ranking, task, task_class, now_ms)
+        ):
             queue.skip_task(task_class)
         elif throttled is shared or not queue.skip_workload(task, task_class):
             unplaced.append(task_class)
@@ -424,6 +427,16 @@ def _plan_placements(
     )
     memo.pinned = _next_pins(view, ranking, queue, blocked, commands)
     return commands
+
+
+def _blocks_new_calls(
+    view: PlanningView, ranking: Ranking, task: Task, task_class: TaskClass, now_ms: int
+) -> bool:
+    """Return whether a call waits for a node with its module, although its program's new calls fit elsewhere."""
+    if not missed_modules(task):
+        return False
+    new_class, _ = view.memo.exclusions.restrict(view.state, task.spec, task_class, ranking.excluded, now_ms)
+    return ranking.fits_anywhere(new_class)
 
 
 def _next_pins(

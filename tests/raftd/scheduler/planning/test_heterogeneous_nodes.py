@@ -211,3 +211,41 @@ def test_call_fails_after_max_uncharged_attempts() -> None:
 
     fail_on_missing_module(world, task_id, "n1")
     assert world.task(task_id).state is TaskState.FAILED
+
+
+def make_world_with_disjoint_modules() -> tuple[SchedulerWorld, int, int]:
+    """Return a world in which only n1 has scipy and only n2 has numpy, and a call that has missed each."""
+    world = make_world("3.11", "3.11")
+    numpy_id, scipy_id = submit_call(world), submit_call(world)
+    fail_on_missing_module(world, numpy_id, "n1", module="numpy")
+    fail_on_missing_module(world, scipy_id, "n2", module="scipy")
+    return world, numpy_id, scipy_id
+
+
+def test_each_call_avoids_the_node_that_lacks_its_own_module() -> None:
+    world, numpy_id, scipy_id = make_world_with_disjoint_modules()
+    world.place()
+    assert world.executing() == {("n1", 0): scipy_id, ("n2", 0): numpy_id}
+
+
+def test_call_waiting_for_its_module_does_not_block_later_calls() -> None:
+    world, _, scipy_id = make_world_with_disjoint_modules()
+    world.occupy(other_id := submit_call(world, OTHER_SUBMITTER_CALL), "n2")
+    world.place()
+    assert world.executing() == {("n1", 0): scipy_id, ("n2", 0): other_id}
+
+
+def test_new_calls_avoid_the_node_with_the_latest_missing_module() -> None:
+    world, numpy_id, scipy_id = make_world_with_disjoint_modules()
+    world.occupy(numpy_id, "n2")
+    world.occupy(scipy_id, "n1")
+    world.vacate(numpy_id)
+    leader = Leader(world)
+    assert place_in_batch(leader, submission(world.new_request_id(), CALL)) == []
+
+    world.vacate(scipy_id)
+    leader.train("python", 20)
+    new_ids = (submit_call(world), submit_call(world))
+    leader.place()
+    assert world.state.nodes["n1"].task_ids[-2:] == new_ids
+    assert not world.state.nodes["n2"].task_ids
