@@ -28,9 +28,14 @@ class TaskLimiter:
         self._queue = asyncio.Lock()
         self._released = asyncio.Event()
 
+    @property
+    def is_full(self) -> bool:
+        """Whether a request would have to wait."""
+        return self._waiter_count > 0 or self._task_count >= MAX_TASKS_IN_FLIGHT
+
     async def acquire(self, task_count: int, context: Context) -> None:
         """Wait for admission. Raises ``Overloaded`` after ``MAX_WAIT_S``, or half of the RPC's remaining time."""
-        if self._waiter_count or self._task_count >= MAX_TASKS_IN_FLIGHT:
+        if self.is_full:
             await self._wait(min(MAX_WAIT_S, remaining_s(context) / 2))
         self._task_count += task_count
 

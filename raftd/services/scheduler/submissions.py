@@ -10,7 +10,7 @@ import asyncio
 import secrets
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from itertools import chain
 from typing import TypeAlias, cast
 from weakref import WeakValueDictionary
@@ -80,7 +80,9 @@ from raftd.spec.placeholders import fill, has_placeholder
 from raftd.spec.records import BlobRef
 
 MAX_CONCURRENT_SUBMITS = 1_000
-"""Submit RPCs beyond this limit are rejected immediately (load shedding). Small and bulk ones count separately.
+"""An owner's Submit RPCs beyond this limit are rejected immediately (load shedding).
+
+All owners together may have twice as many, so that one cannot lock out the rest. Small and bulk ones count separately.
 
 Without it, latency would grow without bound under overload, until clients time out and resend, wasting the work already
 done. A follower forwards several clients' requests in one RPC, so the leader can have this many pending per node.
@@ -100,7 +102,8 @@ class SubmissionHandler(MemberService):
         super().__init__(member)
         self._checks_since_yield = 0
         self._small, self._bulk = TaskLimiter(), TaskLimiter()
-        self._request_counts = {self._small: 0, self._bulk: 0}
+        self._request_counts = {self._small: Counter[str](), self._bulk: Counter[str]()}
+        """The number of pending Submit RPCs per owner."""
         self._pending_ids: Counter[str] = Counter()
         """The number of in-flight proposals per request id."""
         self._large_lock = asyncio.Lock()
@@ -117,16 +120,18 @@ class SubmissionHandler(MemberService):
         check_count(request.submissions, "submissions")
         task_count = count_tasks(self._member.state, request.submissions)
         check_task_count(task_count)
-        limiter = self._limiter(task_count)
-        if self._request_counts[limiter] >= MAX_CONCURRENT_SUBMITS:
+        counts, owner = self._request_counts[self._limiter(task_count)], current_principal().owner
+        if counts[owner] >= MAX_CONCURRENT_SUBMITS or counts.total() >= 2 * MAX_CONCURRENT_SUBMITS:
             raise Overloaded("the leader is overloaded: too many pending requests", hint="retry shortly")
-        self._request_counts[limiter] += request_count
+        counts[owner] += request_count
         try:
             self._assign_ids(request.submissions)
             ownership.assign_owner(request.submissions)
             return await self._submit(request, context)
         finally:
-            self._request_counts[limiter] -= request_count
+            counts[owner] -= request_count
+            if not counts[owner]:
+                del counts[owner]
 
     def _limiter(self, task_count: int) -> TaskLimiter:
         return self._small if task_count <= MAX_SMALL_TASKS else self._bulk
@@ -232,20 +237,21 @@ class SubmissionHandler(MemberService):
         delay Raft messages.
 
         RPCs from one program are validated in FIFO order. Otherwise a small one could overtake a large one, and its
-        tasks would start first.
+        tasks would start first. They wait for their turn before admission, or they would use up everybody's limit.
         """
         large_lock = self._large_lock if len(request.submissions) > CHECKS_PER_YIELD else nullcontext()
         owner, submitter_id = current_principal().owner, request.submissions[0].submitter_id
         task_count = count_tasks(self._member.state, request.submissions)
         limiter, is_admitted = self._limiter(task_count), False
         try:
-            if not submitter_id:  # unrelated clients share its lock, and must not wait for its admission
+            lock = self._submitter_locks.setdefault((owner, submitter_id), asyncio.Lock())
+            await lock.acquire()
+            with ExitStack() as turn:
+                turn.callback(lock.release)
+                if not submitter_id and limiter.is_full:
+                    turn.close()  # unrelated clients share this lock, and must not wait for its admission
                 await limiter.acquire(task_count, context)
                 is_admitted = True
-            async with self._submitter_locks.setdefault((owner, submitter_id), asyncio.Lock()):
-                if not is_admitted:
-                    await limiter.acquire(task_count, context)
-                    is_admitted = True
                 async with large_lock:
                     submits, early_replies = await self._decode(request)
                 rejected = await self._check_state(submits)
@@ -388,6 +394,7 @@ class SubmissionHandler(MemberService):
         for position in positions:
             request = requests[position]
             await self._maybe_yield(1 + _estimate_reads(self._member.state, request))
+            revalidate_principal()  # thousands of expensive requests can take minutes
             rejection = validate_ownership(self._member.state, request) if ownership.is_restricted() else None
             if rejection is None:
                 rejection = validate_request(self._member.state, request)

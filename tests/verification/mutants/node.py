@@ -71,7 +71,7 @@ MUTANTS = (
         (
             Edit(
                 "raftd/services/scheduler/submissions.py",
-                "            self._request_counts[limiter] -= request_count\n",
+                "            counts[owner] -= request_count\n",
                 "            pass\n",
             ),
         ),

@@ -9,14 +9,18 @@ from typing import Any
 
 import pytest
 
+from raftd.errors import Overloaded, Unauthenticated
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import local_context
+from raftd.rpc.permissions import AccessRole
+from raftd.rpc.principal import Principal, set_principal
+from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replies import Reply
-from raftd.services.scheduler import load_shedding
+from raftd.services.scheduler import load_shedding, submissions
 from raftd.services.scheduler.load_shedding import MAX_SMALL_TASKS, MAX_TASKS_IN_FLIGHT, TaskLimiter
 from raftd.services.scheduler.submissions import SubmissionHandler
 from raftd.services.scheduler.validation import MAX_TASKS, Request
-from tests.raftd.services.members import grpc_cluster
+from tests.raftd.services.members import GrpcMember, grpc_cluster
 from tests.raftd.services.scheduler.requests import attach_executor, make_array, make_task, submit
 from tests.raftd.services.scheduler.run_client import RunClient
 from tests.raftd.services.servers import rpc_failure
@@ -99,3 +103,99 @@ async def test_cancelled_waiter_does_not_block_the_next() -> None:
     limiter.release(MAX_TASKS)
     first.cancel()
     await second
+
+
+class GatedSubmissions:
+    """Submits as different owners, and stalls the validation of every request with the argument ``slow``."""
+
+    def __init__(self, leader: GrpcMember) -> None:
+        self.stalled_count = 0
+        self.may_continue = asyncio.Event()
+        self.is_revoked = False
+        gate = self
+
+        class Handler(SubmissionHandler):
+            async def _check_spec(self, spec: TaskSpec) -> None:
+                if "slow" in spec.args:
+                    gate.stalled_count += 1
+                    await gate.may_continue.wait()
+
+        self._handler = Handler(leader.serving)
+
+    def _check_token(self) -> None:
+        if self.is_revoked:
+            raise Unauthenticated("revoked")
+
+    def submit(self, owner: str, *tasks: pb.Submission) -> asyncio.Task[pb.SubmitResponse]:
+        async def send() -> pb.SubmitResponse:
+            principal = Principal(AccessRole.SUBMITTER, owner, owner, invitation=owner)
+            set_principal(principal, self._check_token)
+            return await self._handler.submit(pb.SubmitRequest(submissions=tasks), local_context())
+
+        return asyncio.create_task(send())
+
+
+@pytest.mark.parametrize("submitter_id", ["", "program"])
+@pytest.mark.parametrize("limit", ["MAX_TASKS_IN_FLIGHT", "MAX_CONCURRENT_SUBMITS"])
+async def test_requests_behind_an_owners_slow_one_do_not_block_other_owners(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, submitter_id: str
+) -> None:
+    monkeypatch.setattr(load_shedding if limit == "MAX_TASKS_IN_FLIGHT" else submissions, limit, 4)
+    monkeypatch.setattr(load_shedding, "MAX_WAIT_S", 0)
+    async with grpc_cluster(tmp_path, size=1) as cluster:
+        leader, executor = await attach_executor(cluster)
+        clients = GatedSubmissions(leader)
+        slow = [clients.submit("anna", make_task("", "slow", submitter_id=submitter_id)) for _ in range(4)]
+        await eventually(lambda: clients.stalled_count, 20, "the first request stalls")
+
+        assert (await clients.submit("bob", make_task())).replies[0].accepted.task_id == "t1"
+
+        clients.may_continue.set()
+        assert all(response.replies[0].HasField("accepted") for response in await asyncio.gather(*slow))
+        await executor.detach()
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_TASKS_IN_FLIGHT", 2), ("MAX_CONCURRENT_SUBMITS", 1)])
+async def test_all_owners_share_a_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+) -> None:
+    monkeypatch.setattr(load_shedding if limit == "MAX_TASKS_IN_FLIGHT" else submissions, limit, value)
+    monkeypatch.setattr(load_shedding, "MAX_WAIT_S", 0)
+    async with grpc_cluster(tmp_path, size=1) as cluster:
+        clients = GatedSubmissions(await cluster.leader())
+        slow = [clients.submit(owner, make_task("", "slow")) for owner in ("anna", "bob")]
+        await eventually(lambda: clients.stalled_count == 2, 20, "both requests stall")
+        with pytest.raises(Overloaded):
+            await clients.submit("carl", make_task())
+        clients.may_continue.set()
+        await asyncio.gather(*slow)
+
+
+async def test_bulk_request_awaiting_admission_does_not_block_its_owners_other_clients(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(load_shedding, "MAX_TASKS_IN_FLIGHT", BULK)
+    monkeypatch.setattr(load_shedding, "MAX_WAIT_S", 60)
+    async with grpc_cluster(tmp_path, size=1) as cluster:
+        leader, executor = await attach_executor(cluster)
+        clients = GatedSubmissions(leader)
+        bulk = [clients.submit(owner, make_array("", BULK, "slow")) for owner in ("anna", "bob")]
+        await eventually(lambda: clients.stalled_count, 20, "the first request stalls")
+
+        assert (await clients.submit("bob", make_task())).replies[0].HasField("accepted")
+
+        clients.may_continue.set()
+        assert all(response.replies[0].HasField("accepted") for response in await asyncio.gather(*bulk))
+        await executor.detach()
+
+
+async def test_revocation_ends_a_dry_run(tmp_path: Path) -> None:
+    async with grpc_cluster(tmp_path, size=1) as cluster:
+        clients = GatedSubmissions(await cluster.leader())
+        # The dry run would reject this task, so the revocation check before the proposal is never reached.
+        request = clients.submit("anna", make_task("", "slow", inputs=["t9:a"]))
+        await eventually(lambda: clients.stalled_count, 20, "the request stalls")
+        clients.is_revoked = True
+        clients.may_continue.set()
+        with pytest.raises(Unauthenticated):
+            await request
