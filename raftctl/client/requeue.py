@@ -9,7 +9,7 @@ from raftctl.client import models as m
 from raftctl.client.calls.requests import MAX_BATCH_SIZE, set_request_age
 from raftctl.client.routing.sender import Sender
 from raftctl.client.wire import decode_error
-from raftd.errors import EVICTED, OutcomeUnknown, Rejected, Unavailable
+from raftd.errors import EVICTED, InvalidRequest, OutcomeUnknown, Rejected, Unavailable
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.resources import new_resources
 from raftd.wire.proto_mapper import ProtoMapper
@@ -55,6 +55,11 @@ async def requeue(
             if not sent_count:
                 raise
             raise _interrupted_retry_error(error, list(request_ids), sent_count) from error
+        except InvalidRequest as error:
+            if not start:
+                raise
+            sent = f"only the {start} ids before {list(request_ids)[start]} were sent, and may have been requeued"
+            raise InvalidRequest(f"{error.message}; {sent}", error.hint) from None
         replies += response.replies
     return [_decode_reply(ident, reply) for ident, reply in zip(request_ids, replies, strict=True)]
 

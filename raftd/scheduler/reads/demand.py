@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from raftd.errors import InvalidRequest
 from raftd.scheduler.planning.planner import due_tasks
+from raftd.scheduler.rules.guards import MAX_KINDS
 from raftd.scheduler.state.capacity import FreeCapacity, unfit_reasons
 from raftd.scheduler.state.indexes import key_task_id
 from raftd.scheduler.state.model import Eligibility, Health, Node, NodeRole, TaskId
@@ -58,10 +59,12 @@ def estimate_demand(state: State, offer: WorkerOffer, now_ms: int) -> Demand:
     """Estimate demand by bin-packing the backlog onto workers that match ``offer``.
 
     Raises:
-        InvalidRequest: the offer's slot count or labels are invalid.
+        InvalidRequest: the offer's slots, kinds or labels are invalid.
     """
-    if offer.slots > MAX_SLOTS or len(offer.labels) > MAX_LABELS:
-        raise InvalidRequest(f"a node can have at most {MAX_SLOTS} slots and {MAX_LABELS} labels")
+    if offer.slots > MAX_SLOTS or len(offer.kinds) > MAX_KINDS or len(offer.labels) > MAX_LABELS:
+        raise InvalidRequest(
+            f"a node can have at most {MAX_SLOTS} slots, {MAX_KINDS} kinds and {MAX_LABELS} labels"
+        )
     check_labels(offer.labels)
     counts: Counter[TaskClass] = Counter()
     sample_ids: dict[TaskClass, int] = {}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
 from itertools import chain
 from typing import TypeAlias, cast
@@ -40,13 +40,11 @@ from raftd.node.proposals import MAX_CLIENT_COMMANDS
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context, remaining_s, to_rejection
 from raftd.rpc.principal import current_principal, revalidate_principal
-from raftd.scheduler.reads.job_progress import sample_spec
 from raftd.scheduler.rules.cancellation import find_task_or_job, upstream_failed_tasks
 from raftd.scheduler.rules.request_ids import created_ms, strip_owner
 from raftd.scheduler.rules.retries import explain_skip
 from raftd.scheduler.rules.submission import accepts_all, validate_request
 from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, submission_count
-from raftd.scheduler.rules.upstream_files import input_sources
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import RetryResult, Schedule, TaskSpec
 from raftd.scheduler.state.released_formats import check_compatible, upgrade_required
@@ -57,6 +55,7 @@ from raftd.scheduler.validation.commands import validate_command
 from raftd.services import ownership
 from raftd.services.member_service import MemberService, ServingMember, on_leader
 from raftd.services.scheduler.load_shedding import MAX_SMALL_TASKS, TaskLimiter
+from raftd.services.scheduler.read_limits import check_retries, estimate_reads, split_by_reads
 from raftd.services.scheduler.validation import (
     MAX_TASKS,
     Request,
@@ -194,6 +193,7 @@ class SubmissionHandler(MemberService):
             raise upgrade_required("replacing files in a retry", version)
         # Upstream work goes first, because a task cannot be requeued while its dependency is still failed.
         ordered = sorted(dict.fromkeys(requests), key=lambda retry: _first_task_id(self._member.state, retry))
+        check_retries(self._member.state, ordered)
         rejected = await self._check_state(ordered)
         size = request.ByteSize() + 128 * len(ordered)
         replies = await self._propose(ordered, rejected, size, remaining_s(context))
@@ -203,7 +203,8 @@ class SubmissionHandler(MemberService):
                 # The planner proposes this too. Awaiting a proposal also detects the loss of leadership.
                 await self._member.node.propose((commands.ContinueRetries(),), timeout=remaining_s(context))
             messages[command] = _retry_reply(self._member.state, command, reply)
-            await self._maybe_yield()
+            # Explaining a skipped task repeats its reads.
+            await self._maybe_yield(1 + estimate_reads(self._member.state, command))
         return pb.RetryResponse(replies=[messages[command] for command in requests])
 
     def _assign_ids(self, requests: Iterable[IdentifiedMessage]) -> None:
@@ -393,7 +394,7 @@ class SubmissionHandler(MemberService):
         rejected = {}
         for position in positions:
             request = requests[position]
-            await self._maybe_yield(1 + _estimate_reads(self._member.state, request))
+            await self._maybe_yield(1 + estimate_reads(self._member.state, request))
             revalidate_principal()  # thousands of expensive requests can take minutes
             rejection = validate_ownership(self._member.state, request) if ownership.is_restricted() else None
             if rejection is None:
@@ -417,7 +418,7 @@ class SubmissionHandler(MemberService):
             requests, stored_bytes = await self._store_payloads(requests)
             size = max(0, size - stored_bytes)
             replies: list[Sequence[Reply]] = []
-            for group, read_count in _split_by_reads(self._member.state, requests):
+            for group, read_count in split_by_reads(self._member.state, requests):
                 revalidate_principal()  # a caller can stall an RPC for minutes behind its own large ones
                 # Charge for reads as for new tasks, so that many read-heavy RPCs do not share one entry.
                 bytes_per_request = size / len(requests) + 64 * min(read_count, MAX_TASKS) / len(group)
@@ -531,39 +532,6 @@ def _split_batches(requests: Sequence[Request]) -> list[Sequence[Request]]:
     """Split the requests into batches that each fit into one log entry."""
     starts = range(0, len(requests), MAX_CLIENT_COMMANDS)
     return [requests[start : start + MAX_CLIENT_COMMANDS] for start in starts]
-
-
-def _split_by_reads(state: State, requests: Sequence[Request]) -> Iterator[tuple[Sequence[Request], int]]:
-    """Yield (group, read count) pairs, where each group reads at most roughly ``MAX_TASKS`` records.
-
-    The caller proposes each group after the previous one is applied, so other clients' requests can interleave.
-    A retry with overrides starts no group, or an earlier retry could requeue its tasks as dependents, unchanged.
-    """
-    start = total = 0
-    for position, request in enumerate(requests):
-        count = _estimate_reads(state, request)
-        has_overrides = isinstance(request, commands.Retry) and request.has_overrides
-        if total and total + count > MAX_TASKS and not has_overrides:
-            yield requests[start:position], total
-            start, total = position, 0
-        total += count
-    yield requests[start:], total
-
-
-def _estimate_reads(state: State, request: Request) -> int:
-    """Estimate how many task records applying a request reads. A few bytes can reference thousands."""
-    count, specs = 0, request_specs(request)
-    if isinstance(request, commands.Submit):
-        if not request.spec.inputs:
-            return 0
-    elif isinstance(request, commands.Retry):
-        if (job := state.jobs.get(request.job_id or 0)) is not None:
-            count, specs = job.total, [sample_spec(state, job)]
-        elif (task := state.tasks.get(request.task_id or 0)) is not None:
-            specs = [task.spec]
-    inputs = [pattern for spec in specs for pattern in spec.inputs]
-    jobs = filter(None, [state.jobs.get(source.target) for source in input_sources(inputs) if source.job])
-    return count + len(inputs) + sum([job.total for job in jobs if job.finished_at_ms])
 
 
 def _large_payloads(request: Request) -> list[bytes]:

@@ -18,7 +18,7 @@ from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc import authorization
 from raftd.scheduler.state import commands
 from raftd.security.tls import store_name
-from raftd.services.scheduler import job_control, submissions
+from raftd.services.scheduler import job_control, read_limits
 from raftd.spec.arrays import ArrayRange
 from tests.raftctl.harness.cluster import CLUSTER_ID, ThreadedCluster
 from tests.raftd.services.scheduler.pending import KEEP_PENDING_MS
@@ -118,7 +118,7 @@ def test_submissions_reading_many_tasks_get_separate_entries(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Let an entry read five records. Each reader below counts as four: its input, and the job's three tasks.
-    monkeypatch.setattr(submissions, "MAX_TASKS", 5)
+    monkeypatch.setattr(read_limits, "MAX_TASKS", 5)
 
     # A submission reads the tasks of a job only if that has finished, so cancel it.
     array = pb.Submission(kind="noop", delay_ms=KEEP_PENDING_MS, array=pb.Array(last_index=2))
@@ -263,3 +263,70 @@ def test_cancelling_a_large_array_creates_no_more_records(empty_cluster: Threade
     [reply] = call_rpc(empty_cluster, "Cancel", pb.CancelRequest(ids=["j1"])).replies
     assert reply.count == TASK_COUNT
     assert len(empty_cluster.tasks) == 2 * BATCH_TASKS
+
+
+def make_retry(*targets: str, **overrides: Any) -> pb.RetryRequest:
+    items = [
+        {"job_id" if id_[0] == "j" else "task_id": id_, "request_id": id_, **overrides} for id_ in targets
+    ]
+    return pb.RetryRequest(items=[pb.RetryItem(**item) for item in items])
+
+
+@pytest.fixture
+def cancelled_jobs(empty_cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch) -> ThreadedCluster:
+    """Return a cluster whose entries may read five records, with these cancelled jobs.
+
+    - Arrays: j1 (t1, t2), j2 (t3, t4) and j3 (t5 to t10).
+    - Graphs: j4 (t11 to t16) and j5 (t17 to t22).
+    """
+    monkeypatch.setattr(read_limits, "MAX_TASKS", 5)
+    for size in (2, 2, 6):
+        empty_cluster.submit(array=ArrayRange(1, size))
+    for _ in range(2):
+        graph = pb.Graph(tasks=[pb.GraphTask(submission=make_noop())] * 6)
+        call_rpc(empty_cluster, "SubmitGraph", pb.SubmitGraphRequest(graph=graph))
+    empty_cluster.propose(*(commands.Cancel(job_id=job_id) for job_id in range(1, 6)))
+    return empty_cluster
+
+
+@pytest.mark.parametrize("targets", ["j1 j2", "j3", "t5 t6 t7 t1 t3", "t11 t12 t13", "t5 j3", "t11 j4 t1"])
+def test_cheap_retry_with_overrides_is_accepted(cancelled_jobs: ThreadedCluster, targets: str) -> None:
+    replies = call_rpc(cancelled_jobs, "Retry", make_retry(*targets.split(), memory_mib=1)).replies
+    assert all(reply.HasField("result") for reply in replies)
+
+
+@pytest.mark.parametrize("targets", ["j1 j3", "t11 t17", "j1 t11"])
+def test_overrides_for_several_large_jobs_are_rejected(cancelled_jobs: ThreadedCluster, targets: str) -> None:
+    index = cancelled_jobs.index
+    with pytest.raises(grpc.aio.AioRpcError, match="limit: 5 tasks"):
+        call_rpc(cancelled_jobs, "Retry", make_retry(*targets.split(), memory_mib=1))
+    assert cancelled_jobs.index == index
+
+
+def test_retry_that_repeats_a_job_is_rejected(cancelled_jobs: ThreadedCluster) -> None:
+    with pytest.raises(grpc.aio.AioRpcError, match="j1 2 times"):
+        call_rpc(
+            cancelled_jobs, "Retry", pb.RetryRequest(items=[pb.RetryItem(job_id="j1", memory_mib=1)] * 2)
+        )
+
+
+def test_resent_retry_is_not_limited(
+    cancelled_jobs: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request = make_retry("j1", "j2", memory_mib=1)
+    response = call_rpc(cancelled_jobs, "Retry", request)
+    monkeypatch.setattr(read_limits, "MAX_TASKS", 1)
+    assert call_rpc(cancelled_jobs, "Retry", request) == response
+
+
+def test_plain_retries_get_one_entry_per_large_graph(cancelled_jobs: ThreadedCluster) -> None:
+    targets = ["t11", "t12", "t17", "t18"]
+    call_rpc(cancelled_jobs, "Retry", make_retry(*targets))
+    first, second, third, fourth = (cancelled_jobs.tasks[id_].changed_index for id_ in targets)
+    assert first == second < third == fourth
+
+
+def test_each_spelling_of_an_id_gets_the_same_reply(empty_cluster: ThreadedCluster) -> None:
+    empty_cluster.submit(array=ArrayRange(1, 2))
+    replies = call_rpc(empty_cluster, "Cancel", pb.CancelRequest(ids=["j1", "j01"])).replies
+    assert [(reply.id, reply.count) for reply in replies] == [("j1", 2), ("j01", 2)]

@@ -462,3 +462,20 @@ def test_cancelled_submission_gets_no_download_hint(cli: CliRunner) -> None:
     cli("cancel", "t1")
     notes = cli("run", "-d", "--after", "t1", "--out", "x", "true").err
     assert ("t2 cancelled" in notes) != ("--into" in notes)  # a slow cluster reports no cancellation
+
+
+def test_rejected_batch_does_not_hide_the_earlier_ones(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftctl.client.requeue.MAX_BATCH_SIZE", 2)
+    monkeypatch.setattr("raftd.services.scheduler.read_limits.MAX_TASKS", 4)
+    for job_id, size in enumerate((2, 2, 3, 3), 1):
+        cluster.submit(array=ArrayRange(1, size))
+        cluster.propose(Cancel(job_id=job_id))
+
+    result = cli("retry", "j1", "j2", "j3", "j4", "--mem", "1G")
+
+    assert result.code != 0
+    assert "2 ids before j3" in result.err
+    assert "split the command" in result.err
+    assert sum(task.state == pb.TASK_STATE_PENDING for task in cluster.tasks.values()) == 4
