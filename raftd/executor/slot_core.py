@@ -41,6 +41,9 @@ is in flight.
 A signal names no attempt, and may arrive after its attempt has finished. The core therefore signals a slot only while
 its queue is empty, and sends it nothing more until it has acknowledged the signal or exited.
 
+An attempt must not start before the supervisor can read its deadline, and the reset of its predecessor's longer lease.
+The core therefore sends no attempt while messages to the supervisor are buffered (``SlotPort.has_backlog``).
+
 All times come from ``SlotPort.now_ms``.
 """
 
@@ -115,6 +118,9 @@ class SlotPort(Protocol):
 
     def set_slot_lease(self, slot: int, deadline_ms: int) -> None:
         """Let the slot process outlive the node lease until ``deadline_ms``; 0 revokes the extension."""
+
+    def has_backlog(self) -> bool:
+        """Return whether a message has yet to reach the supervisor's socket. See ``SlotCore.on_backlog_cleared``."""
 
     def continue_slot(self, slot: int) -> None:
         """Unblock a slot process that is waiting for permission to dequeue its next attempt."""
@@ -427,6 +433,12 @@ class SlotCore:
                         attempt, AttemptOutcome.NOT_STARTED, self._validate_assignment(attempt.assignment)
                     )
 
+    def on_backlog_cleared(self) -> None:
+        """Resume sending attempts to idle slots, now that all messages have reached the supervisor's socket."""
+        for slot in self._slots:
+            if not slot.sent:
+                self._send(slot)
+
     def replace_if_idle(self, index: int) -> None:
         """Replace a slot's process unless it has attempts, including those whose result files are still needed."""
         slot = self._slots[index]
@@ -534,6 +546,8 @@ class SlotCore:
         if slot.has_lease:
             slot.has_lease = False
             self._port.set_slot_lease(slot.index, 0)
+        if self._port.has_backlog():
+            return
         is_idle = not slot.sent
         while slot.unsent and self._port.send(slot.unsent[0], self.deadline_ms):
             slot.unsent[0].phase = Phase.SENT

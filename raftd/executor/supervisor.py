@@ -72,6 +72,11 @@ _LOCK_TIMEOUT_MS = 1_000
 """How long to wait for the lock before killing the previous supervisor, which normally exits within milliseconds."""
 _LEASE_POLL_MS = 100
 """The maximum interval between lease checks. Needed because poll() timeouts do not advance during system suspend."""
+_MAX_UNRECEIVED = 8
+"""Spawning pauses at this many unacknowledged ``SPAWNED`` messages.
+
+Their descriptors count against this process's open file limit, on Linux even inside the socket (ETOOMANYREFS).
+"""
 _MIN_UPTIME_MS = 2_000
 _RESPAWN_INITIAL_MS = 100
 _RESPAWN_MAX_MS = 5_000
@@ -95,7 +100,7 @@ class Op(IntEnum):
     SLOT_LEASE = 7
     """Exempt a slot process from ``LEASE`` until ``value``. Replaces any previous exemption."""
     RECEIVED = 8
-    """The descriptors of ``SPAWNED`` have arrived. Not sent on Linux."""
+    """The descriptors of ``SPAWNED`` have arrived."""
     READY = 16
     """All leftover processes are gone, and the supervisor is ready to spawn slots."""
     SPAWNED = 17
@@ -240,7 +245,7 @@ class Supervisor:
             self._clear_leftovers()
             self._send(SupervisorMessage(Op.READY, pid=os.getpid()))
         while not self._closing or self._slots:
-            self._start_due_slots()
+            self._start_due_slot()
             self._wait(self._timeout_ms())
             self._receive()
             self._reap()
@@ -270,7 +275,8 @@ class Supervisor:
             timeouts_ms.append(min(self._deadline_ms - now, _LEASE_POLL_MS))
         lease_expired = [slot for slot in self._slots if slot.lease_expired and not slot.dying]
         timeouts_ms.extend(min(slot.lease_ms - now, _LEASE_POLL_MS) for slot in lease_expired)
-        timeouts_ms.extend(due_ms - now for due_ms in self._start_at_ms.values())
+        if len(self._fds_in_flight) < _MAX_UNRECEIVED:
+            timeouts_ms.extend(due_ms - now for due_ms in self._start_at_ms.values())
         return max(0, min(timeouts_ms))
 
     def _wait(self, timeout_ms: int) -> None:
@@ -391,9 +397,11 @@ class Supervisor:
 
     # --- slots ------------------------------------------------------------------------------------------------------
 
-    def _start_due_slots(self) -> None:
+    def _start_due_slot(self) -> None:
+        """Spawn at most one slot. Spawning hundreds takes seconds, during which leases must still be enforced."""
         now = syscalls.boottime_ms()
-        for index in [index for index, due_ms in self._start_at_ms.items() if due_ms <= now]:
+        index = next((index for index, due_ms in self._start_at_ms.items() if due_ms <= now), None)
+        if index is not None and len(self._fds_in_flight) < _MAX_UNRECEIVED:
             del self._start_at_ms[index]
             self._spawn(index)
 
@@ -427,8 +435,8 @@ class Supervisor:
             self._schedule_respawn(index)
         else:
             self._slots.append(SlotProcess(index, self._serial, pid))
-            if not syscalls.LINUX:  # macOS may garbage-collect a socket that exists only in a message
-                self._fds_in_flight[self._serial] = os.dup(parent_fd), os.dup(queue_writer)
+            # macOS may garbage-collect a socket that exists only in a message.
+            self._fds_in_flight[self._serial] = os.dup(parent_fd), os.dup(queue_writer)
             self._send(SupervisorMessage(Op.SPAWNED, index, self._serial, pid), raftd_fds)
         finally:
             for fd in (child_fd, out_writer, err_writer):

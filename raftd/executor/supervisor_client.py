@@ -14,7 +14,7 @@ import site
 import socket
 import subprocess
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -49,6 +49,12 @@ _RESTART_MAX_S = 5.0
 _STABLE_UPTIME_S = 30.0
 _REPLACED_POLL_S = 0.5
 
+_STALL_POLL_MS = 100
+_MAX_STALL_MS = 30_000
+"""How long the supervisor may leave its socket full. While the lease is valid, that only delays starts and stops."""
+_MAX_EXPIRED_STALL_MS = 2_000
+"""The same limit once the lease has expired. A stall that began with the last renewal has already lasted longer."""
+
 
 @dataclass(frozen=True, slots=True)
 class SlotPipes:
@@ -76,6 +82,9 @@ class SlotListener(Protocol):
 
     def on_down(self) -> None:
         """Called when the supervisor has died. Its slots' processes may survive until the next ``on_ready``."""
+
+    def on_backlog_cleared(self) -> None:
+        """Called when ``SupervisorClient.has_backlog`` has become false because all messages were sent."""
 
     def on_spawned(self, pipes: SlotPipes) -> None:
         """Called when a slot process has been spawned."""
@@ -111,6 +120,9 @@ class SupervisorClient:
         """The supervisor's pid; 0 until it is ready."""
         self._sock: socket.socket | None = None
         self._inbox = b""
+        self._outbox = bytearray()
+        self._stalled_ms = 0
+        self._stall_timer: asyncio.TimerHandle | None = None
         self._fds: list[int] = []
         self._deadline_ms = 0
         self._added_slots: set[int] = set()
@@ -154,6 +166,11 @@ class SupervisorClient:
             if self._process is not None:
                 self._process.kill()  # killing the guard takes down the supervisor and its slots
             await self._restart_task
+
+    @property
+    def has_backlog(self) -> bool:
+        """See ``slot_pool.SlotControl``."""
+        return bool(self._outbox)
 
     def set_lease(self, deadline_ms: int) -> None:
         """Set the deadline (``syscalls.boottime_ms``) at which slots without their own lease are killed."""
@@ -267,18 +284,55 @@ class SupervisorClient:
     # --- messages ---------------------------------------------------------------------------------------------------
 
     def _send(self, message: SupervisorMessage) -> None:
+        """Send a message, or buffer it in order. The socket holds fewer messages than a wide node has slots."""
         if self._sock is None:
             return
-        try:
-            self._sock.send(message.encode())
-        except BlockingIOError:
-            # A full socket buffer means that the supervisor is suspended or hung and cannot enforce the lease. Kill the
-            # guard, which takes down the supervisor and all slots.
-            log.error("supervisor is unresponsive; killing it")
+        had_backlog = self.has_backlog
+        self._outbox += message.encode()
+        if not had_backlog and not self._write():
+            loop = asyncio.get_running_loop()
+            loop.add_writer(self._sock, self._flush)
+            self._stall_timer = loop.call_later(_STALL_POLL_MS / 1000, self._check_stall)
+
+    def _write(self) -> bool:
+        """Write as much of the backlog as fits, and return whether that was all."""
+        assert self._sock is not None
+        with suppress(
+            OSError
+        ):  # the socket is full, or the supervisor has died and _on_readable handles that
+            del self._outbox[: self._sock.send(self._outbox)]
+            self._stalled_ms = 0
+        return not self._outbox
+
+    def _flush(self) -> None:
+        if self._write():
+            self._drop_backlog()
+            self._listener.on_backlog_cleared()
+
+    def _drop_backlog(self) -> None:
+        assert self._sock is not None
+        asyncio.get_running_loop().remove_writer(self._sock)
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+        self._outbox.clear()
+        self._stalled_ms = 0
+
+    def _check_stall(self) -> None:
+        """Kill a supervisor that has stopped reading, because it cannot enforce the lease either."""
+        # Count polls instead of reading the clock, so that raftd's own stalls do not count.
+        self._stalled_ms += _STALL_POLL_MS
+        timer = asyncio.get_running_loop().call_later(_STALL_POLL_MS / 1000, self._check_stall)
+        self._stall_timer = timer
+        self._flush()
+        has_lease = syscalls.boottime_ms() < self._deadline_ms
+        if self._stalled_ms >= (_MAX_STALL_MS if has_lease else _MAX_EXPIRED_STALL_MS):
+            log.error(
+                "supervisor is unresponsive: it has read nothing for %.0f s; killing it",
+                self._stalled_ms / 1000,
+            )
+            timer.cancel()
             if self._process is not None:
-                self._process.kill()
-        except OSError:
-            return  # the supervisor has died; _on_readable handles that
+                self._process.kill()  # killing the guard takes down the supervisor and its slots
 
     def _on_readable(self) -> None:
         assert self._sock is not None
@@ -309,8 +363,7 @@ class SupervisorClient:
             self._ready.set()
             self._listener.on_ready()
         elif message.op is Op.SPAWNED:
-            if not syscalls.LINUX:
-                self._send(SupervisorMessage(Op.RECEIVED, serial=message.serial))
+            self._send(SupervisorMessage(Op.RECEIVED, serial=message.serial))
             if len(fds) < FDS_COUNT:
                 self._replace_unreachable(message, fds)
                 return
@@ -342,6 +395,7 @@ class SupervisorClient:
     def _on_closed(self) -> None:
         if self._sock is not None:
             asyncio.get_running_loop().remove_reader(self._sock)
+            self._drop_backlog()
             self._sock.close()
             self._sock = None
         for fd in self._fds:

@@ -75,6 +75,9 @@ class FakeSlotPool(SlotPool):
     def set_slot_lease(self, slot: int, deadline_ms: int) -> None:
         """Do nothing: no supervisor kills attempts."""
 
+    def has_backlog(self) -> bool:
+        return False
+
     def set_added(self, slot: int, enabled: bool) -> None:
         if enabled:
             self._call_soon(self.core.on_slot_ready, slot)

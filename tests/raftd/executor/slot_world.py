@@ -131,6 +131,7 @@ def check_agreement(core: SlotCore, processes: Mapping[int, FakeProcess], now_ms
             and slot.unsent
             and now_ms < core.deadline_ms
             and not core.is_closed
+            and not core._port.has_backlog()
         ):
             assert slot.sent, f"slot {slot.index} is idle, but raftd sends nothing"
 
@@ -161,6 +162,8 @@ class SlotWorld:
         storing: attempts whose result is being stored.
         calls: raftd's requests to the supervisor and the slots, in order.
         on_retract: called with the slot index after each request that raftd retracts.
+        is_socket_full: whether further messages to the supervisor are buffered, until ``clear_backlog``.
+        has_backlog: whether any are.
     """
 
     def __init__(self, slots: int = 1, queue_size: int = 1_000) -> None:
@@ -173,6 +176,7 @@ class SlotWorld:
         self.storing: list[int] = []
         self.calls: list[str] = []
         self.on_retract: Callable[[int], object] = lambda slot: None
+        self.is_socket_full = self.has_backlog = False
         self._open_waits: defaultdict[int, list[ExitStack]] = defaultdict(list)
         for slot in range(slots):
             self.start_process(slot)
@@ -189,6 +193,7 @@ class SlotWorld:
         leases = {
             token(int(name[1:])): self.now_ms + duration_ms for name, duration_ms in attempts_ms.items()
         }
+        self.has_backlog |= self.is_socket_full
         self.core.set_deadline(self.now_ms + lease_ms, leases)
         self.check()
 
@@ -297,6 +302,13 @@ class SlotWorld:
         self.core.shut_down(limit_ms)
         self.check()
 
+    def clear_backlog(self) -> None:
+        """Let the supervisor catch up."""
+        had_backlog, self.is_socket_full, self.has_backlog = self.has_backlog, False, False
+        if had_backlog:
+            self.core.on_backlog_cleared()
+        self.check()
+
     def signal(self, task_id: int, number: int) -> None:
         """Signal an attempt's program."""
         self.core.signal(token(task_id), number)
@@ -361,6 +373,7 @@ class RecordingPort(SlotPort):
 
     def send(self, attempt: AttemptState, deadline_ms: int) -> bool:
         assert self.now_ms() < deadline_ms, "an attempt was sent without a valid lease"
+        assert not self._world.has_backlog, "an attempt overtook a message to the supervisor"
         task = attempt.assignment
         queue = self._world.processes[task.slot].queue
         if len(queue) == self._queue_size:
@@ -384,7 +397,11 @@ class RecordingPort(SlotPort):
         self._world.record_call("kill slot", slot)
 
     def set_slot_lease(self, slot: int, deadline_ms: int) -> None:
+        self._world.has_backlog |= self._world.is_socket_full
         self._world.record_call(f"lease slot {slot} until", max(0, deadline_ms - START_MS))
+
+    def has_backlog(self) -> bool:
+        return self._world.has_backlog
 
     def continue_slot(self, slot: int) -> None:
         self._world.processes[slot].proceed()

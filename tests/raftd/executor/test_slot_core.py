@@ -186,6 +186,34 @@ def test_slot_lease_is_revoked_before_next_attempt() -> None:
     assert world.queue() == [3]
 
 
+def test_next_attempt_waits_until_the_lease_reset_reaches_the_supervisor() -> None:
+    world = SlotWorld()
+    world.assign(1)
+    world.start_next()
+    world.renew(t1=20_000)
+    world.assign(2)
+    world.is_socket_full = True
+    world.finish()
+    world.deliver()
+    assert world.calls[-1] == "lease slot 0 until 0"
+    assert world.queue() == []
+
+    world.clear_backlog()
+    assert world.queue() == [2]
+
+
+def test_attempt_waits_until_its_deadline_reaches_the_supervisor() -> None:
+    world = SlotWorld()
+    world.advance_time(LEASE_MS)
+    world.assign(1)
+    world.is_socket_full = True
+    world.renew()
+    assert world.queue() == []
+
+    world.clear_backlog()
+    assert world.queue() == [1]
+
+
 def test_unstarted_attempt_survives_lease_expiry() -> None:
     world = SlotWorld()
     world.assign(1, 2)

@@ -67,7 +67,10 @@ class RandomSlots(SlotWorld):
             self.store_next_result,
             self.replace_some,
             self.renew,
+            self.renew_attempt_leases,
             self.expire_lease,
+            self.fill_socket,
+            *2 * [self.clear_backlog],
             lambda: self.advance_time(rng.choice((1, 100, 1_500))),
         )
 
@@ -78,6 +81,7 @@ class RandomSlots(SlotWorld):
     def step_towards_idle(self) -> None:
         """Advance every slot by one step. Repeating this must finish all attempts."""
         self.renew()
+        self.clear_backlog()
         for slot in range(SLOTS):
             if slot in self._dying:
                 self.kill_process(slot)
@@ -108,6 +112,9 @@ class RandomSlots(SlotWorld):
         for task_id in self._sample_attempts():
             self.discarded.add(task_id)
             self.discard(task_id)
+
+    def renew_attempt_leases(self) -> None:
+        self.renew(**{f"t{task_id}": 2 * LEASE_MS for task_id in self._sample_attempts()})
 
     def expire_lease(self) -> None:
         """Expire the lease: the supervisor kills all slots, and raftd discards all attempts."""
@@ -193,6 +200,9 @@ class RandomSlots(SlotWorld):
                 self.waited.add(process.running.task_id)
                 self.begin_waiting(process.running.task_id)
                 return
+
+    def fill_socket(self) -> None:
+        self.is_socket_full = True
 
     def replace_some(self) -> None:
         for slot in self.processes:

@@ -22,11 +22,12 @@ from raftd.executor.supervisor import FDS_COUNT
 from raftd.scheduler.state.attach import AttemptLease
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.system.syscalls import boottime_ms, children, process_table
+from raftd.spec.limits import MAX_SLOTS
 from raftd.spec.reason_messages import describe_reason
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token
 from tests.raftd.executor.process_fixtures import ProcessTree
 from tests.raftd.executor.slot_processes import wait_until_started
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.ci
 
@@ -83,21 +84,66 @@ async def test_running_attempts_crash_with_the_supervisor(tmp_path: Path) -> Non
         assert report.outcome is AttemptOutcome.SUCCEEDED
 
 
-async def test_unresponsive_supervisor_is_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def suspend_with_backlog(client: supervisor_client.SupervisorClient) -> None:
+    """Suspend the supervisor, and send it a renewal's messages for the widest node."""
+    os.kill(client.pid, signal.SIGSTOP)
+    for serial in range(MAX_SLOTS):
+        client.set_slot_lease(1_000 + serial, 1)
+
+
+async def test_burst_of_messages_delays_attempts_but_kills_nothing(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
+        await harness.run(make_assignment(1))
+        client, slots = harness.executor.supervisor, harness.executor.slots
+        pid = client.pid
+
+        suspend_with_backlog(client)
+        harness.leader.start(make_assignment(2))
+        await eventually(lambda: slots.is_running(token(2)), WAIT_S, "the assignment")
+        assert not slots.sent_count(0)
+
+        os.kill(pid, signal.SIGCONT)
+        assert (await harness.leader.wait_for_report(token(2))).outcome is AttemptOutcome.SUCCEEDED
+        assert client.pid == pid
+
+
+async def test_own_stall_does_not_count_against_the_supervisor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(supervisor_client, "_MAX_STALL_MS", 2_000)
+    async with ExecutorHarness(tmp_path, lease_ms=60_000) as harness:
+        await harness.run(make_assignment(1))
+        client = harness.executor.supervisor
+        pid = client.pid
+
+        suspend_with_backlog(client)
+        resume_at_ms = boottime_ms() + 2_500
+        wait_until(lambda: boottime_ms() > resume_at_ms, WAIT_S, "the end of the event loop's stall")
+        await eventually(lambda: client._stalled_ms, WAIT_S, "a check for progress")
+        os.kill(pid, signal.SIGCONT)
+
+        assert (await harness.run(make_assignment(2))).outcome is AttemptOutcome.SUCCEEDED
+        assert client.pid == pid
+
+
+@pytest.mark.parametrize("has_lease", [True, False])
+async def test_unresponsive_supervisor_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_lease: bool
+) -> None:
+    monkeypatch.setattr(supervisor_client, "_MAX_STALL_MS", 500 if has_lease else 3_600_000)
+    async with ExecutorHarness(tmp_path, lease_ms=5_000) as harness:
         await harness.run(make_assignment(1))
         client = harness.executor.supervisor
         old_pids = {client.pid, *children(client.pid, process_table())}
 
-        os.kill(client.pid, signal.SIGSTOP)
-        # Fill the socket buffer with messages. That is how raftd detects a hung supervisor.
-        while "supervisor is unresponsive" not in caplog.text:
-            client.set_lease(boottime_ms() + 600_000)
+        harness.leader.renewing = has_lease
+        suspend_with_backlog(client)
         await eventually(
             lambda: old_pids.isdisjoint(process_table()) and client.pid not in {0, *old_pids},
             WAIT_S,
             "another supervisor",
         )
+        harness.leader.renewing = True
         report = await harness.run(make_assignment(2))
         assert report.outcome is AttemptOutcome.SUCCEEDED
 

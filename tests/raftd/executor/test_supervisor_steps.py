@@ -184,6 +184,27 @@ def test_sockets_stay_open_until_received_on_macos(tmp_path: Path, monkeypatch: 
         assert slot_end.recv(1) == b""
 
 
+def test_spawning_yields_to_the_loop_and_waits_for_raftd(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "posix_spawn", lambda *_, **__: 10)
+    node_end, supervisor_end = socket.socketpair()
+    with node_end, supervisor_end:
+        instance = supervisor.Supervisor(supervisor_end, str(tmp_path), mark=1, slots=100, nice=0)
+        instance._start_due_slot()
+        assert len(instance._slots) == 1
+
+        for _ in range(100):
+            instance._start_due_slot()
+        assert len(instance._slots) < 100
+        assert instance._timeout_ms() > 0, "it must not spin meanwhile"
+
+        for slot in instance._slots:  # grows with each acknowledgement
+            instance._handle(SupervisorMessage(Op.RECEIVED, serial=slot.serial))
+            instance._start_due_slot()
+        assert len(instance._slots) == 100
+
+
 def test_slot_that_outlived_lease_is_covered_by_next_lease(tmp_path: Path) -> None:
     node_end, supervisor_end = socket.socketpair()
     with node_end, supervisor_end:
@@ -246,7 +267,7 @@ def test_failed_slot_start_is_retried_later(
         instance = supervisor.Supervisor(control, str(tmp_path), mark=1, slots=1, nice=0)
         instance._lock_fd = control.fileno()  # slots inherit the lock; any open descriptor will do
         before_ms = boottime_ms()
-        instance._start_due_slots()
+        instance._start_due_slot()
     assert "cannot start slot 0: [Errno 2]" in capsys.readouterr().err
     assert not instance._slots
     assert instance._start_at_ms[0] > before_ms

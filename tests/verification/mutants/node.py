@@ -228,6 +228,20 @@ MUTANTS = (
         focus="long attempts",
     ),
     Mutant(
+        "let an attempt overtake buffered messages to the supervisor",
+        "no attempt starts before its lease has reached the supervisor's socket",
+        (
+            Edit(
+                "raftd/executor/slot_core.py",
+                "        if self._port.has_backlog():\n            return\n",
+                "",
+            ),
+        ),
+        checks=DEFAULT_CHECKS,
+        tests=("tests/raftd/executor/test_slot_core.py",),
+        focus="long attempts",
+    ),
+    Mutant(
         "count the executor's lease from its renewal",
         "an executor's lease begins when it sent the heartbeat",
         (

@@ -343,6 +343,11 @@ class Supervisor:
                 process.lease_expired = False
             self._start_timer()
 
+    @property
+    def has_backlog(self) -> bool:
+        """Never: messages take effect immediately. ``SlotWorld`` models a backlog."""
+        return False
+
     def set_slot_lease(self, serial: int, deadline_ms: int) -> None:
         process = self._find(serial)
         if process is not None:
