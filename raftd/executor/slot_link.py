@@ -12,9 +12,8 @@ import math
 import os
 import select
 import socket
-import sys
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -44,7 +43,7 @@ _CHUNK_BYTES = 65_536
 _MAX_READ_BYTES = 262_144
 _PIPE_BYTES = 1024 * 1024
 _THROTTLE_S = 0.02
-_F_SETPIPE_SZ = 1031
+_SHRINK_DELAY_S = 1.0
 
 _COALESCE_S = 0.002
 """Read delay that coalesces a busy slot's reports. Handling 40 as a batch halves the cost per report."""
@@ -238,9 +237,9 @@ class _OutputPipe:
         self._stream = stream
         self._loop = asyncio.get_running_loop()
         self._resume_timer: asyncio.TimerHandle | None = None
+        self._shrink_timer: asyncio.TimerHandle | None = None
+        self._normal_bytes = syscalls.pipe_capacity(fd)
         os.set_blocking(fd, False)
-        if pipes is None:  # enlarging every idle interpreter's pipes would exhaust the per-user quota
-            self._enlarge()
         self._loop.add_reader(fd, self._on_readable)
 
     def drain(self) -> None:
@@ -249,19 +248,25 @@ class _OutputPipe:
             self._read(syscalls.unread_bytes(self.fd))
 
     def close(self) -> None:
-        if self._resume_timer is not None:
-            self._resume_timer.cancel()
+        for timer in (self._resume_timer, self._shrink_timer):
+            if timer is not None:
+                timer.cancel()
         if self.fd >= 0:
             self._loop.remove_reader(self.fd)
             os.close(self.fd)
             self.fd = -1
 
     def _enlarge(self) -> None:
-        if sys.platform.startswith("linux"):
-            import fcntl
+        """Enlarge the pipe for ``_SHRINK_DELAY_S``. Linux's default quota allows only 64 such pipes per user."""
+        syscalls.resize_pipe(self.fd, _PIPE_BYTES)
+        if self._shrink_timer is not None:
+            self._shrink_timer.cancel()
+        self._shrink_timer = self._loop.call_later(_SHRINK_DELAY_S, self._shrink)
 
-            with suppress(OSError):  # per-user pipe quota exceeded; the default size still works
-                fcntl.fcntl(self.fd, _F_SETPIPE_SZ, _PIPE_BYTES)
+    def _shrink(self) -> None:
+        syscalls.resize_pipe(self.fd, self._normal_bytes)
+        if syscalls.pipe_capacity(self.fd) > self._normal_bytes:  # it holds too much
+            self._shrink_timer = self._loop.call_later(_SHRINK_DELAY_S, self._shrink)
 
     def _on_readable(self) -> None:
         size = syscalls.unread_bytes(self.fd)
@@ -281,7 +286,7 @@ class _OutputPipe:
         if not is_dropped:
             self._read(min(size, _MAX_READ_BYTES))
             return
-        if output is not None:
+        if output is not None and size >= self._normal_bytes // 2:
             self._enlarge()  # so that throttling does not slow the task down
         self._read(size)
         self._loop.remove_reader(self.fd)

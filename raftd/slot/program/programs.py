@@ -355,6 +355,7 @@ def hangup_pipe() -> Iterator[int]:
     """
     reader, writer = os.pipe()
     reader = syscalls.move_to_high_fd(reader)
+    syscalls.resize_pipe(reader, 1)
     try:
         yield reader
     finally:

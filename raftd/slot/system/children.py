@@ -56,6 +56,7 @@ class ChildReaper:
         self._unkillable_pids: set[int] = set()  # other users' processes, which we cannot kill
         self._leftover_pids: set[int] = set()  # the children that `has_task_processes` last found
         self._wakeup_reader, self._wakeup_writer = os.pipe()
+        syscalls.resize_pipe(self._wakeup_reader, 1)
         for fd in (self._wakeup_reader, self._wakeup_writer):
             os.set_blocking(fd, False)
         signal.set_wakeup_fd(self._wakeup_writer, warn_on_full_buffer=False)

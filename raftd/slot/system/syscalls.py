@@ -43,6 +43,8 @@ _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _F_SETSIG = 10
+_F_SETPIPE_SZ = 1031
+_F_GETPIPE_SZ = 1032
 _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
 _SIGINFO_BYTES = 128
@@ -227,6 +229,23 @@ def is_memory_low() -> bool:
 def unread_bytes(pipe: int) -> int:
     """Return the number of bytes buffered in a pipe. On macOS, the write end always reports 0."""
     return int.from_bytes(fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)), sys.byteorder)
+
+
+def pipe_capacity(pipe: int) -> int:
+    """Return a pipe's capacity in bytes, or 0 if it is unknown."""
+    with suppress(OSError):
+        return fcntl.fcntl(pipe, _F_GETPIPE_SZ) if LINUX else 0
+    return 0
+
+
+def resize_pipe(pipe: int, size_bytes: int) -> None:
+    """Set a pipe's capacity to at least one page, unless its content or the user's quota prevents that (Linux only).
+
+    The quota counts capacity, not content. Once it is exhausted, all of the user's new pipes hold only 8 KiB (pipe(7)).
+    """
+    if LINUX:
+        with suppress(OSError):
+            fcntl.fcntl(pipe, _F_SETPIPE_SZ, size_bytes)
 
 
 def flush_c_stdout() -> None:

@@ -52,6 +52,24 @@ async def test_excess_output_is_truncated_without_failing_task(tmp_path: Path) -
         assert len(report.result) == MAX_INLINE_RESULT_BYTES
 
 
+FLOOD_THEN_WAIT = """import fcntl, os, select
+def capacity():
+    return fcntl.fcntl(1, fcntl.F_GETPIPE_SZ)
+normal = capacity()
+assert normal <= 16 * os.sysconf("SC_PAGE_SIZE"), "the idle slot's pipe was enlarged"
+while capacity() == normal:
+    os.write(1, bytes(100_000))
+while capacity() > normal:
+    print("a trickle", flush=True)
+    select.select([], [], [], 0.05)"""
+
+
+async def test_pipe_is_enlarged_only_during_a_flood(tmp_path: Path) -> None:
+    async with ExecutorHarness(tmp_path, output_limit_bytes=50_000) as harness:
+        report = await harness.run(program_task(1, FLOOD_THEN_WAIT))
+        assert report.outcome is AttemptOutcome.SUCCEEDED, report.reason
+
+
 SEQ_OUTPUT_BYTES = sum(len(f"{number}\n") for number in range(1, 20_001))
 
 
