@@ -17,7 +17,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftctl.base.durations import format_duration, format_iso
-from raftctl.base.failures import hint_for_message
+from raftctl.base.failures import format_os_error, hint_for_message
 from raftctl.base.hints import prog
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
@@ -102,7 +102,10 @@ class Launcher:
                     if self.directory.ssh_nodes():
                         raise
                     port_conflict = isinstance(failure, StartFailed) and self._has_port_conflict(failure.node)
-                    await self._delete(self.directory.read())
+                    try:
+                        await self._delete(self.directory.read())
+                    except OSError as error:  # must not hide why the cluster failed to start
+                        self.notify(f"warning: cannot delete the new cluster: {format_os_error(error)}")
                     if not port_conflict or attempt == CREATE_ATTEMPTS:
                         _set_retry_hint(failure)
                         raise

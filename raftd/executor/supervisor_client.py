@@ -44,6 +44,9 @@ log = logging.getLogger(__name__)
 STORE_VARIABLE = "RAFTD_SLOT_OF"
 """Environment variable that holds the store id, so that operators can tell which node a process belongs to."""
 
+_MARKER_VARIABLE = "RAFTCTL_NODE"
+"""Tags a local cluster's node. Its slots inherit the tag, so that ``raftctl`` can wait for all of them to exit."""
+
 _RESTART_INITIAL_S = 0.1
 _RESTART_MAX_S = 5.0
 _STABLE_UPTIME_S = 30.0
@@ -275,6 +278,8 @@ class SupervisorClient:
     def _build_env(self) -> Mapping[str, str]:
         env = self._config.base_env()
         env[STORE_VARIABLE] = f"{self._config.store_id:016x}"
+        if marker := os.environ.get(_MARKER_VARIABLE):
+            env[_MARKER_VARIABLE] = marker
         # When raftd runs from an uninstalled checkout, tasks need PYTHONPATH to import it.
         root = str(Path(raftd.__file__).absolute().parent.parent)
         if root not in (*site.getsitepackages(), site.getusersitepackages()):

@@ -21,12 +21,14 @@ from raftctl import AsyncClient, Client, LocalCluster
 from raftctl.client import admin_steps
 from raftctl.cluster import ports, readiness, startup
 from raftctl.cluster.launcher import Launcher
+from raftctl.cluster.start_errors import NotReady
 from raftctl.discovery import cluster_files
 from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
 from raftctl.discovery.cluster_record import HOST
-from raftctl.discovery.process import find_by_marker, identify, is_alive, send_signal
+from raftctl.discovery.process import ProcessIdentity, find_by_marker, identify, is_alive, send_signal
 from raftd.base import capacity
 from raftd.errors import ExitCode, RaftdError
+from raftd.executor.supervisor_client import STORE_VARIABLE
 from tests.raftctl.harness.cli_runner import Raftctl
 from tests.support.blocking import run_on
 from tests.support.terminal import on_terminal
@@ -178,6 +180,30 @@ def test_killed_rolling_restart_leaves_no_node_drained(raftctl: Raftctl, directo
     raftctl("task cancel t1")
     raftctl("cluster restart --rolling --drain")
     assert eligibilities() == ["cordoned", "ready"]
+
+
+def test_timed_out_creation_reports_its_cause_and_leaves_nothing(
+    raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slots: list[ProcessIdentity] = []
+
+    async def time_out_while_slots_start(self: startup.Startup, *_: object, **__: object) -> dict[str, str]:
+        slots[:] = find_by_marker(STORE_VARIABLE, [self._record.node("n1").store_id])
+        if len(slots) < 16:
+            return {"n1": readiness.STARTING_SLOTS}
+        for process in slots:  # as on an overloaded machine, they outlast their node
+            send_signal(process, signal.SIGSTOP)
+        raise NotReady(directory, {"n1": readiness.STARTING_SLOTS}, ())
+
+    monkeypatch.setattr(startup.Startup, "_find_unready", time_out_while_slots_start)
+    try:
+        result = raftctl("cluster up -n 1 --slots 32", ExitCode.WAIT_TIMED_OUT)
+        assert not list(filter(is_alive, slots))
+    finally:
+        for process in slots:
+            send_signal(process, signal.SIGKILL)
+    assert readiness.STARTING_SLOTS in result.err
+    assert not directory.path.exists()
 
 
 def test_start_tolerates_partitioned_hung_and_removed_nodes(
