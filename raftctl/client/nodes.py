@@ -67,6 +67,10 @@ class NodeInfo(Record):
         recent_elections: how many elections it won in the last ten minutes.
         recent_lease_expiries: how often its lease expired in the last ten minutes.
         load_per_core: its machine's one-minute load average per core; 0 if unknown.
+        open_file_limit: its descriptor limit; 0 if unlimited or unknown.
+        process_limit: its user's limit on processes and threads; 0 if unlimited or unknown.
+        pipe_page_limit: its user's pipe quota, in pages; 0 if unlimited or unknown.
+        has_noexec_work_dir: whether its work directory is on a file system that is mounted with `noexec`.
     """
 
     name: str
@@ -113,6 +117,10 @@ class NodeInfo(Record):
     recent_elections: int = 0
     recent_lease_expiries: int = 0
     load_per_core: float = 0.0
+    open_file_limit: int = 0
+    process_limit: int = 0
+    pipe_page_limit: int = 0
+    has_noexec_work_dir: bool = False
 
 
 class Member(Record):

@@ -59,7 +59,7 @@ from raftctl.discovery.target import state_home
 from raftctl.errors import format_error
 from raftctl.views.data import dump_fields
 from raftctl.views.style import SEVERITY_STYLES
-from raftd.base import capacity
+from raftd.base import capacity, slot_limits
 from raftd.base.durability import full_fsync
 from raftd.base.extras import install_hint
 from raftd.base.paths import exists
@@ -128,6 +128,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
         findings += _check_renewals(view)
         findings += _check_cgroups(view)
         findings += _check_slot_priority(view)
+        findings += _check_slot_limits(view)
         if has_leader(view) and (await client.admin.members()).certificates.count("BEGIN") > 1:
             message = "key rotation is incomplete: the old signing key is still accepted"
             findings.append(
@@ -416,6 +417,15 @@ def _check_slot_priority(view: ClusterView) -> Iterator[Finding]:
             )
             hint = "start fewer threads per task, or request their cores with --cpus"
             yield Finding(Code.CPU_STARVED, WARNING, name, message, hint)
+
+
+def _check_slot_limits(view: ClusterView) -> Iterator[Finding]:
+    """Warn about the operating system settings that keep a node from serving its slots."""
+    for node in view.status.nodes:
+        if (info := view.infos.get(node.name)) is not None:
+            limits = info.open_file_limit, info.process_limit, info.pipe_page_limit
+            for problem, hint in slot_limits.find_problems(node.slots, *limits, info.has_noexec_work_dir):
+                yield Finding(Code.SLOTS_LIMITED, WARNING, node.name, f"{node.name} {problem}", hint)
 
 
 async def _list_unavailable_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:

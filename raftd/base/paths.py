@@ -17,6 +17,14 @@ LOST_AND_FOUND = "lost+found"
 """A directory that only root can read, at the top of even a fresh ext4 volume."""
 
 
+def is_noexec(path: _Path) -> bool:
+    """Return whether a path is known to be on a file system that is mounted with ``noexec``. Linux only."""
+    try:
+        return bool(os.statvfs(path).f_flag & getattr(os, "ST_NOEXEC", 0))
+    except OSError:
+        return False
+
+
 def exists(path: _Path) -> bool:
     """Return whether a path exists. A broken symlink does not."""
     return _stat(path) is not None

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import raftd
-from raftd.base import capacity
+from raftd.base import capacity, slot_limits
 from raftd.base.config import NodeConfig
 from raftd.executor.executor import Executor
 from raftd.executor.slot_priority import load_per_core
@@ -69,6 +69,10 @@ class ServingNode:
             recent_lease_expiries=self.executor.attach.count_lease_expiries(RECENT_MS),
             load_per_core=round(load_per_core(), 2),
             low_priority_slots=len(self.executor.priority.lowered),
+            open_file_limit=slot_limits.open_file_limit(),
+            process_limit=slot_limits.process_limit(),
+            pipe_page_limit=slot_limits.pipe_page_limit(),
+            has_noexec_work_dir=self.executor.has_noexec_work_dir,
             # Not cached, because `systemctl set-property` changes a running node's cgroup.
             has_oom_group=capacity.find_oom_group() is not None,
             has_memory_high=capacity.find_throttling_group() is not None,

@@ -83,6 +83,7 @@ class Code(StrEnum):
     CGROUP_OOM_GROUP = auto()
     CGROUP_MEMORY_HIGH = auto()
     CPU_STARVED = auto()
+    SLOTS_LIMITED = auto()
     SLOW_ROUND_TRIPS = auto()
     RECENT_ELECTIONS = auto()
     LEASES_EXPIRED = auto()

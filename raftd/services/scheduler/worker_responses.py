@@ -83,6 +83,10 @@ def sanitize_info(node: MemberView, cluster_id: int, info: pb.NodeInfoResponse) 
         recent_lease_expiries=info.recent_lease_expiries,
         load_per_core=info.load_per_core if math.isfinite(info.load_per_core) else 0.0,
         low_priority_slots=info.low_priority_slots,
+        open_file_limit=info.open_file_limit,
+        process_limit=info.process_limit,
+        pipe_page_limit=info.pipe_page_limit,
+        has_noexec_work_dir=info.has_noexec_work_dir,
     )
 
 

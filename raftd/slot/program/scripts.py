@@ -10,6 +10,7 @@ import os
 import shlex
 from collections.abc import Sequence
 
+from raftd.base.paths import is_noexec
 from raftd.spec.reason_messages import COMMAND_NOT_FOUND_HINT
 from raftd.spec.shells import SHELLS, USER_SHELLS
 
@@ -90,6 +91,10 @@ def diagnose_script(argv: Sequence[str], directory: str, path: str) -> str:
     except PermissionError:
         header = b"\0"  # assume a binary: only those can run without read permission
     quoted = shlex.quote(name if "/" in name or via_shell else file)
+    if not via_shell and is_noexec(file):
+        return (
+            f"{name!r} is on a noexec file system on this node; remount it, or run it through its interpreter"
+        )
     problem = _diagnose_encoding(header, quoted)
     if not problem and not via_shell:
         problem = _diagnose_shebang(header, quoted, directory, path)

@@ -130,6 +130,27 @@ def test_low_priority_slots_are_a_warning(cli: CliRunner, cluster: ThreadedClust
     ]
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("limit", ["open_file_limit", "process_limit", "pipe_page_limit"])
+def test_limit_below_what_the_slots_need_is_a_warning(
+    cli: CliRunner,
+    cluster: ThreadedCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    limit: str,
+) -> None:
+    monkeypatch.setattr(f"raftd.base.slot_limits.{limit}", lambda: 50)
+    cluster.start_worker("w1")
+
+    result = cli("doctor", "-o", "json")
+
+    findings = {item["node"]: item for item in result.json() if item["code"] == "slots_limited"}
+    assert findings.keys() == {"n1", "w1"}
+    assert findings["w1"]["message"] in caplog.text
+    assert findings["w1"]["hint"] in caplog.text
+    assert result.code == 0
+
+
 def cordon_all(cluster: ThreadedCluster) -> None:
     cluster.propose(*(SetEligibility(name, Eligibility.CORDONED) for name in cluster.nodes))
 

@@ -75,6 +75,7 @@ class RecordingExecutor:
     health_error = ""
     restart_required = False
     lowered = ()
+    has_noexec_work_dir = False
 
     def __init__(self, path: Path) -> None:
         self.calls: list[tuple[object, ...]] = []
