@@ -195,7 +195,9 @@ class SimulatedPool(SlotPool):
         for event in EVENTS:
             setattr(self.core, event, self._check_after(getattr(self.core, event)))
         # The real detector would inspect the machine that runs the test.
-        self.priority = SlotPriority(self.now_ms, lambda: False, self.core.replace_if_idle)
+        self.priority = SlotPriority(
+            self.now_ms, lambda: False, self.priority.task_cpu, self.core.replace_if_idle
+        )
         self._started: set[FencingToken] = set()
         self._is_busy = False
 
