@@ -44,7 +44,6 @@ from raftd.slot.system.syscalls import (
     SOCKET_FD,
     ProcessTable,
     children,
-    descendants,
     kill_descendants,
     kill_marked,
     process_table,
@@ -564,9 +563,15 @@ def update_trees(slots: list[SlotProcess], to_kill: set[int], table: ProcessTabl
     added to every tree.
     """
     dying = [slot for slot in slots if slot.dying]
+    children_of = defaultdict[int, list[int]](list)  # shared, because a whole wide node can be dying
+    for pid, parent in table.items():
+        children_of[parent].append(pid)
     for slot in dying:
-        slot.tree &= to_kill
-        slot.tree |= descendants(slot.tree, table)
+        pending, slot.tree = list(slot.tree & to_kill), set()
+        while pending:
+            if (pid := pending.pop()) not in slot.tree:
+                slot.tree.add(pid)
+                pending += children_of[pid]
     orphans = to_kill.difference(*(slot.tree for slot in dying))
     for slot in slots:
         slot.tree = (slot.tree if slot.dying else {slot.pid}) | orphans
