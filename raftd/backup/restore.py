@@ -19,7 +19,7 @@ from raftd.base.filesystem import FileSystem
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.local import GROUP_BYTES
 from raftd.blobs.packs import PackStore
-from raftd.blobs.ref import DEFAULT_MAX_BLOB_BYTES, PACKED_BLOB_BYTES, check_content, check_size, compute_ref
+from raftd.blobs.ref import PACKED_BLOB_BYTES, check_content, compute_ref
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import IncompatibleVersion, StorageError
 from raftd.raft.types import Configuration
@@ -111,10 +111,9 @@ def _initial_state(
 
 
 def _check_blobs(blobs: _Blobs) -> set[str]:
-    """Verify blobs and return their digests. Raises ``InvalidRequest`` if one is oversized or corrupt."""
+    """Verify blobs and return their digests. Raises ``InvalidRequest`` if one is corrupt."""
     digests: set[str] = set()
     for digest, size_bytes, chunks in blobs:
-        check_size(size_bytes, DEFAULT_MAX_BLOB_BYTES)
         hasher = Hash()
         for chunk in chunks:
             hasher.update(chunk)

@@ -51,12 +51,10 @@ from raftd.base.paths import exists, is_dir
 from raftd.base.stall_detection import record_progress
 from raftd.blobs.download import Download
 from raftd.blobs.ref import (
-    DEFAULT_MAX_BLOB_BYTES,
     ContentMismatch,
     ReplicaUnreadable,
     check_content,
     check_digest,
-    check_size,
     split_frames,
 )
 from raftd.errors import CHECK_DISK, BlobNotFound, DiskFull, RaftdError, StorageError, Unavailable
@@ -134,7 +132,6 @@ class Upload:
         check_space: raises ``DiskFull`` unless that many more bytes may be written.
         digest: the expected digest, if known.
         size_bytes: the expected size, if known.
-        limit_bytes: the maximum size.
     """
 
     def __init__(
@@ -146,14 +143,12 @@ class Upload:
         *,
         digest: str | None,
         size_bytes: int | None,
-        limit_bytes: int,
     ) -> None:
         self._path = path
         self._publish = publish
         self._sync = sync
         self._check_space = check_space
         self._synced_bytes = 0
-        self._limit_bytes = limit_bytes
         self._expected_digest = digest
         self._expected_bytes = size_bytes
         self._hash = Hash()
@@ -164,14 +159,12 @@ class Upload:
     def write(self, frame: bytes) -> None:
         """Append a frame.
 
-        Raises ``ContentMismatch`` if the blob exceeds its declared size. Also raises ``PayloadTooLarge``, ``DiskFull``,
-        ``StorageError``.
+        Raises ``ContentMismatch`` if the blob exceeds its declared size. Also raises ``DiskFull``, ``StorageError``.
         """
         with self._lock:
             if self._fd is None:
                 raise ValueError("the upload is closed")
             self.received_bytes += len(frame)
-            check_size(self.received_bytes, self._limit_bytes)
             if self._expected_bytes is not None and self.received_bytes > self._expected_bytes:
                 raise ContentMismatch(f"received more than the announced {self._expected_bytes} bytes")
             self._hash.update(frame)
@@ -220,7 +213,6 @@ class DiskBlobs:
     Args:
         path: the ``blobs`` directory, created if necessary. Only one process may use it.
         cache_limit_bytes: the maximum total size of unpinned files.
-        max_blob_bytes: the maximum size of one blob.
         sync: flushes a file descriptor to stable storage.
         clock_ms: the monotonic clock for last-use times.
         headroom_bytes: the disk space to keep free.
@@ -233,7 +225,6 @@ class DiskBlobs:
         path: Path,
         *,
         cache_limit_bytes: int = DEFAULT_CACHE_BYTES,
-        max_blob_bytes: int = DEFAULT_MAX_BLOB_BYTES,
         sync: Callable[[int], None] = sync_fd,
         clock_ms: Callable[[], int] = _monotonic_ms,
         headroom_bytes: int = HEADROOM_BYTES,
@@ -245,7 +236,6 @@ class DiskBlobs:
         self._headroom_bytes = headroom_bytes
         self.bad_replica_count = 0
         """The number of corrupt, unreadable or missing files detected."""
-        self.max_blob_bytes = max_blob_bytes
         self._sync = sync
         self._cache_limit_bytes = cache_limit_bytes
         self._clock_ms = clock_ms
@@ -276,7 +266,7 @@ class DiskBlobs:
     ) -> Upload:
         """Start an upload, given its expected digest and size if known. An urgent one may use half the headroom.
 
-        Raises ``BadDigest``, ``PayloadTooLarge``, ``DiskFull``, ``StorageError``.
+        Raises ``BadDigest``, ``DiskFull``, ``StorageError``.
         """
         self.check_upload(digest, size_bytes, urgent=urgent)
         try:
@@ -287,7 +277,6 @@ class DiskBlobs:
                 partial(self._check_space, size_bytes, urgent=urgent),
                 digest=digest,
                 size_bytes=size_bytes,
-                limit_bytes=self.max_blob_bytes,
             )
         except OSError as error:
             raise write_error("storing a blob", error) from error
@@ -302,7 +291,7 @@ class DiskBlobs:
         if digest is not None:
             check_digest(digest)
         if size_bytes is not None:
-            self._check_space(size_bytes, check_size(size_bytes, self.max_blob_bytes), urgent=urgent)
+            self._check_space(size_bytes, size_bytes, urgent=urgent)
 
     def _check_space(self, size_bytes: int | None, write_bytes: int, *, urgent: bool) -> None:
         """Ensure space for ``write_bytes`` more of a blob, evicting files if necessary, or raise ``DiskFull``."""
@@ -366,7 +355,6 @@ class DiskBlobs:
 
     def adopt(self, source: OwnedFile) -> BlobRef:
         """Durably turn a file into a replica, by renaming it if possible. Safe to retry. Raises like ``Upload``."""
-        check_size(source.size_bytes, self.max_blob_bytes)
         self._check_space(source.size_bytes, 0, urgent=False)
         temp = self._next_temp_path()
         try:

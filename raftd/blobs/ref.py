@@ -16,7 +16,6 @@ from raftd.errors import (
     DiskFull,
     InvalidArguments,
     InvalidRequest,
-    PayloadTooLarge,
     RaftdError,
     Unavailable,
 )
@@ -28,7 +27,6 @@ SMALL_BLOB_BYTES = 256 * 1024
 """Blobs up to this size are sent whole, several per message. Part of the wire format."""
 PACKED_BLOB_BYTES = 1024 * 1024
 """Blobs up to this size are passed around in memory and stored in ``packs``; larger ones get their own file."""
-DEFAULT_MAX_BLOB_BYTES = 4 * 1024**3
 MAX_NAME_BYTES = 255
 UNREADABLE_HINT = "check the disks of the nodes that store it; their logs have the read errors"
 
@@ -132,15 +130,6 @@ def check_digest(digest: str) -> str:
     if _DIGEST.fullmatch(digest) is None:
         raise BadDigest(digest)
     return digest
-
-
-def check_size(size_bytes: int, limit_bytes: int) -> int:
-    """Validate and return a size. Raises ``InvalidArguments`` if negative, ``PayloadTooLarge`` if over the limit."""
-    if size_bytes < 0:
-        raise InvalidArguments(f"invalid blob size {size_bytes}")
-    if size_bytes > limit_bytes:
-        raise PayloadTooLarge(f"blob of {size_bytes} bytes exceeds this node's limit of {limit_bytes}")
-    return size_bytes
 
 
 def check_content(ref: BlobRef, digest: str | None, size_bytes: int | None) -> None:

@@ -146,6 +146,7 @@ class BlobsService(MemberService, BlobsServicer):
     async def _check_upload(self, ref: BlobRef) -> None:
         """Reject a blob that will not fit before the client uploads it."""
         if not is_small(ref):
+            await self._member.blobs.writer.check_size(ref.size_bytes)
             disk = self._member.blobs.local.disk
             await asyncio.to_thread(disk.check_upload, ref.digest or None, ref.size_bytes)
 

@@ -37,7 +37,7 @@ class Blobs:
 
         Raises:
             Rejected: the name refers to different contents.
-            InvalidRequest: the blob exceeds the cluster's size limit, or the file is special, such as a named pipe.
+            InvalidRequest: the file is special, such as a named pipe, or exceeds 4 GiB while a node is older than 1.3.
             OSError: the file cannot be read.
         """
         if isinstance(source, bytes):

@@ -10,7 +10,7 @@ from raftd.base.blob_files import HEADROOM_BYTES, OwnedFile
 from raftd.base.stall_detection import MonitoredTask
 from raftd.blobs.disk import DiskBlobs
 from raftd.blobs.ref import ContentMismatch, compute_ref
-from raftd.errors import DiskFull, PayloadTooLarge, StorageError, Unavailable
+from raftd.errors import DiskFull, StorageError, Unavailable
 
 DATA = b"a result"
 REF = compute_ref(DATA)
@@ -68,9 +68,7 @@ def test_symlink_is_rejected(tmp_path: Path, source: OwnedFile) -> None:
     assert (tmp_path / "target").read_bytes() == DATA
 
 
-def test_limits_are_checked_before_the_rename(tmp_path: Path, source: OwnedFile) -> None:
-    with pytest.raises(PayloadTooLarge):
-        DiskBlobs(tmp_path, max_blob_bytes=1).adopt(source)
+def test_space_is_checked_before_the_rename(tmp_path: Path, source: OwnedFile) -> None:
     with pytest.raises(DiskFull):
         DiskBlobs(tmp_path, free_bytes=lambda _: HEADROOM_BYTES - 1).adopt(source)
     assert source.path.exists()

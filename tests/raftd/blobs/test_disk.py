@@ -26,8 +26,6 @@ from raftd.blobs.ref import FRAME_BYTES, BadDigest, BlobCorrupt, ContentMismatch
 from raftd.errors import (
     BlobNotFound,
     DiskFull,
-    InvalidArguments,
-    PayloadTooLarge,
     RaftdError,
     StorageError,
     Unavailable,
@@ -100,27 +98,6 @@ def test_upload_with_wrong_digest_or_size_is_discarded(
     upload.abort()
     assert list_files(tmp_path) == set()
     assert blobs.list() == []
-
-
-def test_oversized_blob_is_rejected(tmp_path: Path) -> None:
-    blobs = open_store(tmp_path, max_blob_bytes=10)
-    with pytest.raises(PayloadTooLarge):
-        blobs.begin(size_bytes=11)
-
-
-def test_negative_size_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(InvalidArguments):
-        open_store(tmp_path).begin(size_bytes=-1)
-
-
-def test_upload_of_unknown_size_is_rejected_at_limit(tmp_path: Path) -> None:
-    blobs = open_store(tmp_path, max_blob_bytes=10)
-    upload = blobs.begin()
-    upload.write(b"12345678")
-    with pytest.raises(PayloadTooLarge):
-        upload.write(b"90123")
-    upload.abort()
-    assert list_files(tmp_path) == set()
 
 
 def test_uploads_preserve_log_headroom_and_evict_cache(tmp_path: Path) -> None:

@@ -12,11 +12,9 @@ from raftd.blobs.ref import (
     BadDigest,
     check_blob_name,
     check_digest,
-    check_size,
     compute_ref,
     split_frames,
 )
-from raftd.errors import InvalidArguments, PayloadTooLarge
 
 
 def test_computed_ref_has_valid_digest_and_size() -> None:
@@ -73,15 +71,6 @@ def test_valid_names_are_accepted(name: str) -> None:
 def test_invalid_names_are_rejected(name: str) -> None:
     with pytest.raises(BadBlobName):
         check_blob_name(name)
-
-
-def test_sizes_are_checked_against_the_limit() -> None:
-    assert check_size(size_bytes=0, limit_bytes=10) == 0
-    assert check_size(size_bytes=10, limit_bytes=10) == 10
-    with pytest.raises(PayloadTooLarge, match="limit of 10"):
-        check_size(size_bytes=11, limit_bytes=10)
-    with pytest.raises(InvalidArguments):
-        check_size(size_bytes=-1, limit_bytes=10)
 
 
 @given(st.integers(0, 3 * FRAME_BYTES))

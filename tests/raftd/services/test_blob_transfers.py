@@ -89,8 +89,8 @@ async def test_oversized_pull_group_is_rejected(tmp_path: Path) -> None:
 async def test_rejected_push_reports_receivers_error(tmp_path: Path) -> None:
     async with blob_cluster(tmp_path) as (n1, n2, _):
         ref = await store_replica(n1.blobs, DATA * 20)
-        n2.blobs.disk.max_blob_bytes = len(DATA)
-        with pytest.raises(errors.PayloadTooLarge):
+        n2.blobs.disk._free_bytes = lambda _: 0
+        with pytest.raises(errors.DiskFull):
             await n1.push("n2", ref.digest)
 
 
