@@ -27,6 +27,7 @@ import os
 import shutil
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -251,6 +252,8 @@ class DiskBlobs:
         self._lru: dict[str, None] = {}
         """Unpinned blobs, least recently used first."""
         self.cached_bytes = 0
+        self.holds: Counter[str] = Counter()
+        """The blobs that the cache limit must not evict; see ``LocalBlobs.hold``. Only the event loop updates it."""
         self._max_mtime_ns = 0
         """The highest mtime of any blob file."""
         self._upload_count = 0
@@ -311,7 +314,7 @@ class DiskBlobs:
         with self._lock:
             for file in self._quarantine_dir.iterdir():
                 remove_or_warn(file)
-            self._evict(self.cached_bytes - missing_bytes)
+            self._evict(self.cached_bytes - missing_bytes, ignore_holds=True)
         return needed_bytes <= self._free_bytes(self._temp_dir)
 
     def probe(self) -> None:
@@ -402,15 +405,13 @@ class DiskBlobs:
 
         Raises ``BlobNotFound`` if it is missing or corrupt, ``ReplicaUnreadable``, ``BadDigest``, ``StorageError``.
         """
-        download, path = self._open(digest)
-        self._touch(digest, path)
+        download = self.open_unverified(digest)
+        while not self.verify_step(download):
+            pass
         return download
 
-    def verify(self, digest: str) -> None:
-        """Verify a blob without updating its last-use time. Raises like ``open``."""
-        self._open(digest)[0].close()
-
-    def _open(self, digest: str) -> tuple[Download, Path]:
+    def open_unverified(self, digest: str) -> Download:
+        """Open a blob for ``verify_step``. Raises like ``open``."""
         check_digest(digest)
         with self._lock:
             info = self._files.get(digest)
@@ -427,12 +428,25 @@ class DiskBlobs:
                     raise storage_error(f"reading blob {digest[:12]}", error) from error
                 self._mark_unreadable(digest, error)
                 raise ReplicaUnreadable(digest) from error
-        download = Download(file, digest, self._quarantine_replica, self._mark_unreadable)
+        return Download(file, digest, self._quarantine_replica, self._mark_unreadable)
+
+    def verify_step(self, download: Download, *, touch: bool = True) -> bool:
+        """Verify the next part of a blob, and return whether it was the last. Raises like ``open``.
+
+        Args:
+            touch: update the last-use time. The whole verification can take longer than any grace period.
+        """
+        is_done, digest = download.verify_step(), download.digest
         with self._lock:
-            if (info := self._files.get(digest)) is not None and info.is_unreadable:
-                # The size is unknown if the file was already unreadable at startup.
-                self._update_index(digest, replace(info, size_bytes=download.size_bytes, is_unreadable=False))
-        return download, path
+            if (info := self._files.get(digest)) is not None:
+                if is_done and info.is_unreadable:
+                    # The size is unknown if the file was already unreadable at startup.
+                    self._update_index(
+                        digest, replace(info, size_bytes=download.size_bytes, is_unreadable=False)
+                    )
+                if touch:
+                    self._touch(digest, self._path_for(digest, info.pinned))
+        return is_done
 
     def _mark_unreadable(self, digest: str, error: OSError) -> None:
         """Mark a file as unreadable until it is verified again."""
@@ -448,9 +462,10 @@ class DiskBlobs:
             while frame := download.read():
                 yield frame
 
-    def path(self, digest: str) -> Path:
+    def path(self, digest: str, *, is_verified: bool = False) -> Path:
         """Verify a blob and return its path, which is safe from eviction for a minute. Raises like ``open``."""
-        self.open(digest).close()
+        if not is_verified:
+            self.open(digest).close()
         with self._lock:
             info = self._files.get(digest)
             if info is None:
@@ -490,9 +505,10 @@ class DiskBlobs:
 
     # Pinning and deleting blobs.
 
-    def pin(self, digest: str) -> BlobRef:
+    def pin(self, digest: str, *, is_verified: bool = False) -> BlobRef:
         """Verify a blob, and pin it so that it is never evicted. Raises like ``open``."""
-        self.open(digest).close()
+        if not is_verified:
+            self.open(digest).close()
         return self._move(digest, pinned=True)
 
     def touch(self, digest: str) -> bool:
@@ -642,12 +658,12 @@ class DiskBlobs:
                 self._update_index(digest, replace(info, pinned=pinned))
             return BlobRef(digest, info.size_bytes)
 
-    def _evict(self, limit_bytes: int) -> None:
+    def _evict(self, limit_bytes: int, *, ignore_holds: bool = False) -> None:
         cutoff_ms = self._clock_ms() - EVICTION_GRACE_MS
         if self.cached_bytes <= limit_bytes:
             return
         for digest in list(self._lru):
-            if self._files[digest].used_ms <= cutoff_ms:
+            if self._files[digest].used_ms <= cutoff_ms and (ignore_holds or digest not in self.holds):
                 remove_or_warn(self._path_for(digest, pinned=False))
                 self._update_index(digest, None)
                 if self.cached_bytes <= limit_bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import AbstractContextManager, aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -183,6 +183,10 @@ class BlobFetcher:
     async def fetch(self, digest: str) -> Path:
         """Return the path of a freshly verified local copy. Raises like ``ensure_local``."""
         return await self._ensure_verified(digest, self._local.path)
+
+    def hold(self, digest: str) -> AbstractContextManager[None]:
+        """See ``LocalBlobs.hold``."""
+        return self._local.hold(digest)
 
     async def open(self, digest: str) -> BlobReader:
         """Open a freshly verified local copy. Raises like ``ensure_local``."""

@@ -240,7 +240,8 @@ class LocalBlobs:
         await self.write(blobs)
         for ref, data in blobs:
             if data is None:
-                await asyncio.to_thread(self.disk.pin, ref.digest)
+                (await self._open_file(ref.digest)).close()
+                await asyncio.to_thread(self.disk.pin, ref.digest, is_verified=True)
 
     async def pin_intact(self, refs: Sequence[BlobRef]) -> list[BlobRef]:
         """Verify and pin the local blobs of a group. Return the intact ones."""
@@ -279,6 +280,18 @@ class LocalBlobs:
             yield
         finally:
             self._in_use -= digests
+
+    @contextmanager
+    def hold(self, digest: str) -> Iterator[None]:
+        """Exempt a blob from the cache limit for the duration of the block. A full disk can still evict it."""
+        holds = self.disk.holds
+        holds[digest] += 1
+        try:
+            yield
+        finally:
+            holds[digest] -= 1
+            if not holds[digest]:
+                del holds[digest]
 
     async def unpin(self, blob: Blob) -> None:
         """Make a blob's file, if it has one, evictable."""
@@ -371,7 +384,18 @@ class LocalBlobs:
         """Open a blob, verifying its file first. Raises ``BlobNotFound``, ``ReplicaUnreadable``."""
         if blob.data is not None:
             return BlobReader(blob.ref, blob.data)
-        return BlobReader(blob.ref, download=await asyncio.to_thread(self.disk.open, blob.ref.digest))
+        return BlobReader(blob.ref, download=await self._open_file(blob.ref.digest))
+
+    async def _open_file(self, digest: str, *, touch: bool = True) -> Download:
+        """Verify a file in steps, so that long reads can be cancelled and cannot occupy the whole thread pool."""
+        download = await asyncio.to_thread(self.disk.open_unverified, digest)
+        try:
+            while not await asyncio.to_thread(self.disk.verify_step, download, touch=touch):
+                pass
+        except asyncio.CancelledError:
+            await asyncio.shield(asyncio.to_thread(download.close))
+            raise
+        return download
 
     async def send(self, group: Sequence[Blob], receiver: str) -> AsyncGenerator[Chunk, None]:
         """Stream a group in chunks sized for the receiver's link. Raises like ``open``."""
@@ -394,7 +418,10 @@ class LocalBlobs:
 
     async def path(self, digest: str) -> Path:
         """Verify a blob and return its path, extracting it from a pack if necessary. Raises like ``open``."""
-        return await asyncio.to_thread(self._path, digest)
+        if (stat := self.stat(digest)) is None or is_packable(stat.ref):
+            return await asyncio.to_thread(self._path, digest)
+        (await self._open_file(digest)).close()
+        return await asyncio.to_thread(self.disk.path, digest, is_verified=True)
 
     def _path(self, digest: str) -> Path:
         if self.disk.stat(digest) is None and (contents := self.packs.read([digest])):
@@ -423,17 +450,14 @@ class LocalBlobs:
 
     async def retry_unreadable(self, digests: Iterable[str]) -> None:
         """Reverify any of these blobs that were unreadable, and make the intact ones available again."""
-        if unreadable := list(filter(self.is_unreadable, digests)):
-            await asyncio.to_thread(lambda: list(map(self._is_intact, unreadable)))
+        for digest in list(filter(self.is_unreadable, digests)):
+            await self.is_intact(digest)
 
     async def is_intact(self, digest: str) -> bool:
         """Verify a blob without marking it as used. A corrupt or unreadable blob is then treated as missing."""
-        return await asyncio.to_thread(self._is_intact, digest)
-
-    def _is_intact(self, digest: str) -> bool:
         try:
-            if not self.packs.read([digest]):
-                self.disk.verify(digest)
+            if not await asyncio.to_thread(self.packs.read, [digest]):
+                (await self._open_file(digest, touch=False)).close()
         except (BlobNotFound, ReplicaUnreadable):
             return False
         return True

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, TypeAlias
@@ -104,6 +105,10 @@ class BlobSource(Protocol):
         Raises:
             RaftdError: no replica is reachable.
         """
+        ...
+
+    def hold(self, digest: str) -> AbstractContextManager[None]:
+        """Keep a blob's path valid for the duration of the block, unless the disk fills up."""
         ...
 
 

@@ -343,6 +343,7 @@ class BlobTransfers:
         self._fetch_timeout_s = fetch_timeout_ms / 1000
         self._tasks = BackgroundTasks()
         self._transfers: dict[asyncio.Task[None], SlotLink] = {}
+        self._holds: dict[SlotLink, ExitStack] = {}  # a task may open a path long after it was fetched
 
     async def store(self, path: bytes, attempt: AttemptState) -> BlobRef | str:
         """Upload and delete a result file, retrying transient errors until cancelled.
@@ -386,6 +387,7 @@ class BlobTransfers:
 
     def fetch_blob(self, link: SlotLink, request_id: str, digest: str, attempt: AttemptState | None) -> None:
         """Fetch a blob in the background and reply with its path. Retries for ``fetch_timeout_ms``."""
+        self._holds.setdefault(link, ExitStack()).enter_context(self._source.hold(digest))
         self._serve(link, request_id, attempt, lambda: self._fetch(digest))
 
     def store_blob(self, link: SlotLink, request: StoreBlob, attempt: AttemptState | None) -> None:
@@ -394,7 +396,9 @@ class BlobTransfers:
         self._serve(link, request.request_id, attempt, lambda: self._put_file(request, task_id))
 
     def cancel_transfers(self, link: SlotLink) -> None:
-        """Cancel a slot's transfers when its attempt finishes."""
+        """Cancel a slot's transfers and release its inputs when its attempt finishes."""
+        if link in self._holds:
+            self._holds.pop(link).close()
         for task, task_link in list(self._transfers.items()):
             if task_link is link:
                 task.cancel()

@@ -295,6 +295,6 @@ def test_file_that_was_unreadable_at_startup_is_kept_and_recovers(tmp_path: Path
     assert disk.is_unreadable(ref.digest)
     assert disk.stat(ref.digest) is None
 
-    disk.verify(ref.digest)
+    disk.open(ref.digest).close()
     assert disk.stat(ref.digest) == BlobStat(ref, pinned)
     assert disk.cached_bytes == (0 if pinned else ref.size_bytes)

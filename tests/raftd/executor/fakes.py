@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, contextmanager
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -208,6 +208,7 @@ class FakeStore:
         self.pending_errors: list[RaftdError] = []
         self.puts = 0
         self.fetches = 0
+        self.held: list[str] = []
 
     async def put(self, data: bytes, task_id: int = 0) -> BlobRef:
         self.puts += 1
@@ -229,6 +230,12 @@ class FakeStore:
 
     async def put_file(self, path: Path, task_id: int) -> BlobRef:
         return await self.put(await asyncio.to_thread(path.read_bytes), task_id)
+
+    @contextmanager
+    def hold(self, digest: str) -> Iterator[None]:
+        self.held.append(digest)
+        yield
+        self.held.remove(digest)
 
     async def fetch(self, digest: str) -> Path:
         self.fetches += 1

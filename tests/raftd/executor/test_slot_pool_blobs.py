@@ -9,6 +9,7 @@ N bytes. "test-blob DIGEST" returns a blob's content. "test-puts SOURCE" stores 
 source is "bytes", "file" (a new file named ``output``) or a path.
 """
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -101,6 +102,17 @@ async def test_task_can_fetch_blobs(tmp_path: Path) -> None:
         assert report.result == b"seven"
         report = await harness.run(make_assignment(2, "test-blob", "0" * 64))
         assert describe_reason(report.reason).startswith(f"OSError: blob {'0' * 64}: no blob")
+
+
+async def test_input_is_held_until_the_attempt_finishes(tmp_path: Path) -> None:
+    async with ExecutorHarness(tmp_path, kinds=("test-blob",), task_env=plugin_env()) as harness:
+        digest = harness.store.add(b"x" * 100_000)
+        harness.store.pending_errors = [Unavailable("no replica is reachable")] * 1000
+        attempt = asyncio.create_task(harness.run(make_assignment(1, "test-blob", digest)))
+        await eventually(lambda: harness.store.held == [digest], timeout_s=WAIT_S, what="the hold")
+        harness.store.pending_errors.clear()
+        assert (await attempt).outcome is AttemptOutcome.SUCCEEDED
+        assert not harness.store.held
 
 
 @pytest.mark.parametrize("source", ["bytes", "file"])

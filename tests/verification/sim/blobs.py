@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import aclosing
+from contextlib import AbstractContextManager, aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
 
@@ -162,6 +162,9 @@ class NodeBlobs:
 
     async def fetch(self, digest: str) -> Path:
         return await self.cluster.fetcher.fetch(digest)
+
+    def hold(self, digest: str) -> AbstractContextManager[None]:
+        return self.cluster.fetcher.hold(digest)
 
     # Stand-ins for ``raftd.services.blobs.BlobsService``.
 
