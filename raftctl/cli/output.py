@@ -115,6 +115,8 @@ def write_output(data: bytes, *, stderr: bool = False) -> None:
     _progress_line.remove()
     stream = sys.stderr if stderr else sys.stdout
     stream.flush()
+    if data and stream.isatty():
+        _progress_line.is_mid_line = not data.endswith(b"\n")
     file = getattr(stream.buffer, "raw", stream.buffer)
     remaining = memoryview(data)
     # Bypass the buffer: holding its lock while blocked on a slow reader would prevent raftctl from exiting.
@@ -179,6 +181,7 @@ class _ProgressLine:
         self._live: Live | None = None
         self._drawn: object = None
         self.is_suspended = False
+        self.is_mid_line = False  # a task's output lacks its final newline
 
     def show(self, renderable: RenderableType) -> None:
         """Redraw the line if it changed, creating it if necessary. A spinner also redraws itself."""
@@ -197,6 +200,9 @@ class _ProgressLine:
                 redirect_stdout=False,  # unnecessary, because the line is removed before printing
                 redirect_stderr=False,
             )
+            if self.is_mid_line:
+                self._live.console.line()
+                self.is_mid_line = False
             self._live.start()
         previous, self._drawn = self._drawn, list(self._live.console.render(renderable))
         self._live.update(renderable, refresh=self._drawn != previous)
@@ -249,6 +255,15 @@ def progress(options: GlobalOptions) -> Iterator[Callable[[str], None]]:
         previous = text
 
     yield print_line
+
+
+def print_progress(renderable: RenderableType) -> None:
+    """Print a progress line to a redirected stderr."""
+    console = make_console(stderr=True)
+    with console.capture() as capture:
+        console.print(renderable)
+    if text := capture.get().rstrip():
+        print_error(text)
 
 
 @contextlib.contextmanager

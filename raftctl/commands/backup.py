@@ -13,6 +13,7 @@ from raftctl.base.text import format_flags, pluralize, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
+from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.backups import IDLE_TIMEOUT_S
 from raftctl.cluster.offline import validate_backup
@@ -57,13 +58,14 @@ async def backup(
         with interrupts.interruptible():
             report = validate_backup(file)
     else:
-        report = await client.admin.backup(
-            file,
-            allow_missing=allow_missing,
-            without_results=without_results,
-            force=force,
-            timeout=options.timeout_s(IDLE_TIMEOUT_S),
-        )
+        async with show_transfers(options):
+            report = await client.admin.backup(
+                file,
+                allow_missing=allow_missing,
+                without_results=without_results,
+                force=force,
+                timeout=options.timeout_s(IDLE_TIMEOUT_S),
+            )
     payload = {
         "file": str(file),
         **dump_fields(

@@ -21,6 +21,7 @@ from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.input_files import iter_chunks
 from raftctl.cli.options import GlobalOptions
+from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.store import DIGEST
 from raftctl.client.connection import get_connection
@@ -57,9 +58,13 @@ async def put(
         with temp_dir_errors(), NamedTemporaryFile(prefix="raftctl-") as spool:
             spool.writelines(iter_chunks(sys.stdin.buffer))
             spool.flush()
-            ref = await client.blobs.put(Path(spool.name), name=name)
+            async with show_transfers(options):
+                ref = await get_connection(client).blobs.put_file(Path(spool.name), "standard input")
+        if name:
+            await client.blobs.name(ref, name)
     else:
-        ref = await client.blobs.put(file, name=name)
+        async with show_transfers(options):
+            ref = await client.blobs.put(file, name=name)
     _print_ref(options, ref)
 
 
@@ -87,7 +92,7 @@ async def get(
       raftctl blob get data --into -
     """
     if into == "-":
-        async with get_connection(client).blobs.open(blob) as spool:
+        async with show_transfers(options), get_connection(client).blobs.open(blob) as spool:
             _print_file(spool)
         return
     target = Path(into)
@@ -99,13 +104,14 @@ async def get(
         raise CliError(f"{target} already exists", f"--into {target} to overwrite it", ExitCode.REJECTED)
     # A rename would replace /dev/null, or the symlink /dev/stdout, itself.
     if not into_directory and (is_symlink(target) or target.is_char_device() or target.is_fifo()):
-        async with get_connection(client).blobs.open(blob) as spool:
+        async with show_transfers(options), get_connection(client).blobs.open(blob) as spool:
             with interrupts.interruptible(), attach_filename(target), target.open("wb") as stream:
                 shutil.copyfileobj(spool, stream)
                 stream.flush()
                 sync_in_place(stream.fileno(), target)
         return
-    ref = await client.blobs.download(blob, target)
+    async with show_transfers(options):
+        ref = await client.blobs.download(blob, target)
     output.notify(options, f"{sanitize(str(target))}: {ref.size_bytes} bytes")
 
 

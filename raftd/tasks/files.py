@@ -283,7 +283,11 @@ def _link_target(name: str, target: str) -> str:
 
 
 def pack(
-    files: Mapping[str, Path], archive: Path, root: str = TASK_DIR, *, directory_times: bool = False
+    files: Mapping[str, Path],
+    archive: Path | BinaryIO,
+    root: str = TASK_DIR,
+    *,
+    directory_times: bool = False,
 ) -> None:
     """Create a reproducible tar archive: the same contents, modes and mtimes yield the same bytes.
 
@@ -291,7 +295,7 @@ def pack(
 
     Args:
         files: source paths by name.
-        archive: the file to create.
+        archive: the file to create, or an open one. Closing that from another thread aborts the call.
         root: the directory that entry names are relative to. Its own entry is ``.``.
         directory_times: whether to record directory mtimes. Inputs omit them, since an editor's temporary file would
             change the digest and force another upload.
@@ -301,7 +305,8 @@ def pack(
     """
     import tarfile
 
-    with tarfile.open(archive, "x:", format=tarfile.PAX_FORMAT) as tar:
+    created, opened = (archive, None) if isinstance(archive, Path) else (None, archive)
+    with tarfile.open(created, "x:", opened, format=tarfile.PAX_FORMAT) as tar:
         tar.copybufsize = _COPY_BYTES  # type: ignore[attr-defined]  # missing from the stubs
         for name, path in sorted(files.items()):
             member = tarfile.TarInfo("." if f"{name}/" == root else name.removeprefix(root))

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from raftctl.base.arguments import Duration, on_empty_list, to_s, validate_methods
 from raftctl.base.hints import prog
+from raftctl.client.blobs.progress import track
 from raftctl.client.blobs.store import DIGEST, BlobStore, decode_stat
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.client.routing.sender import Sender
@@ -81,9 +82,10 @@ class Blobs:
         self._store.clean_directory(path.parent)
         # Sync on a thread instead: with a large file, `replacing` would block the event loop.
         with replacing(path, mode=0o666, durable=False) as file:
-            await self._store.receive(ref, file)
+            await self._store.receive(ref, file, str(path))
             file.flush()
-            await asyncio.to_thread(sync_file, file.fileno(), path)
+            with track(f"syncing {path}"):
+                await asyncio.to_thread(sync_file, file.fileno(), path)
         await asyncio.to_thread(sync_directory, path.parent)
         return ref
 

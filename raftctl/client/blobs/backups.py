@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, BinaryIO
 from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
+from raftctl.client.blobs.progress import track
 from raftctl.client.routing import diagnosis, probe, timeouts
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
+from raftctl.client.routing.rpc_errors import describe_failures
 from raftd import errors
 from raftd.pb import admin_pb2 as admin
 
@@ -88,10 +90,12 @@ async def _receive_from(
     async with aclosing(
         router.download(address, lambda s: s.backups.Backup, request, idle_timeout_s)
     ) as frames:
-        async for frame in frames:
-            file.write(frame.data)
+        with track("downloading the backup", None, file.tell):
+            async for frame in frames:
+                file.write(frame.data)
     try:
-        return await asyncio.to_thread(finish_backup, file)
+        with track("verifying the backup"):
+            return await asyncio.to_thread(finish_backup, file)
     except errors.StorageError as error:
         raise errors.StorageError(f"it sent corrupt data ({error.message})") from error
 
@@ -102,10 +106,8 @@ def _combine_failures(
     """Return an error that names each node, with the type and hint of a failure that waiting would not fix."""
     permanent = (error for error in failures.values() if not isinstance(error, errors.Unavailable))
     cause = max(permanent, key=lambda error: isinstance(error, errors.BlobNotFound), default=fallback)
-    names: dict[str, list[str]] = {}  # by message
-    for name, error in failures.items():
-        names.setdefault(error.message, []).append(name)
-    reasons = "; ".join(f"on {', '.join(group)}: {message}" for message, group in names.items())
     return type(cause)(
-        f"backup failed {reasons}", cause.hint or f"{prog()} doctor", parameter=cause.parameter
+        f"backup failed {describe_failures(failures)}",
+        cause.hint or f"{prog()} doctor",
+        parameter=cause.parameter,
     )

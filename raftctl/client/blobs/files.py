@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from raftctl.base.arguments import validate_methods
@@ -20,6 +19,7 @@ from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.client import wire
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.keepalive import BlobKeepalive
+from raftctl.client.blobs.progress import track, track_batch
 from raftctl.client.blobs.read_ahead import ReadAhead, write_order
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import BlobRef, Selector, Task
@@ -149,39 +149,46 @@ class Uploader:
             info = await self._sender.call(lambda s: s.admin.NodeInfo, NodeInfoRequest())
             check_file_limits(files, array, info.format or FORMAT)  # a worker does not know the format
 
-    async def upload(
-        self, files: Mapping[str, Path], on_progress: Callable[[int, int], None] = lambda *_: None
-    ) -> dict[str, str]:
-        """Return the digests by name. `on_progress` receives the number of finished uploads and their total."""
+    async def upload(self, files: Mapping[str, Path]) -> dict[str, str]:
+        """Return the digests by name."""
         # In a sweep, many tasks have the same file.
         sources = dict.fromkeys((without_index(name), path) for name, path in files.items())
         digests: dict[tuple[str, Path], str] = {}
+        done_bytes = 0
 
-        async def put(name: str, path: Path, entries: Mapping[str, Path]) -> None:
-            ref = await (
-                self._put_archive(name, entries) if name.endswith("/") else self._store.put_file(path)
-            )
+        async def put(name: str, path: Path, entries: Mapping[str, Path], size_bytes: int) -> None:
+            nonlocal done_bytes
+            if name.endswith("/"):
+                ref = await self._put_archive(name, entries, os.path.join(path, ""), size_bytes)
+            else:
+                ref = await self._store.put_file(path)
             self._keepalive.keep_until_submitted(ref)
             digests[name, path] = ref.digest
-            on_progress(len(digests), len(sources))
+            done_bytes += size_bytes
 
         def release(size_bytes: int, _: object) -> None:
             self._store.limiter.release(size_bytes)
 
-        on_progress(0, len(sources))
-        async with task_group() as group:
-            for name, path in sources:
-                entries, size_bytes = await asyncio.to_thread(_scan_input, name, path)
-                await self._store.limiter.acquire(size_bytes)
-                # A callback also runs if the task is cancelled before it starts.
-                group.create_task(put(name, path, entries)).add_done_callback(partial(release, size_bytes))
+        with track("listing the input files"):
+            scans = [await asyncio.to_thread(_scan_input, name, path) for name, path in sources]
+        with track_batch("uploading", [size_bytes for _, size_bytes in scans], lambda: done_bytes):
+            async with task_group() as group:
+                for (name, path), (entries, size_bytes) in zip(sources, scans, strict=True):
+                    await self._store.limiter.acquire(size_bytes)
+                    upload = group.create_task(put(name, path, entries, size_bytes))
+                    # A callback also runs if the task is cancelled before it starts.
+                    upload.add_done_callback(partial(release, size_bytes))
         return {name: digests[without_index(name), path] for name, path in files.items()}
 
-    async def _put_archive(self, name: str, entries: Mapping[str, Path]) -> BlobRef:
-        with temp_dir_errors(), TemporaryDirectory(prefix="raftctl-") as directory:
-            archive = Path(directory, "archive.tar")
-            await asyncio.to_thread(pack, entries, archive, TASK_DIR if name == PROJECT else name)
-            return await self._store.put_file(archive)
+    async def _put_archive(
+        self, name: str, entries: Mapping[str, Path], label: str, size_bytes: int
+    ) -> BlobRef:
+        with open_temp_file(label) as archive:
+            with temp_dir_errors(label), track(f"packing {label}", size_bytes, archive.tell):
+                await asyncio.to_thread(pack, entries, archive, TASK_DIR if name == PROJECT else name)
+                archive.flush()
+            archive.seek(0)
+            return await self._store.send(archive, label)
 
 
 def _scan_input(name: str, path: Path) -> tuple[Mapping[str, Path], int]:
@@ -241,17 +248,18 @@ async def _write_output(
         # All files are synced together, after the last one.
         with replacing(target, mode=ref.mode, modified_ns=ref.modified_ns, durable=False) as file:
             if data is None:
-                await store.receive(ref, file)
+                await store.receive(ref, file, name)
             else:
                 file.write(data)
         return
-    with open_temp_file() if data is None else io.BytesIO(data) as archive:
+    with open_temp_file(name) if data is None else io.BytesIO(data) as archive:
         if data is None:
-            with temp_dir_errors():
-                await store.receive(ref, archive)
+            with temp_dir_errors(name):
+                await store.receive(ref, archive, name)
                 archive.flush()
         prefix, label = name.removeprefix(TASK_DIR), f"directory {name!r} of {task.task_id}"
-        await asyncio.to_thread(unpack_to, archive, lambda entry: prepare(prefix + entry), label)
+        with track(f"unpacking {name}", ref.size_bytes, archive.tell):
+            await asyncio.to_thread(unpack_to, archive, lambda entry: prepare(prefix + entry), label)
 
 
 @contextmanager

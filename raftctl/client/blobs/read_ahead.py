@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 import io
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from typing import Self
 
 from raftctl.client.blobs.limiter import MAX_CONCURRENT_BYTES
+from raftctl.client.blobs.progress import track_batch
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import BlobRef, Task
 from raftd.base.cancellation import cancel_and_wait
@@ -27,16 +28,23 @@ class ReadAhead:
 
     def __init__(self, store: BlobStore, *tasks: Task) -> None:
         self.store = store
-        self._queued = asyncio.Queue[BlobRef]()
+        self._queued = asyncio.Queue[tuple[str, BlobRef]]()
         self._started = asyncio.Queue[tuple[BlobRef, asyncio.Task[bytes | None]]]()
+        self._taken_bytes = 0
+        self._tracking = ExitStack()
+        self._initial_sizes = [ref.size_bytes for task in tasks for ref in task.output_files.values()]
         for task in tasks:
             self.add(task)
 
     async def __aenter__(self) -> Self:
+        self._tracking.enter_context(
+            track_batch("downloading", self._initial_sizes, lambda: self._taken_bytes)
+        )
         self._starter = asyncio.create_task(self._start_downloads())
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        self._tracking.close()
         started = [self._started.get_nowait() for _ in range(self._started.qsize())]
         for ref, _download in started:
             self.store.limiter.release(ref.size_bytes)
@@ -45,7 +53,7 @@ class ReadAhead:
     def add(self, task: Task) -> None:
         """Queue a task's output files in `write_order`."""
         for name in write_order(task):
-            self._queued.put_nowait(task.output_files[name])
+            self._queued.put_nowait((name, task.output_files[name]))
 
     @asynccontextmanager
     async def take(self, ref: BlobRef) -> AsyncIterator[bytes | None]:
@@ -62,18 +70,19 @@ class ReadAhead:
                 await cancel_and_wait(download)
             finally:
                 self.store.limiter.release(next_ref.size_bytes)
+                self._taken_bytes += next_ref.size_bytes
 
     async def _start_downloads(self) -> None:
         while True:
-            ref = await self._queued.get()
+            name, ref = await self._queued.get()
             await self.store.limiter.acquire(ref.size_bytes)
             # Awaited by `take` or on exit.
-            self._started.put_nowait((ref, asyncio.create_task(self._download(ref))))
+            self._started.put_nowait((ref, asyncio.create_task(self._download(name, ref))))
 
-    async def _download(self, ref: BlobRef) -> bytes | None:
+    async def _download(self, name: str, ref: BlobRef) -> bytes | None:
         await self.store.stat(ref.digest)  # for its error, which explains why a blob is missing
         if ref.size_bytes > MAX_CONCURRENT_BYTES:
             return None
         buffer = io.BytesIO()
-        await self.store.receive(ref, buffer)
+        await self.store.receive(ref, buffer, name)
         return buffer.getvalue()

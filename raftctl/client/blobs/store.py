@@ -6,14 +6,16 @@ import asyncio
 import io
 import os
 import re
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
 from raftctl.base.temp_files import open_temp_file, temp_dir_errors
+from raftctl.base.text import format_size
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.limiter import TransferLimiter
+from raftctl.client.blobs.progress import track
 from raftctl.client.blobs.transfer import Transfers
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.client.routing.latency import limit_extensions
@@ -55,15 +57,21 @@ class BlobStore:
     async def open(self, blob: str) -> AsyncIterator[BinaryIO]:
         """Yield a verified blob as a temporary file, which is never synced."""
         ref = (await self.stat(blob)).blob
-        with open_temp_file() as spool:
-            with temp_dir_errors():
-                await self.receive(ref, spool)
+        with open_temp_file(blob) as spool:
+            with temp_dir_errors(blob):
+                await self.receive(ref, spool, blob)
                 spool.seek(0)
             yield spool
 
-    async def receive(self, ref: BlobRef, file: BinaryIO) -> None:
-        """Download a blob into an open file. Raises BlobCorrupt if its size does not match `ref`."""
-        await self._transfers.get(ref.digest, file, self._timeout_s, ref.size_bytes, ref.size_bytes)
+    async def receive(self, ref: BlobRef, file: BinaryIO, name: str) -> None:
+        """Download the blob `name` into an open file. Raises BlobCorrupt if its size does not match `ref`."""
+        with (
+            track(
+                f"downloading {name}", ref.size_bytes, file.tell, f"waiting for the cluster to send {name}"
+            ),
+            _size_errors(f"download {name}", ref),
+        ):
+            await self._transfers.get(ref.digest, file, self._timeout_s, ref.size_bytes, ref.size_bytes)
         if file.tell() != ref.size_bytes:
             raise errors.BlobCorrupt(
                 f"blob {ref.digest[:12]} is {file.tell()} bytes, expected {ref.size_bytes}"
@@ -81,22 +89,37 @@ class BlobStore:
         await self._transfers.put(ref, io.BytesIO(data), self._timeout_s)
         return ref
 
-    async def put_file(self, path: Path) -> BlobRef:
-        """Upload a file and return its digest and size. The file is streamed, so it need not fit in memory."""
+    async def put_file(self, path: Path, name: str = "") -> BlobRef:
+        """Upload a file and return its digest and size. The file is streamed, so it need not fit in memory.
+
+        Args:
+            name: replaces the path in messages.
+        """
         reject_special_file(path)
         with await asyncio.to_thread(path.open, "rb") as file:
-            modified_ns = os.fstat(file.fileno()).st_mtime_ns
+            return await self.send(file, name or str(path))
+
+    async def send(self, file: BinaryIO, name: str) -> BlobRef:
+        """Like `put_file`, for a file that is open at its start."""
+        status = os.fstat(file.fileno())
+        with track(f"hashing {name}", status.st_size, file.tell):
             digest = await asyncio.to_thread(digest_of_file, file)
-            ref = BlobRef(digest, file.tell())
-            try:
+        ref = BlobRef(digest, file.tell())
+        try:
+            with (
+                track(
+                    f"uploading {name}", ref.size_bytes, file.tell, f"waiting for the cluster to store {name}"
+                ),
+                _size_errors(f"upload {name}", ref),
+            ):
                 await self._transfers.put(ref, file, self._timeout_s)
-            except errors.InvalidRequest as error:
-                if os.fstat(file.fileno()).st_mtime_ns == modified_ns:
-                    raise
-                raise errors.InvalidRequest(
-                    f"{path} changed during its upload: {error.message}",
-                    "wait until nothing writes to the file, or upload a copy",
-                ) from error
+        except errors.InvalidRequest as error:
+            if os.fstat(file.fileno()).st_mtime_ns == status.st_mtime_ns:
+                raise
+            raise errors.InvalidRequest(
+                f"{name} changed during its upload: {error.message}",
+                "wait until nothing writes to the file, or upload a copy",
+            ) from error
         return ref
 
     async def stat(self, blob: str) -> BlobStat:
@@ -154,6 +177,19 @@ class BlobStore:
         if failure is not None:
             raise failure
         return intact
+
+
+@contextmanager
+def _size_errors(action: str, ref: BlobRef) -> Iterator[None]:
+    """Add the file to errors about size or space, since the nodes know only its digest."""
+    try:
+        yield
+    except (errors.DiskFull, errors.PayloadTooLarge) as error:
+        # A node older than 1.3 reports its size limit without a hint.
+        hint = error.hint or ("upgrade all nodes" if isinstance(error, errors.PayloadTooLarge) else "")
+        raise type(error)(
+            f"cannot {action} ({format_size(ref.size_bytes)}): {error.message}", hint
+        ) from error
 
 
 def decode_stat(message: pb.StatBlobResponse) -> BlobStat:

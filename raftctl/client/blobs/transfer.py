@@ -16,6 +16,7 @@ from raftctl.client.blobs import node_files
 from raftctl.client.models import BlobRef
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
+from raftctl.client.routing.rpc_errors import describe_failures
 from raftd import errors
 from raftd.base.digests import Hash
 from raftd.base.frame_size import MIN_FRAME_BYTES, AdaptiveFrameSize
@@ -74,6 +75,7 @@ class Transfers:
         avoid = await self._find_other_nodes(digest, timeout_s) if size_bytes > DIRECT_READ_BYTES else None
         failover = Failover(self._router, timeout_s, avoid=avoid)
         other_nodes: set[str] = set()
+        disk_errors: dict[str, errors.RaftdError] = {}
         not_found: errors.BlobNotFound | None = None
         reporter = ""  # the node that returned `not_found`
         while True:
@@ -106,7 +108,7 @@ class Transfers:
                     await self._router.refresh_members(reporter, failover.remaining_s)
                 if not_found is not None and other_nodes.issuperset(self._router.nodes.addresses):
                     raise not_found from None
-                await failover.on_failure(error)
+                await failover.on_failure(self._name_disks(error, failover.address, disk_errors))
 
     async def _find_other_nodes(self, digest: str, timeout_s: float) -> dict[str, int]:
         """Return the addresses of the nodes without a replica, as the `avoid` argument of `Failover`."""
@@ -162,17 +164,26 @@ class Transfers:
         if self._cluster_dir:
             header.spool_id = int.from_bytes(os.urandom(8))
         failover = Failover(self._router, timeout_s)
-        unwritable_nodes: set[str] = set()
+        disk_errors: dict[str, errors.RaftdError] = {}
         while True:
             try:
                 address = await self._next_member(failover)
                 return await self._put_to(address, header, file, failover, timeout_s)
             except (errors.Unavailable, errors.StorageError) as error:
-                if isinstance(error, errors.DiskFull | errors.StorageError):
-                    unwritable_nodes.add(failover.address)
-                    if unwritable_nodes.issuperset(self._router.nodes.addresses):
-                        raise
-                await failover.on_failure(error)
+                failure = self._name_disks(error, failover.address, disk_errors)
+                if failure is not error and disk_errors.keys() >= set(self._router.nodes.addresses):
+                    raise failure from None
+                await failover.on_failure(failure)
+
+    def _name_disks(
+        self, error: errors.RaftdError, address: str, disk_errors: dict[str, errors.RaftdError]
+    ) -> errors.RaftdError:
+        """Add a disk error to `disk_errors`, and return one that lists them by node. Other errors pass through."""
+        if not isinstance(error, errors.DiskFull | errors.StorageError):
+            return error
+        disk_errors[address] = error
+        by_name = {self._router.nodes.name_of(node): cause for node, cause in disk_errors.items()}
+        return type(error)(describe_failures(by_name), error.hint)
 
     async def _put_to(
         self, address: str, header: pb.PutHeader, file: BinaryIO, failover: Failover, timeout_s: float

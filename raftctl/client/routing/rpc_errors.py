@@ -1,5 +1,7 @@
 """Maps gRPC errors to SDK errors, and ranks errors for reporting."""
 
+from collections.abc import Mapping
+
 import grpc
 from grpc import aio
 
@@ -73,6 +75,14 @@ def classify_failure(error: errors.RaftdError) -> Cause:
 
 def _get_details(error: errors.RaftdError) -> str:
     return (error.__cause__.details() or "") if isinstance(error.__cause__, aio.AioRpcError) else ""
+
+
+def describe_failures(failures: Mapping[str, errors.RaftdError]) -> str:
+    """Group the nodes' errors by message, as in ``on n1, n2: no space; on n3: ...``."""
+    names: dict[str, list[str]] = {}
+    for name, error in failures.items():
+        names.setdefault(error.message, []).append(name)
+    return "; ".join(f"on {', '.join(group)}: {message}" for message, group in names.items())
 
 
 def select_error(previous: errors.RaftdError | None, latest: errors.RaftdError) -> errors.RaftdError:

@@ -22,12 +22,13 @@ from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.temp_files import temp_dir_errors
-from raftctl.base.text import pluralize, sanitize
+from raftctl.base.text import sanitize
 from raftctl.cli import interrupts
 from raftctl.cli.input_files import MAX_STREAM_BYTES, MIN_FREE_BYTES, iter_chunks, read_prefix
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.output import notify, progress
+from raftctl.cli.output import notify
 from raftctl.cli.selectors import create_resolver
+from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import resolve_inputs
 from raftctl.client.connection import get_connection
@@ -55,7 +56,6 @@ _REDIRECTION = rf"{_QUOTED}|[<>]>|>\|?[ \t]*((?:{_QUOTED}|\{{[^{{}}]*\}}|[^\s;&|
 
 _STREAMS = ("-", "/dev/stdout", "/dev/stderr")
 _STDIN_NOTICE_DELAY_S = 2.0
-_PROGRESS_STEPS = 200
 _MAX_LISTED_FILES = 5
 _MAX_LISTED_SOURCES = 10
 
@@ -93,25 +93,18 @@ async def attach_files(
     if local.stdin is not None:
         with _spool_stdin(options, local.stdin) as stdin:
             if isinstance(stdin, Path):
-                files[STDIN] = (await client.blobs.put(stdin)).digest
+                async with show_transfers(options):
+                    ref = await get_connection(client).blobs.put_file(stdin, "standard input")
+                files[STDIN] = ref.digest
                 await get_connection(client).blobs.keep(files[STDIN])
             else:
                 submission = replace(submission, stdin=stdin)
     if local.project is not None:
         names = {PROJECT: Path(local.project), **names}
     if names:
-        files |= await _upload(options, client, names)
+        async with show_transfers(options):
+            files |= await get_connection(client).uploader.upload(names)
     return replace(submission, files=files)
-
-
-async def _upload(options: GlobalOptions, client: AsyncClient, files: Mapping[str, Path]) -> dict[str, str]:
-    with progress(options) as show:
-
-        def show_count(done: int, total: int) -> None:
-            if done % max(1, total // _PROGRESS_STEPS) == 0:
-                show(f"uploaded {done} of {pluralize(total, 'file')}")
-
-        return await get_connection(client).uploader.upload(files, show_count)
 
 
 async def _warn_failed_sources(options: GlobalOptions, client: AsyncClient, submission: Submission) -> None:

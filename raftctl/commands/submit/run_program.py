@@ -14,6 +14,7 @@ from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task, capture_signals, stop_when_stdout_closes
+from raftctl.cli.transfers import show_transfers
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.read_ahead import ReadAhead
@@ -62,7 +63,10 @@ class AttachedProgram:
         """
         status = await self._run(submission)
         if self._finished_task is not None:  # signal handlers are restored, so Ctrl-C aborts a long download
-            async with ReadAhead(get_connection(self._client).blobs, self._finished_task) as downloads:
+            async with (
+                show_transfers(self._options),
+                ReadAhead(get_connection(self._client).blobs, self._finished_task) as downloads,
+            ):
                 await downloader.fetch(self._finished_task, downloads)
             await downloader.finish()
             if status and submission.outputs:

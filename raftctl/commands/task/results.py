@@ -16,6 +16,7 @@ from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.options import GlobalOptions, OutputFormat
+from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.calls.maps.named_map import find_map_marker
@@ -166,7 +167,7 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
         downloader = Downloader(options, into, None)
         for task in succeeded:  # validate before writing anything
             downloader.validate(task)
-        async with ReadAhead(get_connection(client).blobs, *succeeded) as downloads:
+        async with show_transfers(options), ReadAhead(get_connection(client).blobs, *succeeded) as downloads:
             files = {
                 task.task_id: list(map(str, await downloader.save(task, downloads))) for task in succeeded
             }

@@ -13,8 +13,10 @@ from raftctl.base.hints import prog
 from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
+from raftctl.cli.transfers import show_transfers
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.files import download_outputs
+from raftctl.client.blobs.progress import track
 from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.models import Task, TaskState
 from raftctl.client.submission import Submission, get_array
@@ -120,7 +122,9 @@ class Downloader:
         if not self._written_dirs:
             return
         try:
-            await asyncio.to_thread(sync_file_systems, self._written_dirs)
+            async with show_transfers(self._options):
+                with track("syncing the downloaded files"):
+                    await asyncio.to_thread(sync_file_systems, self._written_dirs)
         except OSError as error:
             raise CliError(
                 f"the downloaded files may be incomplete: cannot sync {format_os_error(error)}",

@@ -16,8 +16,10 @@ from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
+from raftctl.cli.transfers import TransferDisplay
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.progress import observe
 from raftctl.client.calls.progress import BAR_WIDTH, TaskProgress, render_bar
 from raftctl.client.models import Job, Task, TaskState, now_ms
 from raftctl.client.reads.explanations import format_summary
@@ -50,8 +52,10 @@ async def show_progress(
             return
         is_single = len(ids) == 1 and not is_job(ids[0])
         poll = partial(_poll_task, client, ids[0]) if is_single else _make_poller(client, ids, finished)
-        async with background_task(_refresh_loop(poll, show)):
-            yield
+        with observe() as steps:  # a job's files are downloaded as its tasks finish
+            display = TransferDisplay(steps)
+            async with background_task(_refresh_loop(poll, lambda line: show(display.render(line)))):
+                yield
 
 
 async def watch_for_pause(

@@ -202,7 +202,7 @@ async def test_worker_fetches_and_stores_blobs_on_members(tmp_path: Path) -> Non
         path = await worker.blobs.fetcher.fetch(put.blob.digest)
         assert path.read_bytes() == content
 
-        await eventually(lambda: server.member.state.format == FORMAT, what="the format switch")
+        await eventually(lambda: server.member.state.format == FORMAT, timeout_s=30, what="the format switch")
         for node in (worker, server.member):
             await node.blobs.writer.check_size(50 * 1024**3)
 

@@ -114,7 +114,8 @@ async def test_size_limit_ends_with_format_11(tmp_path: Path) -> None:
 
         unknown_size = make_put_requests(digest=DIGEST)
         assert await rpc_status(put(n2, unknown_size)) == Code.INVALID_ARGUMENT
-        assert not (n1.files() or n3.files() or n1.log.committed)
+        assert n1.files() == n3.files() == []
+        assert not n1.log.committed
         await put(n2, make_put_requests(DATA[1:]))
 
         n2.log.formats = [11]

@@ -101,10 +101,10 @@ def test_first_task_wins_a_collision_even_if_its_files_arrive_last(
     cluster.finish_task("t2", files={"d/": second})
     receive, second_arrived = BlobStore.receive, asyncio.Event()
 
-    async def receive_in_reverse(store: BlobStore, ref: BlobRef, file: BinaryIO) -> None:
+    async def receive_in_reverse(store: BlobStore, ref: BlobRef, file: BinaryIO, name: str) -> None:
         if ref.digest == digest_of(first):
             await asyncio.wait_for(second_arrived.wait(), DEADLINE_S)
-        await receive(store, ref, file)
+        await receive(store, ref, file, name)
         second_arrived.set()
 
     monkeypatch.setattr(BlobStore, "receive", receive_in_reverse)
@@ -129,7 +129,8 @@ def test_too_many_files_are_rejected_before_the_upload(
     assert not cluster.rpc_count("BlobPut")
 
 
-def test_upload_shows_the_file_count(cli: CliRunner) -> None:
+def test_upload_shows_the_file_count(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftctl.cli.transfers.VERBOSE_INTERVAL_S", 0)
     for name in ("a.x", "b.x"):
         Path(name).write_text(name)
-    assert "1 of 2 files" in cli("-v", "submit", "noop", "--in", "*.x").err
+    assert "uploading 2 files" in cli("-v", "submit", "noop", "--in", "*.x").err

@@ -8,6 +8,7 @@ Faults are keyed by RPC method: each entry in a node's ``failures`` fails one RP
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 import grpc
 import pytest
@@ -119,6 +120,36 @@ async def test_upload_fails_fast_if_all_disks_are_full(cluster: ThreadedCluster)
         with pytest.raises(errors.DiskFull):
             await client.blobs.put(b"data")
         assert [node.rpc_counts["BlobPut"] for node in cluster.nodes.values()] == [1, 1]
+
+
+@pytest.mark.cluster(2)
+async def test_space_errors_name_the_file_and_the_nodes(cluster: ThreadedCluster, tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    (file := tmp_path / "data/model.bin").write_bytes(b"weights")
+    async with make_client(cluster, timeout_s=600) as client:
+        ref = await client.blobs.put(file)
+        for node in cluster.nodes.values():
+            node.persistent_failures["BlobPut"] = Failure("disk_full", "no space")
+        with pytest.raises(errors.DiskFull, match=r"model\.bin \(7 B\).* on n[12], n[12]: no space"):
+            await client.blobs.put(file)
+        with pytest.raises(errors.DiskFull, match=r"/data/ .* on n[12], n[12]: no space"):
+            await client.upload_files(file.parent)
+    for node in cluster.nodes.values():
+        node.persistent_failures["BlobGet"] = Failure("disk_full", "no space")
+    async with make_client(cluster, timeout_s=2) as client:
+        with pytest.raises(errors.DiskFull, match=r"copy\.bin \(7 B\).* on n[12]"):
+            await client.blobs.download(ref, tmp_path / "copy.bin")
+
+
+async def test_size_limit_of_old_node_names_the_file_and_the_upgrade(
+    cluster: ThreadedCluster, tmp_path: Path
+) -> None:
+    (file := tmp_path / "model.bin").write_bytes(b"weights")
+    cluster.fail_rpcs("BlobPut", Failure("payload_too_large", "exceeds this node's limit"))
+    async with make_client(cluster) as client:
+        with pytest.raises(errors.PayloadTooLarge, match=r"model\.bin \(7 B\)") as exc_info:
+            await client.upload_files(file)
+    assert "upgrade" in exc_info.value.hint
 
 
 async def test_task_on_worker_transfers_blobs_via_member(
