@@ -11,6 +11,7 @@ from pathlib import Path
 from tests.support.hosts import Host, network
 
 PROGRAM_TIMEOUT_S = 180.0
+RESTORE_TIMEOUT_S = 1200.0
 
 
 @dataclass(frozen=True)
@@ -34,18 +35,28 @@ class SharedNothingCluster:
 
 @contextmanager
 def shared_nothing_cluster(
-    directory: Path, size: int = 2, *, non_root: bool = False
+    directory: Path, size: int = 2, *, non_root: bool = False, backup: Path | None = None
 ) -> Iterator[SharedNothingCluster]:
-    """Start the members m1, m2 and so on in an empty directory. The test needs the `hosts` marker."""
+    """Start the members m1, m2 and so on in an empty directory. The test needs the `hosts` marker.
+
+    Args:
+        backup: a backup to restore. The hosts get hard links, so it must be on the same file system.
+    """
     names = [f"m{number}" for number in range(1, size + 1)]
     with network(*names, "laptop", directory=directory) as hosts:
         for host in hosts.values():
             host.isolate_files()
         *nodes, client = (host.as_non_root() if non_root else host for host in hosts.values())
-        client.run("raftctl cluster prepare farm --lease 6s " + " ".join(f"{name}:7411" for name in names))
+        if backup is not None:
+            for host in hosts.values():
+                os.link(backup, host.home / backup.name)
+        timeout_s = PROGRAM_TIMEOUT_S if backup is None else RESTORE_TIMEOUT_S
+        option = "--lease 6s" if backup is None else f"--from {backup.name}"
+        addresses = " ".join(f"{name}:7411" for name in names)
+        client.run(f"raftctl cluster prepare farm {option} {addresses}", timeout_s=timeout_s)
         for node in nodes:
             os.chown(shutil.copy2(client.home / f"{node.name}.join", node.home), node.uid, node.uid)
             node.start(f"exec raftd run --join-file {node.name}.join --label host={node.name}")
         client.variables["RAFTCTL_JOIN_FILE"] = str(client.home / "m1.join")
-        client.run("raftctl cluster wait --for healthy --timeout 2m", timeout_s=PROGRAM_TIMEOUT_S)
+        client.run(f"raftctl cluster wait --for healthy --timeout {timeout_s - 60:g}s", timeout_s=timeout_s)
         yield SharedNothingCluster(nodes, client)

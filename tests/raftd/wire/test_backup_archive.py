@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import tarfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,10 @@ from raftd.wire.backup_archive import (
     check_backup,
     check_replaceable,
     create_backup,
+    encode_header,
+    encode_manifest,
     encode_member,
+    read_backup,
 )
 from tests.support.read_errors import fail_stat
 from tests.support.sample_archive import BLOB, MANIFEST, VALID_ARCHIVE, build_archive
@@ -34,6 +38,15 @@ def test_backup_is_standard_tar_archive(tmp_path: Path) -> None:
         assert archive.getnames() == [
             "manifest.json", "state/00000000", BLOB, "missing", "sha256"
         ]  # fmt: skip
+
+
+def test_member_can_exceed_the_octal_size_field(tmp_path: Path) -> None:
+    """The classic tar header holds sizes below 8 GiB."""
+    size_bytes = 50 * 1024**3
+    (path := tmp_path / "a.backup").write_bytes(encode_manifest(MANIFEST) + encode_header(BLOB, size_bytes))
+    with closing(read_backup(path)) as members:
+        next(members)
+        assert next(members).size_bytes == size_bytes
 
 
 def test_truncated_backup_is_rejected(tmp_path: Path) -> None:
