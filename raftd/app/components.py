@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from raftd.app.credentials import build_client_env, load_member, load_worker
 from raftd.base.background import BackgroundTasks
-from raftd.base.blob_files import HEADROOM_BYTES
 from raftd.base.cancellation import cancel_and_wait
 from raftd.base.capacity import gpu_variable, machine_id
 from raftd.base.config import ALLOW_ALL, NodeConfig
@@ -82,8 +81,8 @@ class NodeComponents:
         self.faults = FaultTable(identity.name, config.partitions_file)
         self.client = PeerClient(self.local, self.faults)
         blobs = config.data_dir / BLOBS_DIRECTORY
-        # Workers have no log to reserve space for.
-        files = DiskBlobs(blobs, headroom_bytes=0 if identity.worker else HEADROOM_BYTES)
+        # A worker keeps the log's headroom too, because it may share a member's disk.
+        files = DiskBlobs(blobs)
         self.blobs = LocalBlobs(files, PackStore(RealFileSystem(), str(blobs / "packs")), config.cluster_dir)
         self._blob_directories = (*files.directories, blobs / "packs")
 
@@ -111,6 +110,7 @@ class NodeComponents:
             fatal=self.halt,
             check_storage=self._check_storage,
             has_headroom=lambda: self.directory.identity.worker or self.blobs.disk.has_headroom(),
+            shrink_cache=self.blobs.disk.shrink_cache,
         )
 
     def _check_storage(self) -> None:

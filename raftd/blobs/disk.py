@@ -317,6 +317,11 @@ class DiskBlobs:
             self._evict(self.cached_bytes - missing_bytes, ignore_holds=True)
         return needed_bytes <= self._free_bytes(self._temp_dir)
 
+    def shrink_cache(self, free_bytes: int) -> int:
+        """Evict idle files until that much space is free, if possible. Return the cache size. Raises ``OSError``."""
+        self._make_space(free_bytes)
+        return self.cached_bytes
+
     def probe(self) -> None:
         """Recreate missing directories, and raise ``OSError`` if the disk is full even after eviction."""
         root = self._temp_dir.parent

@@ -26,7 +26,7 @@ from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_states import AttemptState
 from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.spec.reasons import Reason, ReasonCode
+from raftd.spec.reasons import Reason, ReasonCode, code_of
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ PROBE_TIMEOUT_S = 30.0
 """Generous, because slow is not unhealthy: all nodes of a local cluster share one disk."""
 _MIN_PROBE_GAP_S = 0.002
 MAX_FREE_ATTEMPTS = 8
-"""Later setup failures count as crashes, so that a task whose input fits on no disk eventually fails."""
+"""Later setup failures count as crashes, so that a task that breaks on every disk eventually fails."""
 
 _CALL_FAILURES = (ReasonCode.ALL_CALLS_FAILED, ReasonCode.SOME_CALLS_FAILED)
 _FAILURES = (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT)
@@ -129,6 +129,8 @@ class HealthMonitor:
 
     def _attribute(self, attempt: AttemptState, finished: AttemptFinished) -> AttemptFinished:
         """Give a failure that this node caused an outcome that uses no retry."""
+        if code_of(finished.reason) == ReasonCode.NO_DISK_SPACE:
+            return finished  # the task waits for space, however long that takes
         report = attempt.report
         disk_error = attempt.disk_error or (report is not None and report.disk_error)
         if _has_failed(finished) and (disk_error or self._health_error):

@@ -388,7 +388,7 @@ class BlobTransfers:
     def fetch_blob(self, link: SlotLink, request_id: str, digest: str, attempt: AttemptState | None) -> None:
         """Fetch a blob in the background and reply with its path. Retries for ``fetch_timeout_ms``."""
         self._holds.setdefault(link, ExitStack()).enter_context(self._source.hold(digest))
-        self._serve(link, request_id, attempt, lambda: self._fetch(digest))
+        self._serve(link, request_id, attempt, lambda: self._fetch(digest, attempt))
 
     def store_blob(self, link: SlotLink, request: StoreBlob, attempt: AttemptState | None) -> None:
         """Upload a file in the background and reply with its digest. Retries transient errors."""
@@ -430,10 +430,14 @@ class BlobTransfers:
         self._transfers[task] = link
         task.add_done_callback(lambda done: self._transfers.pop(done, None))
 
-    async def _fetch(self, digest: str) -> BlobResponse:
-        path = await _retry(
-            lambda: self._source.fetch(digest), f"fetching blob {digest[:12]}", self._fetch_timeout_s
-        )
+    async def _fetch(self, digest: str, attempt: AttemptState | None) -> BlobResponse:
+        action, final = f"fetching blob {digest[:12]}", (BlobUnreadable, DiskFull)
+        try:
+            path = await _retry(lambda: self._source.fetch(digest), action, self._fetch_timeout_s, final)
+        except DiskFull as error:
+            if attempt is not None:
+                attempt.download_error = error.message
+            raise
         return BlobResponse("", path=bytes(path.absolute()))
 
     async def _put_file(self, request: StoreBlob, task_id: int) -> BlobResponse:
@@ -445,15 +449,24 @@ class BlobTransfers:
         return BlobResponse("", digest=ref.digest)
 
 
-async def _retry(func: Callable[[], Awaitable[T]], action: str, timeout_s: float = math.inf) -> T:
-    """Run ``func``, retrying transient errors with backoff for up to ``timeout_s`` after the first failure."""
+async def _retry(
+    func: Callable[[], Awaitable[T]],
+    action: str,
+    timeout_s: float = math.inf,
+    final: tuple[type[RaftdError], ...] = (BlobUnreadable,),
+) -> T:
+    """Run ``func``, retrying transient errors with backoff for up to ``timeout_s`` after the first failure.
+
+    Args:
+        final: the errors that are never retried.
+    """
     backoff = ExponentialBackoff(_INITIAL_BACKOFF_S, _MAX_BACKOFF_S)
     loop = asyncio.get_running_loop()
     deadline = math.inf
     while True:
         try:
             return await func()
-        except BlobUnreadable:
+        except final:
             raise  # the task waits in the queue instead, where it uses neither a slot nor its run timeout
         except RaftdError as error:
             delay_s = backoff.next_delay()

@@ -100,6 +100,7 @@ class Leadership:
         self._prefetcher = Prefetcher(self._member.state.nodes)
         self.last_plan = PlannerState()
         self.sessions.results.exclusions = self.last_plan.exclusions
+        self.sessions.results.disks = self.last_plan.disks
         self._plan_soon()
         log.info("became leader in term %d", term)
 

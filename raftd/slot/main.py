@@ -48,7 +48,7 @@ from raftd.slot.protocol.frames import (
     SlotReady,
     StopAcknowledged,
 )
-from raftd.slot.protocol.reports import read_report, shorten
+from raftd.slot.protocol.reports import not_started_reason, read_report, shorten
 from raftd.slot.python.interpreter_pool import InterpreterPool, InterpreterProcess
 from raftd.slot.system import oom_score, syscalls
 from raftd.slot.system.children import ChildReaper
@@ -171,7 +171,7 @@ class Slot:
             error.report.reason = cause and cause.wrapped(ReasonCode.INSTALL_FAILED)
             return error.report
         except NotStarted as error:
-            outcome, reason = "not_started", Reason.of(ReasonCode.NOT_STARTED, shorten(str(error)))
+            outcome, reason = "not_started", not_started_reason(error)
         except AttemptCancelled as error:
             outcome, reason = "stopped", Reason.of(ReasonCode.STOPPED, shorten(str(error)))
         except AttemptFailed as error:

@@ -24,3 +24,4 @@ class ExplanationCode(StrEnum):
     NODE_UNREACHABLE = "node_unreachable"
     SCHEDULED = "scheduled"
     FINISHED = "finished"
+    NO_DISK_SPACE = "no_disk_space"

@@ -49,3 +49,6 @@ MAX_ARRAY_NAME_BYTES = 2 * 1024 * 1024
 
 MAX_SHARED_FILE_USES = 100_000
 """Maximum shared files times tasks, in an array with over ``MAX_FILES`` files. Each task's spec repeats them."""
+
+SMALL_INPUT_BYTES = 1024 * 1024
+"""Inputs up to this total size need no claim on a node's disk space (``raftd.tasks.staging``)."""

@@ -101,6 +101,7 @@ class ReasonCode(StrEnum):
 
     # Since format 11
     OUTPUTS_NOT_STORED = auto()
+    NO_DISK_SPACE = auto()
 
 
 PROCESS_CRASH_CODES = (ReasonCode.PROCESS_DIED, ReasonCode.OUT_OF_MEMORY)
@@ -119,6 +120,7 @@ class ReasonFields(Location, total=False):
 
     attempt: int
     attempts: int
+    available_bytes: int
     by: str
     cancelled: int
     cause: str
@@ -173,6 +175,12 @@ class Reason(Struct, frozen=True, gc=False, array_like=True):
     def get(self, name: Literal["dependency", "item", "line", "module", "signal", "status"]) -> str:
         """Return a field that the scheduler reads, or "". It may be any string, because nodes choose it."""
         return dict(self.fields).get(name, "")
+
+    @property
+    def size_bytes(self) -> int:
+        """The field of this name, or 0 if it is missing or invalid."""
+        value = dict(self.fields).get("size_bytes", "")
+        return int(value) if value.isdecimal() and len(value) < 19 else 0
 
     def has_signal(self, numbers: Iterable[int]) -> bool:
         """Return whether one of these signals killed the process."""

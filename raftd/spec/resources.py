@@ -77,6 +77,12 @@ def format_memory(mib: float) -> str:
     return f"{mib * 100 // _UNITS_MIB[unit] / 100:g}{unit}" if unit else f"{int(mib)}M"
 
 
+def describe_disk_shortage(needed_bytes: int, available_bytes: int) -> str:
+    """Compare the disk space that a task's inputs need with what a node has."""
+    needed, available = format_memory(-(-needed_bytes // MIB)), format_memory(available_bytes // MIB)
+    return f"the inputs need {needed} of disk space, {available} available"
+
+
 def format_memory_request(mib: int) -> str:
     """Like `format_memory`, but lossless, so that users recognize their request: ``1500M``, not ``1.46G``."""
     text = format_memory(mib)

@@ -65,6 +65,9 @@ class Link(Protocol):
         """Store a blob in the cluster and return its digest. See ``Blobs.put`` for errors."""
         ...
 
+    def report_claim(self, size_bytes: int) -> None:
+        """Report disk space that the attempt has claimed for its inputs."""
+
     def make_workdir(self) -> Path:
         """Create the attempt's private directory. The context calls this at most once."""
         ...
@@ -198,7 +201,9 @@ class TaskContext:
         if self._files is None:
             from raftd.tasks.files import TaskFiles  # lazy: few tasks have files
 
-            self._files = TaskFiles(self._digests, self.input, self.blobs.put, lambda: self.workdir)
+            self._files = TaskFiles(
+                self._digests, self.input, self.blobs.put, lambda: self.workdir, self._link.report_claim
+            )
         return self._files
 
     @property

@@ -28,6 +28,15 @@ class NotStarted(BaseException):
     """
 
 
+class NoDiskSpace(NotStarted):
+    """A task's inputs do not fit on this node's disk."""
+
+    def __init__(self, size_bytes: int, available_bytes: int) -> None:
+        super().__init__(size_bytes, available_bytes)
+        self.size_bytes = size_bytes
+        self.available_bytes = available_bytes
+
+
 class InputError(OSError):
     """A Dask task's stored input is gone, or this node's disk failed. The user's code has not started."""
 

@@ -35,6 +35,7 @@ from raftd.errors import InvalidArguments
 from raftd.spec.file_names import PINNED_PREFIX, PROJECT, STDIN, input_files, without_index
 from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_FILES
 from raftd.tasks.failure import AttemptFailed, reading_input
+from raftd.tasks.staging import SpaceClaim, clone, copy_stream
 
 if TYPE_CHECKING:
     import tarfile
@@ -329,15 +330,24 @@ def pack(
             tar.members.clear()  # type: ignore[attr-defined]  # keeps memory use constant
 
 
-def unpack(archive: Path, directory: Path) -> None:
+def _ignore_size(_: int) -> None:
+    pass
+
+
+def unpack(archive: Path, directory: Path, before_write: Callable[[int], None] = _ignore_size) -> None:
     """Extract an archive into a directory, creating it if necessary. New files are not atomic; see ``unpack_to``."""
     with archive.open("rb") as file:
-        unpack_to(file, directory.joinpath, archive.name, in_place=True)
+        unpack_to(file, directory.joinpath, archive.name, in_place=True, before_write=before_write)
     directory.mkdir(parents=True, exist_ok=True)
 
 
 def unpack_to(
-    archive: BinaryIO, resolve: Callable[[str], Path | None], title: str, *, in_place: bool = False
+    archive: BinaryIO,
+    resolve: Callable[[str], Path | None],
+    title: str,
+    *,
+    in_place: bool = False,
+    before_write: Callable[[int], None] = _ignore_size,
 ) -> None:
     """Extract an archive, overwriting existing files.
 
@@ -349,6 +359,7 @@ def unpack_to(
             root's name is empty. It may raise.
         title: the archive's name in error messages.
         in_place: write new files under their final names, which is faster. Nobody may read them meanwhile.
+        before_write: called with the size of each write, and with 1 for a directory.
 
     Raises:
         OSError: the archive is corrupt or has an entry that ``pack`` would not produce, or a write failed.
@@ -357,7 +368,7 @@ def unpack_to(
 
     remaining_bytes = archive.seek(0, os.SEEK_END)
     archive.seek(0)
-    extractor = _Extractor(resolve, title, in_place=in_place)
+    extractor = _Extractor(resolve, title, before_write, in_place=in_place)
     try:
         with tarfile.open(fileobj=archive, mode="r:") as tar:
             end = 0
@@ -385,7 +396,15 @@ def unpack_to(
 class _Extractor:
     """Extracts one archive's entries. See ``unpack_to`` for the arguments."""
 
-    def __init__(self, resolve: Callable[[str], Path | None], title: str, *, in_place: bool) -> None:
+    def __init__(
+        self,
+        resolve: Callable[[str], Path | None],
+        title: str,
+        before_write: Callable[[int], None],
+        *,
+        in_place: bool,
+    ) -> None:
+        self._before_write = before_write
         self._resolve, self._title, self._in_place = resolve, title, in_place
         self._selected: dict[str, bool] = {}  # regular file name -> whether it has a destination
         self._masks: dict[str, int] = {}  # directory name -> mode bits to clear on its entries
@@ -398,8 +417,6 @@ class _Extractor:
 
     def add(self, tar: tarfile.TarFile, member: tarfile.TarInfo) -> None:
         """Extract a file or directory. Symlinks are deferred to ``finish``."""
-        import shutil
-
         mode = member.mode & 0o1777 & ~self._masks.get(os.path.dirname(member.name) or ".", 0)
         if member.issym() and _link_target(member.name, member.linkname):
             self._links.append(member)
@@ -408,16 +425,19 @@ class _Extractor:
             if path := self._resolve(f"{member.name}/".removeprefix(TASK_DIR)):
                 if not is_dir(path) and (time_ns := _mtime_ns(member)):
                     self._times_ns[path] = time_ns
+                self._before_write(1)
                 # An existing directory may belong to another user, so restrict the new files instead of changing it.
                 path.mkdir(mode | 0o700, parents=True, exist_ok=True)
                 self._masks[member.name] &= ~_blocked_bits(path.stat().st_mode)
         elif member.isreg() and (source := tar.extractfile(member)):
             path = self._resolve(member.name)
-            if path and not (self._in_place and _create_file(path, source, mode, _mtime_ns(member))):
+            if path and not (
+                self._in_place and _create_file(path, source, mode, _mtime_ns(member), self._before_write)
+            ):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 # Task directories do not outlive a reboot, and a download syncs all its files together.
                 with source, replacing(path, mode=mode, modified_ns=_mtime_ns(member), durable=False) as file:
-                    shutil.copyfileobj(source, file, _COPY_BYTES)
+                    copy_stream(source, file, self._before_write)
             self._selected[member.name] = path is not None
         else:
             raise self.entry_error(member)
@@ -437,7 +457,9 @@ class _Extractor:
             os.utime(path, ns=(time_ns, time_ns), follow_symlinks=False)
 
 
-def _create_file(path: Path, source: IO[bytes], mode: int, modified_ns: int) -> bool:
+def _create_file(
+    path: Path, source: IO[bytes], mode: int, modified_ns: int, before_write: Callable[[int], None]
+) -> bool:
     """Write a new file in place. Return False if its name exists, even as a symlink, or its directory does not."""
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode & 0o777)
@@ -445,8 +467,7 @@ def _create_file(path: Path, source: IO[bytes], mode: int, modified_ns: int) -> 
         return False
     try:
         with open(descriptor, "wb") as file:
-            while data := source.read(_COPY_BYTES):
-                file.write(data)
+            copy_stream(source, file, before_write)
         os.utime(path, ns=(modified_ns, modified_ns))
     except BaseException as error:
         path.unlink()
@@ -531,6 +552,18 @@ def _describe_contents(directory: Path) -> str:
     return f"the task directory contains {', '.join(names[:_MAX_NAMES_IN_ERROR])}{suffix}"
 
 
+def _copy_input(source: Path, target: Path, before_write: Callable[[int], None]) -> None:
+    """Copy an input file. A hard link would let the task modify the blob."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    target.unlink(missing_ok=True)  # an archive may have put a link or read-only file here
+    with source.open("rb") as reader, target.open("wb") as writer:
+        if not clone(reader, writer):
+            copy_stream(reader, writer, before_write)
+    target.chmod(_INPUT_MODE)
+    # Truncate to whole seconds, so that even a write within the same clock tick changes the mtime.
+    os.utime(target, (int(time.time()), int(time.time())))
+
+
 class TaskFiles(Mapping[str, Path]):
     """A mapping of a task's input files by name, which also collects its output files.
 
@@ -544,6 +577,7 @@ class TaskFiles(Mapping[str, Path]):
     Args:
         files: ``TaskSpec.files``.
         fetch, store, workdir: the task context's ``input``, ``blobs.put`` and ``workdir``.
+        on_claimed: called with the size of each ``SpaceClaim``, before anything is written.
     """
 
     def __init__(
@@ -552,7 +586,9 @@ class TaskFiles(Mapping[str, Path]):
         fetch: Callable[[str], Path],
         store: Callable[[Path], str],
         workdir: Callable[[], Path],
+        on_claimed: Callable[[int], None] = _ignore_size,
     ) -> None:
+        self._on_claimed = on_claimed
         self._fetch, self._put, self._workdir = fetch, store, workdir
         self._inputs = {name.removesuffix("/"): (name, digest) for name, digest in input_files(files).items()}
         self._unpacked: dict[str, Path] = {}
@@ -567,8 +603,11 @@ class TaskFiles(Mapping[str, Path]):
             return self._fetch(digest)
         if digest not in self._unpacked:
             directory = self._workdir() / ".inputs" / digest
-            with reading_input():
-                unpack(self._fetch(digest), directory)
+            with reading_input(), SpaceClaim(self._workdir()) as claim:
+                claim.add(archive := self._fetch(digest), is_archive=True)
+                claim.acquire()
+                self._on_claimed(claim.size_bytes)
+                unpack(archive, directory, claim.before_write)
             self._unpacked[digest] = directory
         return self._unpacked[digest]
 
@@ -585,23 +624,25 @@ class TaskFiles(Mapping[str, Path]):
 
         Raises:
             InvalidArguments: a file name is invalid.
-            OSError: a blob does not exist, or the disk is full.
+            NoDiskSpace: the inputs do not fit.
+            OSError: a blob does not exist.
         """
-        import shutil
-
         digests = dict(self._inputs.values())
-        for name in sorted(digests, key=lambda name: (name != PROJECT, name != TASK_DIR, name)):
-            target = directory / check_name(TASK_DIR if name == PROJECT else name)
-            source = self._fetch(digests[name])
-            if name.endswith("/"):
-                unpack(source, target)
-            else:
-                target.parent.mkdir(parents=True, exist_ok=True)
-                target.unlink(missing_ok=True)  # an archive may have put a link or read-only file here
-                shutil.copyfile(source, target)
-                target.chmod(_INPUT_MODE)
-                # Truncate to whole seconds, so that even a write within the same clock tick changes the mtime.
-                os.utime(target, (int(time.time()), int(time.time())))
+        names = sorted(digests, key=lambda name: (name != PROJECT, name != TASK_DIR, name))
+        targets = {name: directory / check_name(TASK_DIR if name == PROJECT else name) for name in names}
+        directory.mkdir(parents=True, exist_ok=True)
+        sources = {}
+        with SpaceClaim(directory) as claim:
+            for name in names:
+                sources[name] = self._fetch(digests[name])
+                claim.add(sources[name], is_archive=name.endswith("/"))
+            claim.acquire()
+            self._on_claimed(claim.size_bytes)
+            for name in names:
+                # A cached blob can be evicted a minute after its fetch, while the other inputs are transferred.
+                source = sources[name] if exists(sources[name]) else self._fetch(digests[name])
+                write = unpack if name.endswith("/") else _copy_input
+                write(source, targets[name], claim.before_write)
 
     def add(self, path: str | os.PathLike[str], name: str = "") -> None:
         """Add a file or directory to the outputs, which the submitter receives if the task succeeds.

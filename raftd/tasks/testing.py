@@ -125,6 +125,9 @@ class _LocalLink:
         (self.directory / f"{digest}.blob").write_bytes(data)
         return digest
 
+    def report_claim(self, size_bytes: int) -> None:
+        """Ignore a claim on disk space."""
+
     def make_workdir(self) -> Path:
         """Create a directory for this run. It is kept so that the test can inspect it."""
         workdir = self.directory / f"run-{self.run_count}"

@@ -27,7 +27,10 @@ async def describe_pending(sender: Sender, report: Explanation, command: Callabl
     """
     task_id = report.task.task_id
     hint = command(f"task explain {task_id}")
-    has_next_step = report.needs_repair or report.code == ExplanationCode.PYTHON_MISMATCH
+    has_next_step = report.needs_repair or report.code in (
+        ExplanationCode.PYTHON_MISMATCH,
+        ExplanationCode.NO_DISK_SPACE,
+    )
     if has_next_step or not report.nodes or any(row.fits for row in report.nodes):
         return [f"{format_summary(report)}; for details: {hint}"]
     nodes: list[NodeRow] = []
@@ -55,6 +58,8 @@ def format_next_step(explanation: Explanation) -> str:
     """Return a ``; try: ...`` suffix, or an empty string if waiting is enough."""
     if explanation.needs_repair or explanation.code == ExplanationCode.NODE_UNHEALTHY:
         return f"; try: {prog()} doctor"
+    if explanation.code == ExplanationCode.NO_DISK_SPACE:
+        return "; try: free some space, or add a node"
     if explanation.code == ExplanationCode.PYTHON_MISMATCH:
         return "; try: start such a worker, or use their version"
     return f"; try: {prog()} resume {explanation.paused_id}" if explanation.paused_id else ""

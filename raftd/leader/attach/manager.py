@@ -365,6 +365,7 @@ class SessionManager:
             elif finished:
                 session.handlers.spawn(self.results.record(session, finished))
             if message.heartbeat is not None:
+                self.results.disks.update(session.hello.name, message.heartbeat.disk_space)
                 session.handlers.spawn(self._renew(session, message.heartbeat, received_ms))
                 if message.heartbeat.out_of_memory:
                     self._report_oom(session, received_ms)

@@ -11,6 +11,7 @@ from raftd.blobs.ref import SMALL_BLOB_BYTES, find_full_nodes
 from raftd.errors import InvalidArguments, RaftdError
 from raftd.leader.attach.session import COMMIT_TIMEOUT_S, Session, split_batches
 from raftd.node.member_context import MemberContext
+from raftd.scheduler.planning.disk_space import DiskTable
 from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.rules.occupy_vacate import validate_outputs, validate_result
 from raftd.scheduler.state.attach import AttachDown, AttachUp, AttemptFinished, Waiting
@@ -34,6 +35,7 @@ class ResultRecorder:
     def __init__(self, member: MemberContext) -> None:
         self._member = member
         self.exclusions = Exclusions()  # shared with the planner
+        self.disks = DiskTable()  # likewise
 
     def accept(self, session: Session, message: AttachUp) -> list[AttemptFinished]:
         """Return the reports for attempts that the applied state assigns to this node, and drop the rest.
@@ -60,6 +62,7 @@ class ResultRecorder:
         The state machine rejects a superseded attempt's result. It is acknowledged too, so that it is not resent.
         """
         state, now_ms = self._member.state, self._member.cluster_clock.now_ms()
+        self.disks.observe(state, finished, now_ms)
         finished = [self.exclusions.observe(state, report, now_ms) for report in finished]
         finished = await self._store_results(session, finished)
         vacates = reset_newer_fields(tuple(map(vacate_command, finished)), state.format)

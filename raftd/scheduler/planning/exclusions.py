@@ -291,7 +291,8 @@ def _missing_module(reason: Reason | None) -> str:
 def _is_unrelated_requeue(attempt: Attempt) -> bool:
     """Return whether an attempt can count in ``Task.uncharged_attempts``, but not for a module or an input."""
     code = code_of(attempt.reason)
-    if attempt.stopping is not None or code == ReasonCode.INPUT_UNREADABLE or _missing_module(attempt.reason):
+    is_input_wait = code in (ReasonCode.INPUT_UNREADABLE, ReasonCode.NO_DISK_SPACE)
+    if attempt.stopping is not None or is_input_wait or _missing_module(attempt.reason):
         return False
     return attempt.outcome in _RETURNS or code == ReasonCode.OUT_OF_MEMORY
 

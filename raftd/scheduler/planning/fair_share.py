@@ -21,12 +21,13 @@ and *pins* the task: it goes first in every later plan until it starts, even if 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heapreplace, merge
 from itertools import chain, islice
 
+from raftd.scheduler.planning.disk_space import DiskTable
 from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.planning.placement import Ranking, bottleneck
 from raftd.scheduler.state.indexes import key_task_id
@@ -55,6 +56,7 @@ class PlannerState:
             those owners' other classes.
         wasted_probes: an estimate of the last plan's class and node checks that led to no placement.
         exclusions: the nodes on which jobs and programs keep failing.
+        disks: the space on the nodes that have refused a task for lack of it.
     """
 
     pinned: Sequence[int] = ()
@@ -64,6 +66,7 @@ class PlannerState:
     deferred: frozenset[TaskClass] = frozenset()
     wasted_probes: int = 0
     exclusions: Exclusions = field(default_factory=Exclusions)
+    disks: DiskTable = field(default_factory=DiskTable)
 
 
 def queues_to_plan(state: State, memo: PlannerState) -> dict[TaskClass, OrderedKeys[int]]:
@@ -206,6 +209,16 @@ class FairShareQueue:
     def skip_task(self, task_class: TaskClass) -> None:
         """Advance past a task that was not placed, although the rest of its class may be."""
         self._advance(task_class)
+
+    def skip_while(self, task_class: TaskClass, is_skipped: Callable[[int], bool]) -> int:
+        """Like ``skip_task``, but continue while the ids satisfy a predicate. Return how many tasks were skipped."""
+        count = 0
+        for key in self._queues[task_class]:
+            if (task_id := key_task_id(key)) not in self._skipped and not is_skipped(task_id):
+                self._heads[task_class] = key
+                break
+            count += 1
+        return count
 
     def skip_workload(self, task: Task, task_class: TaskClass) -> bool:
         """Advance past a task and the rest of its job or program. Return whether its class has other tasks."""

@@ -18,6 +18,7 @@ from heapq import heappop, heappush, merge
 
 from msgspec.structs import replace
 
+from raftd.scheduler.planning.disk_space import DiskBudget
 from raftd.scheduler.planning.throttle import covering, find_throttles
 from raftd.scheduler.state.capacity import FreeCapacity, can_run, filter_waiting, free_capacity
 from raftd.scheduler.state.indexes import node_load
@@ -148,6 +149,7 @@ class Ranking:
         holds: the resources held for blocked tasks, by bottleneck (see ``hold``).
         probes: the number of feasibility checks so far.
         throttles: the concurrency limits of machines that ran out of memory, by node name.
+        disks: the space on the nodes that have refused a task for lack of it; None if there are none.
     """
 
     def __init__(
@@ -157,7 +159,9 @@ class Ranking:
         excluded: AbstractSet[str],
         placing: Iterable[tuple[Task, str]],
         now_ms: int,
+        disks: DiskBudget | None = None,
     ) -> None:
+        self.disks = disks
         self._state = state
         self._now_ms = now_ms
         self.excluded = excluded

@@ -62,6 +62,8 @@ MIN_NODES = 4
 
 _PROBES_PER_PLACEMENT = 8  # the typical cost of a placement, not counted as waste
 _PROBES_PER_CLASS = 2  # the overhead of including a class in a plan, in probes
+_PROBES_PER_OVERSIZED = 5  # the cost of finding that a task's inputs do not fit, in probes
+_SKIPS_PER_PROBE = 20  # a later task whose inputs are no smaller is skipped far more cheaply
 
 
 @dataclass(slots=True)
@@ -234,7 +236,13 @@ def plan(
     expiring = {command.task_id for command in commands if isinstance(command, Expire)}
     limit = min(max_commands - len(commands), MAX_PLACEMENTS)
     ranking = _rank_nodes(view, lost | observations.disconnected, now_ms)
-    commands += _plan_placements(view, ranking, now_ms, limit, expiring)
+    if view.prefetcher is not None:
+        in_flight = view.in_flight
+        view.prefetcher.begin_plan(
+            view.state, in_flight.prefetched, in_flight.stopping, ranking.excluded, now_ms
+        )
+    if limit > 0:
+        commands += _plan_placements(view, ranking, now_ms, limit, expiring)
     return tuple(commands)
 
 
@@ -357,7 +365,8 @@ def _rank_nodes(view: PlanningView, unusable: AbstractSet[str], now_ms: int) -> 
     in_flight = view.in_flight
     excluded = {name for name, _ in in_flight.lost} | unusable
     placing = [(task, in_flight.nodes[task.id]) for task in _pending_tasks(view.state, in_flight.nodes)]
-    return Ranking(view.state, in_flight.slots, excluded, placing, now_ms)
+    disks = view.memo.disks.budget(view.state, placing, now_ms)
+    return Ranking(view.state, in_flight.slots, excluded, placing, now_ms, disks)
 
 
 def _pending_tasks(state: State, task_ids: Iterable[int]) -> Iterator[Task]:
@@ -369,12 +378,8 @@ def _plan_placements(
     view: PlanningView, ranking: Ranking, now_ms: int, limit: int, expiring: AbstractSet[int]
 ) -> list[Occupy]:
     state, in_flight, prefetcher, memo = view.state, view.in_flight, view.prefetcher, view.memo
-    if prefetcher is not None:
-        prefetcher.begin_plan(state, in_flight.prefetched, in_flight.stopping, ranking.excluded, now_ms)
     commands: list[Occupy] = []
     due = due_tasks(state, now_ms, limit + len(in_flight.tasks))
-    if limit <= 0:
-        return commands
     queues = queues_to_plan(state, memo)
     skipped = in_flight.tasks | in_flight.expiring | expiring
     queue = FairShareQueue(state, queues, due, skipped, _pending_tasks(state, in_flight.nodes), memo)
@@ -388,13 +393,16 @@ def _plan_placements(
         is_orphan = state.failed_parents and task.spec.parent in state.failed_parents
         if is_orphan or wasted[task_class.owner] > MAX_PROBES:
             continue
-        # Each class adds nodes to avoid: exclusions, then full throttles, then the task's own history.
+        # Each class adds nodes to avoid: exclusions, then full throttles, the task's own history, and full disks.
         shared, prefetchable = memo.exclusions.restrict(state, task, task_class, ranking.excluded, now_ms)
         throttled, prefetchable = ranking.apply_throttles(task, shared, prefetchable)
         restricted = throttled
         if task.attempts:
             rerun = memo.exclusions.restrict_rerun(state, task, shared, ranking.excluded, now_ms)
             restricted = rerun.avoiding(throttled.avoided)
+        feasible = restricted
+        if ranking.disks is not None:
+            restricted, prefetchable = ranking.disks.restrict(task, restricted, prefetchable)
         command = None if restricted in prefetching else _place(view, ranking, task, restricted)
         if command is None and prefetcher is not None and prefetcher.accepts(task):
             prefetching.add(restricted)
@@ -414,6 +422,9 @@ def _plan_placements(
             queue.record_placement(task_class)
             if len(commands) == limit:
                 break
+        elif restricted is not feasible and ranking.fits_anywhere(feasible):
+            wasted[task_class.owner] += _PROBES_PER_OVERSIZED
+            memo.wasted_probes += _skip_oversized(ranking, queue, task, task_class) // _SKIPS_PER_PROBE
         elif (restricted != throttled and ranking.fits_anywhere(throttled)) or (
             task.attempts and _blocks_new_calls(view, ranking, task, task_class, now_ms)
         ):
@@ -422,7 +433,7 @@ def _plan_placements(
             unplaced.append(task_class)
     memo.slot_turns, memo.gpu_turns = queue.slots.last_turns, queue.gpus.last_turns
     _defer_classes(memo, unplaced, wasted)
-    memo.wasted_probes = _PROBES_PER_CLASS * len(queues.keys() | due.keys() if due else queues) + sum(
+    memo.wasted_probes += _PROBES_PER_CLASS * len(queues.keys() | due.keys() if due else queues) + sum(
         wasted.values()
     )
     memo.pinned = _next_pins(view, ranking, queue, blocked, commands)
@@ -437,6 +448,12 @@ def _blocks_new_calls(
         return False
     new_class, _ = view.memo.exclusions.restrict(view.state, task.spec, task_class, ranking.excluded, now_ms)
     return ranking.fits_anywhere(new_class)
+
+
+def _skip_oversized(ranking: Ranking, queue: FairShareQueue, task: Task, task_class: TaskClass) -> int:
+    """Advance past a task that lacks only disk space, and the following ones that are no smaller. Count them."""
+    assert ranking.disks is not None
+    return queue.skip_while(task_class, ranking.disks.larger_than(task))
 
 
 def _next_pins(
@@ -470,6 +487,8 @@ def _place(view: PlanningView, ranking: Ranking, task: Task, task_class: TaskCla
     if target is None:
         return None
     ranking.charge_throttle(target[0], task)
+    if ranking.disks is not None:
+        ranking.disks.charge(target[0], task)
     if view.prefetcher is not None and task_class.slots == 1:
         view.prefetcher.record_placement(target[0], target[2], task_class)
     return Occupy(task.id, *target)
@@ -582,6 +601,8 @@ def place_new_tasks(
         _, task_class = view.memo.exclusions.restrict(state, spec, classify(spec), ranking.excluded, now_ms)
         if ranking.throttles:  # ``InFlight`` could not count a task without an id toward them
             task_class = task_class.avoiding(covering(ranking.throttles, spec).keys())
+        if ranking.disks is not None:  # nor toward a node's disk space
+            task_class = task_class.avoiding(view.memo.disks.disks.keys())
         count = len(command.requests)
         if array is not None:
             count = min(array.size, array.max_running or array.size, state.settings.array_window)

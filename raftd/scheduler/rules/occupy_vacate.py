@@ -194,6 +194,8 @@ def settle(
         and is_oom_victim(task, reason, stats)
     ):
         return _settle_oom_kill(ctx, task, reason, random_u64)
+    if _lacks_space(ctx, outcome, reason):
+        return Settlement(TaskState.PENDING, Charge.NOTHING, 0)  # the planner waits for space instead
     charge = CHARGES[outcome]
     if charge is Charge.NOTHING:
         return Settlement(TaskState.PENDING, charge, 0)
@@ -220,6 +222,12 @@ def settle(
         splitmix64(random_u64, task.id),
     )
     return Settlement(TaskState.PENDING, charge, delay_ms)
+
+
+def _lacks_space(ctx: ApplyContext, outcome: AttemptOutcome, reason: Reason | None) -> bool:
+    """Return whether a node refused an attempt because its inputs did not fit."""
+    is_refusal = outcome is AttemptOutcome.NOT_STARTED and code_of(reason) == ReasonCode.NO_DISK_SPACE
+    return is_refusal and ctx.state.format >= 11
 
 
 def _settle_expiry(task: Task) -> Settlement:
@@ -519,6 +527,8 @@ def finish_attempt(
         stats=stats,
         token_verifier=b"",
     )
+    if reason and _lacks_space(ctx, outcome, reason):
+        finished = replace(finished, occupied_at_ms=0, started_at_ms=0)  # so the queue timeout still applies
     settled = _apply_settlement(ctx, task, finished, settlement, result)
     if output_files and settled.state is TaskState.SUCCEEDED:
         settled = replace(settled, output_files=output_files)

@@ -30,6 +30,7 @@ from raftd.slot.protocol.frames import (
     ProgressReport,
     RunRequest,
     SignalRequest,
+    SpaceClaimed,
     StopRequest,
     StoreBlob,
 )
@@ -274,6 +275,13 @@ class AttemptLink:
                 if self._token:
                     self.channel.send(frame)  # only the main thread can be interrupted
             return
+        self._send_whole(frame)
+
+    def report_claim(self, size_bytes: int) -> None:
+        """Tell raftd how much disk space the attempt has claimed. Only the main thread stages inputs."""
+        self._send_whole(SpaceClaimed(size_bytes))
+
+    def _send_whole(self, frame: Frame) -> None:
         # An interrupt during the send could leave a torn frame on the socket.
         was_interruptible, self._interruptible = self._interruptible, False
         self.channel.send(frame)

@@ -33,6 +33,7 @@ from raftd.slot.protocol.frames import (
     RunRequest,
     SignalRequest,
     SlotReady,
+    SpaceClaimed,
     StopAcknowledged,
     StopRequest,
     StoreBlob,
@@ -55,6 +56,7 @@ _decoder = msgspec.msgpack.Decoder(
     | ProgressReport
     | FilePhase
     | OutputsKept
+    | SpaceClaimed
     | FetchBlob
     | StoreBlob
     | FetchRequest

@@ -184,6 +184,12 @@ class OutputsKept(Frame, tag=28):
     """The running attempt's outputs were not stored, and are now in ``RunRequest.kept_dir``."""
 
 
+class SpaceClaimed(Frame, tag=30):
+    """The running attempt has claimed this much more disk space for its inputs."""
+
+    size_bytes: int
+
+
 class FetchBlob(Frame, tag=18):
     """Fetch a blob to this node."""
 

@@ -12,6 +12,8 @@ from raftd.slot.protocol.frames import (
     RunRequest,
 )
 from raftd.spec.reasons import Reason, ReasonCode
+from raftd.spec.resources import describe_disk_shortage
+from raftd.tasks.failure import NoDiskSpace, NotStarted
 
 
 def add_result(report: AttemptReport, result: Any, mode: str, request: RunRequest, run_dir: Path) -> None:
@@ -98,6 +100,15 @@ def describe_error(error: BaseException) -> str:
     except Exception as str_error:  # a user-defined __str__ can raise anything
         text = f"(its str() raised {type(str_error).__name__})"
     return shorten(f"{type(error).__name__}: {text}")
+
+
+def not_started_reason(error: NotStarted) -> Reason:
+    """Return the reason for an attempt that is returned to the queue."""
+    if not isinstance(error, NoDiskSpace):
+        return Reason.of(ReasonCode.NOT_STARTED, shorten(str(error)))
+    size_bytes, available_bytes = error.size_bytes, error.available_bytes
+    text = describe_disk_shortage(size_bytes, available_bytes)  # older versions show only this
+    return Reason.of(ReasonCode.NO_DISK_SPACE, text, size_bytes=size_bytes, available_bytes=available_bytes)
 
 
 def shorten(text: str) -> str:

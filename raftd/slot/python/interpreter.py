@@ -58,7 +58,14 @@ from raftd.slot.protocol.frames import (
     RunRequest,
 )
 from raftd.slot.protocol.owners import InterpreterOwner, interpreter_owner
-from raftd.slot.protocol.reports import add_failure_result, add_result, describe_error, shorten, write_report
+from raftd.slot.protocol.reports import (
+    add_failure_result,
+    add_result,
+    describe_error,
+    not_started_reason,
+    shorten,
+    write_report,
+)
 from raftd.slot.python import failed_jobs, interpreter_shutdown
 from raftd.slot.python.input_cache import InputCache
 from raftd.slot.python.undeclared_files import UndeclaredFiles
@@ -352,10 +359,7 @@ class Interpreter:
         except AttemptCancelled as error:
             report.reason = Reason.of(ReasonCode.STOPPED, shorten(str(error)))
         except NotStarted as error:
-            report.outcome, report.reason = (
-                "not_started",
-                Reason.of(ReasonCode.NOT_STARTED, shorten(str(error))),
-            )
+            report.outcome, report.reason = "not_started", not_started_reason(error)
         except BaseException as error:  # including SystemExit, which must not exit the interpreter
             text, result = self._describe_failure(error)
             if isinstance(error, AttemptFailed):

@@ -13,6 +13,7 @@ from raftd.scheduler.state.attach import (
     AttemptFinished,
     AttemptLease,
     AttemptProgress,
+    DiskSpace,
     Heartbeat,
     Hello,
     Renewal,
@@ -65,6 +66,7 @@ ASSIGNMENT = Assignment(task_id=17, attempt=1, token=TOKEN, slot=0, kind="noop",
                 sequence=1,
                 progress=(AttemptProgress(TOKEN, fraction=-1.0, message="soon"),),
                 out_of_memory=True,
+                disk_space=DiskSpace(2**40, has_reflinks=True),
             )
         ),
         AttachUp(

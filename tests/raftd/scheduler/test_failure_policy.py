@@ -44,6 +44,7 @@ class PolicyWorld(SchedulerWorld):
         task_id = task_id or self.subject
         occupied = self.occupy(task_id, node)
         report = AttemptFinished(task_id, occupied.attempt, occupied.token, outcome, reason, None, (), 0, 0)
+        self.planner_state.disks.observe(self.state, [report], self.now_ms)
         report = self.planner_state.exclusions.observe(self.state, report, self.now_ms)
         self.vacate(task_id, report.outcome, reason=report.reason)
 
@@ -114,6 +115,10 @@ def kill_twice(world: PolicyWorld) -> None:
     world.report(AttemptOutcome.CRASHED, OOM_KILL)
 
 
+def refuse_for_space(world: PolicyWorld) -> None:
+    world.report(AttemptOutcome.NOT_STARTED, Reason.of(ReasonCode.NO_DISK_SPACE))
+
+
 SCENARIOS: dict[str, Scenario] = {
     "Task error": reported(AttemptOutcome.FAILED, task_error("boom")),
     "Run timeout": reported(AttemptOutcome.TIMED_OUT),
@@ -129,6 +134,7 @@ SCENARIOS: dict[str, Scenario] = {
     "Disk error after setup": reported(AttemptOutcome.CRASHED, DISK_ERROR),
     "Missing module": reported(AttemptOutcome.FAILED, MISSING_MODULE),
     "Unreadable input": reported(AttemptOutcome.NOT_STARTED, Reason.of(ReasonCode.INPUT_UNREADABLE)),
+    "No disk space": refuse_for_space,
     "Refused start": reported(AttemptOutcome.NOT_STARTED, Reason.of(ReasonCode.NODE_UNHEALTHY)),
     "Replaced installation": reported(AttemptOutcome.CANCELLED, Reason.of(ReasonCode.RESTART_REQUIRED)),
     "Node shutdown": reported(AttemptOutcome.CANCELLED, SHUTDOWN),
@@ -218,6 +224,7 @@ def test_placement(row: Row) -> None:
         pytest.param(AttemptOutcome.CANCELLED, SHUTDOWN, id="shutdown"),
         pytest.param(AttemptOutcome.CANCELLED, Reason.of(ReasonCode.RESTART_REQUIRED), id="upgrade"),
         pytest.param(AttemptOutcome.NOT_STARTED, DISK_ERROR, id="disk error"),
+        pytest.param(AttemptOutcome.NOT_STARTED, Reason.of(ReasonCode.NO_DISK_SPACE), id="no space"),
         pytest.param(AttemptOutcome.LOST, LEASE_EXPIRED, id="lease expiry"),
         pytest.param(AttemptOutcome.CRASHED, OOM_KILL, id="OOM kill"),
     ],

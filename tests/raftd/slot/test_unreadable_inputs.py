@@ -36,6 +36,9 @@ class UnreadableLink:
     def store_blob(self, source: bytes | Path) -> str:
         raise NotImplementedError
 
+    def report_claim(self, size_bytes: int) -> None:
+        pass
+
     def make_workdir(self) -> Path:
         raise NotImplementedError
 

@@ -21,6 +21,9 @@ class FakeLink:
     def store_blob(self, source: bytes | Path) -> str:
         return "0" * 64
 
+    def report_claim(self, size_bytes: int) -> None:
+        pass
+
     def make_workdir(self) -> Path:
         workdir = self.directory / "workdir"
         workdir.mkdir()

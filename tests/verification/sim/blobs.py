@@ -81,6 +81,10 @@ class BlobDisk:
         """Discard all unsynced data."""
         self._packs.power_off(lambda _: False, lambda _: 0)
 
+    @property
+    def is_full(self) -> bool:
+        return self._packs.free_bytes is not None
+
     def set_full(self, is_full: bool) -> None:
         """Limit free space to the log's headroom, or lift the limit."""
         self._packs.free_bytes = HEADROOM_BYTES if is_full else None

@@ -26,9 +26,11 @@ from raftd.slot.protocol.frames import (
     StopRequest,
     StoreBlob,
 )
+from raftd.slot.protocol.reports import not_started_reason
 from raftd.spec.attempt_stats import STORING, AttemptStats
 from raftd.spec.file_names import STDIN
 from raftd.spec.reasons import Reason, ReasonCode
+from raftd.tasks.failure import NoDiskSpace
 from tests.raftd.executor.slot_world import FakeProcess
 from tests.verification.sim.blobs import file_content
 from tests.verification.sim.clock import MachineClock
@@ -199,7 +201,11 @@ class SlotProcess(FakeProcess):
             duration_s = self._supervisor.failure_s
         elif request.kind == "sleep":
             duration_s = int(request.args[0]) / 1000
-        self._supervisor.call_later(duration_s, self._finish, request)
+        outcome: Outcome = "succeeded"
+        if request.kind != "noop" and self._supervisor.is_disk_full():
+            self._supervisor.trace.count("inputs did not fit")
+            duration_s, outcome = 0.001, "not_started"
+        self._supervisor.call_later(duration_s, self._finish, request, outcome)
         self._output_files = {}
         if STDIN in request.files:  # the leader could not read the payload
             self.frames.append(FetchBlob(f"{request.token} payload", request.files[STDIN]))
@@ -232,6 +238,8 @@ class SlotProcess(FakeProcess):
         if request.kind == "python" and outcome == "succeeded" and self._supervisor.missing_module:
             report.outcome = "failed"
             report.reason = Reason.of(ReasonCode.TASK_ERROR, module=self._supervisor.missing_module)
+        elif outcome == "not_started" and self._supervisor.is_disk_full():
+            report.reason = not_started_reason(NoDiskSpace(4096, 0))
         elif outcome == "succeeded":
             report.result = "inline"
             report.data = request.token.encode()
@@ -280,6 +288,7 @@ class Supervisor:
         blobs: see ``Plan``.
         hung_until_s: when the disk stops hanging. Until then, attempts cannot finish and killed slots do not exit.
         missing_module: if set, every Python task fails because this module is missing.
+        is_disk_full: whether attempts are refused, because their inputs do not fit.
         fails: selects attempts that fail after ``failure_s``.
     """
 
@@ -291,6 +300,7 @@ class Supervisor:
         self.hung_until_s = 0.0
         self.missing_module = ""
         self.fails: Callable[[RunRequest], bool] = lambda _: False
+        self.is_disk_full: Callable[[], bool] = lambda: False
         self.failure_s = 0.001
         self.clock = clock
         self.rng = rng

@@ -295,7 +295,9 @@ class FaultInjector:
         self._world.call_later(self._rng.choice((0.5, 2.0, 6.0)), free_space)
 
     def _fill_blob_disk(self) -> None:
-        disk = self._choose_machine().blob_disk
+        machine = self._choose_machine()
+        disk = machine.blob_disk
+        machine.supervisor.is_disk_full = lambda: disk.is_full
         disk.set_full(True)
         self._world.call_later(self._rng.choice((0.1, 0.3, 2.0)), lambda: disk.set_full(False))
 

@@ -19,6 +19,7 @@ from raftd.codec.state_digest import StateDigest
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.config import ExecutorConfig
+from raftd.executor.disk_space import SpaceMonitor
 from raftd.executor.health import HealthMonitor
 from raftd.leader.leadership import Leadership
 from raftd.leader.membership import MembershipManager
@@ -37,6 +38,7 @@ from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Transition
 from raftd.raft.types import Configuration, Entry, HardState, LostEntries, Role, Snapshot
 from raftd.scheduler.rules.state_machine import StateMachine
+from raftd.scheduler.state.attach import DiskSpace
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Reply
 from raftd.storage.directory import DataDirectory, init_directory
@@ -386,6 +388,11 @@ class SimulatedNode:
             machine.supervisor.set_lease,
         )
         self.pool.health = HealthMonitor(machine.name, self._probe, self.attach, self.pool.core)
+        self.pool.space = SpaceMonitor(machine.name, self._measure_space, self.attach, self.pool.core)
+
+    async def _measure_space(self, _needed_bytes: int) -> DiskSpace:
+        """Implement ``raftd.executor.disk_space.Measure``."""
+        return DiskSpace(0 if self.machine.supervisor.is_disk_full() else 2**30)
 
     async def _probe(self, _sync: bool) -> str:
         """Implement ``raftd.executor.health.Probe``."""
@@ -416,6 +423,7 @@ class SimulatedNode:
         self.world.network.add_host(self)
         self.process.start(self._attach)
         self.process.start(self.pool.health.run)
+        self.process.start(self.pool.space.run)
         self.process.start(self.membership_monitor.run)
         self.process.start(self.membership.run)
         self.process.start(self.decommissioner.run)

@@ -108,6 +108,7 @@ class _Task:
     job_id: int | None = None
     state: TaskState = TaskState.PENDING
     started: bool = False
+    started_earlier: bool = False
     costs: tuple[int, int, int, int] = (0, 0, 0, 0)
     finished_ms: int = 0
     purged: bool = False
@@ -166,6 +167,7 @@ class ReferenceScheduler:
         self._cancelled: list[_Task] = []
         """Tasks that this entry cancelled without finishing an attempt."""
         self._expiries: set[FencingToken] = set()
+        self._refusals: set[FencingToken] = set()
         """Attempts whose lease expiry this entry reports, from format 10 on."""
 
     def on_applied(
@@ -208,6 +210,7 @@ class ReferenceScheduler:
 
     def _find_expiries(self, results: CommandResults) -> None:
         self._expiries.clear()
+        self._refusals.clear()
         for command, reply in results:
             match command:
                 case UseFormat():  # the switch can happen in the middle of an entry
@@ -215,6 +218,8 @@ class ReferenceScheduler:
                 case Vacate() if self._format >= 10 and not isinstance(reply, Rejection):
                     if code_of(command.reason) == ReasonCode.LEASE_EXPIRED:
                         self._expiries.add(command.token)
+                    elif code_of(command.reason) == ReasonCode.NO_DISK_SPACE and self._format >= 11:
+                        self._refusals.add(command.token)
 
     def _apply_effects(self, results: CommandResults, effects: Iterable[object], state: State) -> None:
         vacated = {
@@ -277,7 +282,10 @@ class ReferenceScheduler:
         was_prefetched = task.state is TaskState.PREFETCHED
         if was_prefetched:
             task.state = TaskState.PENDING
-        if command is not None and command.started_at_ms:
+        is_refusal = outcome is AttemptOutcome.NOT_STARTED and effect.token in self._refusals
+        if is_refusal:
+            task.started = task.started if was_prefetched else task.started_earlier
+        elif command is not None and command.started_at_ms:
             task.started = True
         failures, crashes, uncharged_attempts, expiries = task.costs
         if outcome in (AttemptOutcome.SUCCEEDED, AttemptOutcome.RETRACTED) or stop is StopReason.CANCELLED:
@@ -295,7 +303,7 @@ class ReferenceScheduler:
         elif outcome in (AttemptOutcome.CRASHED, AttemptOutcome.LOST):
             crashes += 1
         else:
-            uncharged_attempts += 1
+            uncharged_attempts += not is_refusal
         task.costs = failures, crashes, uncharged_attempts, expiries
 
     def _lowers_oom_limit(self, task: _Task, node: str, command: Vacate) -> bool:
@@ -328,7 +336,7 @@ class ReferenceScheduler:
                 self._trace.count("delay passed")
             if not task.started and (task.after or task.released_ms):
                 self._trace.count("ran after its dependencies")
-            task.started = True
+            task.started, task.started_earlier = True, task.started
         elif effect.change is TaskChange.FAILED and task.id not in self._freed:
             self._require_expired(task, expired)
         elif effect.change is TaskChange.CANCELLED and task.id not in self._freed:
