@@ -57,9 +57,8 @@ class TransferDisplay:
         from rich.table import Column
 
         self._steps = steps
-        self._tasks: dict[
-            tuple[Step, bool], Task
-        ] = {}  # the clock restarts when a step becomes idle or resumes
+        # The clock restarts when a step becomes idle or resumes.
+        self._tasks: dict[tuple[Step, bool], Task] = {}
         self._progress = progress.Progress(
             progress.TextColumn(
                 "{task.description}", markup=False, table_column=Column(max_width=32, no_wrap=True)

@@ -108,9 +108,8 @@ class TaskCpuMeter:
         if self.is_stale or not self._is_idle():
             self.is_stale = False
             cpu_ms = await asyncio.to_thread(self._read_cpu_ms)
-            if (
-                self._clock() - now_ms > MIN_WAIT_MS
-            ):  # starvation has begun, and this reading would hide its cause
+            if self._clock() - now_ms > MIN_WAIT_MS:
+                # Starvation has begun, and this reading would hide its cause.
                 self.is_stale = True
                 return
             self._cpu_ms = cpu_ms or 0

@@ -302,9 +302,8 @@ class SupervisorClient:
     def _write(self) -> bool:
         """Write as much of the backlog as fits, and return whether that was all."""
         assert self._sock is not None
-        with suppress(
-            OSError
-        ):  # the socket is full, or the supervisor has died and _on_readable handles that
+        # On an error, the socket is full, or the supervisor has died and _on_readable handles that.
+        with suppress(OSError):
             del self._outbox[: self._sock.send(self._outbox)]
             self._stalled_ms = 0
         return not self._outbox
