@@ -35,7 +35,7 @@ from raftd.errors import InvalidArguments
 from raftd.spec.file_names import PINNED_PREFIX, PROJECT, STDIN, input_files, without_index
 from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_FILES
 from raftd.tasks.failure import AttemptFailed, reading_input
-from raftd.tasks.staging import SpaceClaim, clone, copy_stream
+from raftd.tasks.staging import SpaceClaim, clone, copy_stream, has_space
 
 if TYPE_CHECKING:
     import tarfile
@@ -687,6 +687,10 @@ class TaskFiles(Mapping[str, Path]):
 
     def _store_archive(self, files: Mapping[str, Path], name: str) -> None:
         archive = self._workdir() / f".{len(self._outputs)}.tar"
+        # Packing until the disk is full would take a log's headroom, and evict kept outputs.
+        size_bytes = sum(path.stat().st_size for path in files.values() if stat.S_ISREG(path.lstat().st_mode))
+        if not has_space(archive.parent, size_bytes):
+            raise OSError(errno.ENOSPC, f"no space to pack {size_bytes} bytes", name)
         try:
             pack(files, archive, name, directory_times=True)
             self._store(archive, name)

@@ -35,6 +35,11 @@ def free_bytes(directory: Path) -> int:
     return status.f_bavail * status.f_frsize
 
 
+def has_space(directory: Path, size_bytes: int) -> bool:
+    """Return whether a write is small, or fits beside the log's headroom."""
+    return size_bytes <= SMALL_INPUT_BYTES or free_bytes(directory) >= size_bytes + HEADROOM_BYTES
+
+
 def _open_unlinked(directory: Path) -> IO[bytes]:
     path = directory / f".claim-{os.urandom(8).hex()}"
     file = path.open("x+b")

@@ -7,6 +7,7 @@ Some tests take the slot's role and call the private methods of ``TaskFiles``. B
 its inputs and ``_record_baseline`` notes their state. Afterwards, ``_add_matching`` collects files in ``_outputs``.
 """
 
+import errno
 import os
 import tarfile
 from itertools import permutations
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from raftd.base.blob_files import HEADROOM_BYTES
 from raftd.errors import InvalidArguments
 from raftd.spec.file_names import PROJECT
 from raftd.tasks.context import AttemptFailed, TaskContext
@@ -374,3 +376,14 @@ def test_innermost_input_wins_in_any_order(tmp_path: Path, names: tuple[str, str
 
     make_task_files(LocalSlot(tmp_path / "slot"), inputs)._write_to(tmp_path / "task")
     assert (tmp_path / "task/+lib/run").read_text() == max(names, key=list(entries).index)
+
+
+def test_packing_outputs_leaves_the_headroom(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "frames").mkdir()
+    (tmp_path / "frames" / "1.exr").write_bytes(bytes(2_000_000))
+    monkeypatch.setattr("raftd.tasks.staging.free_bytes", lambda _: HEADROOM_BYTES + 1_000_000)
+    files = TaskFiles({}, Path, lambda _: "digest", lambda: tmp_path)
+
+    with pytest.raises(OSError, match="frames/") as raised:
+        files.add(tmp_path / "frames")
+    assert raised.value.errno == errno.ENOSPC
