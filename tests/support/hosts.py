@@ -169,7 +169,10 @@ class Host:
         parent = self.home.parent
         parent.chmod(0o755)
         self._expose(parent, ROOT, Path(sys.prefix), Path(sys.base_prefix))
-        owned = [str(self.home), *filter(None, [self.variables.get("TMPDIR")])]
+        if "TMPDIR" not in self.variables:  # the test's own may be private
+            (tmp := parent / f"{self.name}-tmp").mkdir()
+            self.variables["TMPDIR"] = str(tmp)
+        owned = [str(self.home), self.variables["TMPDIR"]]
         self.run(shlex.join(["chown", "-R", f"{NOBODY}:{NOBODY}", *owned]))
         return replace(self, uid=NOBODY)
 
