@@ -318,8 +318,13 @@ class DiskBlobs:
         return needed_bytes <= self._free_bytes(self._temp_dir)
 
     def shrink_cache(self, free_bytes: int) -> int:
-        """Evict idle files until that much space is free, if possible. Return the cache size. Raises ``OSError``."""
-        self._make_space(free_bytes)
+        """Evict idle files until that much space is free, if possible. Return the cache size. Raises ``OSError``.
+
+        Held files stay, because the task that needs the space can wait.
+        """
+        if (missing_bytes := free_bytes - self._free_bytes(self._temp_dir)) > 0:
+            with self._lock:
+                self._evict(self.cached_bytes - missing_bytes)
         return self.cached_bytes
 
     def probe(self) -> None:

@@ -639,7 +639,7 @@ class TaskFiles(Mapping[str, Path]):
             claim.acquire()
             self._on_claimed(claim.size_bytes)
             for name in names:
-                # A cached blob can be evicted a minute after its fetch, while the other inputs are transferred.
+                # A download onto a full disk can evict even a held blob.
                 source = sources[name] if exists(sources[name]) else self._fetch(digests[name])
                 write = unpack if name.endswith("/") else _copy_input
                 write(source, targets[name], claim.before_write)

@@ -150,3 +150,16 @@ def test_idle_time_survives_restart(tmp_path: Path) -> None:
     for ref in (old, pinned):
         os.utime(blobs.path(ref.digest), (earlier_s, earlier_s))
     assert [digest for digest, _ in open_store(tmp_path).list_idle(min_idle_ms=HOUR_S * 1000)] == [old.digest]
+
+
+def test_staging_does_not_evict_the_inputs_of_running_tasks(tmp_path: Path) -> None:
+    clock = FakeClock()
+    blobs = open_store(tmp_path, clock_ms=clock)
+    held = blobs.put(b"held", pinned=False).digest
+    blobs.put(b"idle", pinned=False)
+    blobs.holds[held] += 1
+    clock.now_ms += EVICTION_GRACE_MS
+
+    blobs.shrink_cache(2**62)
+
+    assert list_files(tmp_path) == {f"cache/{held}"}
