@@ -4,13 +4,15 @@ A node *refuses* an attempt whose inputs do not fit, and then reports its ``Disk
 nodes are tracked. A task needs space there for the blobs that it downloads, and for the copies that it stages.
 
 The estimate can be too low, as under a quota, or when nodes share a disk. Each refusal therefore also pauses the node
-for tasks that need at least half as much, with exponential backoff. That bounds the rate of refusals per node.
+for that owner's tasks that need at least half as much, with exponential backoff. That bounds the rate of refusals per
+node and owner.
 
 This state is not replicated. All times are cluster times.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -21,7 +23,7 @@ from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.model import AttemptOutcome, BlobRecord, Health, Task
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.task_class import TaskClass
-from raftd.spec.file_names import MAP_INPUT, PROJECT, RUNTIME_ENV, is_upload
+from raftd.spec.file_names import MAP_INPUT, PINNED_PREFIX, PROJECT, RUNTIME_ENV, is_upload
 from raftd.spec.limits import SMALL_INPUT_BYTES
 from raftd.spec.reasons import Reason, ReasonCode
 
@@ -30,23 +32,47 @@ MAX_PAUSE_MS = 60_000
 MAX_OVERHEADS = 1_000
 """Beyond this many per node, the oldest is evicted."""
 
+_MAP_ITEMS = re.compile(rf"{MAP_INPUT}|{PINNED_PREFIX}\d{{1,9}}$")  # the first blob, and the numbered rest
 _EXITS = (AttemptOutcome.SUCCEEDED, AttemptOutcome.FAILED)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Inputs:
     """The sizes of a task's inputs.
 
     Attributes:
         file_bytes: the files that are copied, unless the node has reflinks.
         archive_bytes: the archives, which are extracted.
-        largest: the largest blob's digest, which identifies the tasks that share an input.
+        archives_hash: identifies the tasks that extract the same archives.
+        min_bytes, max_bytes: the range of the task's needs across the tracked nodes; 0 if unknown.
     """
 
-    total_bytes: int
     file_bytes: int
     archive_bytes: int
-    largest: str
+    archives_hash: int
+    min_bytes: int = 0
+    max_bytes: int = 0
+
+
+@dataclass(slots=True)
+class _Pause:
+    """An owner's tasks that need at least ``min_bytes`` avoid a node until ``until_ms``."""
+
+    min_bytes: int = 0
+    until_ms: int = 0
+    next_duration_ms: int = FIRST_PAUSE_MS
+
+    def record_refusal(self, needed_bytes: int, now_ms: int) -> None:
+        if now_ms < self.until_ms:  # placed before the pause, or much smaller
+            self.min_bytes = min(self.min_bytes, needed_bytes // 2)
+            return
+        self.min_bytes, self.until_ms = needed_bytes // 2, now_ms + self.next_duration_ms
+        self.next_duration_ms = min(2 * self.next_duration_ms, MAX_PAUSE_MS)
+
+    def record_exit(self, needed_bytes: int, now_ms: int) -> None:
+        if needed_bytes >= self.min_bytes:
+            self.next_duration_ms = FIRST_PAUSE_MS
+            self.until_ms = min(self.until_ms, now_ms + FIRST_PAUSE_MS)
 
 
 @dataclass(slots=True)
@@ -54,34 +80,31 @@ class _Disk:
     """A node's disk.
 
     Attributes:
-        overheads: how much more than estimated the node needed, by ``_Inputs.largest``. Small files take a block each.
-        paused_bytes, until_ms: tasks that need at least this much wait until that time.
+        overheads: how much more than their size archives took, by ``archives_hash``. Small files take a block each.
+        pauses: by owner.
     """
 
     space: DiskSpace = field(default_factory=DiskSpace)
-    overheads: dict[str, int] = field(default_factory=dict)
-    paused_bytes: int = 0
-    until_ms: int = 0
-    pause_ms: int = FIRST_PAUSE_MS
+    overheads: dict[int, int] = field(default_factory=dict)
+    pauses: dict[str, _Pause] = field(default_factory=dict)
 
     def staged_bytes(self, inputs: _Inputs) -> int:
         file_bytes = 0 if self.space.has_reflinks else inputs.file_bytes
-        return file_bytes + inputs.archive_bytes + self.overheads.get(inputs.largest, 0)
+        return file_bytes + inputs.archive_bytes + self.overheads.get(inputs.archives_hash, 0)
 
-    def record_refusal(self, needed_bytes: int, now_ms: int) -> None:
-        if now_ms < self.until_ms:  # placed before the pause, or much smaller
-            self.paused_bytes = min(self.paused_bytes, needed_bytes // 2)
-            return
-        self.paused_bytes, self.until_ms = needed_bytes // 2, now_ms + self.pause_ms
-        self.pause_ms = min(2 * self.pause_ms, MAX_PAUSE_MS)
+    def record_overhead(self, inputs: _Inputs, staged_bytes: int) -> None:
+        if inputs.archive_bytes and (excess_bytes := staged_bytes - self.staged_bytes(inputs)) > 0:
+            self.overheads[inputs.archives_hash] = self.overheads.pop(inputs.archives_hash, 0) + excess_bytes
+            if len(self.overheads) > MAX_OVERHEADS:
+                del self.overheads[next(iter(self.overheads))]
 
 
 def _input_blobs(state: State, task: Task) -> dict[str, BlobRecord]:
-    """Return the blobs that a task reads, by name. It reads only a part of a map's input."""
+    """Return the blobs that a task reads, by name. It reads only a few of a map's items."""
     return {
         name: record
         for name, digest in input_files(task).items()
-        if name != RUNTIME_ENV and not name.startswith(MAP_INPUT)
+        if name != RUNTIME_ENV and not _MAP_ITEMS.match(name)
         if (record := state.blobs.get(blob_key(digest)))
     }
 
@@ -91,8 +114,8 @@ def _measure(task: Task, blobs: dict[str, BlobRecord]) -> _Inputs:
     archive_bytes = sum(size for name, size in sizes.items() if name.endswith("/"))
     file_bytes = sum(size for name, size in sizes.items() if is_upload(name) and not name.endswith("/"))
     copies_files = task.spec.kind == "shell" or PROJECT in blobs  # other tasks read the blobs in place
-    largest = blobs[max(sizes, key=sizes.__getitem__)].ref.digest if blobs else ""
-    return _Inputs(sum(sizes.values()), file_bytes if copies_files else 0, archive_bytes, largest)
+    archives = sorted(record.ref.digest for name, record in blobs.items() if name.endswith("/"))
+    return _Inputs(file_bytes if copies_files else 0, archive_bytes, hash(tuple(archives)))
 
 
 class DiskTable:
@@ -109,13 +132,23 @@ class DiskTable:
 
     def update(self, name: str, space: DiskSpace | None) -> None:
         """Record a heartbeat's ``disk_space``."""
-        if space is not None:
-            disk = self.disks.setdefault(name, _Disk())
-            if disk.space.capacity_bytes <= 2 * disk.paused_bytes < space.capacity_bytes:
-                disk.until_ms = 0  # the space that the refused task lacked has been freed
-            disk.space = space
-        elif self.disks.pop(name, None):
+        if space is None:
+            if self.disks.pop(name, None):
+                self.inputs.clear()
+            return
+        disk = self._track(name)
+        for pause in disk.pauses.values():
+            if disk.space.capacity_bytes <= 2 * pause.min_bytes < space.capacity_bytes:
+                pause.until_ms = 0  # the space that the refused task lacked has been freed
+        if space.has_reflinks != disk.space.has_reflinks:
             self.inputs.clear()
+        disk.space = space
+
+    def _track(self, name: str) -> _Disk:
+        if name not in self.disks:
+            self.disks[name] = _Disk()
+            self.inputs.clear()  # tasks may need less on this node
+        return self.disks[name]
 
     def observe(self, state: State, reports: Iterable[AttemptFinished], now_ms: int) -> None:
         """Record attempts' results."""
@@ -129,19 +162,13 @@ class DiskTable:
         task = state.tasks.get(report.task_id)
         if task is None or (attempt := task.current) is None or attempt.token != report.token:
             return
-        disk = self.disks.setdefault(attempt.node, _Disk()) if refusal else self.disks.get(attempt.node)
-        if disk is None:
-            return
-        budget = DiskBudget(self, state, (), now_ms)
+        budget, node, owner = DiskBudget(self, state, (), now_ms), attempt.node, task.spec.owner
         if refusal:
-            inputs = budget.inputs(task)
-            if (overhead := refusal.size_bytes - disk.staged_bytes(inputs)) > 0:
-                disk.overheads[inputs.largest] = disk.overheads.pop(inputs.largest, 0) + overhead
-                if len(disk.overheads) > MAX_OVERHEADS:
-                    del disk.overheads[next(iter(disk.overheads))]
-            disk.record_refusal(budget.needed_bytes(task)[attempt.node], now_ms)
-        elif report.outcome in _EXITS and budget.needed_bytes(task)[attempt.node] >= disk.paused_bytes:
-            disk.pause_ms, disk.until_ms = FIRST_PAUSE_MS, min(disk.until_ms, now_ms + FIRST_PAUSE_MS)
+            disk = self._track(node)
+            disk.record_overhead(budget.inputs(task), refusal.size_bytes)
+            disk.pauses.setdefault(owner, _Pause()).record_refusal(budget.needed_bytes(task)[node], now_ms)
+        elif report.outcome in _EXITS and node in self.disks and owner in self.disks[node].pauses:
+            self.disks[node].pauses[owner].record_exit(budget.needed_bytes(task)[node], now_ms)
 
     def budget(self, state: State, placing: Iterable[tuple[Task, str]], now_ms: int) -> DiskBudget | None:
         """Return the space for one plan, or None if no node is tracked. See ``DiskBudget`` for the arguments."""
@@ -185,11 +212,13 @@ class DiskBudget:
         by_locations: Counter[tuple[str, ...]] = Counter()
         for record in {record.ref.digest: record for record in blobs.values()}.values():
             by_locations[record.locations] += record.ref.size_bytes
-        return {
+        needs = {
             name: disk.staged_bytes(inputs)
             + sum(size for nodes, size in by_locations.items() if name not in nodes)
             for name, disk in self._table.disks.items()
         }
+        inputs.min_bytes, inputs.max_bytes = min(needs.values()), max(needs.values())
+        return needs
 
     def capacity_bytes(self, name: str) -> int:
         """Return the space that a tracked node would have if it were idle."""
@@ -204,10 +233,10 @@ class DiskBudget:
             self._available[name] = max(self.capacity_bytes(name) - staged_bytes, 0)
         return self._available[name]
 
-    def fits(self, name: str, needed_bytes: int) -> bool:
+    def fits(self, name: str, task: Task, needed_bytes: int) -> bool:
         """Return whether a task that needs this much may start on a tracked node now."""
-        disk = self._table.disks[name]
-        if self._now_ms < disk.until_ms and needed_bytes >= disk.paused_bytes:
+        pause = self._table.disks[name].pauses.get(task.spec.owner)
+        if pause is not None and self._now_ms < pause.until_ms and needed_bytes >= pause.min_bytes:
             return False
         return needed_bytes <= SMALL_INPUT_BYTES or needed_bytes <= self.available_bytes(name)
 
@@ -216,9 +245,9 @@ class DiskBudget:
     ) -> tuple[TaskClass, TaskClass]:
         """Restrict the classes with which a task is started and prefetched to the nodes that have space for it."""
         needs, nodes = self.needed_bytes(task), self._state.nodes
-        full = {name for name, size in needs.items() if not self.fits(name, size)}
+        full = {name for name, size in needs.items() if not self.fits(name, task, size)}
         # Prefetched tasks start without the leader, possibly on all slots together.
-        tight = {name for name, size in needs.items() if not self.fits(name, size * nodes[name].slots)}
+        tight = {name for name, size in needs.items() if not self.fits(name, task, size * nodes[name].slots)}
         return startable.avoiding(full), prefetchable.avoiding(full | tight)
 
     def charge(self, name: str, task: Task) -> None:
@@ -228,7 +257,14 @@ class DiskBudget:
 
     def larger_than(self, blocked: Task) -> Callable[[int], bool]:
         """Return a cheap test for the ids of tasks that need not be tried, because this one did not fit."""
-        cache = self._table.inputs
+        cache, limits = self._table.inputs, self.inputs(blocked)
         largest_bytes = max(SMALL_INPUT_BYTES, *map(self.available_bytes, self._table.disks))
-        min_bytes = min(self.inputs(blocked).total_bytes, largest_bytes + 1)
-        return lambda task_id: task_id in cache and cache[task_id].total_bytes >= min_bytes
+
+        def is_larger(task_id: int) -> bool:
+            if (inputs := cache.get(task_id)) is None:
+                return False
+            if inputs.min_bytes > largest_bytes:
+                return True
+            return inputs.min_bytes >= limits.min_bytes and inputs.max_bytes >= limits.max_bytes
+
+        return is_larger

@@ -8,6 +8,7 @@ from raftd.scheduler.state.attach import AttemptFinished, DiskSpace
 from raftd.scheduler.state.commands import Occupy, RecordBlob, Submit
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.spec.explanation_codes import ExplanationCode
+from raftd.spec.file_names import MAP_INPUT, PINNED_PREFIX
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import BlobRef
 from raftd.spec.resources import MIB
@@ -29,20 +30,33 @@ class DiskWorld(SchedulerWorld):
         self.refusal_count = 0
         self.staged_mib: dict[int, int] = {}
 
-    def submission(self, size_mib: int, *, location: str = "n1", queue_timeout_ms: int = 0) -> Submit:
+    def record_blob(self, size_mib: int, location: str) -> str:
         ref = BlobRef(f"{size_mib:064x}", size_mib * MIB)
         self.propose(RecordBlob(ref, (location,)))
-        files = (("input", ref.digest),) if size_mib else ()
+        return ref.digest
+
+    def submission(self, size_mib: int, *, location: str = "n1", queue_timeout_ms: int = 0) -> Submit:
+        files = (("input", self.record_blob(size_mib, location)),) if size_mib else ()
         spec = TaskSpec("shell", ("true",), files=files, queue_timeout_ms=queue_timeout_ms)
         return submission(self.new_request_id(), spec)
 
-    def add(self, size_mib: int, count: int = 1, *, staged_mib: int = 0, location: str = "n1") -> list[int]:
+    def add(self, size_mib: int, count: int = 1, *, location: str = "n1") -> list[int]:
         """Submit separate tasks that share an input."""
         first_id = self.accept(first := self.submission(size_mib, location=location)).first_task_id
         self.apply(*(submission(self.new_request_id(), first.spec) for _ in range(count - 1)))
         task_ids = list(range(first_id, first_id + count))
-        self.staged_mib |= dict.fromkeys(task_ids, staged_mib or size_mib)
+        self.staged_mib |= dict.fromkeys(task_ids, size_mib)
         return task_ids
+
+    def add_files(
+        self, sizes_mib: dict[str, int], staged_mib: int, *, owner: str = "", location: str = "n1"
+    ) -> int:
+        """Submit a task with these inputs. Inputs of equal size are the same blob."""
+        files = tuple((name, self.record_blob(size, location)) for name, size in sizes_mib.items())
+        spec = TaskSpec("shell", ("true",), files=files, owner=owner)
+        task_id = self.accept(submission(self.new_request_id(), spec)).first_task_id
+        self.staged_mib[task_id] = staged_mib
+        return task_id
 
     def finish(self, task_id: int, outcome: AttemptOutcome, reason: Reason | None = None) -> None:
         attempt = self.attempt(task_id)
@@ -147,12 +161,79 @@ def test_smaller_tasks_overtake_those_that_do_not_fit(count: int) -> None:
 
 def test_space_that_an_archive_really_takes_is_learned() -> None:
     world = DiskWorld(150)
-    world.add(100, 20, staged_mib=300)
+    for _ in range(20):
+        world.add_files({"data/": 100}, staged_mib=300)
 
     world.step(10)
 
     assert world.refusal_count == SLOTS
     assert "300M" in world.explain(20).summary
+
+
+def test_overhead_of_an_archive_does_not_apply_to_tasks_without_it() -> None:
+    world = DiskWorld(150)
+    world.add_files({"data/": 40, "model": 100}, staged_mib=200)
+    world.step(5)
+
+    task_id = world.add_files({"model": 100}, staged_mib=100)
+    world.step(5)
+
+    assert world.running() == [task_id]
+
+
+def test_map_task_needs_no_space_for_the_other_tasks_items() -> None:
+    world = DiskWorld(150)
+    world.planner_state.disks.update("n1", DiskSpace(150 * MIB))
+    names = (f"{MAP_INPUT}0-3-1", f"{PINNED_PREFIX}0", f"{PINNED_PREFIX}1")
+    task_id = world.add_files(dict(zip(names, (100, 101, 102), strict=True)), staged_mib=0, location="n2")
+
+    world.step()
+
+    assert world.running() == [task_id]
+
+
+def test_smaller_task_overtakes_one_that_needs_no_space_on_an_unavailable_node() -> None:
+    world = DiskWorld(50)
+    world.register("n2", kinds=("noop",))
+    world.planner_state.disks.update("n1", DiskSpace(50 * MIB))
+    world.planner_state.disks.update("n2", DiskSpace(50 * MIB, has_reflinks=True))
+    world.add(100, location="n2")
+    task_ids = world.add(0, SLOTS + 1)
+    world.leader.place()
+
+    world.finish(task_ids[0], AttemptOutcome.SUCCEEDED)
+    world.leader.place()
+
+    assert world.running() == task_ids[1:]
+
+
+def test_refusals_do_not_delay_other_owners() -> None:
+    world = DiskWorld(10_000)
+    world.actual_mib = 70  # a quota
+    world.add_files({"input": 100}, staged_mib=100, owner="alice")
+    world.step(20)
+
+    task_id = world.add_files({"input": 60}, staged_mib=60, owner="bob")
+    world.step()
+
+    assert world.running() == [task_id]
+
+
+@pytest.mark.parametrize(("capacity_mib", "has_reflinks"), [(150, False), (90, True)])
+def test_larger_inputs_with_a_local_replica_overtake_a_download(
+    capacity_mib: int, has_reflinks: bool
+) -> None:
+    world = DiskWorld(capacity_mib)
+    world.planner_state.disks.update("n1", DiskSpace(capacity_mib * MIB, has_reflinks))
+    world.add(100, location="n2")
+    task_ids = world.add(120, SLOTS + 1)
+
+    for _ in task_ids:
+        world.leader.place()
+        for task_id in world.running():
+            world.finish(task_id, AttemptOutcome.SUCCEEDED)
+
+    assert {world.task(task_id).state for task_id in task_ids} == {TaskState.SUCCEEDED}
 
 
 @pytest.mark.parametrize(
