@@ -320,11 +320,12 @@ class DiskBlobs:
     def shrink_cache(self, free_bytes: int) -> int:
         """Evict idle files until that much space is free, if possible. Return the cache size. Raises ``OSError``.
 
-        Held files stay, because the task that needs the space can wait.
+        Held files stay, because the task that needs the space can wait. Others get no grace period: the refused task's
+        own download may be what keeps it from starting on a node that shares this disk.
         """
         if (missing_bytes := free_bytes - self._free_bytes(self._temp_dir)) > 0:
             with self._lock:
-                self._evict(self.cached_bytes - missing_bytes)
+                self._evict(self.cached_bytes - missing_bytes, grace_ms=0)
         return self.cached_bytes
 
     def probe(self) -> None:
@@ -668,8 +669,10 @@ class DiskBlobs:
                 self._update_index(digest, replace(info, pinned=pinned))
             return BlobRef(digest, info.size_bytes)
 
-    def _evict(self, limit_bytes: int, *, ignore_holds: bool = False) -> None:
-        cutoff_ms = self._clock_ms() - EVICTION_GRACE_MS
+    def _evict(
+        self, limit_bytes: int, *, ignore_holds: bool = False, grace_ms: int = EVICTION_GRACE_MS
+    ) -> None:
+        cutoff_ms = self._clock_ms() - grace_ms
         if self.cached_bytes <= limit_bytes:
             return
         for digest in list(self._lru):

@@ -26,7 +26,7 @@ def host(tmp_path: Path) -> Iterator[Host]:
     with network("m1", directory=tmp_path) as hosts:
         root = hosts["m1"]
         user = root.as_non_root()
-        for name, size in (("disk", "500m"), ("shared", "800m"), ("small", "200m")):
+        for name, size in (("disk", "500m"), ("small", "200m")):
             root.run(f"mkdir {name} && mount -t tmpfs -o size={size},uid={user.uid},mode=700 tmpfs {name}")
         user.variables["XDG_STATE_HOME"] = str(user.home / "disk")
         user.run("head -c 100M /dev/urandom > in.bin")
@@ -37,10 +37,9 @@ def query(host: Host, command: str) -> Any:
     return json.loads(host.run(f"raftctl {command} -o json"))
 
 
-@pytest.mark.parametrize(("disk", "node_count", "slots"), [("disk", 1, 8), ("shared", 3, 3)])
-def test_tasks_that_share_an_input_all_succeed(host: Host, disk: str, node_count: int, slots: int) -> None:
-    """Three members need a larger disk, because each also stores the input as a blob."""
-    host.variables["XDG_STATE_HOME"] = str(host.home / disk)
+@pytest.mark.parametrize(("node_count", "slots"), [(1, 8), (3, 3)])
+def test_tasks_that_share_an_input_all_succeed(host: Host, node_count: int, slots: int) -> None:
+    """Beside three members' two replicas, only one copy fits, and only if the third member drops its download."""
     host.run(f"raftctl cluster up -n {node_count} --slots {slots}")
 
     host.run(f"raftctl run -d --array 1-{TASK_COUNT} --in in.bin sh -c '{TASK}'")

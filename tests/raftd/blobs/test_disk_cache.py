@@ -152,6 +152,12 @@ def test_idle_time_survives_restart(tmp_path: Path) -> None:
     assert [digest for digest, _ in open_store(tmp_path).list_idle(min_idle_ms=HOUR_S * 1000)] == [old.digest]
 
 
+def test_refused_task_frees_its_own_download(tmp_path: Path) -> None:
+    blobs = open_store(tmp_path, clock_ms=FakeClock())
+    blobs.put(b"just downloaded", pinned=False)
+    assert blobs.shrink_cache(2**62) == 0
+
+
 def test_staging_does_not_evict_the_inputs_of_running_tasks(tmp_path: Path) -> None:
     clock = FakeClock()
     blobs = open_store(tmp_path, clock_ms=clock)
