@@ -30,11 +30,12 @@ _THREAD_VARIABLES = tuple(map(str.encode, capacity.THREAD_VARIABLES))
 _NOT_INHERITED = frozenset(
     b"""OLDPWD SHLVL _ GPG_TTY SSH_TTY SSH_CLIENT SSH_CONNECTION BASH_XTRACEFD NODE_CHANNEL_FD
     INVOCATION_ID JOURNAL_STREAM LISTEN_FDNAMES LISTEN_FDS LISTEN_PID NOTIFY_SOCKET SYSTEMD_EXEC_PID
-    WATCHDOG_PID WATCHDOG_USEC""".split()
+    WATCHDOG_PID WATCHDOG_USEC RAFTCTL_NODE""".split()
 )
 """Variables specific to the submitter's or node's own shell, terminal, descriptors or systemd unit.
 
 ``SSH_CLIENT`` must be dropped along with ``SHLVL``: bash sources ``~/.bashrc`` if it sees only the former.
+``RAFTCTL_NODE`` would spread to nested tasks on other nodes, which ``raftctl`` would then kill as this node's orphans.
 """
 
 _MAKE_FLAGS = frozenset((b"MAKEFLAGS", b"MFLAGS", b"CARGO_MAKEFLAGS"))

@@ -139,13 +139,13 @@ async def test_pwd_matches_working_directory(tmp_path: Path) -> None:
 
 @pytest.mark.ci
 async def test_process_specific_variables_are_dropped_unless_explicit(tmp_path: Path) -> None:
-    node_env = {**os.environ, "NOTIFY_SOCKET": "/run/notify", "OLDPWD": "/"}
+    node_env = {**os.environ, "NOTIFY_SOCKET": "/run/notify", "OLDPWD": "/", "RAFTCTL_NODE": "n1"}
     submitter_env = {b"_": b"/bin/raftctl", b"MAKEFLAGS": b"k -j4 --jobserver-auth=3,4 -- A=1"}
     async with ExecutorHarness(tmp_path, task_env=node_env, slots=2) as harness:
         task = make_assignment(1, "shell", "env", slot=1)
         await harness.run(with_runtime_env(harness, task, RuntimeEnv(env=submitter_env, with_node_env=True)))
         env = dict(line.split("=", 1) for line in harness.output(1).decode().splitlines() if "=" in line)
-        assert env.keys().isdisjoint(("NOTIFY_SOCKET", "OLDPWD", "_"))
+        assert env.keys().isdisjoint(("NOTIFY_SOCKET", "OLDPWD", "RAFTCTL_NODE", "_"))
         # make's jobserver options refer to a pipe that the task does not inherit.
         assert env["MAKEFLAGS"].split() == ["k", "--", "A=1"]
         assert env["RAFTD_NODE"] == "n1"
