@@ -7,6 +7,7 @@ excess is dropped. This keeps the event loop responsive without blocking or kill
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import math
 import os
@@ -445,8 +446,19 @@ class BlobTransfers:
         if request.is_temporary:
             ref = await self._put_owned(await _take(path), task_id, "a blob")
         else:
-            ref = await _retry(lambda: self._sink.put_file(path, task_id), f"storing blob {path}")
+            ref = await _retry(lambda: self._put_copy(path, task_id), f"storing blob {path}")
         return BlobResponse("", digest=ref.digest)
+
+    async def _put_copy(self, path: Path, task_id: int) -> BlobRef:
+        """Store a task's file. An ``OSError`` fails the task for good, so convert those that are the node's fault."""
+        try:
+            return await self._sink.put_file(path, task_id)
+        except OSError as error:
+            if is_exhausted(error):
+                raise Unavailable(str(error)) from error
+            if error.errno in (errno.EIO, errno.ESTALE):
+                raise StorageError(str(error)) from error
+            raise
 
 
 async def _retry(

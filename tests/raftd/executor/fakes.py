@@ -205,7 +205,7 @@ class FakeStore:
     def __init__(self, directory: Path | None = None) -> None:
         self._directory = directory
         self.blobs: dict[str, bytes] = {}
-        self.pending_errors: list[RaftdError] = []
+        self.pending_errors: list[Exception] = []
         self.puts = 0
         self.fetches = 0
         self.held: list[str] = []

@@ -1,6 +1,7 @@
 """Outputs that cannot be stored are kept on the node. Real slot processes, with a fake leader and a fake blob store."""
 
 import asyncio
+import errno
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -74,11 +75,14 @@ async def test_outputs_outlive_their_attempt_and_a_restart(
 
 
 @each_kind
+@pytest.mark.parametrize(
+    "error", [StorageError("no space"), OSError(errno.EIO, "I/O error")], ids=["write", "read"]
+)
 async def test_local_disk_error_keeps_outputs_and_uses_no_retry(
-    tmp_path: Path, make_task: Callable[[], Assignment]
+    tmp_path: Path, make_task: Callable[[], Assignment], error: Exception
 ) -> None:
     async with ExecutorHarness(tmp_path, kinds=KINDS) as harness:
-        harness.store.pending_errors = [StorageError("no space")]
+        harness.store.pending_errors = [error]
         report = await harness.run(make_task())
 
     assert (report.outcome, code_of(report.reason)) == (AttemptOutcome.CRASHED, ReasonCode.DISK_ERROR)
@@ -106,6 +110,14 @@ async def test_storing_has_no_run_timeout_but_can_be_stopped(
 
     assert report.outcome is AttemptOutcome.CANCELLED
     assert read_tree(kept_dir(report)) == EXPECTED
+
+
+async def test_descriptor_shortage_only_delays_storing(tmp_path: Path) -> None:
+    async with ExecutorHarness(tmp_path) as harness:
+        harness.store.pending_errors = [OSError(errno.EMFILE, "Too many open files")]
+        report = await harness.run(training_program())
+
+    assert report.outcome is AttemptOutcome.SUCCEEDED
 
 
 async def test_symlinked_outputs_keep_their_content_and_outside_files_stay(tmp_path: Path) -> None:
