@@ -47,6 +47,10 @@ def training_call() -> Assignment:
 each_kind = pytest.mark.parametrize("make_task", [training_program, training_call])
 
 
+async def never_store(*_: object) -> BlobRef:
+    return await asyncio.Future()
+
+
 def kept_dir(report: AttemptFinished) -> Path:
     assert report.reason is not None
     path = dict(report.reason.fields)["path"]
@@ -94,9 +98,6 @@ async def test_local_disk_error_keeps_outputs_and_uses_no_retry(
 async def test_storing_has_no_run_timeout_but_can_be_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, make_task: Callable[[], Assignment], stop: StopReason
 ) -> None:
-    async def never_store(*_: object) -> BlobRef:
-        return await asyncio.Future()
-
     async with ExecutorHarness(tmp_path, kinds=KINDS) as harness:
         monkeypatch.setattr(harness.store, "put_file", never_store)
         harness.leader.start(replace(make_task(), run_timeout_ms=3_600_000))
@@ -110,6 +111,22 @@ async def test_storing_has_no_run_timeout_but_can_be_stopped(
 
     assert report.outcome is AttemptOutcome.CANCELLED
     assert read_tree(kept_dir(report)) == EXPECTED
+
+
+async def test_checkpoint_is_kept_if_storing_outlasts_the_grace_period(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ready = tmp_path / "ready"
+    script = f"trap 'printf 7 > step; exit 0' TERM; touch {ready}; while :; do sleep 0.1; done"
+    async with ExecutorHarness(tmp_path / "node") as harness:
+        monkeypatch.setattr(harness.store, "put_file", never_store)
+        harness.leader.start(replace(script_task(script, "step"), grace_ms=5_000))
+        await eventually(ready.exists, WAIT_S, "the program")
+        harness.leader.stop(token(1), StopReason.DRAINED)
+        report = await harness.leader.wait_for_report(token(1))
+
+    assert (report.outcome, report.stats.killed_after_grace) == (AttemptOutcome.CANCELLED, False)
+    assert read_tree(kept_dir(report)) == {"step": "7"}
 
 
 async def test_descriptor_shortage_only_delays_storing(tmp_path: Path) -> None:
