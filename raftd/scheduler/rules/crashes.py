@@ -7,7 +7,7 @@ See docs/reference/failures.md for the whole failure policy.
 from __future__ import annotations
 
 from raftd.scheduler.state.capacity import can_run
-from raftd.scheduler.state.model import OomLimit, Task
+from raftd.scheduler.state.model import Node, NodeRole, OomLimit, Task
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.task_class import classify
 from raftd.spec.attempt_stats import AttemptStats
@@ -44,6 +44,30 @@ def repeated_crash_nodes(state: State, task: Task, reason: Reason) -> list[str]:
     if len(names) == 1 and any(can_run(node, task_class, state.cluster_time_ms) for node in untried):
         return []
     return sorted(names)
+
+
+def has_no_disk_for_outputs(state: State, task: Task, reason: Reason) -> bool:
+    """Return whether a disk error kept the task from storing its outputs, and no other disk is left to try.
+
+    A rerun on the same disk would redo the work, and fill the space until the kept outputs are deleted.
+    """
+    if state.format < 11 or not _is_unstored(reason):
+        return False
+    *earlier, current = task.attempts_since_retry
+    names = {current.node, *(attempt.node for attempt in earlier if _is_unstored(attempt.reason))}
+    tried = {_disk(node) for node in state.nodes.values() if node.name in names}
+    task_class = classify(task.spec)
+    untried = (node for node in state.nodes.values() if _disk(node) not in tried)
+    return not any(can_run(node, task_class, state.cluster_time_ms) for node in untried)
+
+
+def _is_unstored(reason: Reason | None) -> bool:
+    return reason is not None and reason.get("cause") == ReasonCode.OUTPUTS_NOT_STORED
+
+
+def _disk(node: Node) -> str:
+    """Identify a node's disk. Members on one machine are assumed to share one, as in a local cluster."""
+    return node.name if node.role is NodeRole.WORKER else node.machine
 
 
 def is_oom_victim(task: Task, reason: Reason | None, stats: AttemptStats) -> bool:

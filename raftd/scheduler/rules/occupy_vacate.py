@@ -20,7 +20,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.blob_records import is_valid_ref, record_locations
-from raftd.scheduler.rules.crashes import count_running, is_oom_victim, lower_oom_limit, repeated_crash_nodes
+from raftd.scheduler.rules.crashes import (
+    count_running,
+    has_no_disk_for_outputs,
+    is_oom_victim,
+    lower_oom_limit,
+    repeated_crash_nodes,
+)
 from raftd.scheduler.rules.parents import record_if_failed
 from raftd.scheduler.state.capacity import free_capacity
 from raftd.scheduler.state.commands import Occupy, OccupyNew, Vacate
@@ -245,6 +251,8 @@ def _settle_crash(state: State, task: Task, outcome: AttemptOutcome, reason: Rea
         failure = oom_reason
     elif nodes := repeated_crash_nodes(state, task, reason):
         failure = reason.wrapped(ReasonCode.REPEATED_CRASH, nodes=", ".join(nodes))
+    elif has_no_disk_for_outputs(state, task, reason):
+        failure = reason
     elif crashes >= state.settings.crash_limit:
         failure = reason.wrapped(ReasonCode.CRASH_LIMIT, count=crashes)
     else:

@@ -509,6 +509,7 @@ class HistoryGenerator:
                     SEGFAULT,
                     LEASE_EXPIRED,
                     Reason.of(ReasonCode.OUTPUTS_NOT_STORED),
+                    Reason.of(ReasonCode.OUTPUTS_NOT_STORED).wrapped(ReasonCode.DISK_ERROR),
                     Reason("c" * 99, (("item", "{"),) * 99, "\x00" * 2_000),
                 )
             ),

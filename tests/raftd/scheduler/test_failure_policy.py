@@ -21,6 +21,7 @@ from tests.support.reasons import LEASE_EXPIRED, OOM_KILL, SEGFAULT, task_error
 KINDS = ("noop", "python")
 MISSING_MODULE = Reason.of(ReasonCode.TASK_ERROR, module="numpy")
 DISK_ERROR = task_error("no space").wrapped(ReasonCode.DISK_ERROR)
+NO_SPACE_FOR_OUTPUTS = Reason.of(ReasonCode.OUTPUTS_NOT_STORED).wrapped(ReasonCode.DISK_ERROR)
 SHUTDOWN = Reason.of(ReasonCode.NODE_SHUTTING_DOWN)
 
 
@@ -281,7 +282,22 @@ def test_failure_that_would_recur_is_not_retried(code: ReasonCode, version: int,
 
 def test_disk_error_while_storing_outputs_reruns() -> None:
     world = PolicyWorld()
-    world.report(
-        AttemptOutcome.CRASHED, Reason.of(ReasonCode.OUTPUTS_NOT_STORED).wrapped(ReasonCode.DISK_ERROR)
-    )
+    world.report(AttemptOutcome.CRASHED, NO_SPACE_FOR_OUTPUTS)
     assert world.planned_node() == "n2"
+
+
+@pytest.mark.parametrize(("version", "state"), [(10, TaskState.PENDING), (11, TaskState.FAILED)])
+def test_outputs_that_fit_on_no_node_fail_the_task(version: int, state: TaskState) -> None:
+    world = PolicyWorld()
+    world.state.format = version
+    for node in ("n1", "n2"):
+        world.report(AttemptOutcome.CRASHED, NO_SPACE_FOR_OUTPUTS, node)
+    assert world.task(world.subject).state is state
+
+
+def test_members_on_one_machine_count_as_one_disk() -> None:
+    world = PolicyWorld()
+    for name in ("n1", "n2"):
+        world.propose(replace(registration(name, 2, kinds=KINDS), machine_id="laptop"))
+    world.report(AttemptOutcome.CRASHED, NO_SPACE_FOR_OUTPUTS)
+    assert world.task(world.subject).state is TaskState.FAILED
