@@ -707,5 +707,5 @@ class TaskFiles(Mapping[str, Path]):
         time_ns = max(-_MAX_TIME_NS, min(status.st_mtime_ns, _MAX_TIME_NS))
         try:
             self._outputs[name] = (self._put(source), status.st_size, mode, time_ns)
-        except OSError as error:
-            raise OSError(f"{name}: {error}") from error
+        except OSError as error:  # name the output, not a path that is about to disappear
+            raise OSError(f"{name}: {error.__cause__ or error}") from error

@@ -298,7 +298,10 @@ class AttemptLink:
         """Block until raftd has stored a blob, and return its digest."""
         self._require_main_thread()
         if isinstance(source, Path):
-            return self._store_file(source, is_temporary=False)
+            try:
+                return self._store_file(source, is_temporary=False)
+            except OSError as error:
+                raise type(error)(f"blob {source}: {error}") from error
         # The name is unique, because raftd may still claim the file of an interrupted request.
         path = self.run_dir / f"{self._token}.{self._blob_request_count}.blob"
         try:

@@ -136,7 +136,7 @@ async def test_blob_store_error_is_raised_in_task(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path, kinds=("test-puts",), task_env=plugin_env()) as harness:
         harness.store.pending_errors = [StorageError("disk error")]
         report = await harness.run(make_assignment(1, "test-puts", "file"))
-        assert "OSError: disk error" in describe_reason(report.reason)
+        assert "OSError: blob " in describe_reason(report.reason)
         assert describe_reason(report.reason).endswith("/output: disk error")
         report = await harness.run(make_assignment(2, "test-puts", "/no/such/file"))
         assert describe_reason(report.reason).startswith("OSError: blob /no/such/file: [Errno 2]")
