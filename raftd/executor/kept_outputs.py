@@ -28,7 +28,10 @@ def add_location(reason: Reason | None, config: ExecutorConfig, directory: Path)
     path = bytes(directory).decode(errors="replace")
     period = "until this temporary worker exits, and at most a day" if config.node.temporary else "for a day"
     note = f"the outputs are kept in {config.name}:{path} {period}, unless that disk fills up"
-    return (reason or Reason.of(ReasonCode.STOPPED)).with_note(note).with_fields(node=config.name, path=path)
+    reason = (reason or Reason.of(ReasonCode.STOPPED)).with_note(note)
+    return reason.with_fields(
+        node=config.name, path=path, local_cluster="yes" if config.node.cluster_dir else ""
+    )
 
 
 def probe_with_eviction(directory: Path, probe: Callable[[], None], has_headroom: Callable[[], bool]) -> None:

@@ -132,6 +132,7 @@ class ReasonFields(Location, total=False):
     job: str
     limit: int
     limit_bytes: int
+    local_cluster: str
     module: str
     more: int | str
     name: str
@@ -172,7 +173,10 @@ class Reason(Struct, frozen=True, gc=False, array_like=True):
         """Return a reason within the size limits."""
         return Reason(code.value, text=text).with_fields(**fields)
 
-    def get(self, name: Literal["cause", "dependency", "item", "line", "module", "signal", "status"]) -> str:
+    def get(
+        self,
+        name: Literal["cause", "dependency", "item", "line", "local_cluster", "module", "signal", "status"],
+    ) -> str:
         """Return a field that the scheduler reads, or "". It may be any string, because nodes choose it."""
         return dict(self.fields).get(name, "")
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftd.errors import ExitCode
 from tests.support.hosts import Host, network
 from tests.support.waiting import wait_until
 
@@ -124,3 +125,11 @@ def test_full_worker_keeps_the_outputs_until_it_needs_the_space(host: Host) -> N
     host.run("fallocate -l 80M small/more")
     wait_until(lambda: not host.run("ls small/data/kept"), TIMEOUT_S, "the eviction")
     host.run("raftctl cluster wait --for healthy")
+
+
+def test_local_cluster_does_not_rerun_on_its_full_disk(host: Host) -> None:
+    host.run("raftctl cluster down && raftctl cluster up -n 3 --slots 1 && fallocate -l 240M disk/filler")
+    host.run(f"raftctl run -d --retries 1 {OUTPUTS} '{SCRIPT}'")
+    host.run("raftctl wait t1", code=ExitCode.TASK_FAILED)
+    assert len(attempts(host)) == 1
+    check_kept(host)

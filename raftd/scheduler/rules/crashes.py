@@ -7,7 +7,7 @@ See docs/reference/failures.md for the whole failure policy.
 from __future__ import annotations
 
 from raftd.scheduler.state.capacity import can_run
-from raftd.scheduler.state.model import Node, NodeRole, OomLimit, Task
+from raftd.scheduler.state.model import OomLimit, Task
 from raftd.scheduler.state.replicated import ApplyContext, State
 from raftd.scheduler.state.task_class import classify
 from raftd.spec.attempt_stats import AttemptStats
@@ -55,19 +55,15 @@ def has_no_disk_for_outputs(state: State, task: Task, reason: Reason) -> bool:
         return False
     *earlier, current = task.attempts_since_retry
     names = {current.node, *(attempt.node for attempt in earlier if _is_unstored(attempt.reason))}
-    tried = {_disk(node) for node in state.nodes.values() if node.name in names}
+    if reason.get("local_cluster"):  # all its members share one directory
+        names.update(member.name for member in state.members)
     task_class = classify(task.spec)
-    untried = (node for node in state.nodes.values() if _disk(node) not in tried)
+    untried = (node for node in state.nodes.values() if node.name not in names)
     return not any(can_run(node, task_class, state.cluster_time_ms) for node in untried)
 
 
 def _is_unstored(reason: Reason | None) -> bool:
     return reason is not None and reason.get("cause") == ReasonCode.OUTPUTS_NOT_STORED
-
-
-def _disk(node: Node) -> str:
-    """Identify a node's disk. Members on one machine are assumed to share one, as in a local cluster."""
-    return node.name if node.role is NodeRole.WORKER else node.machine
 
 
 def is_oom_victim(task: Task, reason: Reason | None, stats: AttemptStats) -> bool:

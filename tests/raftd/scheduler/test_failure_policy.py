@@ -295,9 +295,8 @@ def test_outputs_that_fit_on_no_node_fail_the_task(version: int, state: TaskStat
     assert world.task(world.subject).state is state
 
 
-def test_members_on_one_machine_count_as_one_disk() -> None:
+def test_members_of_a_local_cluster_count_as_one_disk() -> None:
     world = PolicyWorld()
-    for name in ("n1", "n2"):
-        world.propose(replace(registration(name, 2, kinds=KINDS), machine_id="laptop"))
-    world.report(AttemptOutcome.CRASHED, NO_SPACE_FOR_OUTPUTS)
+    assert {"n1", "n2"} <= {member.name for member in world.state.members}
+    world.report(AttemptOutcome.CRASHED, NO_SPACE_FOR_OUTPUTS.with_fields(local_cluster="yes"))
     assert world.task(world.subject).state is TaskState.FAILED
