@@ -577,7 +577,7 @@ class TaskFiles(Mapping[str, Path]):
     Args:
         files: ``TaskSpec.files``.
         fetch, store, workdir: the task context's ``input``, ``blobs.put`` and ``workdir``.
-        on_claimed: called with the size of each ``SpaceClaim``, before anything is written.
+        _on_claimed: called with the size of each ``SpaceClaim``, before anything is written.
     """
 
     def __init__(
@@ -586,9 +586,9 @@ class TaskFiles(Mapping[str, Path]):
         fetch: Callable[[str], Path],
         store: Callable[[Path], str],
         workdir: Callable[[], Path],
-        on_claimed: Callable[[int], None] = _ignore_size,
+        _on_claimed: Callable[[int], None] = _ignore_size,
     ) -> None:
-        self._on_claimed = on_claimed
+        self._on_claimed = _on_claimed
         self._fetch, self._put, self._workdir = fetch, store, workdir
         self._inputs = {name.removesuffix("/"): (name, digest) for name, digest in input_files(files).items()}
         self._unpacked: dict[str, Path] = {}
