@@ -45,15 +45,15 @@ def finish_job(cluster: ProcessCluster, job: str) -> None:
 def test_full_worker_disk_fails_no_tasks(make_cluster: ClusterFactory, tmp_path: Path) -> None:
     cluster = make_cluster(1, "--slots", "1")
     with (
-        mounted(tmp_path / "disk", "-t", "tmpfs", "-o", "size=16m", "tmpfs") as disk,
+        mounted(tmp_path / "disk", "-t", "tmpfs", "-o", "size=100m", "tmpfs") as disk,
         run_worker(cluster, disk),
     ):
         job = submit_job(cluster, count=60)
         wait_until(lambda: list(disk.glob("*/data/work/*/*/in")), timeout_s=60, what="the worker runs a task")
 
-        # Fill the 16 MiB disk. The job still succeeds, and the worker is reported as unhealthy.
+        # Fill the disk. The job still succeeds, and the worker is reported as unhealthy.
         with pytest.raises(OSError, match=f"Errno {errno.ENOSPC}"):
-            (disk / "filler").write_bytes(bytes(17 << 20))
+            (disk / "filler").write_bytes(bytes(101 << 20))
         finish_job(cluster, job)
         assert "faulty is unhealthy" in cluster.run("status", "--check", code=ExitCode.DEGRADED).stdout
         assert "No space left" in cluster.run("doctor", code=None).stdout

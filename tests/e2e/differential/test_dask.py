@@ -513,12 +513,12 @@ def test_full_worker_disk_does_not_fail_the_graph(tmp_path: Path) -> None:
             if os.environ["RAFTD_NODE"] == "faulty":
                 Path("reached").touch()
             until("reached")
-            return large(number) * 150  # exceeds the worker's disk
+            return large(number) * 150  # does not fit beside the worker's headroom
 
         sizes = map(dask.delayed(len), independent_tasks(produce, 3))
         print(set(dask.compute(*sizes, scheduler=Executor())))
     """
-    with new_home() as home, mounted(tmp_path / "disk", "-t", "tmpfs", "-o", "size=16m", "tmpfs") as disk:
+    with new_home() as home, mounted(tmp_path / "disk", "-t", "tmpfs", "-o", "size=48m", "tmpfs") as disk:
         cluster = ProcessCluster("test", home)
         cluster.up(1, "--slots", "1")
         with run_worker(cluster, disk):
