@@ -57,6 +57,7 @@ class FakeSupervisor:
         self._pool = pool
         self._slots: list[asyncio.Task[None]] = []
         self.pid = 0
+        self.has_backlog = False
 
     async def start(self) -> None:
         self._slots = [asyncio.create_task(self._serve(slot)) for slot in range(self._config.slots)]
