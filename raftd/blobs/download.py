@@ -112,6 +112,16 @@ class Download:
         with self._lock:
             self._file.close()
 
+    def try_close(self) -> bool:
+        """Close the file without blocking, unless a thread is reading it. Return whether it is closed."""
+        if not self._lock.acquire(blocking=False):
+            return False
+        try:
+            self._file.close()
+        finally:
+            self._lock.release()
+        return True
+
     def __enter__(self) -> Self:
         return self
 

@@ -392,8 +392,9 @@ class LocalBlobs:
         try:
             while not await asyncio.to_thread(self.disk.verify_step, download, touch=touch):
                 pass
-        except asyncio.CancelledError:
-            await asyncio.shield(asyncio.to_thread(download.close))
+        except BaseException:
+            if not download.try_close():
+                await asyncio.shield(asyncio.to_thread(download.close))
             raise
         return download
 
