@@ -61,6 +61,8 @@ class Download:
             ReplicaUnreadable: the file cannot be read.
         """
         with self._lock:
+            if self._file.closed:  # the caller was cancelled before this thread ran
+                return False
             try:
                 while frame := self._file.read(FRAME_BYTES):
                     self._hash.update(frame)
