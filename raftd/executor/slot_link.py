@@ -450,7 +450,7 @@ class BlobTransfers:
         return BlobResponse("", digest=ref.digest)
 
     async def _put_copy(self, path: Path, task_id: int) -> BlobRef:
-        """Store a task's file. An ``OSError`` fails the task for good, so convert those that are the node's fault."""
+        """Store a task's file. An ``OSError`` fails the task permanently; convert those that are the node's fault."""
         try:
             return await self._sink.put_file(path, task_id)
         except OSError as error:
