@@ -34,6 +34,7 @@ from raftd.tasks.python import type_hints
 from raftd.tasks.python.pickling import pickling_time
 from raftd.tasks.python.pickling.pickle_parts import known_part
 from raftd.tasks.python.state import library_settings, main_program, module_index, random_generators
+from raftd.tasks.python.state.generation import ENUM_INTERNALS
 from raftd.tasks.python.state.module_index import INDEX, has_identity, owner_of
 from raftd.tasks.python.state.module_objects import NESTED, STATELESS, TABLE, Table
 from raftd.tasks.python.state.object_state import SCALAR_TYPES, held_values, is_stateless
@@ -141,13 +142,10 @@ def _reduce_class(cls: type) -> tuple[Any, ...]:
             namespace["__slots__"] = vars(cls)["__slots__"]
     elif issubclass(cls, Enum):
         reduced[2][0][main_program.MEMBERS] = {
-            name: {key: value for key, value in vars(member).items() if key not in _ENUM_INTERNALS}
+            name: {key: value for key, value in vars(member).items() if key not in ENUM_INTERNALS}
             for name, member in cls.__members__.items()
         }
     return *reduced[:-1], main_program.set_attributes
-
-
-_ENUM_INTERNALS = frozenset(("_value_", "_name_", "_sort_order_", "_inverted_", "__objclass__"))
 
 
 _NAMED_TYPES = FunctionType, type, _lru_cache_wrapper
@@ -599,7 +597,10 @@ class _ResultPickler(_Pickler):
         if issubclass(type(value), type) and value.__module__ in MAIN_NAMES and "<" not in value.__qualname__:
             # A nested class can arrive without its enclosing class.
             main_program.load_if_possible(value.__qualname__.split(".")[:-1][:1])
-        if _is_resolvable(value, main_program.shared) and sys.modules["__main__"] is main_program.MAIN:
+        if (
+            _is_resolvable(value, main_program.generation.shared)
+            and sys.modules["__main__"] is main_program.MAIN
+        ):
             return value.__qualname__
         return super().reducer_override(value)
 

@@ -72,5 +72,5 @@ def _is_persistent(value: Any) -> bool:
     if type(value) is ModuleType:
         return sys.modules.get(value.__name__) is value
     if issubclass(type(value), (FunctionType, type)):
-        return main_program.shared.get(value.__name__) is value
+        return main_program.generation.shared.get(value.__name__) is value
     return type(value) is _lru_cache_wrapper

@@ -6,7 +6,7 @@ calls do not need.
 
 Each call carries the globals that its function uses, each with a *stamp*: a fingerprint of its value. A global is
 reassigned only when its stamp changes, so mutations by a call or initializer persist. If the submitter changes one, it
-starts a new generation (``raftctl.client.program.generations``), in which all are reassigned. Copies of another
+starts a new generation (``raftd.tasks.python.state.generation``), in which all are reassigned. Copies of another
 module's objects are then replaced by the originals (``raftd.tasks.python.state.module_objects``).
 
 With the "spawn" start method, `set_up` imports the main script instead, and functions are pickled by reference.
@@ -23,7 +23,7 @@ import re
 import sys
 import types
 from _thread import get_ident
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, lru_cache, partial
@@ -33,7 +33,7 @@ from pathlib import Path
 from traceback import walk_tb
 from types import FunctionType, ModuleType, TracebackType
 from typing import Any, BinaryIO
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 from raftd.base.paths import is_file
 from raftd.tasks import cloudpickle
@@ -52,21 +52,21 @@ from raftd.tasks.pickled_names import pickled
 from raftd.tasks.python import type_hints
 from raftd.tasks.python.coroutines import invoke
 from raftd.tasks.python.reporting import call_warnings, missing_files
-from raftd.tasks.python.state import library_settings, module_objects, random_generators, unsent_state
-from raftd.tasks.python.state.module_index import owner_of
+from raftd.tasks.python.state import library_settings, module_objects, unsent_state
+from raftd.tasks.python.state.generation import FIRST_GENERATION, NO_STAMP, Generation
 from raftd.tasks.python.state.module_objects import TABLE, Link
 
 MAIN = ModuleType("__main__")
 """The module that ``enter`` installs as ``__main__``."""
 
+generation = Generation(FIRST_GENERATION)
+"""All that starting over discards. This module's other state belongs to the process."""
+
 _globals: dict[str, Any] = vars(MAIN)
-_definitions: dict[str, bytes] = {}  # as in `MainProgram`
 _loading: set[tuple[str, int]] = set()  # (name, thread id) of definitions being unpickled
-_stamps: dict[str, str | None] = {}  # the latest stamp received for each name
 _pending_objects: dict[str, dict[str, bytes]] = {}  # the part of `MainProgram.module_objects` not yet applied
-_cached_functions: WeakSet[Any] = WeakSet()
-_class_attributes: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()  # those that no call has added
-_stamped_attributes: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()  # those received with a stamp
+
+_NO_PROGRAM = MainProgram()
 
 NO_BYTECODE = "-B"
 """The only Python option that can be applied equally well after startup."""
@@ -76,34 +76,41 @@ LAZY_IMPORT_TYPE = getattr(types, "LazyImportType", None)  # since Python 3.15
 MEMBERS = "_attributes_of_members"
 """The key for per-member attributes in a pickled enum's state."""
 
-shared: dict[str, object] = {}
-"""Functions and classes that exist under the same name in the submitter's ``__main__``."""
-
 is_original: WeakKeyDictionary[type, bool] = WeakKeyDictionary()
 """For each class that was pickled or unpickled by value, whether this process defined it."""
 
 
-def enter(program: MainProgram, directory: Path | None, generation: str = "") -> None:
+def enter(program: MainProgram, directory: Path | None, generation_name: str = FIRST_GENERATION) -> None:
     """Mirror the submitter's ``__main__`` and Python settings in this interpreter.
 
     Call this again when the submitter's definitions change. Where a setting is unchanged, a call's override persists.
 
     Args:
         directory: holds copies of the program's files, or None if the originals are used.
-        generation: the task's ``GLOBALS_VARIABLE``.
+        generation_name: the task's ``GLOBALS_VARIABLE``.
     """
-    _enter_generation(generation)
-    previous = entered()[1] or MainProgram()
-    if program is previous:
-        return
-    definitions = program.definitions
-    for name in _definitions.keys() | definitions.keys():
-        # The submitter changed or deleted it, and no call has delivered the new value yet.
-        if _definitions.get(name) != definitions.get(name) and _update_stamp(name, program.stamps.get(name)):
+    global generation  # noqa: PLW0603  # pickles call this module's functions, so they cannot be methods
+    previous = generation
+    if generation_name != previous.name:
+        generation = previous.start_over(generation_name, _globals)
+    if program is not entered()[1]:
+        _mirror(program, _get_program(), directory)
+    if generation is not previous:
+        load_if_possible(sorted(previous.loaded))
+
+
+def _get_program() -> MainProgram:
+    return entered()[1] or _NO_PROGRAM
+
+
+def _mirror(program: MainProgram, previous: MainProgram, directory: Path | None) -> None:
+    """Apply the differences between two snapshots."""
+    for name in previous.definitions.keys() | program.definitions.keys():
+        is_changed = previous.definitions.get(name) != program.definitions.get(name)
+        # A call may have delivered the new value already.
+        if is_changed and generation.update_stamp(name, program.stamps.get(name, NO_STAMP)):
             _globals.pop(name, None)
-            shared.pop(name, None)
-    _definitions.clear()
-    _definitions.update(definitions)
+            generation.shared.pop(name, None)
     sys.argv = [os.fsdecode(argument) for argument in program.argv]
     sys.dont_write_bytecode = NO_BYTECODE in program.options
     if directory is None and os.access(program.executable, os.X_OK):
@@ -142,38 +149,6 @@ def enter(program: MainProgram, directory: Path | None, generation: str = "") ->
     note_main(program)
 
 
-@lru_cache(maxsize=1)  # so it runs whenever the generation changes
-def _enter_generation(_generation: str) -> None:
-    """Discard the state of the main module, because calls may have derived any of it from the value that changed.
-
-    Received variables stay bound until a call assigns them again, since threads and modules may still use them.
-    """
-    for name in _globals.keys() - _stamps.keys() - shared.keys():
-        if not name.startswith("__"):
-            del _globals[name]
-    for cls, names in list(_class_attributes.items()):
-        for name in vars(cls).keys() - names:
-            if not name.startswith("__"):
-                type.__delattr__(cls, name)
-    loaded, defined = [], (entered()[1] or MainProgram()).stamps
-    for name, stamp in _stamps.items():
-        if not stamp or stamp.startswith(random_generators.STAMP_PREFIX):
-            continue
-        if name in shared and not callable(shared[name]) and stamp == defined.get(name):
-            loaded.append(name)  # from a definition, so no call may carry it
-            del shared[name]
-            _globals.pop(name, None)
-        else:
-            _stamps[name] = None
-    for name, value in list(shared.items()):
-        if type(value) is FunctionType:  # `set_function` restores its defaults, closure and attributes
-            _stamps[name] = None
-            del shared[name]
-    load_if_possible(loaded)
-    for function in _cached_functions:
-        function.cache_clear()
-
-
 def _record_source(program: MainProgram, previous: MainProgram, local_file: str) -> None:
     """Make tracebacks show the main file as it was first submitted. `local_file` is the result of `_find_copy`."""
     if program.file != previous.file:
@@ -205,7 +180,7 @@ def set_up() -> None:
         BrokenProcessPool: setup failed, now or earlier. The original exception is chained.
     """
     if not SETUP.is_done and SETUP.error is None:
-        _run_setup((entered()[1] or MainProgram()).setup)
+        _run_setup(_get_program().setup)
     if (error := SETUP.error) is not None:
         from concurrent.futures.process import BrokenProcessPool  # lazy: costs 20 ms
 
@@ -295,8 +270,8 @@ def load(data: bytes | BinaryIO, *, is_call: bool = True) -> Any:
 
 def installed_state() -> tuple[list[object], object]:
     """Return all that decides what `load` assigns: objects to compare by identity, and stamps to compare by value."""
-    stamps = _stamps.copy(), module_objects._stamps.copy(), list(_globals)
-    return [entered()[1], *shared.values()], stamps
+    stamps = generation.stamps.copy(), module_objects._stamps.copy(), list(_globals)
+    return [entered()[1], generation, *generation.shared.values()], stamps
 
 
 def _load_with_table(data: bytes) -> Any:
@@ -317,10 +292,10 @@ def _discard_link(link: Link) -> None:
     """Make the next call assign the variables again, since they may still hold copies."""
     prefix = f"{id(link.owner)}." if isinstance(link.owner, type) else ""
     for name in link.stamps:
-        _stamps.pop(prefix + name, None)
+        generation.update_stamp(prefix + name, NO_STAMP)
     name = link.owner.__name__
-    if link.is_new and shared.get(name) is link.owner:
-        del shared[name]
+    if link.is_new and generation.shared.get(name) is link.owner:
+        del generation.shared[name]
 
 
 def _apply_pending_objects(finished: str = "") -> None:
@@ -364,7 +339,7 @@ def _apply_objects(module: str) -> None:
         try:
             if data:
                 module_objects.adopt(load(data, is_call=False)[0])
-            elif (entered()[1] or MainProgram()).setup.initializer:
+            elif _get_program().setup.initializer:
                 module_objects.record_state((module, name))
         except Exception as error:
             # The call may not use the object. If it refers to it, its own copy fails too.
@@ -417,7 +392,7 @@ def add_advice(error: BaseException) -> None:
     cannot_import = {"load", "<module>"} <= names and not isinstance(error, ImportError | SyntaxError)
     is_django = type(error).__name__ in ("AppRegistryNotReady", "ImproperlyConfigured")
     is_likely = cannot_copy or cannot_import or is_django or _is_unregistered_class(error, "load" in names)
-    if is_likely and not (entered()[1] or MainProgram()).setup.source:
+    if is_likely and not _get_program().setup.source:
         note = f"your main program has not run in this call's process\ntry: {_setup_hint(is_django)}"
         # Avoid `add_note`: the class may forbid attribute assignment.
         vars(error).setdefault("__notes__", []).append(note)
@@ -438,9 +413,10 @@ def _is_unregistered_class(error: BaseException, is_loading: bool) -> bool:
     text = " ".join(argument for argument in error.args if isinstance(argument, str))
     if not (is_loading or isinstance(error, KeyError) or re.search(r"(?i)regist|unknown|locate", text)):
         return False
-    names = _definitions.keys() & re.findall(r"\w+", text)
+    definitions = _get_program().definitions
+    names = definitions.keys() & re.findall(r"\w+", text)
     # Inspect the pickles, since loading a definition could import modules.
-    return any(set_class.__name__.encode() in _definitions[name] for name in names)
+    return any(set_class.__name__.encode() in definitions[name] for name in names)
 
 
 def _imported_module(trace: TracebackType | None) -> str:
@@ -455,17 +431,21 @@ def _imported_module(trace: TracebackType | None) -> str:
 
 def _load_definition(name: str) -> Any:
     """Unpickle a definition on first access."""
-    key = name, get_ident()
-    if name not in _definitions or key in _loading:
+    key, program = (name, get_ident()), _get_program()
+    if name not in program.definitions or key in _loading:
         raise AttributeError(f"module '__main__' has no attribute {name!r}")
     _loading.add(key)
     try:
-        value = load(_definitions[name], is_call=False)
+        value = load(program.definitions[name], is_call=False)
     finally:
         _loading.discard(key)
     if _links.get() is None:  # a running function may use the modules that this has imported
         _apply_pending_objects()
-    return _globals.setdefault(name, shared.setdefault(name, value))
+    value = generation.shared.setdefault(name, value)
+    if _globals.setdefault(name, value) is value:
+        generation.update_stamp(name, program.stamps.get(name, NO_STAMP))
+        generation.loaded.add(name)
+    return _globals[name]
 
 
 def _get_attribute(name: str) -> Any:
@@ -485,14 +465,14 @@ def variables(complete: bool) -> dict[str, Any]:
             bypass ``__main__.__getattr__``.
     """
     if complete:
-        load_if_possible(_definitions)
+        load_if_possible(_get_program().definitions)
     return _globals
 
 
 def load_if_possible(names: Iterable[str]) -> None:
     """Load definitions that a function may need, ignoring failures such as a module missing on this node."""
     for name in names:
-        if name in _definitions and name not in _globals:
+        if name not in _globals and name in _get_program().definitions:
             with suppress(Exception):
                 _load_definition(name)
 
@@ -531,33 +511,14 @@ def define(name: str, value: object) -> object:
     return _globals.setdefault(name, value)
 
 
-def _update_stamp(name: str, stamp: str | None) -> bool:
-    """Record a stamp and return whether it changed. None always counts as a change."""
-    is_new = stamp is None or _stamps.get(name) != stamp
-    _stamps[name] = stamp
-    return is_new
-
-
-def _select_changed(
-    values: Mapping[str, Any], stamps: Mapping[str, str], namespace: Mapping[str, Any], prefix: str = ""
-) -> dict[str, Any]:
-    """Return the variables to assign: those that the submitter changed or that are missing from `namespace`."""
-    changed = {}
-    for name, value in values.items():
-        if _update_stamp(prefix + name, stamps.get(name)) or name not in namespace:
-            changed[name] = value
-            random_generators.adopt_id(owner_of(value), stamps.get(name, ""))
-    return changed
-
-
 def _set_globals(function: FunctionType, state: Any, *, is_new: bool = True) -> None:
     """Move the globals from cloudpickle's function state into the function's namespace. See `Link` for `is_new`."""
     stamps = state[1].pop("_stamps", {})
     used_globals, state[1]["__globals__"] = state[1]["__globals__"], {}
     if function.__globals__ is _globals:  # not so for a wrapper from another module's decorator
-        used_globals = _select_changed(used_globals, stamps, _globals)
+        used_globals = generation.select_changed(used_globals, stamps, _globals)
     if TABLE in stamps:
-        assigned = {name: stamps.get(name, "") for name in used_globals}
+        assigned = {name: stamps.get(name, NO_STAMP) for name in used_globals}
         _defer_link(Link(stamps[TABLE], function, assigned, is_new))
     function.__globals__.update(used_globals)
 
@@ -573,23 +534,34 @@ def sentinel(cls: type, object_id: int) -> object:
 def set_function(function: FunctionType, state: Any) -> None:
     """Restore a top-level ``__main__`` function. If it is already installed, keep its defaults and closure."""
     name = state[1]["__name__"]
-    _set_globals(function, state, is_new=shared.get(name) is not function)
-    if shared.get(name) is not function:
+    _set_globals(function, state, is_new=generation.shared.get(name) is not function)
+    if generation.shared.get(name) is not function:
         vars(function).clear()
         cloudpickle.function_setstate(function, state)
-        _globals[name] = shared[name] = function
-        _load_annotations(function)
+        _bind(name, function)
+
+
+def _bind(name: str, value: FunctionType | type) -> None:
+    _globals[name] = generation.shared[name] = value
+    generation.loaded.discard(name)
+    _load_annotations(value)
 
 
 @pickled
 def set_attributes(cls: type, state: Any) -> None:
     """Restore the state of a class that was pickled by value, unless it has returned to the process that defined it."""
+    _restore_class(cls, state[0], set(state[0]))
+
+
+def _restore_class(cls: type, attributes: dict[str, Any], names: Iterable[str]) -> None:
+    """Assign a class's attributes. `names` also has those that the submitter has sent unchanged."""
     if is_original.setdefault(cls, False):
         return  # copied methods would be disconnected from their module's globals
-    members = state[0].pop(MEMBERS, {})
-    cloudpickle.class_setstate(cls, state)
-    for name, attributes in members.items():
-        vars(getattr(cls, name)).update(attributes)
+    members = attributes.pop(MEMBERS, {})
+    with generation.receive_class(cls, names):
+        cloudpickle.class_setstate(cls, (attributes, {}))
+    for name, values in members.items():
+        vars(getattr(cls, name)).update(values)
     if cls.__qualname__ != cls.__name__:  # `set_class` does this for a top-level class, after binding it
         _load_annotations(cls)
 
@@ -598,29 +570,11 @@ def set_attributes(cls: type, state: Any) -> None:
 def set_class(cls: type, state: Any) -> None:
     """Restore a top-level ``__main__`` class. Its attributes are stamped and persist like globals."""
     attributes, stamps = state
-    _delete_stale_attributes(cls, stamps)
-    attributes = _select_changed(attributes, stamps, vars(cls), f"{id(cls)}.")
+    changed = generation.select_changed(attributes, stamps, vars(cls), f"{id(cls)}.")
     if TABLE in stamps:
-        _defer_link(Link(stamps[TABLE], cls, {name: stamps.get(name, "") for name in attributes}))
-    set_attributes(cls, (attributes, {}))
-    _class_attributes.setdefault(cls, set(vars(cls))).update(attributes)
-    _globals[cls.__name__] = shared[cls.__name__] = cls
-    _load_annotations(cls)
-
-
-def _delete_stale_attributes(cls: type, stamps: Mapping[str, str]) -> None:
-    """Delete the attributes that only an earlier generation has sent.
-
-    The submitter has deleted them, or set them to the inherited value, which cloudpickle omits.
-    """
-    names = _stamped_attributes.setdefault(cls, set())
-    for name in names - stamps.keys():
-        if _stamps.get(f"{id(cls)}.{name}") is None:
-            names.discard(name)
-            _class_attributes.get(cls, set()).discard(name)
-            if name in vars(cls):
-                type.__delattr__(cls, name)
-    names.update(stamps)
+        _defer_link(Link(stamps[TABLE], cls, {name: stamps.get(name, NO_STAMP) for name in changed}))
+    _restore_class(cls, changed, attributes)
+    _bind(cls.__name__, cls)
 
 
 @pickled
@@ -635,7 +589,11 @@ def set_defined_function(function: FunctionType, state: tuple[Sequence[str], Any
     cloudpickle.function_setstate(function, rest)
     for name in names:
         # Load eagerly, because global lookups bypass `__main__.__getattr__`.
-        if name in _definitions and name not in _globals and (name, get_ident()) not in _loading:
+        if (
+            name not in _globals
+            and name in _get_program().definitions
+            and (name, get_ident()) not in _loading
+        ):
             _load_definition(name)
     _load_annotations(function)
 
@@ -644,5 +602,5 @@ def set_defined_function(function: FunctionType, state: tuple[Sequence[str], Any
 def cached_function(function: Callable[..., Any], parameters: dict[str, Any], tracker_id: str) -> Any:
     """Reconstruct an ``lru_cache`` wrapper, reusing an earlier one so that its cache survives across calls."""
     wrapper = cloudpickle.lookup_class_or_track(tracker_id, lru_cache(**parameters)(function))
-    _cached_functions.add(wrapper)
+    generation.cached_functions[wrapper] = tracker_id
     return wrapper
