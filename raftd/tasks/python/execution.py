@@ -51,7 +51,7 @@ def run_call(ctx: TaskContext) -> bytes:
     # Lazy: servers import this module to validate submissions.
     from raftd.tasks.python.pickling.pickles import dump_result
     from raftd.tasks.python.reporting.call_logging import begin_call
-    from raftd.tasks.python.state.main_program import load, missing_module, set_up
+    from raftd.tasks.python.state.main_program import load, load_call, missing_module, set_up
 
     pid = os.getpid()
     function: Any = None
@@ -60,7 +60,7 @@ def run_call(ctx: TaskContext) -> bytes:
         begin_call(set_up)
         if is_first_call:
             ctx._leftovers.reset()  # what the initializer started is meant to last
-        function, positional, keywords = load(ctx.payload)
+        function, positional, keywords = load_call(load, ctx.payload)
         try:
             result = invoke(function, *positional, **keywords)
         finally:

@@ -266,6 +266,19 @@ PROGRAMS = {
         assert call(parent) == [dict(a=a, b=3) for a in range(10)]
         assert warned("project.CFG", "replaced") == 1
         """,
+    "marker with a method is one object in globals and defaults": """
+        class Marker:
+            def describe(self): pass
+        AUTO = Marker()
+        COSTS = {AUTO: 1}
+        def first(mode=AUTO): return mode is AUTO
+        def second(mode=AUTO): return first(mode), COSTS.get(AUTO)
+        assert call(first) and call(second) == (True, 1)
+        """,
+    "large argument is not the global": """
+        rows = [bytes(500_000)]
+        assert call(lambda copy: copy.clear() or len(rows), rows) == 1
+        """,
 }
 
 

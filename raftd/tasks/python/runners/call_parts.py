@@ -32,14 +32,14 @@ class FutureValue:
 @pickled
 def call_in_parts(steps: Sequence[Step]) -> Any:
     """Run a pickled call that was sent in parts."""
-    fn, args, kwargs = load_steps(steps)
+    fn, args, kwargs = _load_call(steps)
     return fn(*args, **kwargs)
 
 
 @pickled
 def call_with_values(steps: Sequence[Step], values: Sequence[Any]) -> Any:
     """Run a pickled call, replacing each `FutureValue` argument with its entry in `values`."""
-    fn, args, kwargs = load_steps(steps)
+    fn, args, kwargs = _load_call(steps)
 
     def resolve(argument: Any) -> Any:
         return values[argument.number] if isinstance(argument, FutureValue) else argument
@@ -56,6 +56,12 @@ def load_steps(steps: Sequence[Step]) -> Any:
         return load(steps[0])
     with io.BufferedReader(_ChainedReader(map(_open_step, steps))) as file:
         return load(file)
+
+
+def _load_call(steps: Sequence[Step]) -> Any:
+    from raftd.tasks.python.state.main_program import load_call  # lazy: it imports cloudpickle
+
+    return load_call(load_steps, steps)
 
 
 def _open_step(step: Step) -> io.BytesIO | io.RawIOBase:

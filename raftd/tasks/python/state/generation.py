@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from raftd.tasks import cloudpickle
 from raftd.tasks.python.state import random_generators
-from raftd.tasks.python.state.module_index import owner_of
+from raftd.tasks.python.state.module_index import has_identity, owner_of
 
 FIRST_GENERATION = ""
 """The generation of a task without ``GLOBALS_VARIABLE``."""
@@ -41,6 +41,7 @@ class Generation:
         stamps: the latest stamp received for each global and class attribute.
         shared: the functions, classes and loaded definitions that have the same name in the submitter's ``__main__``.
         loaded: the globals whose values come from definitions, and not from a call.
+        assigned_ids: those of the mutable objects that the current call has assigned to variables.
         cached_functions: the ``lru_cache`` wrappers, with cloudpickle's ids for them.
     """
 
@@ -49,6 +50,7 @@ class Generation:
         self.stamps: dict[str, str] = {}
         self.shared: dict[str, object] = {}
         self.loaded: set[str] = set()
+        self.assigned_ids: set[int] = set()
         self.cached_functions: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         self._classes: WeakKeyDictionary[type, _ClassAttributes] = WeakKeyDictionary()
         self._received_classes: WeakSet[type] = WeakSet()
@@ -104,6 +106,8 @@ class Generation:
             if self.update_stamp(prefix + name, stamp) or name not in namespace:
                 changed[name] = value
                 random_generators.adopt_id(owner_of(value), stamp)
+                if has_identity(value):
+                    self.assigned_ids.add(id(value))
         return changed
 
     @contextmanager

@@ -26,7 +26,7 @@ from _thread import get_ident
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache, lru_cache, partial
+from functools import lru_cache, partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from pathlib import Path
@@ -65,6 +65,7 @@ generation = Generation(FIRST_GENERATION)
 _globals: dict[str, Any] = vars(MAIN)
 _loading: set[tuple[str, int]] = set()  # (name, thread id) of definitions being unpickled
 _pending_objects: dict[str, dict[str, bytes]] = {}  # the part of `MainProgram.module_objects` not yet applied
+_sentinels: dict[tuple[type, int], object] = {}
 
 _NO_PROGRAM = MainProgram()
 
@@ -266,6 +267,18 @@ def load(data: bytes | BinaryIO, *, is_call: bool = True) -> Any:
         ENV_CHANGES.revert()
         for link in links:  # there are none unless it failed
             _discard_link(link)
+
+
+def load_call(loader: Callable[[Any], Any], source: object) -> Any:
+    """Return ``loader(source)``, a function with its arguments, of which none is a global.
+
+    An object that is both has one copy in the pickle. If the global has taken that, a second load provides another.
+    """
+    assigned_ids = generation.assigned_ids = set()
+    _, args, kwargs = call = loader(source)
+    if assigned_ids and not assigned_ids.isdisjoint(map(id, (*args, *kwargs.values()))):
+        return loader(source)
+    return call
 
 
 def installed_state() -> tuple[list[object], object]:
@@ -524,10 +537,12 @@ def _set_globals(function: FunctionType, state: Any, *, is_new: bool = True) -> 
 
 
 @pickled
-@cache
 def sentinel(cls: type, object_id: int) -> object:
-    """Return the local counterpart of a submitter's sentinel object, preserving its identity across calls."""
-    return object.__new__(cls)
+    """Return the local counterpart of a submitter's sentinel. It is the same object until a call sets an attribute."""
+    key = cls, object_id
+    if key not in _sentinels or object.__getstate__(_sentinels[key]) is not None:
+        _sentinels[key] = object.__new__(cls)
+    return _sentinels[key]
 
 
 @pickled
