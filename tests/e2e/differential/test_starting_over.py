@@ -279,6 +279,13 @@ PROGRAMS = {
         rows = [bytes(500_000)]
         assert call(lambda copy: copy.clear() or len(rows), rows) == 1
         """,
+    "attribute of a nested class starts over": """
+        class Config:
+            class Train: rate = 1
+        @functools.cache
+        def cached(): return Config.Train.rate
+        assert [call(cached) for Config.Train.rate in (1, 2, 3)] == [1, 2, 3]
+        """,
 }
 
 

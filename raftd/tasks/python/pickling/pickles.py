@@ -456,16 +456,18 @@ class CallPickler(_Pickler):
             if value.__module__ not in MAIN_NAMES:
                 return super().reducer_override(value)
             factory, values, (attributes, _), *_ = reduced = _reduce_class(value)
-            if not self.is_attribute(value):
+            is_top_level = self.is_attribute(value)
+            if not (is_top_level or _is_resolvable(value, self.main)):
                 return reduced
             # Skip metadata such as ``__dataclass_fields__``, which is large and never holds user state.
             stateful = {name: item for name, item in attributes.items() if name[:2] != "__" or callable(item)}
             stamps = self._fingerprint_all(stateful, "the attribute {} of the class {}", value)
-            self._record_carried(stateful, f"{value.__name__}.")
+            path = value.__name__ if is_top_level else value.__qualname__
+            self._record_carried(stateful, f"{path}.")
             # A protocol's subclass gains an `__init__` when it is first instantiated.
-            self.carried[f"{value.__name__}.__dict__"] = Stamp(
-                " ".join(sorted(stateful.keys() - {"__init__"}))
-            )
+            self.carried[f"{path}.__dict__"] = Stamp(" ".join(sorted(stateful.keys() - {"__init__"})))
+            if not is_top_level:
+                return reduced
             if table := self.build_table(stateful.values()):
                 stamps[TABLE] = table
             return factory, values, (attributes, stamps), None, None, main_program.set_class
