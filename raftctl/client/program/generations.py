@@ -20,7 +20,14 @@ from msgspec.structs import replace
 from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup
 from raftctl.client.program.modules import MODULE_TRACKER
 from raftd.spec.task_variables import GLOBALS_VARIABLE, RELOADS_VARIABLE
-from raftd.tasks.environment.runtime_env import MainProgram, ModuleObjects, entered, own_modules, own_places
+from raftd.tasks.environment.runtime_env import (
+    SENT_ON_USE,
+    MainProgram,
+    ModuleObjects,
+    entered,
+    own_modules,
+    own_places,
+)
 from raftd.tasks.python.reporting.call_warnings import issue_once
 from raftd.tasks.python.state import random_generators
 from raftd.tasks.python.state.stamps import Stamps, ValueKey
@@ -146,7 +153,7 @@ class Generations:
     def _mark_lost_objects(self, program: MainProgram) -> MainProgram:
         """Make new processes warn if they lack an object that the old ones had. A checksum could miss that."""
         for module, name in self._abandoned:
-            if module in program.checksums and self._tables.get(module, {}).get(name) == b"":
+            if module in program.checksums and self._tables.get(module, {}).get(name) == SENT_ON_USE:
                 variables = program.checksums[module] | {name: LOST}
                 program = replace(program, checksums=program.checksums | {module: variables})
         return program
@@ -203,7 +210,12 @@ class Generations:
     def list_snapshot_objects(self) -> list[tuple[str, str]]:
         """Return the homes of the objects whose state every call carries."""
         tables = self._program.module_objects
-        return [(module, name) for module in tables for name, data in tables[module].items() if data]
+        return [
+            (module, name)
+            for module in tables
+            for name, data in tables[module].items()
+            if data != SENT_ON_USE
+        ]
 
     # --- starting over ----------------------------------------------------------------------------------------------
 
@@ -213,7 +225,8 @@ class Generations:
         self.number += 1
         if new_processes:
             self._process_number, self._is_started = self.number, False
-            self._abandoned.update(list_own_objects(self._received))
+            objects = (key for key, stamp in self._received.items() if not stamp.generator_state)
+            self._abandoned.update(list_own_objects(objects))  # generators have their own warning
             self._received, self._tables, self._checked = {}, {}, ()
             MAIN_TRACKER.invalidate()
         else:

@@ -59,6 +59,9 @@ class Forwarding(Struct, frozen=True):
 
 ModuleObjects: TypeAlias = dict[str, dict[str, bytes]]
 
+SENT_ON_USE = b""
+"""Replaces the table of an object that travels only with the calls that refer to it."""
+
 
 class MainProgram(Struct):
     """A snapshot of the submitter's ``__main__`` module and Python settings.
@@ -81,8 +84,8 @@ class MainProgram(Struct):
         forwarding: None unless the submitter asks for log records (``raftd.tasks.python.reporting.call_logging``).
         library_settings: see ``raftd.tasks.python.state.library_settings``.
         module_objects: the pickled table (``state.module_objects``) of each module attribute that ``__main__``
-            refers to, by module and name. It is empty if the object is too expensive to pickle. Modules without tables
-            are those whose import may have changed these objects.
+            refers to, by module and name. It is `SENT_ON_USE` for random generators and expensive objects. Modules
+            without tables are those whose import may have changed these objects.
         virtual_env: the real path of the virtual environment, if any.
         checksums: those of the variables in the user's modules, by module and name (``state.unsent_state``).
     """

@@ -34,7 +34,11 @@ def load(): return open("input").read()
 NOISE = """
 import random
 rng = random.Random(0)
-def draw(): return rng.random()
+unseeded = random.Random()
+SCALE = [1]
+def draw(): return SCALE[0] * rng.random()
+def draw_unseeded(): return unseeded.random()
+def seed(number): unseeded.seed(number)
 """
 
 PRELUDE = """
@@ -164,9 +168,9 @@ PROGRAMS = {
         """,
     "importing another module keeps the process": """
         pid = call(os.getpid)
-        from noise import draw, rng
-        rng.seed(5)
-        assert (call(draw), call(os.getpid)) == (rng.random(), pid)
+        from noise import SCALE, draw
+        SCALE[0] = 5
+        assert (call(draw), call(os.getpid)) == (draw(), pid)
         """,
     "reload is not reported as a change": """
         import importlib
@@ -285,6 +289,33 @@ PROGRAMS = {
         @functools.cache
         def cached(): return Config.Train.rate
         assert [call(cached) for Config.Train.rate in (1, 2, 3)] == [1, 2, 3]
+        """,
+    "executors draw different numbers from an unseeded generator": """
+        from noise import draw_unseeded, unseeded
+        numbers = set()
+        for _ in range(4):
+            with Pool() as pool: numbers.add(pool.submit(draw_unseeded).result())
+        assert len(numbers) == 4 and not messages
+        """,
+    "seed travels only with a call that refers to the generator": """
+        from noise import draw, rng
+        rng.seed(5)
+        assert call(lambda: rng.random()) == random.Random(5).random() and not messages
+        with Pool() as pool:
+            assert pool.submit(draw).result() == random.Random(0).random()
+            assert warned("may not see", "noise.rng") == 1
+            rng.seed(6)
+            new_name = 1
+            pool.submit(draw).result()
+            assert warned("reseeded", "noise.rng") == 1
+        """,
+    "first reference to a generator keeps the process's seed and draws": """
+        from noise import draw, rng, seed, unseeded
+        expected = random.Random(0)
+        assert [call(draw), call(lambda: rng.random())] == [expected.random(), expected.random()]
+        with Pool(initializer=seed, initargs=[7]) as pool:
+            assert pool.submit(lambda: unseeded.random()).result() == random.Random(7).random()
+        assert not messages
         """,
 }
 

@@ -29,7 +29,7 @@ from weakref import WeakKeyDictionary
 
 from raftd.errors import InvalidArguments
 from raftd.tasks import cloudpickle
-from raftd.tasks.environment.runtime_env import ModuleObjects, own_places
+from raftd.tasks.environment.runtime_env import SENT_ON_USE, ModuleObjects, own_places
 from raftd.tasks.python import type_hints
 from raftd.tasks.python.pickling import pickling_time
 from raftd.tasks.python.pickling.pickle_parts import known_part
@@ -790,7 +790,8 @@ def dump_module_objects(homes: Iterable[Home], previous: ModuleObjects) -> tuple
     for (module, name), value in INDEX.find(map(module_index.object_at, homes), reread=()).items():
         if type(value) is not object and not module_index.is_per_process((module, name), value):
             objects = tables.setdefault(module, {})
-            objects[name] = objects.get(name) or _dump_table((module, name), value, stamps)
+            if objects.get(name, SENT_ON_USE) == SENT_ON_USE:
+                objects[name] = _dump_table((module, name), value, stamps)
     if not tables:
         return {}, {}
     importers = [*INDEX.list_watched(), *(module.partition(".")[0] for module in tables)]
@@ -808,6 +809,7 @@ def _dump_table(home: Home, value: Any, stamps: Stamps) -> bytes:
         pickler = _DefinitionPickler(buffer, None, is_needed=is_library)
         pickler.dump((pickler.build_table([value]),))
     except (Exception, SystemExit):  # a call that uses the object carries it, or reports the error
-        return b""
+        return SENT_ON_USE
     stamps.update(pickler.carried)
-    return buffer.getvalue()
+    # With the state of an unseeded generator, all processes would draw the same numbers.
+    return SENT_ON_USE if random_generators.is_generator(owner_of(value)) else buffer.getvalue()

@@ -105,6 +105,8 @@ def _describe_library_object(value: Any, package: str, name: str) -> object:
             return value.shape, value.flat[:_MAX_ITEMS].tolist()
         case "numpy", "Generator":
             return _outline(value.bit_generator.state, (), _MAX_ITEMS, 0)
+        case "numpy", "RandomState":
+            return _outline(value.get_state(legacy=False), (), _MAX_ITEMS, 0)
         case "random", "Random":
             return hash(value.getstate()[1])
     return name

@@ -41,6 +41,7 @@ from raftd.tasks.environment import tracebacks
 from raftd.tasks.environment.env_changes import EnvChanges
 from raftd.tasks.environment.import_hooks import when_imported
 from raftd.tasks.environment.runtime_env import (
+    SENT_ON_USE,
     SETUP,
     MainProgram,
     Setup,
@@ -54,7 +55,9 @@ from raftd.tasks.python.coroutines import invoke
 from raftd.tasks.python.reporting import call_warnings, missing_files
 from raftd.tasks.python.state import library_settings, module_objects, unsent_state
 from raftd.tasks.python.state.generation import FIRST_GENERATION, NO_STAMP, Generation
+from raftd.tasks.python.state.module_index import object_at, owner_of
 from raftd.tasks.python.state.module_objects import TABLE, Link
+from raftd.tasks.python.state.random_generators import is_generator
 
 MAIN = ModuleType("__main__")
 """The module that ``enter`` installs as ``__main__``."""
@@ -350,9 +353,9 @@ def _apply_objects(module: str) -> None:
         return
     for name, data in tables.items():
         try:
-            if data:
+            if data != SENT_ON_USE:
                 module_objects.adopt(load(data, is_call=False)[0])
-            elif _get_program().setup.initializer:
+            elif _get_program().setup.initializer or is_generator(owner_of(object_at((module, name)))):
                 module_objects.record_state((module, name))
         except Exception as error:
             # The call may not use the object. If it refers to it, its own copy fails too.

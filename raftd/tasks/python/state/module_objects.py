@@ -151,6 +151,8 @@ def _update(home: Home, copy: Any, originals: Originals) -> None:
         if state in _baselines.get(id(target), ()) or state == _digest(target):
             _baselines.setdefault(id(target), (state,))
             return
+        if home not in _stamps and random_generators.is_generator(target) and _has_changed(target):
+            return  # this process has seeded it or drawn from it, and continues
         if _can_assign(original, copy):
             _warn_if_changed(home)
             object_state.assign(target, source, _homes_by_id())
@@ -163,8 +165,13 @@ def _update(home: Home, copy: Any, originals: Originals) -> None:
 def _warn_if_changed(home: Home) -> None:
     """Drop the baseline of an object that is about to be overwritten, and warn if this process has changed it."""
     target, name = owner_of(_originals[home]), ".".join(home)
-    if (baseline := _baselines.pop(id(target), ())) and _digest(target) not in baseline:
+    if _has_changed(target):
         call_warnings.print_and_warn_once(f"replacement of {name}", _REPLACED_WARNING.format(name))
+    _baselines.pop(id(target), None)
+
+
+def _has_changed(target: Any) -> bool:
+    return id(target) in _baselines and _digest(target) not in _baselines[id(target)]
 
 
 def _can_assign(original: Any, copy: Any) -> bool:

@@ -22,7 +22,7 @@ _WARNING = (
 
 # Variables that a module computes from these names are meant to differ.
 _PROCESS_NAMES = """time time_ns monotonic perf_counter now utcnow today getpid uuid1 uuid4 urandom secrets
-    Random() default_rng() random() rand randn randint uniform normal choice choices getrandbits
+    Random() RandomState() default_rng() random() rand randn randint uniform normal choice choices getrandbits
     tempfile mkdtemp isatty get_terminal_size stdin stdout stderr cuda getcwd cwd"""
 _MACHINE_NAMES = """__file__ __path__ abspath realpath resolve home expanduser which environ getenv env gethostname
     platform getuser getuid cpu_count executable version_info"""
