@@ -55,7 +55,6 @@ from raftctl.client.models import Accepted, Task
 from raftctl.client.process import weak_sets
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
-from raftctl.client.program.generations import Generations
 from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.reads.follower_reads import FollowerReads
@@ -142,9 +141,7 @@ class Connection:
         self, options: Mapping[str, Any], setup: ExecutorSetup | None = None, client_id: str = ""
     ) -> CallSubmitter:
         """Return a submitter for an executor's calls. See `Caller.with_options` for the options."""
-        runtime_env = self.runtime_env
-        if setup is not None:
-            runtime_env = runtime_env.with_options(setup=setup, generations=Generations(setup))
+        runtime_env = self.runtime_env.for_executor(setup)
         return CallSubmitter(self.maps, runtime_env, client_id=client_id).with_options(dict(options))
 
     async def keep_alive(self, client_id: str) -> float:

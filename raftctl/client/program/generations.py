@@ -75,6 +75,7 @@ class Generations:
         self._received: Stamps = {}
         self._generators: dict[ValueKey, tuple[str, int]] = {}  # each id, and the generation that copied it
         self._tables: ModuleObjects = {}
+        self._small_objects: list[tuple[str, str]] = []  # the user's objects whose state is in the tables
         self._abandoned: set[tuple[str, str]] = set()  # the user's objects that earlier processes received
         self._is_started = False  # whether a call may have reached the current processes
         # The program as of the last check.
@@ -125,15 +126,20 @@ class Generations:
         """Check all imported objects before the next call."""
         self._checked = ()
 
-    def refresh(self, environ: Mapping[bytes, bytes]) -> MainProgram:
+    def refresh(self, environ: Mapping[bytes, bytes], *, checks_small_objects: bool) -> MainProgram:
         """Return the main program with this generation's setup and imported objects, after starting over if necessary.
 
-        This runs for every call, so it checks the objects only with each new snapshot of ``__main__``.
+        This runs for every call, so it checks all objects only with each new snapshot of ``__main__``.
+
+        Args:
+            checks_small_objects: whether to check the user's small objects even without one.
 
         Raises:
             Exception: the initializer cannot be pickled.
         """
         main = MAIN_TRACKER.refresh()
+        if checks_small_objects and self._small_objects and self._checked:
+            self._check_small_objects()
         if self._checked == (main, MAIN_TRACKER.version, MODULE_TRACKER.reloads, environ):
             return self._program
         if self._is_started:
@@ -146,9 +152,16 @@ class Generations:
         program = self._setup.add_to(program) if self._setup else program
         if program != self._program:
             self._program = program
+        self._small_objects = [] if self._joins_parent() else list_own_objects(self.list_snapshot_objects())
         self._environ, self._reloads, self._modules = environ, MODULE_TRACKER.reloads, set(sys.modules)
         self._checked = main, MAIN_TRACKER.version, self._reloads, environ
         return self._program
+
+    def _check_small_objects(self) -> None:
+        from raftd.tasks.python.pickling.pickles import stamp_homes
+
+        if list_changed(stamp_homes(self._small_objects), self._received):
+            self.invalidate()
 
     def _mark_lost_objects(self, program: MainProgram) -> MainProgram:
         """Make new processes warn if they lack an object that the old ones had. A checksum could miss that."""

@@ -107,6 +107,7 @@ class _Options(Record):
         send_modules: whether to send local modules to remote machines.
         forward_output: whether this program receives its calls' output and log records.
         extra_env: the distinct `env` values of a batch that has job arrays, or tasks with different variables.
+        is_executor: whether the calls are those of an executor or joblib, rather than a client.
         setup: the executor's interpreter setup; None if the calls use the program's shared interpreters.
         generations: what those interpreters have received.
     """
@@ -118,6 +119,7 @@ class _Options(Record):
     send_modules: bool = True
     forward_output: bool = False
     extra_env: tuple[_Variables, ...] = ()
+    is_executor: bool = False
     setup: ExecutorSetup | None = None
     generations: Generations = SHARED_GENERATIONS
 
@@ -271,7 +273,7 @@ class RuntimeEnvPacker:
         return self._options.forward_output
 
     def with_options(self, **changes: Any) -> RuntimeEnvPacker:
-        """Return a copy with a different `cwd`, `inherit_env`, `env`, `send_modules`, `forward_output` or `setup`.
+        """Return a copy with other `_Options`, such as `cwd` or `env`.
 
         Raises:
             InvalidRequest: the directory does not exist, or an environment variable is invalid.
@@ -280,6 +282,11 @@ class RuntimeEnvPacker:
         variant = RuntimeEnvPacker(self._state_dir, self._cluster, replace(self._options, **changes))
         variant._add_directory(RuntimeEnv())  # raises InvalidRequest if the directory does not exist
         return variant
+
+    def for_executor(self, setup: ExecutorSetup | None) -> RuntimeEnvPacker:
+        """Return a copy for an executor. Without `setup`, it shares the processes of the program's clients."""
+        generations = self.generations if setup is None else Generations(setup)
+        return self.with_options(is_executor=True, setup=setup, generations=generations)
 
     def shared_submitter_id(self, owner: str | None) -> str:
         """Return the id for calls without an executor's own processes. `owner` is None for the default.
@@ -413,7 +420,11 @@ class RuntimeEnvPacker:
         version = (
             MODULE_TRACKER.refresh() if is_function else 0
         )  # first, because a reload starts a generation
-        main = self.generations.refresh(variables) if is_function else None
+        main = (
+            self.generations.refresh(variables, checks_small_objects=not options.is_executor)
+            if is_function
+            else None
+        )
         cache_key = (version, main, cwd, variables, limits)
         if cache_key != self._cache_key:
             spec = self.capture()

@@ -147,9 +147,11 @@ PROGRAMS = {
         futures = [client.call(lambda: (CFG["a"], project.read())) for CFG["a"] in (1, 1, 2, 2, 1)]
         assert client.gather(futures) == [(1, 1), (1, 1), (2, 2), (2, 2), (1, 1)]
         """,
-    "counter that no call uses costs no process": """
+    "counter that no call uses costs an executor or a map no process": """
         from project import stats
-        assert len({call(os.getpid) for stats["rows"] in range(6)}) == 1
+        with Pool() as pool:
+            assert len({pool.submit(os.getpid).result() for stats["rows"] in range(6)}) == 1
+        assert len(set(client.gather(client.map(project.apply, (os.getpid for stats["rows"] in range(6)))))) == 1
         assert not messages
         """,
     "new client checks the objects that no call refers to": """
@@ -316,6 +318,13 @@ PROGRAMS = {
         with Pool(initializer=seed, initargs=[7]) as pool:
             assert pool.submit(lambda: unseeded.random()).result() == random.Random(7).random()
         assert not messages
+        """,
+    "each of a client's calls and maps checks the imported objects": """
+        from project import CFG, apply, read
+        assert [call(read) for CFG["a"] in (2, 3, 4, 5)] == [2, 3, 4, 5]
+        for caller in client, client.with_options(name="reads"):
+            assert [caller.map(apply, [read])[0].result() for CFG["a"] in (6, 7, 8)] == [6, 7, 8]
+        assert call(os.getpid) == call(os.getpid)
         """,
 }
 
