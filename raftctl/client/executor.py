@@ -144,8 +144,10 @@ class RaftExecutor(concurrent.futures.Executor):
         endpoints = find_endpoints(cluster, address, token)
         setup = None
         imports_main = bool(max_tasks_per_child) or _imports_main(mp_context)
-        is_nested = entered()[1] is not None  # its calls need the state that their parent's initializer sets
-        if imports_main or initializer is not None or not (self._shares_processes or is_nested):
+        parent = entered()[1]
+        # Nested calls need the state that their parent's initializer or main file sets.
+        joins_parent = parent is not None and bool(parent.setup.initializer or parent.setup.source)
+        if imports_main or initializer is not None or not (self._shares_processes or joins_parent):
             setup = ExecutorSetup(imports_main, initializer, initargs, max_tasks_per_child)
         client_id = os.urandom(8).hex() if cancel_on_disconnect else ""
         self._pool = _Pool(

@@ -147,7 +147,7 @@ class Generations:
         if not self._is_started:
             main = MAIN_TRACKER.refresh()  # a restart takes a new snapshot
             self._start()
-        program = replace(main, module_objects=self._tables) if self._tables else main
+        program = self._add_tables(main) if self._tables else main
         program = self._mark_lost_objects(program)
         program = self._setup.add_to(program) if self._setup else program
         if program != self._program:
@@ -162,6 +162,13 @@ class Generations:
 
         if list_changed(stamp_homes(self._small_objects), self._received):
             self.invalidate()
+
+    def _add_tables(self, program: MainProgram) -> MainProgram:
+        inherited = (
+            program.module_objects
+        )  # a nested executor's parent may not have imported all these modules
+        tables = {module: inherited.get(module, {}) | objects for module, objects in self._tables.items()}
+        return replace(program, module_objects=inherited | tables)
 
     def _mark_lost_objects(self, program: MainProgram) -> MainProgram:
         """Make new processes warn if they lack an object that the old ones had. A checksum could miss that."""
@@ -208,7 +215,10 @@ class Generations:
 
         if self._setup is not None and self._setup.imports_main:
             return {}, {}
-        return dump_module_objects(MAIN_TRACKER.homes, self._tables)
+        homes = MAIN_TRACKER.homes
+        if self._setup is not None and (parent := entered()[1]) is not None:
+            homes = {(module, name) for module, tables in parent.module_objects.items() for name in tables}
+        return dump_module_objects(homes, self._tables)
 
     def _list_changed_variables(self, environ: Mapping[bytes, bytes]) -> list[str]:
         if self._setup is not None and _is_script():

@@ -326,6 +326,28 @@ PROGRAMS = {
             assert [caller.map(apply, [read])[0].result() for CFG["a"] in (6, 7, 8)] == [6, 7, 8]
         assert call(os.getpid) == call(os.getpid)
         """,
+    "nested executor is a new pool": """
+        from project import model
+        @functools.cache
+        def load(): return NAME
+        def score(): return load() + project.model.score()
+        def job():
+            global NAME
+            scores = []
+            for NAME in "abcdef":
+                project.model.use(NAME)
+                with Pool() as pool: scores.append(pool.submit(score).result())
+            return "".join(scores)
+        assert client.future(client.enqueue(job).task_id).result() == "aAbBcCdDeEfF"
+        assert not messages
+        """,
+    "nested executor keeps the state of its parent's initializer": """
+        def set_up(): project.CFG["a"] = 7
+        def parent():
+            with Pool() as nested: return nested.submit(project.read).result()
+        with Pool(initializer=set_up) as pool:
+            assert pool.submit(parent).result() == 7
+        """,
 }
 
 
