@@ -221,7 +221,7 @@ class Generations:
         return dump_module_objects(homes, self._tables)
 
     def _list_changed_variables(self, environ: Mapping[bytes, bytes]) -> list[str]:
-        if self._setup is not None and _is_script():
+        if self._setup is not None and is_script():
             return []  # a process pool keeps its processes too
         names = {os.fsdecode(name) for name, _ in environ.items() ^ self._environ.items()}
         return [
@@ -265,10 +265,10 @@ class Generations:
                 self._warn_about_module_generators()
 
     def _warn_about_restart(self, name: str, *, new_processes: bool) -> None:
-        if not (new_processes or _is_script()):
+        if not (new_processes or is_script()):
             return  # rerunning an edited cell is routine, and repeats no imports
         self.restart_counts[name] += 1
-        is_pool = self._runs_setup() or (self._setup is not None and _is_script())
+        is_pool = self._runs_setup() or (self._setup is not None and is_script())
         if self.restart_counts[name] == (1 if is_pool else WARNING_RESTARTS):
             how = "in new processes" if new_processes else "with new copies of all globals"
             if self._runs_setup():
@@ -329,5 +329,6 @@ def _warn_rewound(name: str) -> None:
     issue_once(f"restart of {name}", _REWOUND_GENERATOR_WARNING.format(name))
 
 
-def _is_script() -> bool:
+def is_script() -> bool:
+    """Return whether the program has a main file, unlike a notebook."""
     return "__file__" in vars(sys.modules["__main__"])

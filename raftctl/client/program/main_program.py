@@ -9,7 +9,7 @@ import pickle
 import sys
 import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from types import FunctionType
 from typing import TYPE_CHECKING, Any
@@ -20,7 +20,14 @@ from raftctl.client.process.identity import new_submitter_id
 from raftctl.client.program.modules import MODULE_TRACKER
 from raftctl.client.serialization.parts import pickle_call
 from raftd.base.paths import is_file
-from raftd.tasks.environment.runtime_env import Forwarding, MainProgram, Setup, entered, is_installed
+from raftd.tasks.environment.runtime_env import (
+    DEFAULT_DECIMAL_CONTEXT,
+    Forwarding,
+    MainProgram,
+    Setup,
+    entered,
+    is_installed,
+)
 from raftd.tasks.python.state import library_settings
 from raftd.tasks.python.state.stamps import Home, Stamps
 
@@ -137,7 +144,6 @@ class MainTracker:
             definitions={name: definition.data for name, definition in definitions.items()},
             stamps={name: definition.stamp for name, definition in definitions.items()},
             recursion_limit=sys.getrecursionlimit(),
-            decimal_context=_decimal_context(),
             extensions=tuple(name for name in _EXTENSIONS if name in sys.modules),
             checksums=MODULE_TRACKER.checksums(),
         )
@@ -259,14 +265,19 @@ def _ipython_names(variables: Mapping[str, Any]) -> Collection[str]:
     return names
 
 
-def _decimal_context() -> bytes:
-    """Return the pickled ``decimal`` context, or empty bytes if it is the default."""
-    if "decimal" not in sys.modules:
-        return b""
+def dump_decimal_context() -> bytes:
+    """Return ``MainProgram.decimal_context`` for this thread."""
+    get_context = getattr(sys.modules.get("decimal"), "getcontext", None)
+    return DEFAULT_DECIMAL_CONTEXT if get_context is None else _dump_current_context(str(get_context()))
+
+
+@lru_cache(maxsize=16)
+def _dump_current_context(_cache_key: str) -> bytes:
     from decimal import Context, getcontext
 
-    context = getcontext()
-    return b"" if str(context) == str(Context()) else pickle.dumps(context)
+    context = getcontext().copy()
+    context.clear_flags()  # they record earlier operations, and are no setting
+    return DEFAULT_DECIMAL_CONTEXT if str(context) == str(Context()) else pickle.dumps(context)
 
 
 def _hash_seed() -> str:

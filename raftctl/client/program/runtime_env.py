@@ -24,8 +24,8 @@ from msgspec.structs import replace
 from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
 from raftctl.client.process.identity import current_submitter_id, submitter_id_for
-from raftctl.client.program.generations import SHARED_GENERATIONS, Generations
-from raftctl.client.program.main_program import ExecutorSetup, pin_to_virtual_env
+from raftctl.client.program.generations import SHARED_GENERATIONS, Generations, is_script
+from raftctl.client.program.main_program import ExecutorSetup, dump_decimal_context, pin_to_virtual_env
 from raftctl.client.program.modules import MODULE_TRACKER
 from raftctl.client.program.process_limits import process_limits
 from raftctl.client.submission import Submission, get_array
@@ -37,7 +37,7 @@ from raftd.spec.file_names import PINNED_PREFIX, PRIVATE_CWD, PROJECT, RUNTIME_E
 from raftd.spec.shells import USER_SHELLS
 from raftd.spec.submitter_ids import with_variant
 from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE, SHELL_VARIABLE
-from raftd.tasks.environment.runtime_env import SETUP, RuntimeEnv, encrypt, entered
+from raftd.tasks.environment.runtime_env import DEFAULT_DECIMAL_CONTEXT, SETUP, RuntimeEnv, encrypt, entered
 from raftd.tasks.python.state.stamps import Stamps
 
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
@@ -258,6 +258,7 @@ class RuntimeEnvPacker:
         self._cluster = cluster
         self._options = options
         self._cache_key: tuple[object, ...] | None = None
+        self._decimal_context = DEFAULT_DECIMAL_CONTEXT
         self.generations = options.generations
         self._encoded = self._packed = PackedEnv()  # without and with the generation
         self._variants: dict[_Options, RuntimeEnvPacker] = {}
@@ -425,12 +426,14 @@ class RuntimeEnvPacker:
             if is_function
             else None
         )
-        cache_key = (version, main, cwd, variables, limits)
+        if is_function and self._follows_decimal_context():
+            self._decimal_context = dump_decimal_context()
+        cache_key = (version, main, cwd, variables, limits, self._decimal_context)
         if cache_key != self._cache_key:
             spec = self.capture()
-            if main and not options.forward_output:
-                main = replace(main, forwarding=None)
-            spec.main = main
+            if main is not None:
+                forwarding = main.forwarding if options.forward_output else None
+                spec.main = replace(main, forwarding=forwarding, decimal_context=self._decimal_context)
             if limits is not None:
                 spec.umask, spec.limits = limits
             modules = b""
@@ -458,6 +461,16 @@ class RuntimeEnvPacker:
         elif is_function and self._packed.generation != self.generations.number:
             self._packed = self._with_generation()  # the same blob, so a sweep over a global uploads nothing
         return self._packed
+
+    def _follows_decimal_context(self) -> bool:
+        """Return whether a call gets this thread's context, rather than that of the previous call.
+
+        Like a forking pool, an executor keeps that of its first call, also when joblib submits from other threads.
+        Only a notebook's cells change it later.
+        """
+        if not self._options.is_executor or self._cache_key is None:
+            return True
+        return not is_script() and threading.current_thread() is threading.main_thread()
 
     def _with_generation(self) -> PackedEnv:
         env = {**self._encoded.env, **self.generations.task_variables()}

@@ -62,6 +62,9 @@ ModuleObjects: TypeAlias = dict[str, dict[str, bytes]]
 SENT_ON_USE = b""
 """Replaces the table of an object that travels only with the calls that refer to it."""
 
+DEFAULT_DECIMAL_CONTEXT = b""
+"""Stands for Python's default context, so that neither side has to import ``decimal``."""
+
 
 class MainProgram(Struct):
     """A snapshot of the submitter's ``__main__`` module and Python settings.
@@ -75,7 +78,7 @@ class MainProgram(Struct):
         executable: ``sys.executable``.
         definitions: functions, classes and constants by name, pickled individually.
         recursion_limit: ``sys.getrecursionlimit()``.
-        decimal_context: the pickled ``decimal.getcontext()``, if the program has customized it.
+        decimal_context: the pickled ``decimal.getcontext()``, or `DEFAULT_DECIMAL_CONTEXT`.
         extensions: modules to import up front for their side effects, since no function refers to them. For example,
             ``raftctl.joblib`` registers a joblib backend.
         stamps: each definition's fingerprint (``raftd.tasks.python.pickling.pickles.stamp``).
@@ -98,7 +101,7 @@ class MainProgram(Struct):
     executable: str = ""
     definitions: dict[str, bytes] = {}
     recursion_limit: int = 1000
-    decimal_context: bytes = b""
+    decimal_context: bytes = DEFAULT_DECIMAL_CONTEXT
     extensions: tuple[str, ...] = ()
     stamps: dict[str, str] = {}
     authkey: bytes = b""

@@ -348,6 +348,14 @@ PROGRAMS = {
         with Pool(initializer=set_up) as pool:
             assert pool.submit(parent).result() == 7
         """,
+    "client follows the decimal context, and an executor keeps its first": """
+        import decimal
+        def digits(): return len(str(decimal.Decimal(1) / 3)) - 2
+        with Pool() as pool:
+            with decimal.localcontext(prec=3):
+                assert (call(digits), pool.submit(digits).result()) == (3, 3)
+            assert (call(digits), pool.submit(digits).result()) == (28, 3)
+        """,
 }
 
 

@@ -41,6 +41,7 @@ from raftd.tasks.environment import tracebacks
 from raftd.tasks.environment.env_changes import EnvChanges
 from raftd.tasks.environment.import_hooks import when_imported
 from raftd.tasks.environment.runtime_env import (
+    DEFAULT_DECIMAL_CONTEXT,
     SENT_ON_USE,
     SETUP,
     MainProgram,
@@ -124,10 +125,11 @@ def _mirror(program: MainProgram, previous: MainProgram, directory: Path | None)
         sys.setrecursionlimit(program.recursion_limit)
     if program.authkey != previous.authkey and program.authkey:
         import_module("multiprocessing").current_process().authkey = program.authkey
-    if program.decimal_context not in (b"", previous.decimal_context):
+    if program.decimal_context != previous.decimal_context:
         import decimal  # lazy: rarely needed
 
-        decimal.setcontext(pickle.loads(program.decimal_context))
+        is_default = program.decimal_context == DEFAULT_DECIMAL_CONTEXT
+        decimal.setcontext(decimal.Context() if is_default else pickle.loads(program.decimal_context))
     for module, tables in program.module_objects.items():
         if tables != previous.module_objects.get(module):
             if module not in sys.modules and module not in _pending_objects:
