@@ -34,13 +34,14 @@ from raftd.tasks.python.state.stamps import Stamps, ValueKey
 from raftd.tasks.python.state.unsent_state import LOST
 
 WARNING_RESTARTS = 3
-"""Clients, joblib and a notebook's executors warn when one value has caused this many restarts."""
+"""A notebook warns when one value has caused this many restarts, unless they run an initializer again."""
 
 _IGNORED_VARIABLES = {"PYTEST_CURRENT_TEST"}
 """Their changes start no processes. Otherwise, each of a user's tests would repeat all imports."""
 
 _RESTART_WARNING = (
-    "your program changed or newly bound {name} after earlier calls, so later calls start over {how}\n"
+    "your program changed or newly bound {name} after earlier calls, so later calls start over {how}."
+    " They lose what earlier calls have cached or opened\n"
     "try: pass what changes as an argument; if calls do not need it, keep it in a function's local variable"
 )
 _GENERATOR_HINT = "try: pass a seed as an argument, and create the generator in the function"
@@ -268,8 +269,7 @@ class Generations:
         if not (new_processes or is_script()):
             return  # rerunning an edited cell is routine, and repeats no imports
         self.restart_counts[name] += 1
-        is_pool = self._runs_setup() or (self._setup is not None and is_script())
-        if self.restart_counts[name] == (1 if is_pool else WARNING_RESTARTS):
+        if self.restart_counts[name] == (1 if is_script() or self._runs_setup() else WARNING_RESTARTS):
             how = "in new processes" if new_processes else "with new copies of all globals"
             if self._runs_setup():
                 how += ", which run the initializer again"

@@ -78,7 +78,7 @@ PROGRAMS = {
         pid = call(os.getpid)
         for name in "abcde":
             assert call(score) == (name,) * 7, call(score)
-            assert warned("name", "start over") == (name >= "d")
+            assert warned("name", "start over") == (name != "a")
         assert call(os.getpid) == pid
         """,
     "the __init__ that a protocol adds does not start over": """
@@ -215,7 +215,7 @@ PROGRAMS = {
         own, holder = random.Random(0), [random.Random(0)]
         def draw(): return scale, CFG, own.random(), holder[0].random(), noise.draw()
         for scale in 1, 2: call(draw)
-        assert warned("rewinds", "holder") == len(messages) == 1
+        assert warned("rewinds", "holder") == warned("rewinds") == 1
         CFG["a"] = 2
         call(draw)
         assert warned("rewinds", "own") == warned("rewinds", "noise.rng") == 1
