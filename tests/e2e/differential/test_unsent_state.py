@@ -18,6 +18,7 @@ RNG = random.Random()
 DEADLINE = START + 60
 ROOT = os.path.dirname(__file__)
 DATABASE = os.getenv("DATABASE")
+SEARCH_PATH = os.environ["PATH"]
 def use():
     global MODEL
     MODEL = "loaded"
@@ -32,6 +33,8 @@ import importlib, re, warnings, raftctl, config
 def show(message, *_):
     assert "secret" not in str(message)
     print(*re.findall(r"value of (\S+):", str(message)))
+    messages.append(str(message))
+messages = []
 warnings.showwarning = show
 warnings.simplefilter("always")
 def use_lazily(): importlib.import_module("model").config.use()
@@ -74,6 +77,30 @@ def test_only_the_programs_changes_warn_and_each_once(
         "called",
         "called",
     ]
+
+
+@pytest.mark.parametrize(
+    ("variables", "code", "expected"),
+    [
+        ({"DATABASE": "secret"}, "options = {}", ["config.DATABASE"]),
+        ({}, "options, config.DATABASE = {}, 'secret'", ["config.DATABASE"]),
+        ({"DATABASE": "secret"}, "options = {'inherit_env': 'DATABASE'}", []),
+        ({"PATH": "/the/node/has/its/own"}, "options = {}", []),
+    ],
+)
+def test_setting_from_a_variable_that_a_remote_node_lacks_warns(
+    one_slot_cluster: ProcessCluster,
+    tmp_path: Path,
+    variables: dict[str, str],
+    code: str,
+    expected: list[str],
+) -> None:
+    program = f"""
+        {code}
+        with Pool(**options) as pool: pool.submit(config.use).result()
+        assert all("inherit_env=" in message for message in messages)
+    """
+    assert run(remote_environment(one_slot_cluster, tmp_path) | variables, tmp_path, program) == expected
 
 
 def test_initializer_and_spawn_do_not_warn(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
