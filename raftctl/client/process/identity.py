@@ -44,7 +44,7 @@ def submitter_id_for(options: object) -> str:
         _variants.add(variant)
         if len(_variants) > MAX_VARIANTS:
             log.warning(
-                "calls have used more than %d combinations of env=, inherit_env= and owner=. Each needs its own"
+                "calls have used more than %d combinations of cwd=, env=, inherit_env= and owner=. Each needs its own"
                 " processes, which repeat the imports\ntry: pass values that change as arguments",
                 MAX_VARIANTS,
             )

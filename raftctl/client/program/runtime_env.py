@@ -292,12 +292,13 @@ class RuntimeEnvPacker:
     def shared_submitter_id(self, owner: str | None) -> str:
         """Return the id for calls without an executor's own processes. `owner` is None for the default.
 
-        A process caches what it derives from its variables, so calls with other options get another id.
+        A process caches what it derives from its variables and directory, so calls with other options get another id.
         """
         env = sorted(self._options.env)
         patterns = [] if self.is_local else sorted(self._options.inherit_env)
-        if env or patterns or owner is not None:
-            return submitter_id_for((env, patterns, owner))
+        cwd = self._options.cwd and Path(_current_directory(), self._options.cwd)
+        if env or patterns or cwd or owner is not None:
+            return submitter_id_for((env, patterns, cwd, owner))
         if entered()[1] is not None and not self.is_local:  # it does not inherit its parent's variables
             return with_variant(current_submitter_id(), "nested")
         return current_submitter_id()

@@ -356,6 +356,13 @@ PROGRAMS = {
                 assert (call(digits), pool.submit(digits).result()) == (3, 3)
             assert (call(digits), pool.submit(digits).result()) == (28, 3)
         """,
+    "jobs in different directories share no cache": """
+        for name in "aba":
+            Path(name).mkdir(exist_ok=True)
+            Path(name, "input").write_text(name)
+            job = client.with_options(cwd=name).enqueue(project.load)
+            assert client.future(job.task_id).result() == name
+        """,
 }
 
 
