@@ -182,6 +182,7 @@ class Generations:
     def _start(self) -> None:
         """Capture what new processes start with, as a process pool does when it forks."""
         if self._setup is not None:
+            MODULE_TRACKER.reread_data()
             self.add(self._setup.pickle())
         self._tables, stamps = self._dump_new_objects()
         self.add(stamps)

@@ -41,6 +41,7 @@ _MAX_FRESH_CHECKSUMS = 100
 _CHECKSUM_LIFETIME_S = 1.0
 
 _SUFFIXES = tuple(SOURCE_SUFFIXES + EXTENSION_SUFFIXES)
+_NO_ARCHIVE = -1, "", b""
 
 
 class ModuleTracker:
@@ -56,13 +57,16 @@ class ModuleTracker:
     def __init__(self) -> None:
         self._contents: dict[str, bytes] = {}  # by path
         self._files: dict[str, Path] = {}  # the files to send to other machines, by relative path
+        self._edited_data: set[str] = (
+            set()
+        )  # the paths that `reread_data` has updated since their last reload
         self._loaded: dict[str, tuple[ModuleType, object]] = {}  # local modules and their specs
         self._specs: dict[str, object] = {}  # by path; outlives removal from `sys.modules`
         self._origins: dict[str, str] = {}  # the path that each name was last loaded from
         self.reloads = 0
         self._module_count = 0
         self._version = 0
-        self._archive = (-1, "", b"")  # cache for `modules`: (version, digest, data)
+        self._archive = _NO_ARCHIVE  # cache for `modules`: (version, digest, data)
         self._checksums: tuple[int, float, dict[str, dict[str, int]]] = (-1, 0.0, {})
 
     def refresh(self) -> int:
@@ -107,9 +111,22 @@ class ModuleTracker:
                     self._update(str(path))
 
     def _update(self, file: str, module: ModuleType | None = None) -> None:
-        if (previous := self._contents.pop(file, None)) is not None and previous != self._read(file, module):
+        if self._has_changed(file, module) or file in self._edited_data:
+            self._edited_data.discard(file)
             self.reloads += 1
             self._version += 1
+
+    def _has_changed(self, file: str, module: ModuleType | None = None) -> bool:
+        """Read a file again, and return whether it differs from an earlier read."""
+        return self._contents.pop(file, None) not in (None, self._read(file, module))
+
+    def reread_data(self) -> None:
+        """Update the package data for new processes. Unlike a reload, this leaves the running ones alone."""
+        for name, path in self._files.items():
+            is_data = "/" in name and not name.endswith(_SUFFIXES)
+            if is_data and self._has_changed(str(path)):
+                self._edited_data.add(str(path))
+        self._archive = _NO_ARCHIVE  # there may also be new files
 
     def _hook_autoreload(self) -> None:
         """Detect in-place patches by ``%autoreload``, which keep the module spec and fire no IPython event."""
@@ -183,9 +200,8 @@ class ModuleTracker:
             return self._archive[1:]
         total_bytes = sum(len(self._read(str(path))) for path in self._files.values())
         for name, path in _iter_module_files():
-            if name in self._files:
-                continue
-            total_bytes += path.stat().st_size
+            if name not in self._files:
+                total_bytes += path.stat().st_size
             if total_bytes > MAX_MODULES_BYTES:
                 self._files.clear()
                 raise InvalidRequest(
@@ -194,8 +210,7 @@ class ModuleTracker:
                     " or, if the nodes have the modules, turn off the executor's send_modules",
                     parameter="project",
                 )
-            self._files[name] = path
-            self._read(str(path))
+            self._read(str(self._files.setdefault(name, path)))
         paths = {name: str(path) for name, path in self._files.items()}
         contents = {name: self._contents[path] for name, path in paths.items() if path in self._contents}
         data = encode_modules(contents) if contents else b""

@@ -385,3 +385,23 @@ def test_remote_calls_start_over_only_for_inherited_variables(
         assert len({caller.call(os.getpid).result() for os.environ["OTHER"] in "ab"}) == 1
         """
     run(source, tmp_path / "program", remote_environment(one_slot_cluster, tmp_path))
+
+
+def test_new_executor_gets_current_package_data(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
+    source = """
+        import importlib
+        Path("package").mkdir()
+        for name in "__init__.py", "edited.txt", "deleted.txt": Path("package", name).write_text("1")
+        import package
+        def read(): return {path.stem: path.read_text() for path in Path(package.__path__[0]).glob("*.txt")}
+        assert call(read) == dict(edited="1", deleted="1")
+        pid = call(os.getpid)
+        Path("package/deleted.txt").rename("package/added.txt")
+        for text in "23":
+            Path("package/edited.txt").write_text(text)
+            with Pool() as pool: assert pool.submit(read).result() == dict(edited=text, added="1")
+        assert call(os.getpid) == pid
+        importlib.reload(package)
+        assert call(read) == dict(edited="3", added="1")
+        """
+    run(source, tmp_path / "program", remote_environment(one_slot_cluster, tmp_path))
