@@ -34,7 +34,7 @@ from raftd.executor.supervisor_client import SlotPipes
 from raftd.output.store import STDERR, STDOUT, AttemptOutput
 from raftd.slot.protocol.attempt_queue import QueueWriter
 from raftd.slot.protocol.channel import Decoder, encode
-from raftd.slot.protocol.frames import BlobResponse, Frame, OutputPipes, StoreBlob
+from raftd.slot.protocol.frames import KILLED_CHILDREN, BlobResponse, Frame, OutputPipes, StoreBlob
 from raftd.slot.system import syscalls
 from raftd.spec.records import BlobRef
 
@@ -59,6 +59,10 @@ class LinkHandler(Protocol):
 
     def on_corrupt_frame(self, link: SlotLink) -> None:
         """Replace a slot whose frames cannot be decoded, for example because a process died while sending one."""
+        ...
+
+    def on_children_killed(self, submitter_id: str, names: str) -> None:
+        """Record that an idle interpreter has killed these processes as it exited."""
         ...
 
     def current_output(self, link: SlotLink, pipes: OutputPipes | None = None) -> AttemptOutput | None:
@@ -177,6 +181,12 @@ class SlotLink:
         """Read all output that has been written so far."""
         for pipe in self._output_pipes:
             pipe.drain()
+
+    def drain_exited(self, interpreters: set[syscalls.ProcessId]) -> None:
+        """Read the last output of these interpreters, which were idle when they exited."""
+        for pipe in self._output_pipes:
+            if pipe.pipes is not None and pipe.pipes.interpreter in interpreters:
+                pipe.drain()
 
     def drain(self) -> None:
         """Consume all remaining frames and output. The process must have exited."""
@@ -320,6 +330,10 @@ class _OutputPipe:
             elif self.pipes is None:
                 text = data[:2000].decode("utf-8", "replace").rstrip()
                 log.warning("slot %d (pid %d): %s", self._link.slot, self._link.pid, text)
+            elif names := data.partition(KILLED_CHILDREN)[2].partition(b"\n")[0]:
+                self._handler.on_children_killed(
+                    self.pipes.submitter_id, names[:2000].decode(errors="replace")
+                )
 
 
 # --- results and blobs -----------------------------------------------------------------------------------------------

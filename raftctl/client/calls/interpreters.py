@@ -20,7 +20,7 @@ async def stop_interpreters(router: Router, submitter_id: str, nodes: set[str], 
         has_retries: whether failed attempts may have left interpreters on other nodes.
 
     Raises:
-        WaitTimedOut: they exceeded ``stop_grace_ms``.
+        WaitTimedOut: they or their child processes exceeded ``stop_grace_ms``.
         Unavailable: the cluster or one of `nodes` does not respond.
     """
     request = pb.StopInterpretersRequest(submitter_id=submitter_id, nodes=() if has_retries else nodes)
@@ -45,7 +45,7 @@ async def stop_interpreters(router: Router, submitter_id: str, nodes: set[str], 
     start_s, unanswered_count = send_times_s[-1], 0
     while response.has_more:
         if response.unresponsive and nodes.isdisjoint(response.unresponsive):
-            return
+            break
         unanswered_count = unanswered_count + 1 if response.unresponsive else 0
         if unanswered_count == MAX_UNANSWERED_POLLS:
             raise errors.NodeUnreachable(f"no response from {', '.join(response.unresponsive)}")
@@ -53,7 +53,17 @@ async def stop_interpreters(router: Router, submitter_id: str, nodes: set[str], 
         response = await poll()
         # Report the timeout even if none remain: they may have been killed.
         if time.monotonic() >= start_s + response.grace_ms / 1000:
+            _check_children(response)
             raise errors.WaitTimedOut(
                 f"they did not exit within {response.grace_ms} ms",
                 "stop their threads, or increase the nodes' stop_grace_ms",
             )
+    _check_children(response)
+
+
+def _check_children(response: pb.StopInterpretersResponse) -> None:
+    if response.killed_children:
+        raise errors.WaitTimedOut(
+            f"these child processes were killed: {'; '.join(response.killed_children)}",
+            "wait for them in the call, stop them in an atexit handler, or increase the nodes' stop_grace_ms",
+        )

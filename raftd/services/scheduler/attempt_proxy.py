@@ -89,25 +89,30 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         """Shut down a program's idle interpreters here, and on the requested nodes that are up."""
         member = self._member
         request.submitter_id = ownership.scope_id(request.submitter_id)
-        has_more: dict[str, bool | None] = {
-            member.local.name: self._executor.stop_interpreters(request.submitter_id)
-        }
-        if not was_forwarded(context):
-            live = {name for name, node in member.state.nodes.items() if node.health is Health.UP}
-            names = live.intersection(request.nodes or live) - {member.local.name}
-            nodes = {node.name: node for node in map(member.members.node, sorted(names)) if node}
-            replies = await asyncio.gather(
-                *(self._end_remote(node, request.submitter_id) for node in nodes.values())
-            )
-            has_more.update(zip(nodes, replies, strict=True))
+        local = pb.StopInterpretersResponse(
+            has_more=self._executor.stop_interpreters(request.submitter_id),
+            killed_children=self._executor.list_killed_children(request.submitter_id),
+        )
+        if was_forwarded(context):
+            return local
+        live = {name for name, node in member.state.nodes.items() if node.health is Health.UP}
+        names = live.intersection(request.nodes or live) - {member.local.name}
+        nodes = {node.name: node for node in map(member.members.node, sorted(names)) if node}
+        remote = await asyncio.gather(
+            *(self._end_remote(node, request.submitter_id) for node in nodes.values())
+        )
+        replies = {member.local.name: local}
+        replies |= {name: reply for name, reply in zip(nodes, remote, strict=True) if reply is not None}
         response = pb.StopInterpretersResponse(has_more=True, grace_ms=member.config.stop_grace_ms)
-        if not any(has_more.values()):
-            response.unresponsive.extend(name for name, reply in has_more.items() if reply is None)
+        for name, reply in replies.items():
+            response.killed_children.extend(f"{children} on {name}" for children in reply.killed_children)
+        if not any(reply.has_more for reply in replies.values()):
+            response.unresponsive.extend(name for name in nodes if name not in replies)
             response.has_more = bool(response.unresponsive)
         return response
 
-    async def _end_remote(self, node: MemberView, submitter_id: str) -> bool | None:
-        """Forward the request. Return whether the node still has such interpreters, or None if it does not respond."""
+    async def _end_remote(self, node: MemberView, submitter_id: str) -> pb.StopInterpretersResponse | None:
+        """Forward the request. Return the node's response, or None if it does not respond."""
         request = pb.StopInterpretersRequest(submitter_id=submitter_id)
         method, data = SERVICE + "StopInterpreters", request.SerializeToString()
         try:
@@ -115,11 +120,10 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
                 rpc = self._member.peer_client.unary(
                     node.remote, method, data, DEFAULT_DEADLINE_S, Purpose.LOGS
                 )
-                return pb.StopInterpretersResponse.FromString(
-                    await asyncio.wait_for(rpc, _TIMEOUT_S)
-                ).has_more
+                return pb.StopInterpretersResponse.FromString(await asyncio.wait_for(rpc, _TIMEOUT_S))
         except (RaftdError, RpcFailed):
-            return False  # the node is down; its interpreters exit when its lease expires
+            # The node is down. Its interpreters exit when its lease expires.
+            return pb.StopInterpretersResponse()
         except TimeoutError:
             return None
 

@@ -240,6 +240,9 @@ class OutputPipes(Frame, tag=23):
     interpreter: ProcessId
 
 
+KILLED_CHILDREN = b"raftd: the grace period is over; killing these child processes: "
+"""Starts a line on an exiting interpreter's stderr. It cannot send a frame, since another may be using the socket."""
+
 Outcome: TypeAlias = Literal["succeeded", "failed", "stopped", "not_started"]
 """An attempt's outcome as the slot sees it. ``stopped`` means that a stop request arrived while it was running."""
 

@@ -3,28 +3,14 @@
 The next job then cannot inherit its open transaction or broken connection, and error trackers see the exception.
 """
 
-import os
 import sys
 import threading
 import time
-from contextlib import suppress
-from operator import attrgetter
 
 from raftd.slot.attempt.leftovers import LeftoverTracker
 from raftd.slot.python import interpreter_shutdown
-from raftd.slot.system import syscalls
 from raftd.tasks.environment.tracebacks import format_traceback
 from raftd.tasks.python.reporting import call_output
-
-_POLL_S = 0.05
-
-_POOL_HELPERS = {
-    "multiprocessing.forkserver": "_forkserver._forkserver_pid",
-    "multiprocessing.resource_tracker": "_resource_tracker._pid",
-    "loky.backend.resource_tracker": "_resource_tracker._pid",
-    "joblib.externals.loky.backend.resource_tracker": "_resource_tracker._pid",
-}
-"""Where these modules keep the pid of a process that does no work, and exits only after its parent."""
 
 
 def install_default_hook() -> None:
@@ -53,11 +39,7 @@ def wait_for_earlier_jobs(leftovers: LeftoverTracker, timeout_s: float) -> None:
     deadline_s = time.monotonic() + timeout_s
     if threads := leftovers.list_earlier_threads():
         interpreter_shutdown.wait_for_threads(threads, timeout_s)
-    pids = leftovers.list_earlier_children()
-    while pids and time.monotonic() < deadline_s:
-        table = _read_process_table()
-        if pids := ((pids | syscalls.descendants(pids, table)) & table.keys()) - _list_pool_helpers():
-            time.sleep(_POLL_S)
+    interpreter_shutdown.wait_for_children(leftovers.list_earlier_children(), deadline_s)
 
 
 def name_remaining_work() -> None:
@@ -66,26 +48,9 @@ def name_remaining_work() -> None:
     names = sorted(
         f"thread {thread.name}" for thread in threads if thread.name != interpreter_shutdown.HOOK_THREAD
     )
-    for child in sorted(syscalls.descendants((os.getpid(),), _read_process_table()) - _list_pool_helpers()):
-        names.append(f"{syscalls.process_name(child)} (pid {child})")
+    names += interpreter_shutdown.describe_children()
     if names:
         _print(f"raftd: ending the interpreter, and with it: {', '.join(names)}\n")
-
-
-def _list_pool_helpers() -> set[int]:
-    pids = set()
-    for module, attribute in _POOL_HELPERS.items():
-        with suppress(AttributeError):  # the module is not imported
-            pids.add(attrgetter(attribute)(sys.modules.get(module)))
-    return pids
-
-
-def _read_process_table() -> syscalls.ProcessTable:
-    try:
-        return syscalls.process_table()
-    except OSError as error:  # the job used up the descriptors
-        _print(f"raftd: cannot list child processes, so any are killed: {error}\n")
-        return {}
 
 
 def _print(text: str) -> None:

@@ -27,6 +27,7 @@ import gc
 import os
 import signal
 import sys
+import time
 import traceback
 from enum import Enum, auto
 from importlib import import_module
@@ -168,6 +169,8 @@ class Interpreter:
         self._undeclared_files = UndeclaredFiles(self._modules_dir, project_dir)
         self._kind: TaskKind | None = None
         self.must_exit = False
+        self._exit_grace_s = 0.0
+        self._children_deadline_s: float | None = None  # see `final_cleanup`
         self._task_count = 0
         self._has_leftovers = False  # whether a failure left work that the exit must not wait for
         self._has_called_hook = False  # whether a failed job has reached `sys.excepthook`
@@ -180,11 +183,12 @@ class Interpreter:
         self._link.install_sigterm_handler()
         self._link.prepare_for_forks()
         signal.signal(syscalls.EXIT_SIGNAL, self._on_exit_signal)
-        atexit.register(interpreter_shutdown.final_cleanup)
+        atexit.register(lambda: interpreter_shutdown.final_cleanup(self._children_deadline_s))
         request = self._receive_from_slot()
         if request is None:
             return
         owner = interpreter_owner(request)
+        self._exit_grace_s = request.exit_grace_ms / 1000
         dump_fd, dump_header = debugging.install_hooks()
         with redirect_to_pipes() as readers:
             self._channel.send(
@@ -263,6 +267,8 @@ class Interpreter:
             self.must_exit = True
             if not self._has_leftovers:  # otherwise we dequeue nothing more, and may be out of descriptors
                 self._queue.detach()
+                wait_s = self._exit_grace_s * interpreter_shutdown.CHILDREN_GRACE_FRACTION
+                self._children_deadline_s = time.monotonic() + wait_s
             self._slot.stop_receiving()
 
     def _next_request(self) -> RunRequest | None:

@@ -11,10 +11,28 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from operator import attrgetter
+from subprocess import Popen
 
+from raftd.slot.protocol.frames import KILLED_CHILDREN
 from raftd.slot.system import syscalls
+from raftd.slot.system.stdio import stderr_backup
+from raftd.tasks.python.reporting import call_output
 
 HOOK_THREAD = "raftd-exit-hook"
+
+CHILDREN_GRACE_FRACTION = 0.8
+"""Children may run for this part of the grace period. Python needs the rest to finalize objects such as gzip files."""
+
+_POLL_S = 0.05
+
+_POOL_HELPERS = {
+    "multiprocessing.forkserver": "_forkserver._forkserver_pid",
+    "multiprocessing.resource_tracker": "_resource_tracker._pid",
+    "loky.backend.resource_tracker": "_resource_tracker._pid",
+    "joblib.externals.loky.backend.resource_tracker": "_resource_tracker._pid",
+}
+"""Where these modules keep the pid of a process that does no work, and exits only after its parent."""
 
 
 def exit_normally() -> None:
@@ -62,9 +80,62 @@ def discard_output() -> None:
         os.dup2(null, fd)
 
 
-def final_cleanup() -> None:
-    """Run after the tasks' atexit handlers: flush their writes and kill any remaining descendants."""
+def wait_for_children(pids: set[int], deadline_s: float) -> None:
+    """Wait for these processes and their descendants, except pool helpers, until a ``time.monotonic`` deadline."""
+    while pids and time.monotonic() < deadline_s:
+        table = _read_process_table()
+        if pids := ((pids | syscalls.descendants(pids, table)) & table.keys()) - _list_pool_helpers():
+            time.sleep(_POLL_S)
+
+
+def describe_children() -> list[str]:
+    """Return the name and pid of each descendant, except pool helpers."""
+    return [f"{syscalls.process_name(pid)} (pid {pid})" for pid in sorted(_list_descendants())]
+
+
+def _list_descendants() -> set[int]:
+    return syscalls.descendants((os.getpid(),), _read_process_table()) - _list_pool_helpers()
+
+
+def _list_pool_helpers() -> set[int]:
+    pids = set()
+    for module, attribute in _POOL_HELPERS.items():
+        with suppress(AttributeError):  # the module is not imported
+            pids.add(attrgetter(attribute)(sys.modules.get(module)))
+    return pids
+
+
+def _read_process_table() -> syscalls.ProcessTable:
+    try:
+        return syscalls.process_table()
+    except OSError as error:  # the job used up the descriptors
+        text = f"raftd: cannot list child processes, so any are killed: {error}\n"
+        call_output.WRITER.write(call_output.Diagnostic(text))
+        return {}
+
+
+def _let_children_finish(deadline_s: float) -> None:
+    """Wait for all descendants, and name those that remain."""
+    for process in gc.get_objects():
+        # A filter such as gzip finishes at the end of its input, which this process's exit would otherwise cause.
+        if issubclass(type(process), Popen) and (stdin := getattr(process, "stdin", None)):
+            with suppress(ValueError, OSError):  # it is detached, or the child has exited
+                stdin.close()
+    while _list_descendants() and time.monotonic() < deadline_s:
+        time.sleep(_POLL_S)
+    if names := ", ".join(describe_children()):
+        os.write(stderr_backup().fd, KILLED_CHILDREN + f"{names}\n".encode(errors="replace"))
+
+
+def final_cleanup(children_deadline_s: float | None) -> None:
+    """Run after the tasks' atexit handlers: flush their writes and kill any remaining descendants.
+
+    Args:
+        children_deadline_s: the ``time.monotonic`` until which they may finish, or None to kill them immediately.
+    """
     _flush_files()
+    if children_deadline_s is not None and syscalls.child_pids():
+        _let_children_finish(children_deadline_s)
     denied: set[int] = set()
     while syscalls.child_pids() and (
         survivors := syscalls.descendants((os.getpid(),), syscalls.process_table()) - denied

@@ -20,9 +20,10 @@ pytestmark = pytest.mark.ci
 WRITE_CHILD_PID_AT_EXIT = """
 import atexit, subprocess, sys
 
-child = subprocess.Popen(["sleep", "600"], start_new_session=True)
-sys.pid_file = open({path!r}, "w")  # stays open, so only a clean exit flushes it
-atexit.register(print, child.pid, file=sys.pid_file)
+# It writes the file only after its input has ended.
+command = ["sh", "-c", 'pid=$(cat); echo $pid >"$0"', {path!r}]
+sys.child = subprocess.Popen(command, stdin=subprocess.PIPE, text=True, start_new_session=True)
+atexit.register(print, sys.child.pid, file=sys.child.stdin)  # stays open, so only a clean exit flushes it
 """
 HANG_AT_EXIT = """
 import atexit, time
@@ -69,7 +70,7 @@ async def start_interpreter(node: SmallNode, code: str, gpus: tuple[str, ...]) -
 
 
 @pytest.mark.parametrize(("terminate", "gpus"), TERMINATIONS)
-async def test_idle_interpreter_exits_cleanly_and_leaves_no_child(
+async def test_idle_interpreter_exits_cleanly_after_its_child(
     tmp_path: Path, terminate: Terminate, gpus: tuple[str, ...]
 ) -> None:
     pid_file = tmp_path / "written"
