@@ -204,7 +204,7 @@ def dump_pieces(
                 if stamps is not None and function.stamps:
                     stamps |= function.stamps
                 return [function.data + _strip_header(buffer.getvalue())[: -len(_PAIR)] + _TRIPLE]
-    return dump_value((fn, args, kwargs), by_name, stamps, (*args, *kwargs.values()))
+    return dump_value((fn, args, kwargs), by_name, stamps)
 
 
 def dump_arguments(args: tuple[Any, ...], *, by_name: bool, stamps: Stamps | None = None) -> list[bytes]:
@@ -214,10 +214,8 @@ def dump_arguments(args: tuple[Any, ...], *, by_name: bool, stamps: Stamps | Non
     return dump_value(args, by_name, stamps)
 
 
-def dump_value(
-    value: object, by_name: bool, stamps: Stamps | None = None, arguments: tuple[Any, ...] = ()
-) -> list[bytes]:
-    """Pickle a value in pieces. Each large string or array is a separate piece. See ``CallPickler`` for `arguments`."""
+def dump_value(value: object, by_name: bool, stamps: Stamps | None = None) -> list[bytes]:
+    """Pickle a value in pieces. Each large string or array is a separate piece."""
     from raftd.tasks.python.pickling.pickles import (  # imported lazily: it loads cloudpickle
         CallPickler,
         NamePickler,
@@ -225,7 +223,7 @@ def dump_value(
 
     writer = _PieceWriter()
     try:
-        pickler = NamePickler(writer) if by_name else CallPickler(writer, arguments)
+        pickler = NamePickler(writer) if by_name else CallPickler(writer, value)
         pickler.dump(value)
     except RuntimeError as error:
         if "through inheritance" not in str(error):  # see `multiprocessing.context.assert_spawning`

@@ -363,6 +363,15 @@ PROGRAMS = {
             job = client.with_options(cwd=name).enqueue(project.load)
             assert client.future(job.task_id).result() == name
         """,
+    "empty namespace is still one object once it has attributes": """
+        class Namespace: pass
+        state = Namespace()
+        def set_up(): state.gain = 7
+        def read(namespace=state): return vars(namespace)
+        with Pool(initializer=set_up) as pool:
+            assert pool.submit(read).result() == dict(gain=7)
+            assert pool.submit(read, state).result() == pool.submit(partial(read, state)).result() == {}
+        """,
 }
 
 

@@ -288,12 +288,8 @@ def stamp_homes(homes: Iterable[Home]) -> Stamps:
     return stamps
 
 
-def _inspect(value: Any, empty_ids: set[int] | None = None) -> tuple[Stamp, Mapping[Home, Any]]:
-    """Return a value's stamp, and the module objects within it, which may include the value itself.
-
-    Args:
-        empty_ids: receives the ids of the objects within it that pass `_is_empty_global`.
-    """
+def _inspect(value: Any) -> tuple[Stamp, Mapping[Home, Any]]:
+    """Return a value's stamp, and the module objects within it, which may include the value itself."""
     # The first three cases are fast paths.
     if type(value) in SCALAR_TYPES and sys.getsizeof(value) < 100:
         return Stamp(repr(value)), {}
@@ -315,8 +311,6 @@ def _inspect(value: Any, empty_ids: set[int] | None = None) -> tuple[Stamp, Mapp
 
     pickler = _FingerprintPickler(SimpleNamespace(write=write), owner_of(value))
     pickler.dump(value)
-    if empty_ids is not None:
-        empty_ids |= pickler.empty_ids
     digest = digest_of("".join(digests).encode())[:32]
     is_annotate = type(value) is partial and value.func is type_hints.annotate  # added by `_reduce_class`
     found = {} if is_annotate else INDEX.find_within(value, digest, list_contents)
@@ -356,7 +350,6 @@ class _FingerprintPickler(_Pickler):
         super().__init__(file)
         self._root = root
         self.generator_id = ""  # see `Stamp`
-        self.empty_ids: set[int] = set()
 
     def reducer_override(self, value: Any) -> Any:
         if value is str or type(value) in _DISPATCHED_TYPES:  # ``str`` is the callable of the results below
@@ -377,10 +370,20 @@ class _FingerprintPickler(_Pickler):
                 if value is not self._root or module_index.is_per_process(home, value):
                     return str, (".".join(home),)
             self.generator_id = self.generator_id or random_generators.get_id(value)
-        if _is_empty_global(value):
-            self.empty_ids.add(id(value))
-            return str, (id(value),)
-        return super().reducer_override(value)
+        return (str, (id(value),)) if _is_empty_global(value) else super().reducer_override(value)
+
+
+class _ArgumentScanner(_FingerprintPickler):
+    """Finds the instances that a call holds as data, and not only through a function or class."""
+
+    def __init__(self, call: object) -> None:
+        super().__init__(SimpleNamespace(write=lambda _: None), call)
+        self.ids: set[int] = set()
+        self.dump(call)
+
+    def reducer_override(self, value: Any) -> Any:
+        self.ids.add(id(value))
+        return (str, ()) if _is_main_function(value) else super().reducer_override(value)
 
 
 _NOT_PICKLABLE = (
@@ -423,16 +426,12 @@ def _shared_memory_warning(value: Any) -> str:
 
 
 class CallPickler(_Pickler):
-    """Pickles calls for interpreters that mirror this process's ``__main__`` (``main_program.enter``).
+    """Pickles calls for interpreters that mirror this process's ``__main__`` (``main_program.enter``)."""
 
-    Args:
-        arguments: the call's arguments, if they share this pickle with its function.
-    """
-
-    def __init__(self, file: Any, arguments: Sequence[object] = ()) -> None:
+    def __init__(self, file: Any, call: object = None) -> None:
         super().__init__(file)
-        self._arguments = arguments
-        self._empty_ids: set[int] = set()  # within the values that have stamps
+        self._call = call  # what it will pickle, if that can have arguments
+        self._argument_ids: set[int] | None = None
         # Memoized by id, because several functions may use the same large value.
         self._stamps: dict[int, tuple[object, Stamp, Mapping[Home, Any]]] = {}
         self.carried: Stamps = {}  # the values so far that processes keep between calls
@@ -473,22 +472,27 @@ class CallPickler(_Pickler):
             return factory, values, (attributes, stamps), None, None, main_program.set_class
         if type(value) is _DeferredCall:
             return value.__reduce__()  # skip the slow dispatch table lookup
-        if _is_empty_global(value) and self._keeps_identity(value):
-            return main_program.sentinel, (type(value), id(value))
+        if _is_empty_global(value):
+            return self._reduce_empty_global(value)
         if _is_named_sentinel(value):
             return _reduce_named_sentinel(value)
         if hasattr(type(value), "__array__"):
             self._warn_if_shared(value)
         return super().reducer_override(value)
 
-    def _keeps_identity(self, value: Any) -> bool:
-        """Return whether an empty global is one object in all calls. As an argument, only a sentinel is.
-
-        The others keep their identity among globals and defaults, which can arrive with different calls.
-        """
-        return is_stateless(value) or (
-            id(value) in self._empty_ids and id(value) not in map(id, self._arguments)
-        )
+    def _reduce_empty_global(self, value: Any) -> Any:
+        """Keep an instance's identity among globals and defaults. An argument is a copy, unless it is a sentinel."""
+        cls = type(value)
+        sentinel = main_program.sentinel, (cls, id(value))
+        if cls is object:
+            return sentinel
+        if self._argument_ids is None:
+            self._argument_ids = _ArgumentScanner(self._call).ids
+        if id(value) in self._argument_ids:
+            return sentinel if is_stateless(value) else NotImplemented
+        # Variables must still share it once a call has set an attribute.
+        key = f"<{cloudpickle.get_or_create_tracker_id(cls)} {id(value)}>"
+        return main_program.define, (key, _DeferredCall(*sentinel))
 
     def _warn_if_shared(self, array: Any) -> None:
         """Warn when copying an array or tensor that a forked process pool would share."""
@@ -520,7 +524,7 @@ class CallPickler(_Pickler):
 
     def _inspect(self, value: Any) -> tuple[object, Stamp, Mapping[Home, Any]]:
         if id(value) not in self._stamps:
-            self._stamps[id(value)] = value, *_inspect(value, self._empty_ids)
+            self._stamps[id(value)] = value, *_inspect(value)
         return self._stamps[id(value)]
 
     def build_table(self, variables: Iterable[Any], others: Sequence[Any] = ()) -> Table:
@@ -604,8 +608,8 @@ class NamePickler(CallPickler):
             return value.__qualname__
         return super().reducer_override(value)
 
-    def _keeps_identity(self, value: Any) -> bool:
-        return False
+    def _reduce_empty_global(self, value: Any) -> Any:
+        return NotImplemented  # an ordinary copy
 
     def _add_globals(self, function: FunctionType, call: Any, state: Any, setter: Any) -> tuple[Any, ...]:
         if function.__globals__ is self.main:
@@ -704,9 +708,6 @@ class _DefinitionPickler(CallPickler):
                 self.homes.update(INDEX.find([value]))
                 raise
         return super().reducer_override(value)
-
-    def _keeps_identity(self, value: Any) -> bool:
-        return True  # a definition has no arguments
 
     def _warn_if_shared(self, array: Any) -> None:
         """Do not warn: definitions are sent even if no call uses them."""

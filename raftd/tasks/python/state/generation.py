@@ -40,6 +40,7 @@ class Generation:
         name: its tasks' ``GLOBALS_VARIABLE``.
         stamps: the latest stamp received for each global and class attribute.
         shared: the functions, classes and loaded definitions that have the same name in the submitter's ``__main__``.
+        unnamed: the instances that variables from different calls may share, by a key that the submitter chose.
         loaded: the globals whose values come from definitions, and not from a call.
         assigned_ids: those of the mutable objects that the current call has assigned to variables.
         cached_functions: the ``lru_cache`` wrappers, with cloudpickle's ids for them.
@@ -49,6 +50,7 @@ class Generation:
         self.name = name
         self.stamps: dict[str, str] = {}
         self.shared: dict[str, object] = {}
+        self.unnamed: dict[str, object] = {}
         self.loaded: set[str] = set()
         self.assigned_ids: set[int] = set()
         self.cached_functions: WeakKeyDictionary[Any, str] = WeakKeyDictionary()

@@ -525,8 +525,12 @@ def attribute(name: str, tracker_id: str) -> Any:
 
 @pickled
 def define(name: str, value: object) -> object:
-    """Bind a definition before its state is unpickled, so that the state can refer to it."""
-    return _globals.setdefault(name, value)
+    """Bind a definition before its state is unpickled, so that the state can refer to it.
+
+    Args:
+        name: that of a global, or a key in angle brackets for an object that only needs to keep its identity.
+    """
+    return (generation.unnamed if name.startswith("<") else _globals).setdefault(name, value)
 
 
 def _set_globals(function: FunctionType, state: Any, *, is_new: bool = True) -> None:
