@@ -53,6 +53,10 @@ _REWOUND_GENERATOR_WARNING = (
     "calls start over, which rewinds the random generator in {}: any numbers that they draw from it may repeat\n"
     + _GENERATOR_HINT
 )
+_DIRECTORY_WARNING = (
+    "calls with different cwd= have separate processes, so numbers from the random generator in {} may repeat\n"
+    + _GENERATOR_HINT
+)
 
 
 class Generations:
@@ -75,6 +79,7 @@ class Generations:
         self._process_number = 0  # the latest generation that started new processes
         self._received: Stamps = {}
         self._generators: dict[ValueKey, tuple[str, int]] = {}  # each id, and the generation that copied it
+        self._cwds: set[str] = set()  # the first two values of that option
         self._tables: ModuleObjects = {}
         self._small_objects: list[tuple[str, str]] = []  # the user's objects whose state is in the tables
         self._abandoned: set[tuple[str, str]] = set()  # the user's objects that earlier processes received
@@ -264,7 +269,8 @@ class Generations:
         if changed:
             self._warn_about_restart(format_key(changed[0]), new_processes=new_processes)
             if new_processes:
-                self._warn_about_module_generators()
+                for home in self._list_module_generators():
+                    _warn_rewound(format_key(home))
 
     def _warn_about_restart(self, name: str, *, new_processes: bool) -> None:
         if not (new_processes or is_script()):
@@ -294,15 +300,22 @@ class Generations:
             elif self._received.get(key, stamp).generator_state != stamp.generator_state:
                 issue_once(f"state of {name}", _CHANGED_GENERATOR_WARNING.format(name))
 
-    def _warn_about_module_generators(self) -> None:
-        """Warn about the generators that never travel, but that a new import may seed again."""
+    def add_cwd(self, cwd: str) -> None:
+        """Record a call's ``cwd`` option. The second one starts more processes, with the same seeds."""
+        if cwd not in self._cwds and len(self._cwds) < 2:
+            self._cwds.add(cwd)
+            if len(self._cwds) == 2:
+                for name in map(format_key, [*self._generators, *self._list_module_generators()]):
+                    issue_once(f"restart of {name}", _DIRECTORY_WARNING.format(name))
+
+    def _list_module_generators(self) -> list[tuple[str, str]]:
+        """Return the generators that never travel, but that a new import may seed again."""
         from raftd.tasks.python.state.module_index import INDEX
 
         modules = [module for name, module in own_modules(sys.modules).items() if name in self._modules]
         values = [value for module in modules for value in list(vars(module).values())]
         homes = INDEX.find(filter(random_generators.is_generator, values), reread=())
-        for home in list_own_objects(homes.keys() - self._generators.keys()):
-            _warn_rewound(format_key(home))
+        return list_own_objects(homes.keys() - self._generators.keys())
 
 
 SHARED_GENERATIONS = Generations()

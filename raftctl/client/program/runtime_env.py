@@ -439,6 +439,7 @@ class RuntimeEnvPacker:
                 spec.umask, spec.limits = limits
             modules = b""
             if is_function:
+                self.generations.add_cwd(options.cwd)
                 self.generations.inherited_patterns.update(
                     _inherited_patterns(options.inherit_env, inherit_all=self.is_local)
                 )

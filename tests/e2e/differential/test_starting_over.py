@@ -357,11 +357,13 @@ PROGRAMS = {
             assert (call(digits), pool.submit(digits).result()) == (28, 3)
         """,
     "jobs in different directories share no cache": """
+        import noise
         for name in "aba":
             Path(name).mkdir(exist_ok=True)
             Path(name, "input").write_text(name)
             job = client.with_options(cwd=name).enqueue(project.load)
             assert client.future(job.task_id).result() == name
+        assert warned("cwd=", "noise.rng") == 1
         """,
     "empty namespace is still one object once it has attributes": """
         class Namespace: pass
