@@ -1,8 +1,8 @@
 """Usage: python -m tests.e2e.differential.state COMMAND
 
 show SEED          print a program, then run it and print its results and warnings
-compare FIRST END  summarize these seeds by cause, for version 1.1.0 and this checkout
-record             record the results of 1.1.0 for CI, after a change to the generator
+compare FIRST END  summarize these seeds by cause, for version 1.2.0 and this checkout
+record             record the results of 1.2.0 for CI, after a change to the generator
 """
 
 import sys

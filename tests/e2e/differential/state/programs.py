@@ -12,11 +12,17 @@ class Kind(NamedTuple):
     Attributes:
         change: gives it the new setting ``v``.
         use: returns the setting, and whatever is derived from it or from earlier calls.
+        places: see `Variable.place`. A repeated one is more likely.
+        requires: what a program must be to have it: "executor" or "client", and "local" or "remote".
+        is_argument: whether ``use`` receives it as an argument.
     """
 
     definition: str
     change: str
     use: str
+    places: tuple[str, ...] = "main", "main", "from", "from", "from", "import"
+    requires: tuple[str, ...] = ()
+    is_argument: bool = False
 
 
 _RESET_FIELD = "X.v, X.memo = v, None"
@@ -57,15 +63,92 @@ KINDS = {
         "X = {}",
         "os.environ['X'] = str(v); X.clear()",
         "return os.getenv('X'), X.setdefault(0, os.getenv('X'))",
+        requires=("local",),
+    ),
+    "argument": Kind(
+        "class X_class: v = 0\nX = X_class()",
+        "X_class.v = v",
+        "return X.v, base.count(X)",
+        ("main",),
+        is_argument=True,
+    ),
+    "empty argument": Kind(
+        "class X_class: pass\nX = X_class()", "pass", "return 0, base.count(X)", ("main",), is_argument=True
+    ),
+    "cached property": Kind(
+        "X_v = 0\nclass X_class:\n @functools.cached_property\n def memo(self): return X_v\nX = X_class()",
+        "global X_v; X_v = v; vars(X).clear()",
+        "return X_v, X.memo",
+        ("main",),
+    ),
+    "nested class": Kind(
+        "class X:\n v = 0\n class Inner: pass",
+        "X.v = X.Inner.memo = v; del X.Inner.memo",
+        "X.Inner.memo = getattr(X.Inner, 'memo', X.v); return X.v, X.Inner.memo",
+        ("main",),
+    ),
+    "unseeded generator": Kind("X = random.Random()", "pass", "return None, X.random()", ("from",)),
+    "nested executor": Kind(
+        "X = 0\n@functools.cache\ndef X_get(): return X_model\n"
+        "def X_score(model): global X_model; X_model = model; return base.run_in_new_pool(X_get)",
+        "global X; X = v",
+        "return X, list(map(X_score, 'abc'))",
+        ("main",),
+        ("client",),
+    ),
+    "decimal context": Kind(
+        "import decimal",
+        "decimal.getcontext().prec = v if decimal.getcontext().prec == 28 else 28",
+        "return decimal.getcontext().prec, 0",
+        ("import",),
+    ),
+    "open file": Kind(
+        "X = []",
+        "pass",
+        "X or X.append(io.StringIO()); X[0].write('.'); return 0, X[0].tell()",
+        ("main",),
+    ),
+    "child process": Kind("", "pass", "return 0, base.start_child()", ("import",), ("executor", "local")),
+    "variable's default": Kind(
+        "X = os.getenv('STAGE', 0)", "global X; X = v", "return X, 0", ("import",), ("remote",)
+    ),
+    "directory": Kind(
+        "@functools.cache\ndef X_get(): return glob.glob('*.input')",
+        "pass",
+        "return 0, X_get()",
+        ("import",),
+        ("client",),
+    ),
+    "package data": Kind(
+        "",
+        "base.DATA.write_text(str(v))",
+        "return base.DATA.read_text(), 0",
+        ("import",),
+        ("executor", "remote"),
     ),
 }
 
-_IMPORTS = "import base, functools, os, random\n"
+_IMPORTS = "import base, functools, glob, io, os, random\n"
 _BASE = """\
+import os, pathlib, subprocess
+DATA = pathlib.Path(__file__).with_name("data")
 class Box:
     def __init__(self, data=None): self.v, self.memo, self.data = 0, None, data
 def apply(function): return function()
 def constant(value): return lambda: value
+def count(owner):
+    owner.count = getattr(owner, "count", 0) + 1
+    return owner.count
+def run_in_new_pool(function):
+    if "RAFTD_NODE" not in os.environ: return function.__wrapped__()  # a new pool has an empty cache
+    from raftctl import RaftExecutor
+    with RaftExecutor() as pool: return pool.submit(function).result()
+def start_child():
+    "Return how many children were killed with their parents."
+    marker = pathlib.Path(f"{os.getpid()}.child")
+    marker.touch()
+    subprocess.Popen(f"sleep 0.3; rm -f {marker}", shell=True)
+    return sum(not os.path.exists(f"/proc/{path.stem}") and path.exists() for path in pathlib.Path().glob("*.child"))
 """
 
 
@@ -90,7 +173,9 @@ class Variable(NamedTuple):
     @property
     def readers(self) -> list[str]:
         """The functions that use it."""
-        return [f"{self.path}_use", *([f"{self.name}_named"] if self.place == "from" else [])]
+        # As with "fork", the calls that refer to an unseeded generator repeat its numbers.
+        is_named = self.place == "from" and self.kind != "unseeded generator"
+        return [f"{self.path}_use", *([f"{self.name}_named"] if is_named else [])]
 
     def is_global_of(self, reader: str) -> bool:
         """Return whether a function refers to it. After rebinding, a name from ``from ... import`` no longer does."""
@@ -105,7 +190,7 @@ class Step(NamedTuple):
         action: "open" or "close" an executor, "call" a function remotely, "change" an object, or "run" other code.
         code: the initializer, the function or the statement.
         variable: the name of the object concerned.
-        api: what submits a call: "executor", "client", "second client", "joblib" or "enqueue".
+        api: what submits a call: "executor", "client", "second client", "joblib", "enqueue" or "enqueue DIRECTORY".
     """
 
     action: str
@@ -121,6 +206,7 @@ class Program(NamedTuple):
     variables: dict[str, Variable]
     sources: dict[str, str]
     steps: list[Step]
+    is_remote: bool
 
     @property
     def checksum(self) -> int:
@@ -130,31 +216,34 @@ class Program(NamedTuple):
     def __str__(self) -> str:
         files = [f"# {module}.py\n{source}" for module, source in self.sources.items()]
         steps = [f"{step.api or step.action}: {step.code}" for step in self.steps]
-        return "\n".join([*files, "# steps", *steps])
+        return "\n".join([*files, "# remote steps" if self.is_remote else "# steps", *steps])
 
 
 def generate(seed: int) -> Program:
     """Return a program that uses executors if the seed is odd, and the other APIs if it is even."""
     rng = random.Random(seed)
-    places = ["main", "main", "from", "from", "from", "import"]
+    is_remote = seed % 3 == 0
+    traits = {"executor" if seed % 2 else "client", "remote" if is_remote else "local"}
+    kinds = [name for name, kind in KINDS.items() if traits.issuperset(kind.requires)]
     variables = [
-        Variable(f"x{number}", f"m{number}", rng.choice(list(KINDS)), rng.choice(places))
-        for number in range(rng.randint(2, 3))
+        Variable(f"x{number}", f"m{number}", kind, rng.choice(KINDS[kind].places))
+        for number, kind in enumerate(rng.sample(kinds, rng.randint(2, 3)))
     ]
     sources = _build_sources(rng, variables)
     steps = _iter_executor_steps(rng, variables) if seed % 2 else _iter_client_steps(rng, variables)
     # Every setting and every new name is unique.
     numbered = [step._replace(code=step.code.format(number)) for number, step in enumerate(steps, 2)]
-    return Program(seed, {variable.name: variable for variable in variables}, sources, numbered)
+    return Program(seed, {variable.name: variable for variable in variables}, sources, numbered, is_remote)
 
 
 def _build_sources(rng: random.Random, variables: list[Variable]) -> dict[str, str]:
-    modules, main = {"base": _BASE}, _IMPORTS
+    modules, main = {"base/__init__": _BASE}, _IMPORTS
     for variable in variables:
         name, module, kind = variable.name, variable.module, KINDS[variable.kind]
-        source = f"{kind.definition}\ndef X_set(v): {kind.change}\ndef X_use(): {kind.use}\n".replace(
-            "X", name
-        )
+        use = f"def X_use(): {kind.use}"
+        if kind.is_argument:
+            use = f"def X_apply(X): {kind.use}\nX_use = functools.partial(X_apply, X)"
+        source = f"{kind.definition}\ndef X_set(v): {kind.change}\n{use}\n".replace("X", name)
         if variable.place == "main":
             main += source
         else:
@@ -182,6 +271,8 @@ def _iter_executor_steps(rng: random.Random, variables: list[Variable]) -> Itera
 def _iter_client_steps(rng: random.Random, variables: list[Variable]) -> Iterator[Step]:
     all_apis = ["client", "second client", "joblib", "enqueue"]
     apis = rng.choice([["client"], ["client", "second client"], ["joblib"], ["enqueue"], all_apis])
+    if rng.random() < 0.1 or any(variable.kind == "directory" for variable in variables):
+        apis = ["enqueue a", "enqueue b"]
     for _ in range(9):
         yield from _iter_local_steps(rng, variables)
         yield _choose_call(rng, variables, rng.choice(apis))
@@ -193,7 +284,8 @@ def _iter_local_steps(rng: random.Random, variables: list[Variable]) -> Iterator
         change = Step("change", f"{variable.path}_set({{}})", variable.name)
         use = Step("run", f"{variable.path}_use()", variable.name)
         new_name = Step("run", "name{} = 1")
-        yield from rng.choices([change, use, new_name], weights=[70, 15, 15])
+        is_remote_only = KINDS[variable.kind].is_argument or variable.kind in ("directory", "nested executor")
+        yield from rng.choices([change, use, new_name], weights=[70, 0 if is_remote_only else 15, 15])
 
 
 def _choose_call(rng: random.Random, variables: list[Variable], api: str) -> Step:

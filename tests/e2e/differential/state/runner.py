@@ -1,18 +1,20 @@
 """A script that runs programs on process pools or on a cluster: ``python -P runner.py pools|cluster``.
 
-It reads a JSON list of programs (seed, sources and steps), and prints a JSON line for each. Each runs in a fork,
-which saves importing the SDK again. It imports nothing from the tests, which would count as the program's own modules.
+It reads a JSON list of programs (seed, sources, steps and environment), and prints a JSON line for each. Each runs in a
+fork, which saves importing the SDK again. It imports nothing from the tests, which would count as the program's own
+modules.
 """
 
 import json
 import multiprocessing
 import os
+import pickle
 import sys
 import tempfile
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, chdir
 from functools import cache
 from importlib import import_module
 from multiprocessing.connection import Connection
@@ -36,12 +38,17 @@ class Worker:
     @staticmethod
     def _serve(pipe: Connection, namespace: dict[str, Any]) -> None:
         while True:
-            function = pipe.recv()
-            pipe.send(eval(function, namespace)() if function else None)
+            function, cwd = pipe.recv()
+            with chdir(cwd or "."):
+                pipe.send(pickle.loads(pickle.dumps(eval(function, namespace)))() if function else None)
 
-    def call(self, function: str) -> object:
-        self._pipe.send(function)
+    def call(self, function: str, cwd: str = "") -> object:
+        self._pipe.send((function, cwd))
         return self._pipe.recv()
+
+
+def _directory_of(api: str) -> str:
+    return api.partition("enqueue ")[2]
 
 
 def run_on_pools(namespace: dict[str, Any], steps: Steps) -> Iterator[object]:
@@ -50,7 +57,7 @@ def run_on_pools(namespace: dict[str, Any], steps: Steps) -> Iterator[object]:
     One pool starts at the first call, and another whenever the program has touched an object since. Each runs all later
     calls that share processes. The pool of step -1 has only the state of the top level, as with "spawn".
     """
-    # One for each executor, one for background jobs, and one for the other calls.
+    # One for each executor, and one for each of at most two groups of other calls.
     spawned = [Worker(namespace) for _ in range(2 + sum(step[0] == "open" for step in steps))]
     groups: dict[str, dict[int, Worker]] = defaultdict(dict)
     initializer, touched_at = "", -1
@@ -61,14 +68,14 @@ def run_on_pools(namespace: dict[str, Any], steps: Steps) -> Iterator[object]:
             exec(code, namespace)
             touched_at = number if variable else touched_at
         elif action == "call":
-            workers = groups[api if api in ("executor", "enqueue") else "shared"]
+            workers = groups[api if api.startswith(("executor", "enqueue")) else "shared"]
             if not workers:
                 workers[-1] = spawned.pop()
                 workers[-1].call(initializer)
             if max(workers) <= touched_at:
                 workers[number] = Worker(namespace)
                 workers[number].call(initializer)
-            yield [(start, worker.call(code)) for start, worker in workers.items()]
+            yield [(start, worker.call(code, _directory_of(api))) for start, worker in workers.items()]
 
 
 def run_on_cluster(namespace: dict[str, Any], steps: Steps) -> Iterator[object]:
@@ -85,9 +92,11 @@ def run_on_cluster(namespace: dict[str, Any], steps: Steps) -> Iterator[object]:
         if api == "joblib":
             joblib = import_module("raftctl.joblib").joblib
             return joblib.Parallel(2, backend="raft")([joblib.delayed(function)()])[0]
-        if api == "enqueue":
+        if api.startswith("enqueue"):
             client = get_client("client")
-            return client.future(client.enqueue(function).task_id).result()
+            return client.future(
+                client.with_options(cwd=_directory_of(api)).enqueue(function).task_id
+            ).result()
         return get_client(api).call(function).result()
 
     executor: Any = None
@@ -103,9 +112,15 @@ def run_on_cluster(namespace: dict[str, Any], steps: Steps) -> Iterator[object]:
                 exec(code, namespace)
 
 
-def run_program(runner: Runner, sources: dict[str, str], steps: Steps, directory: str) -> None:
+def run_program(
+    runner: Runner, sources: dict[str, str], steps: Steps, environment: dict[str, str], directory: str
+) -> None:
+    os.environ.update(environment)
     os.chdir(directory)
     sys.path.insert(0, directory)
+    for path in map(Path, ("base/data", "a/a.input", "b/b.input")):
+        path.parent.mkdir()
+        path.touch()
     for name, source in sources.items():
         Path(f"{name}.py").write_text(source)
     module = sys.modules["__main__"] = sys.modules["__mp_main__"] = ModuleType("__main__")
@@ -119,9 +134,9 @@ def main() -> None:
     if runner is run_on_cluster:
         for name in ("raftctl.client.executor", "raftd.tasks.cloudpickle", "joblib"):  # in every release
             import_module(name)
-    for seed, sources, steps in json.load(sys.stdin):
-        with tempfile.TemporaryDirectory() as directory:
-            process = FORK.Process(target=run_program, args=(runner, sources, steps, directory))
+    for seed, sources, steps, environment in json.load(sys.stdin):
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
+            process = FORK.Process(target=run_program, args=(runner, sources, steps, environment, directory))
             process.start()
             process.join()
         if process.exitcode:

@@ -1,4 +1,4 @@
-"""Runs programs on process pools, this checkout and version 1.1.0, and stores the results of 1.1.0 for CI."""
+"""Runs programs on process pools, this checkout and version 1.2.0, and stores the results of 1.2.0 for CI."""
 
 import json
 import os
@@ -12,11 +12,12 @@ from tests.e2e.differential.state.programs import Program
 from tests.support import ROOT
 from tests.support.old_versions import export_packages, find_release
 from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster, new_home
+from tests.support.sdk_programs import remote_environment
 
-BASELINE = "1.1.0"
-"""The last version that merged a program's changes into running processes."""
+BASELINE = "1.2.0"
+"""No program that this release gets right may become wrong without a warning."""
 
-CI_SEEDS = range(40)
+CI_SEEDS = range(60)
 
 _RUNNER = str(Path(__file__).with_name("runner.py"))
 _RECORDING = Path(__file__).with_name("baseline.jsonl")
@@ -27,19 +28,21 @@ Runs = list[list[Any]]
 
 
 def run_on_pools(programs: list[Program]) -> Runs:
-    return _run("pools", programs, os.environ)
+    return _run("pools", programs, os.environ, {})
 
 
 def run_on_cluster(programs: list[Program], release: str = "") -> Runs:
     """Run programs on a new cluster with one slot. Client and node both run this release, or else the checkout."""
     with new_home() as home:
         code = export_packages(find_release(release), home / "code") if release else ROOT
-        environment = ProcessCluster("test", home).environment | {"PYTHONPATH": str(code)}
+        cluster = ProcessCluster("test", home)
+        environment = cluster.environment | {"PYTHONPATH": str(code)}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)  # or every process compiles the project again
         _run_python(
             ["-m", "raftctl", "cluster", "up", "-n", "1", "--slots=1"], environment, COMMAND_TIMEOUT_S
         )
-        return _run("cluster", programs, environment)
+        remote = remote_environment(cluster, home / "remote").items() - cluster.environment.items()
+        return _run("cluster", programs, environment, dict(remote))
 
 
 def record_baseline(programs: list[Program]) -> None:
@@ -58,8 +61,16 @@ def read_baseline(programs: list[Program]) -> Runs:
     return [[(result, []) for result in results[program.checksum]] for program in programs]
 
 
-def _run(target: str, programs: list[Program], environment: Mapping[str, str]) -> Runs:
-    stdin = json.dumps([(program.seed, program.sources, program.steps) for program in programs])
+def _run(
+    target: str, programs: list[Program], environment: Mapping[str, str], remote: dict[str, str]
+) -> Runs:
+    """Run programs with ``runner.py``. The remote ones also get the variables in `remote`."""
+    stdin = json.dumps(
+        [
+            (program.seed, program.sources, program.steps, remote if program.is_remote else {})
+            for program in programs
+        ]
+    )
     timeout_s = COMMAND_TIMEOUT_S + _PROGRAM_TIMEOUT_S * len(programs)
     return list(map(json.loads, _run_python([_RUNNER, target], environment, timeout_s, stdin).splitlines()))
 

@@ -54,4 +54,3 @@ def test_every_silent_difference_has_a_known_cause(calls: Calls) -> None:
 def test_programs_cover_every_kind_and_expose_the_bugs_of_the_baseline(calls: Calls) -> None:
     assert {call.variable.kind for call in calls.baseline} == KINDS.keys()
     assert {call.verdict for call in calls.baseline if not call.cause} >= {Verdict.STALE, Verdict.IMPOSSIBLE}
-    assert any(call.misses_current_value for call in calls.baseline)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from tests.e2e.differential.state.programs import Program, Step, Variable
+from tests.e2e.differential.state.programs import KINDS, Program, Step, Variable
 from tests.e2e.differential.state.runs import Runs
 
 
@@ -14,7 +14,7 @@ class Verdict(Enum):
     RIGHT = (
         "a forking pool's result; for the APIs other than executors, that of a pool with the current value"
     )
-    RESTARTED = "an executor's result is that of a pool that started later"
+    RESTARTED = "an executor's result, or an open file, is that of a pool that started later"
     REWOUND = "a generator repeats a number"
     STALE = "the result of a pool that missed a change"
     IMPOSSIBLE = "no pool's result: it mixes two states, or has lost one"
@@ -28,7 +28,8 @@ class Call:
         number: its index in the program's steps.
         pools: the result of each pool that could have run it, by the step at which that started (``run_on_pools``).
         warnings: all that the program had received when the result arrived.
-        is_repeat: whether the same processes have returned this result for this object before.
+        is_repeat: whether the same processes have returned this result for this object before; for an unseeded
+            generator, any processes.
     """
 
     program: Program
@@ -62,7 +63,8 @@ class Call:
             for number, step in enumerate(self.program.steps[: self.number])
             if step.action == "change" and step.variable == self.step.variable
         ]
-        return changes[-1] if changes and self.variable.kind != "drawn generator" else -1
+        has_setting = self.variable.kind != "drawn generator" and KINDS[self.variable.kind].change != "pass"
+        return changes[-1] if changes and has_setting else -1
 
     @property
     def first_call(self) -> int:
@@ -75,13 +77,15 @@ class Call:
 
     @property
     def verdict(self) -> Verdict:
+        if self.variable.kind == "unseeded generator":
+            return Verdict.REWOUND if self.is_repeat else Verdict.RIGHT
         starts = self.matching_pools
         if not starts:
             return Verdict.IMPOSSIBLE
         if self.is_random and self.is_repeat:
             return Verdict.REWOUND
         is_current = max(starts) >= self.changed_at
-        if self.step.api != "executor":
+        if self.step.api != "executor" and self.variable.kind != "open file":
             return Verdict.RIGHT if is_current else Verdict.STALE
         if not is_current and (self.refers_to_object or max(starts) < self.first_call):
             return Verdict.STALE
@@ -144,15 +148,21 @@ def _is_unchecked(call: Call) -> bool:
     )
     has_snapshot = any(step.api == "joblib" or (step.action == "run" and not step.variable) for step in since)
     if call.variable.kind != "large" and any(map(call.variable.is_global_of, call.variable.readers)):
-        has_snapshot |= call.step.api == "enqueue"  # it checks the objects that every call carries
+        has_snapshot |= not call.is_random  # a client checks the objects that every call carries
+    has_snapshot |= call.variable.kind == "decimal context"
     has_snapshot |= call.step.api == "executor" or not any(step.api for step in before)
     return call.verdict is Verdict.STALE and not call.refers_to_object and not has_snapshot
+
+
+def _is_data_in_executor(call: Call) -> bool:
+    return call.variable.kind == "package data" and call.changed_at > call.first_call
 
 
 CAUSES: dict[str, Callable[[Call], bool]] = {
     "a script's open executor gets new environment variables in its old processes": _is_environment_in_executor,
     "a value travels with the first call that refers to it, not with the executor's first": _is_sent_late,
     "a module's state is checked only with the next snapshot": _is_unchecked,
+    "an open executor keeps its package data": _is_data_in_executor,
 }
 """Keep these consistent with ``docs/reference/python.md``."""
 
@@ -167,7 +177,8 @@ def _iter_calls(program: Program, pool_run: list[Any], cluster_run: list[Any]) -
     seen = []
     for number, pools, (result, warnings) in zip(numbers, pool_run, cluster_run, strict=True):
         first_call = pools[1][0]  # identifies the calls that share processes
-        key = first_call, program.steps[number].variable, result
+        variable = program.variables[program.steps[number].variable]
+        key = None if variable.kind == "unseeded generator" else first_call, variable, result
         yield Call(program, number, result, dict(pools), warnings, is_repeat=key in seen)
         seen.append(key)
 
@@ -200,9 +211,10 @@ def summarize(calls: list[Call]) -> str:
         if call.is_silent_difference:
             causes[f"{call.verdict.name}, {call.cause or 'unexplained'}"].add(call.program.seed)
     silent = set().union(*causes.values())
+    warned = {call.program.seed for call in calls if any("may not see" in text for text in call.warnings)}
     total = (
         f"{len(seeds)} programs: {len(seeds - different)} are right, {len(different - silent)} differ with a warning,"
-        f" {len(silent)} differ silently"
+        f" {len(silent)} differ silently. {len(warned - different)} of the right ones have a module warning"
     )
     rows = [f"{len(found):5} {cause}: seeds {sorted(found)}" for cause, found in sorted(causes.items())]
     return "\n".join([total, *rows])
