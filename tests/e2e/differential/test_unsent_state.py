@@ -103,6 +103,22 @@ def test_setting_from_a_variable_that_a_remote_node_lacks_warns(
     assert run(remote_environment(one_slot_cluster, tmp_path) | variables, tmp_path, program) == expected
 
 
+@pytest.mark.requires(modules=["numpy"])
+def test_reseeded_numpy_generator_warns(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
+    (tmp_path / "noise.py").write_text(
+        "from numpy.random import RandomState\n"
+        "reseeded, seeded = RandomState(0), RandomState(0)\n"
+        "unseeded = RandomState()\n"
+        "def draw(): return reseeded.rand(), seeded.rand(), unseeded.rand()"
+    )
+    program = """
+        from noise import draw, reseeded, seeded, unseeded
+        reseeded.seed(1)
+        with Pool() as pool: pool.submit(draw).result()
+    """
+    assert run(one_slot_cluster.environment, tmp_path, program) == ["noise.reseeded"]
+
+
 def test_initializer_and_spawn_do_not_warn(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
     program = """
         config.set_rate()

@@ -14,6 +14,9 @@ from itertools import islice
 from types import FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
 
+STATE_SUFFIX = ".state"
+"""Marks a variable's second checksum, which 1.2 ignores. The first is frozen, and omits a ``RandomState``'s seed."""
+
 _MAX_ITEMS = 100  # per variable; a container divides its budget among its items
 _MIN_ITEMS = 8
 _MAX_DEPTH = 4
@@ -42,8 +45,14 @@ def checksum_module(module: str, own_modules: Collection[str]) -> dict[str, int]
             is_class = issubclass(type(value), type)
             state = _class_settings(value, module) if is_class else value
             if (not is_class or state) and not _is_cache(name, value):
-                checksums[name] = crc_hqx(ascii(_outline(state, own_modules, _MAX_ITEMS, 0)).encode(), 0)
+                checksums[name] = _checksum(state, own_modules)
+            if _class_name(type(value)) == "RandomState" and _class_module(type(value)).startswith("numpy."):
+                checksums[name + STATE_SUFFIX] = _checksum(value.get_state(legacy=False), ())
     return checksums
+
+
+def _checksum(value: object, own_modules: Collection[str]) -> int:
+    return crc_hqx(ascii(_outline(value, own_modules, _MAX_ITEMS, 0)).encode(), 0)
 
 
 def read_variables(name: str) -> dict[str, Any]:
@@ -105,8 +114,6 @@ def _describe_library_object(value: Any, package: str, name: str) -> object:
             return value.shape, value.flat[:_MAX_ITEMS].tolist()
         case "numpy", "Generator":
             return _outline(value.bit_generator.state, (), _MAX_ITEMS, 0)
-        case "numpy", "RandomState":
-            return _outline(value.get_state(legacy=False), (), _MAX_ITEMS, 0)
         case "random", "Random":
             return hash(value.getstate()[1])
     return name

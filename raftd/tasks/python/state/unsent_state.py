@@ -14,7 +14,7 @@ from functools import partial
 from raftd.tasks.environment.import_hooks import when_imported
 from raftd.tasks.environment.runtime_env import is_remote
 from raftd.tasks.python.reporting import call_warnings
-from raftd.tasks.python.state.checksums import checksum_module, read_variables
+from raftd.tasks.python.state.checksums import STATE_SUFFIX, checksum_module, read_variables
 
 _WARNING = (
     "calls may not see your program's value of {}: their process imports the module again, without your changes\n"
@@ -70,7 +70,8 @@ def check() -> None:
         module = UNCHECKED.pop(0)
         if differences := _expected[module].items() - _accepted[module]:
             _accepted[module] |= differences
-            _warn(module, dict(differences - checksum_module(module, _expected).items()))
+            differences.difference_update(checksum_module(module, _expected).items())
+            _warn(module, {name.removesuffix(STATE_SUFFIX): checksum for name, checksum in differences})
 
 
 def _warn(module: str, differences: dict[str, int]) -> None:
