@@ -212,7 +212,12 @@ class ExecutorSetup:
         stamps: Stamps = {}
         if self._initializer is not None:
             call = pickle_call(
-                self._initializer, self._initargs, {}, by_name=self.imports_main, stamps=stamps
+                self._initializer,
+                self._initargs,
+                {},
+                by_name=self.imports_main,
+                stamps=stamps,
+                is_initializer=True,
             )
             blobs = {digest: part.data for digest, part in call.parts.items()}
             self.payload = replace(self.payload[0], initializer=call.payload(), blobs=tuple(blobs)), blobs

@@ -88,9 +88,12 @@ def pickle_call(
     *,
     by_name: bool = False,
     stamps: Stamps | None = None,
+    is_initializer: bool = False,
 ) -> PickledCall:
     """Pickle a call, splitting it into parts if it is large. See `pickling.dump_pieces` for the options."""
-    pieces = pickling.dump_pieces(fn, args, kwargs, by_name=by_name, stamps=stamps)
+    pieces = pickling.dump_pieces(
+        fn, args, kwargs, by_name=by_name, stamps=stamps, is_initializer=is_initializer
+    )
     size_bytes = sum(map(len, pieces))
     if size_bytes <= MAX_PAYLOAD_BYTES:
         return PickledCall([b"".join(pieces)], {}, size_bytes, by_name)

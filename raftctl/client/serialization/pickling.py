@@ -183,12 +183,14 @@ def dump_pieces(
     *,
     by_name: bool = False,
     stamps: Stamps | None = None,
+    is_initializer: bool = False,
 ) -> list[bytes]:
     """Like `dump_call`, but return the pickle in pieces. Each large value, such as an array, is a separate piece.
 
     Args:
         by_name: also pickle ``__main__`` by reference, because the remote interpreter has imported the main file.
         stamps: receives those of the globals and imported objects in the pickle.
+        is_initializer: whether the arguments may be the process's own globals, as with "fork", instead of copies.
     """
     if not by_name and type(fn) is FunctionType and (function := _pickle_function(fn)).contents is not None:
         buffer = io.BytesIO()
@@ -204,7 +206,7 @@ def dump_pieces(
                 if stamps is not None and function.stamps:
                     stamps |= function.stamps
                 return [function.data + _strip_header(buffer.getvalue())[: -len(_PAIR)] + _TRIPLE]
-    return dump_value((fn, args, kwargs), by_name, stamps)
+    return dump_value((fn, args, kwargs), by_name, stamps, is_initializer=is_initializer)
 
 
 def dump_arguments(args: tuple[Any, ...], *, by_name: bool, stamps: Stamps | None = None) -> list[bytes]:
@@ -214,7 +216,9 @@ def dump_arguments(args: tuple[Any, ...], *, by_name: bool, stamps: Stamps | Non
     return dump_value(args, by_name, stamps)
 
 
-def dump_value(value: object, by_name: bool, stamps: Stamps | None = None) -> list[bytes]:
+def dump_value(
+    value: object, by_name: bool, stamps: Stamps | None = None, *, is_initializer: bool = False
+) -> list[bytes]:
     """Pickle a value in pieces. Each large string or array is a separate piece."""
     from raftd.tasks.python.pickling.pickles import (  # imported lazily: it loads cloudpickle
         CallPickler,
@@ -223,7 +227,7 @@ def dump_value(value: object, by_name: bool, stamps: Stamps | None = None) -> li
 
     writer = _PieceWriter()
     try:
-        pickler = NamePickler(writer) if by_name else CallPickler(writer, value)
+        pickler = NamePickler(writer) if by_name else CallPickler(writer, None if is_initializer else value)
         pickler.dump(value)
     except RuntimeError as error:
         if "through inheritance" not in str(error):  # see `multiprocessing.context.assert_spawning`

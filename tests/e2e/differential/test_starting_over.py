@@ -280,6 +280,10 @@ PROGRAMS = {
         def first(mode=AUTO): return mode is AUTO
         def second(mode=AUTO): return first(mode), COSTS.get(AUTO)
         assert call(first) and call(second) == (True, 1)
+        def third(argument, mode=AUTO, *, other=AUTO): return mode is other is AUTO is not argument
+        assert call(third, AUTO)
+        with Pool() as pool:
+            assert pool.submit(third, AUTO).result() and pool.submit(second).result() == (True, 1)
         """,
     "large argument is not the global": """
         rows = [bytes(500_000)]
@@ -373,6 +377,25 @@ PROGRAMS = {
         with Pool(initializer=set_up) as pool:
             assert pool.submit(read).result() == dict(gain=7)
             assert pool.submit(read, state).result() == pool.submit(partial(read, state)).result() == {}
+        """,
+    "initializer fills a global through its arguments": """
+        class Model:
+            scale = 1
+            def load(self): self.scale = 10
+        model, rows = Model(), [bytes(500_000)]
+        with Pool(initializer=model.load) as pool:
+            assert pool.submit(lambda: model.scale).result() == 10
+        with Pool(initializer=lambda table: table.append(len(rows)), initargs=[rows]) as pool:
+            assert pool.submit(lambda: len(rows)).result() == 2
+        """,
+    "class from an annotation loses a deleted attribute": """
+        class Config: rate = 2
+        def annotated(config: "Config" = None): return SCALE
+        SCALE = 1
+        call(annotated)
+        del Config.rate
+        SCALE = 2
+        assert call(lambda: SCALE * getattr(Config, "rate", 1)) == 2
         """,
 }
 

@@ -335,6 +335,11 @@ def _is_empty_global(value: Any) -> bool:
     return cls is object and not INDEX.find([value])
 
 
+def _reduce_shared(value: Any, copy: Any) -> tuple[Any, ...]:
+    """Give all of a generation's variables its first copy of an instance, even after a call has set attributes."""
+    return main_program.define, (f"<{cloudpickle.get_or_create_tracker_id(type(value))} {id(value)}>", copy)
+
+
 def _function_id(function: FunctionType) -> str:
     return f"{function.__name__}.{cloudpickle.get_or_create_tracker_id(function.__code__)}"
 
@@ -430,7 +435,7 @@ class CallPickler(_Pickler):
 
     def __init__(self, file: Any, call: object = None) -> None:
         super().__init__(file)
-        self._call = call  # what it will pickle, if that can have arguments
+        self._call = call  # what it will pickle, if its arguments must be copies
         self._argument_ids: set[int] | None = None
         # Memoized by id, because several functions may use the same large value.
         self._stamps: dict[int, tuple[object, Stamp, Mapping[Home, Any]]] = {}
@@ -482,17 +487,24 @@ class CallPickler(_Pickler):
 
     def _reduce_empty_global(self, value: Any) -> Any:
         """Keep an instance's identity among globals and defaults. An argument is a copy, unless it is a sentinel."""
-        cls = type(value)
-        sentinel = main_program.sentinel, (cls, id(value))
-        if cls is object:
+        sentinel = main_program.sentinel, (type(value), id(value))
+        if type(value) is object:
             return sentinel
+        if self._is_argument(value):
+            return sentinel if is_stateless(value) else NotImplemented
+        return _reduce_shared(value, _DeferredCall(*sentinel))
+
+    def _is_argument(self, value: Any) -> bool:
         if self._argument_ids is None:
             self._argument_ids = _ArgumentScanner(self._call).ids
-        if id(value) in self._argument_ids:
-            return sentinel if is_stateless(value) else NotImplemented
-        # Variables must still share it once a call has set an attribute.
-        key = f"<{cloudpickle.get_or_create_tracker_id(cls)} {id(value)}>"
-        return main_program.define, (key, _DeferredCall(*sentinel))
+        return id(value) in self._argument_ids
+
+    def _as_variable(self, value: Any) -> Any:
+        """Return what to pickle for a global or default, which must be shared even if it is also an argument."""
+        is_both = (
+            type(value).__module__ in MAIN_NAMES and _is_empty_global(value) and self._is_argument(value)
+        )
+        return _DeferredCall(*_reduce_shared(value, value)) if is_both else value
 
     def _warn_if_shared(self, array: Any) -> None:
         """Warn when copying an array or tensor that a forked process pool would share."""
@@ -565,6 +577,13 @@ class CallPickler(_Pickler):
         # Only stamped variables are searched for nested objects, because that requires pickling them.
         stamps, values = state[1].get("_stamps", {}), list(state[1]["__globals__"].values())
         stamped, others = (values, []) if stamps else ([], values)
+        state[1]["__globals__"] = dict(
+            zip(state[1]["__globals__"], map(self._as_variable, values), strict=True)
+        )
+        if function.__defaults__:
+            state[1]["__defaults__"] = tuple(map(self._as_variable, function.__defaults__))
+        if keywords := function.__kwdefaults__:
+            state[1]["__kwdefaults__"] = {name: self._as_variable(item) for name, item in keywords.items()}
         if table := self.build_table(stamped, others + held_values(function)):
             state[1]["_stamps"] = {**stamps, TABLE: table}
             if reduced[-1] is cloudpickle.function_setstate:  # which would not look for the table

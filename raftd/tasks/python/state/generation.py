@@ -44,6 +44,7 @@ class Generation:
         loaded: the globals whose values come from definitions, and not from a call.
         assigned_ids: those of the mutable objects that the current call has assigned to variables.
         cached_functions: the ``lru_cache`` wrappers, with cloudpickle's ids for them.
+        received_classes: those that no longer have any attributes from earlier generations.
     """
 
     def __init__(self, name: str) -> None:
@@ -55,7 +56,7 @@ class Generation:
         self.assigned_ids: set[int] = set()
         self.cached_functions: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         self._classes: WeakKeyDictionary[type, _ClassAttributes] = WeakKeyDictionary()
-        self._received_classes: WeakSet[type] = WeakSet()
+        self.received_classes: WeakSet[type] = WeakSet()
 
     def start_over(self, name: str, variables: dict[str, Any]) -> Generation:
         """Undo what calls have added to the globals, which are `variables`, and return the next generation.
@@ -115,11 +116,11 @@ class Generation:
     @contextmanager
     def receive_class(self, cls: type, names: Iterable[str]) -> Iterator[None]:
         """Wrap the assignment of a class's attributes. `names` are all that the submitter has sent."""
-        if cls not in self._received_classes:
+        if cls not in self.received_classes:
             # The submitter may have deleted an attribute, or set it to the inherited value, which cloudpickle omits.
             implicit = self._classes[cls].implicit if cls in self._classes else set(vars(cls))
             self._classes[cls] = _ClassAttributes(implicit, set())
-            self._received_classes.add(cls)
+            self.received_classes.add(cls)
             _delete_attributes(cls, keep=implicit.union(names))
             _clear_members(cls)
         attributes, previous = self._classes[cls], set(vars(cls))

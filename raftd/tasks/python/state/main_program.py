@@ -102,6 +102,7 @@ def enter(program: MainProgram, directory: Path | None, generation_name: str = F
         _mirror(program, _get_program(), directory)
     if generation is not previous:
         load_if_possible(sorted(previous.loaded))
+        generation.received_classes.clear()  # a definition can have attributes that are deleted by now
 
 
 def _get_program() -> MainProgram:
@@ -281,9 +282,9 @@ def load_call(loader: Callable[[Any], Any], source: object) -> Any:
     """
     assigned_ids = generation.assigned_ids = set()
     _, args, kwargs = call = loader(source)
-    if assigned_ids and not assigned_ids.isdisjoint(map(id, (*args, *kwargs.values()))):
-        return loader(source)
-    return call
+    if not assigned_ids or SETUP.is_running:  # an initializer may fill a global through its arguments
+        return call
+    return call if assigned_ids.isdisjoint(map(id, (*args, *kwargs.values()))) else loader(source)
 
 
 def installed_state() -> tuple[list[object], object]:
