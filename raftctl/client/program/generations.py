@@ -97,13 +97,14 @@ class Generations:
         variables = {
             RELOADS_VARIABLE: os.environ.get(RELOADS_VARIABLE, "") + (f"{count:06}" if count else "")
         }
-        if self._joins_parent():
+        if self.joins_parent():
             variables[GLOBALS_VARIABLE] = os.environ.get(GLOBALS_VARIABLE, "")
         elif self.number != self._process_number:
             variables[GLOBALS_VARIABLE] = str(self.number)
         return {name: value for name, value in variables.items() if value}
 
-    def _joins_parent(self) -> bool:
+    def joins_parent(self) -> bool:
+        """Return whether these are nested calls that run in their program's processes."""
         return self._setup is None and entered()[1] is not None
 
     # --- the values that a call carries -----------------------------------------------------------------------------
@@ -158,7 +159,7 @@ class Generations:
         program = self._setup.add_to(program) if self._setup else program
         if program != self._program:
             self._program = program
-        self._small_objects = [] if self._joins_parent() else list_own_objects(self.list_snapshot_objects())
+        self._small_objects = [] if self.joins_parent() else list_own_objects(self.list_snapshot_objects())
         self._environ, self._reloads, self._modules = environ, MODULE_TRACKER.reloads, set(sys.modules)
         self._checked = main, MAIN_TRACKER.version, self._reloads, environ
         return self._program
@@ -170,9 +171,8 @@ class Generations:
             self.invalidate()
 
     def _add_tables(self, program: MainProgram) -> MainProgram:
-        inherited = (
-            program.module_objects
-        )  # a nested executor's parent may not have imported all these modules
+        # A nested executor inherits those of the modules that its parent has not imported.
+        inherited = program.module_objects
         tables = {module: inherited.get(module, {}) | objects for module, objects in self._tables.items()}
         return replace(program, module_objects=inherited | tables)
 
@@ -203,7 +203,7 @@ class Generations:
         changed: list[ValueKey] = [*self._list_changed_variables(environ)]
         stamps: Stamps = {}
         tables = self._tables
-        if self._checked[1:2] != (MAIN_TRACKER.version,) and not self._joins_parent():
+        if self._checked[1:2] != (MAIN_TRACKER.version,) and not self.joins_parent():
             tables, stamps = self._dump_new_objects()
             stamps |= stamp_homes(key for key in self._received if isinstance(key, tuple))
             changed += list_changed(stamps, self._received)
@@ -250,7 +250,7 @@ class Generations:
     # --- starting over ----------------------------------------------------------------------------------------------
 
     def _start_over(self, changed: Sequence[ValueKey], *, new_processes: bool) -> None:
-        if self._joins_parent():
+        if self.joins_parent():
             return  # its processes also run the calls of other parents
         self.number += 1
         if new_processes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import decimal
 import locale
 import logging
 import os
@@ -20,14 +21,7 @@ from raftctl.client.process.identity import new_submitter_id
 from raftctl.client.program.modules import MODULE_TRACKER
 from raftctl.client.serialization.parts import pickle_call
 from raftd.base.paths import is_file
-from raftd.tasks.environment.runtime_env import (
-    DEFAULT_DECIMAL_CONTEXT,
-    Forwarding,
-    MainProgram,
-    Setup,
-    entered,
-    is_installed,
-)
+from raftd.tasks.environment.runtime_env import Forwarding, MainProgram, Setup, entered, is_installed
 from raftd.tasks.python.state import library_settings
 from raftd.tasks.python.state.stamps import Home, Stamps
 
@@ -272,17 +266,14 @@ def _ipython_names(variables: Mapping[str, Any]) -> Collection[str]:
 
 def dump_decimal_context() -> bytes:
     """Return ``MainProgram.decimal_context`` for this thread."""
-    get_context = getattr(sys.modules.get("decimal"), "getcontext", None)
-    return DEFAULT_DECIMAL_CONTEXT if get_context is None else _dump_current_context(str(get_context()))
+    return _dump_current_context(str(decimal.getcontext()))
 
 
 @lru_cache(maxsize=16)
 def _dump_current_context(_cache_key: str) -> bytes:
-    from decimal import Context, getcontext
-
-    context = getcontext().copy()
+    context = decimal.getcontext().copy()
     context.clear_flags()  # they record earlier operations, and are no setting
-    return DEFAULT_DECIMAL_CONTEXT if str(context) == str(Context()) else pickle.dumps(context)
+    return pickle.dumps(context)
 
 
 def _hash_seed() -> str:

@@ -37,7 +37,14 @@ from raftd.spec.file_names import PINNED_PREFIX, PRIVATE_CWD, PROJECT, RUNTIME_E
 from raftd.spec.shells import USER_SHELLS
 from raftd.spec.submitter_ids import with_variant
 from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE, SHELL_VARIABLE
-from raftd.tasks.environment.runtime_env import DEFAULT_DECIMAL_CONTEXT, SETUP, RuntimeEnv, encrypt, entered
+from raftd.tasks.environment.runtime_env import (
+    NO_DECIMAL_CONTEXT,
+    SETUP,
+    MainProgram,
+    RuntimeEnv,
+    encrypt,
+    entered,
+)
 from raftd.tasks.python.state.stamps import Stamps
 
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
@@ -258,7 +265,7 @@ class RuntimeEnvPacker:
         self._cluster = cluster
         self._options = options
         self._cache_key: tuple[object, ...] | None = None
-        self._decimal_context = DEFAULT_DECIMAL_CONTEXT
+        self._decimal_context = NO_DECIMAL_CONTEXT
         self.generations = options.generations
         self._encoded = self._packed = PackedEnv()  # without and with the generation
         self._variants: dict[_Options, RuntimeEnvPacker] = {}
@@ -419,16 +426,11 @@ class RuntimeEnvPacker:
         # Hot path: copying the private dict of os.environ takes 1 microsecond, whereas os.environ.copy() takes 40.
         variables = dict(getattr(os.environ, "_data", os.environb))
         limits = process_limits() if self._state_dir is not None and options.kind in PROGRAM_KINDS else None
-        version = (
-            MODULE_TRACKER.refresh() if is_function else 0
-        )  # first, because a reload starts a generation
-        main = (
-            self.generations.refresh(variables, checks_small_objects=not options.is_executor)
-            if is_function
-            else None
-        )
-        if is_function and self._follows_decimal_context():
-            self._decimal_context = dump_decimal_context()
+        version, main = 0, None
+        if is_function:
+            version = MODULE_TRACKER.refresh()  # first, because a reload starts a generation
+            main = self.generations.refresh(variables, checks_small_objects=not options.is_executor)
+            self._decimal_context = self._select_decimal_context(main)
         cache_key = (version, main, cwd, variables, limits, self._decimal_context)
         if cache_key != self._cache_key:
             spec = self.capture()
@@ -464,15 +466,18 @@ class RuntimeEnvPacker:
             self._packed = self._with_generation()  # the same blob, so a sweep over a global uploads nothing
         return self._packed
 
-    def _follows_decimal_context(self) -> bool:
-        """Return whether a call gets this thread's context, rather than that of the previous call.
+    def _select_decimal_context(self, main: MainProgram) -> bytes:
+        """Return the context for the next call, which is normally this thread's.
 
         Like a forking pool, an executor keeps that of its first call, also when joblib submits from other threads.
         Only a notebook's cells change it later.
         """
-        if not self._options.is_executor or self._cache_key is None:
-            return True
-        return not is_script() and threading.current_thread() is threading.main_thread()
+        if self.generations.joins_parent():
+            return main.decimal_context  # another would replace what the initializer has set
+        is_open = self._options.is_executor and self._cache_key is not None
+        if is_open and (is_script() or threading.current_thread() is not threading.main_thread()):
+            return self._decimal_context
+        return dump_decimal_context()
 
     def _with_generation(self) -> PackedEnv:
         env = {**self._encoded.env, **self.generations.task_variables()}

@@ -62,8 +62,8 @@ ModuleObjects: TypeAlias = dict[str, dict[str, bytes]]
 SENT_ON_USE = b""
 """Replaces the table of an object that travels only with the calls that refer to it."""
 
-DEFAULT_DECIMAL_CONTEXT = b""
-"""Stands for Python's default context, so that neither side has to import ``decimal``."""
+NO_DECIMAL_CONTEXT = b""
+"""A process keeps its own context. Clients before 1.3 also send this for the default one."""
 
 
 class MainProgram(Struct):
@@ -78,7 +78,7 @@ class MainProgram(Struct):
         executable: ``sys.executable``.
         definitions: functions, classes and constants by name, pickled individually.
         recursion_limit: ``sys.getrecursionlimit()``.
-        decimal_context: the pickled ``decimal.getcontext()``, or `DEFAULT_DECIMAL_CONTEXT`.
+        decimal_context: the pickled ``decimal.getcontext()``, or `NO_DECIMAL_CONTEXT`.
         extensions: modules to import up front for their side effects, since no function refers to them. For example,
             ``raftctl.joblib`` registers a joblib backend.
         stamps: each definition's fingerprint (``raftd.tasks.python.pickling.pickles.stamp``).
@@ -101,7 +101,7 @@ class MainProgram(Struct):
     executable: str = ""
     definitions: dict[str, bytes] = {}
     recursion_limit: int = 1000
-    decimal_context: bytes = DEFAULT_DECIMAL_CONTEXT
+    decimal_context: bytes = NO_DECIMAL_CONTEXT
     extensions: tuple[str, ...] = ()
     stamps: dict[str, str] = {}
     authkey: bytes = b""

@@ -397,6 +397,18 @@ PROGRAMS = {
         SCALE = 2
         assert call(lambda: SCALE * getattr(Config, "rate", 1)) == 2
         """,
+    "changed default decimal context applies": """
+        import decimal
+        def precision(): return decimal.getcontext().prec
+        def set_default(): decimal.DefaultContext.prec = 7
+        def parent():
+            with Pool() as nested: return nested.submit(precision).result()
+        with Pool(initializer=set_default) as pool:
+            assert [pool.submit(function).result() for function in (parent, precision) * 2] == [7] * 4
+        set_default()
+        decimal.setcontext(decimal.Context())
+        assert call(precision) == 7
+        """,
 }
 
 

@@ -16,6 +16,7 @@ Pickles written by ``raftd.tasks.python.pickling.pickles`` refer to this module'
 
 from __future__ import annotations
 
+import decimal
 import io
 import os
 import pickle
@@ -41,7 +42,7 @@ from raftd.tasks.environment import tracebacks
 from raftd.tasks.environment.env_changes import EnvChanges
 from raftd.tasks.environment.import_hooks import when_imported
 from raftd.tasks.environment.runtime_env import (
-    DEFAULT_DECIMAL_CONTEXT,
+    NO_DECIMAL_CONTEXT,
     SENT_ON_USE,
     SETUP,
     MainProgram,
@@ -126,11 +127,11 @@ def _mirror(program: MainProgram, previous: MainProgram, directory: Path | None)
         sys.setrecursionlimit(program.recursion_limit)
     if program.authkey != previous.authkey and program.authkey:
         import_module("multiprocessing").current_process().authkey = program.authkey
-    if program.decimal_context != previous.decimal_context:
-        import decimal  # lazy: rarely needed
-
-        is_default = program.decimal_context == DEFAULT_DECIMAL_CONTEXT
-        decimal.setcontext(decimal.Context() if is_default else pickle.loads(program.decimal_context))
+    if program.decimal_context not in (NO_DECIMAL_CONTEXT, previous.decimal_context):
+        context = pickle.loads(program.decimal_context)
+        # A new process needs no default context, and an initializer may still change `decimal.DefaultContext`.
+        if previous is not _NO_PROGRAM or str(context) != str(decimal.DefaultContext):
+            decimal.setcontext(context)
     for module, tables in program.module_objects.items():
         if tables != previous.module_objects.get(module):
             if module not in sys.modules and module not in _pending_objects:
