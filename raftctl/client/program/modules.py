@@ -57,9 +57,7 @@ class ModuleTracker:
     def __init__(self) -> None:
         self._contents: dict[str, bytes] = {}  # by path
         self._files: dict[str, Path] = {}  # the files to send to other machines, by relative path
-        self._edited_data: set[str] = (
-            set()
-        )  # the paths that `reread_data` has updated since their last reload
+        self._edited_data: set[str] = set()  # paths that `reread_data` has updated since their reload
         self._loaded: dict[str, tuple[ModuleType, object]] = {}  # local modules and their specs
         self._specs: dict[str, object] = {}  # by path; outlives removal from `sys.modules`
         self._origins: dict[str, str] = {}  # the path that each name was last loaded from

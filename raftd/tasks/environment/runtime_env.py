@@ -451,11 +451,6 @@ def entered() -> tuple[str, MainProgram | None]:
     return _program.name, _program.main
 
 
-def is_remote() -> bool:
-    """Return whether this process runs the calls of a program on another machine."""
-    return _program.runtime is not None and not _program.runtime.is_local
-
-
 def _clear_name() -> None:
     _program.name = ""
 

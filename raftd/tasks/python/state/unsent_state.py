@@ -12,15 +12,14 @@ from collections.abc import Iterable
 from functools import partial
 
 from raftd.tasks.environment.import_hooks import when_imported
-from raftd.tasks.environment.runtime_env import is_remote
 from raftd.tasks.python.reporting import call_warnings
 from raftd.tasks.python.state.checksums import STATE_SUFFIX, checksum_module, read_variables
 
 _WARNING = (
     "calls may not see your program's value of {}: their process imports the module again, without your changes\n"
-    "try: if they need yours, pass it as an argument, or set it in the function or an executor's initializer"
+    "try: if they need yours, pass it as an argument, or set it in the function or an executor's initializer;"
+    " if it comes from an environment variable that a remote node lacks, name that in inherit_env="
 )
-_REMOTE_HINT = "; if the module reads it from an environment variable, name that in inherit_env="
 
 # Variables that a module computes from these names are meant to differ.
 _PROCESS_NAMES = """time time_ns monotonic perf_counter now utcnow today getpid uuid1 uuid4 urandom secrets
@@ -84,11 +83,10 @@ def _warn(module: str, differences: dict[str, int]) -> None:
     volatile = names & find_volatile(variables, _volatile_names) if names else set()
     volatile = {name for name in volatile if differences[name] != LOST}
     _volatile_names.update(volatile)  # for the modules that import them
-    hint = _REMOTE_HINT if is_remote() else ""
     for name in sorted(names - volatile):
         path = f"{module}.{name}"
         # The second key matches the variable wherever it is imported.
         keys = path, (name, id(variables[name]), differences[name])
         if _reported.isdisjoint(keys):
-            call_warnings.print_and_warn_once(f"value of {path}", _WARNING.format(path) + hint)
+            call_warnings.print_and_warn_once(f"value of {path}", _WARNING.format(path))
         _reported.update(keys)
