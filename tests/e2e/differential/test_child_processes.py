@@ -7,23 +7,23 @@ from tests.e2e.differential.start_methods import CLUSTER, run_program
 from tests.support.process_cluster import ProcessCluster, new_home
 
 PROGRAM = """
-import atexit, gzip, logging, subprocess, time
+import atexit, gzip, logging, subprocess
 from multiprocessing import resource_tracker
 from pathlib import Path
 logging.basicConfig(stream=sys.stdout)
-def start():
+def start(barrier):
     global FILE
     node = os.environ["RAFTD_NODE"]
-    Path(f"{node}.started").touch()
-    while len(list(Path().glob("*.started"))) < 2: time.sleep(0.01)  # so that each node runs one call
+    barrier.wait()  # so that each node runs one call
     resource_tracker.ensure_running()
     FILE = gzip.open(f"{node}.gz", "wt")  # only Python's finalization completes it
     FILE.write("rows")
     atexit.register(Path(f"{node}.exiting").touch)
     subprocess.Popen(f"until [ -e {node}.exiting ]; do sleep 0.1; done; sleep 0.2; touch {node}.done", shell=True)
     return node, subprocess.Popen(["tail", "-f", "/dev/null"], start_new_session=True).pid
-with Pool() as pool:
-    futures = [pool.submit(start) for _ in range(2)]
+with multiprocessing.Manager() as manager, Pool() as pool:
+    barrier = manager.Barrier(2)
+    futures = [pool.submit(start, barrier) for _ in range(2)]
 for node, pid in (future.result() for future in futures):
     print(node, pid)
     assert Path(f"{node}.done").exists()
