@@ -409,6 +409,11 @@ PROGRAMS = {
         decimal.setcontext(decimal.Context())
         assert call(precision) == 7
         """,
+    "repeating the client's random number warns": """
+        from noise import draw, rng
+        assert draw() == call(draw)
+        assert warned("may not see", "noise.rng") == 1
+        """,
 }
 
 

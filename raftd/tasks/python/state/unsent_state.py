@@ -14,6 +14,7 @@ from functools import partial
 from raftd.tasks.environment.import_hooks import when_imported
 from raftd.tasks.python.reporting import call_warnings
 from raftd.tasks.python.state.checksums import STATE_SUFFIX, checksum_module, read_variables
+from raftd.tasks.python.state.random_generators import is_generator
 
 _WARNING = (
     "calls may not see your program's value of {}: their process imports the module again, without your changes\n"
@@ -69,8 +70,18 @@ def check() -> None:
         module = UNCHECKED.pop(0)
         if differences := _expected[module].items() - _accepted[module]:
             _accepted[module] |= differences
-            differences.difference_update(checksum_module(module, _expected).items())
+            differences -= _checksum_after_call(module)
             _warn(module, {name.removesuffix(STATE_SUFFIX): checksum for name, checksum in differences})
+
+
+def _checksum_after_call(module: str) -> set[tuple[str, int]]:
+    """Omit random generators: one that reaches the client's state only now has repeated the client's numbers."""
+    variables, checksums = read_variables(module), checksum_module(module, _expected)
+    return {
+        (name, checksum)
+        for name, checksum in checksums.items()
+        if not is_generator(variables.get(name.removesuffix(STATE_SUFFIX)))
+    }
 
 
 def _warn(module: str, differences: dict[str, int]) -> None:
