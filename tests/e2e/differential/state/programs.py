@@ -225,9 +225,11 @@ def generate(seed: int) -> Program:
     is_remote = seed % 3 == 0
     traits = {"executor" if seed % 2 else "client", "remote" if is_remote else "local"}
     kinds = [name for name, kind in KINDS.items() if traits.issuperset(kind.requires)]
+    # Favour the kinds that few programs can have.
+    kinds = rng.choices(kinds, [1 + 2 * len(KINDS[name].requires) for name in kinds], k=3)
     variables = [
         Variable(f"x{number}", f"m{number}", kind, rng.choice(KINDS[kind].places))
-        for number, kind in enumerate(rng.sample(kinds, rng.randint(2, 3)))
+        for number, kind in enumerate(dict.fromkeys(kinds))
     ]
     sources = _build_sources(rng, variables)
     steps = _iter_executor_steps(rng, variables) if seed % 2 else _iter_client_steps(rng, variables)
