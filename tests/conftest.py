@@ -5,7 +5,6 @@ import gc
 import inspect
 import os
 import signal
-import sys
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -149,10 +148,3 @@ def _isolate_user_state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[No
         for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"):
             patch.setenv(name, str(home))
         yield
-
-
-@pytest.fixture(autouse=True)
-def _reset_restart_counts() -> None:
-    """All tests' clients belong to one program, which would warn once several tests have set the same variable."""
-    if generations := sys.modules.get("raftctl.client.program.generations"):
-        generations.SHARED_GENERATIONS.restart_counts.clear()

@@ -68,13 +68,12 @@ class Generations:
     Attributes:
         number: the current generation.
         inherited_patterns: match the environment variables that calls have inherited.
-        restart_counts: by the name of the changed value.
     """
 
     def __init__(self, setup: ExecutorSetup | None = None) -> None:
         self.number = 0
         self.inherited_patterns: set[str] = set()
-        self.restart_counts = Counter[str]()
+        self._restart_counts = Counter[str]()  # by the name of the changed value
         self._setup = setup
         self._process_number = 0  # the latest generation that started new processes
         self._received: Stamps = {}
@@ -275,8 +274,8 @@ class Generations:
     def _warn_about_restart(self, name: str, *, new_processes: bool) -> None:
         if not (new_processes or is_script()):
             return  # rerunning an edited cell is routine, and repeats no imports
-        self.restart_counts[name] += 1
-        if self.restart_counts[name] == (1 if is_script() or self._runs_setup() else WARNING_RESTARTS):
+        self._restart_counts[name] += 1
+        if self._restart_counts[name] == (1 if is_script() or self._runs_setup() else WARNING_RESTARTS):
             how = "in new processes" if new_processes else "with new copies of all globals"
             if self._runs_setup():
                 how += ", which run the initializer again"

@@ -414,6 +414,17 @@ PROGRAMS = {
         assert draw() == call(draw)
         assert warned("may not see", "noise.rng") == 1
         """,
+    "notebook warns at its third restart, and its executor follows the decimal context": """
+        import decimal
+        from project import CFG
+        del __file__
+        for CFG["a"] in range(5):
+            call(project.read)
+            assert warned("project.CFG", "start over") == (CFG["a"] >= 3)
+        def precision(): return decimal.getcontext().prec
+        with Pool() as pool:
+            assert [pool.submit(precision).result() for decimal.getcontext().prec in (5, 28)] == [5, 28]
+        """,
 }
 
 

@@ -54,29 +54,29 @@ def _directory_of(api: str) -> str:
 def run_on_pools(namespace: dict[str, Any], steps: Steps) -> Iterator[object]:
     """For each call, yield the results of all pools that could have run it, each with the step at which it started.
 
-    One pool starts at the first call, and another whenever the program has touched an object since, or a call is the
-    first to use a touched one. Each runs all later calls that share processes.
+    One pool starts at the first call, and another whenever the program has touched an object since, or a function
+    first uses a touched one. Each runs all later calls that share processes.
     The pool of step -1 has only the state of the top level, as with "spawn".
     """
     # One for each executor, and one for each of at most two groups of other calls.
     spawned = [Worker(namespace) for _ in range(2 + sum(step[0] == "open" for step in steps))]
     groups: dict[str, dict[int, Worker]] = defaultdict(dict)
     initializer, touched_at = "", -1
-    touched: set[str] = set()
+    stale_readers: set[str] = set()
     for number, (action, code, variable, api) in enumerate(steps):
         if action == "open":
             groups["executor"], initializer = {}, code
         elif action in ("change", "run"):
             exec(code, namespace)
             touched_at = number if variable else touched_at
-            touched.add(variable)
+            stale_readers.update(step[1] for step in steps if step[0] == "call" and step[2] == variable)
         elif action == "call":
             workers = groups[api if api.startswith(("executor", "enqueue")) else "shared"]
             if not workers:
                 workers[-1] = spawned.pop()
                 workers[-1].call(initializer)
-            if max(workers) <= touched_at or variable in touched:
-                touched.discard(variable)
+            if max(workers) <= touched_at or code in stale_readers:
+                stale_readers.discard(code)
                 workers[number] = Worker(namespace)
                 workers[number].call(initializer)
             yield [(start, worker.call(code, _directory_of(api))) for start, worker in workers.items()]

@@ -64,7 +64,6 @@ def test_lambda_is_sent_with_closure(client: Client) -> None:
     assert client.gather(client.map(lambda x: x * factor, range(4)), timeout=TIMEOUT_S) == [0, 7, 14, 21]
 
 
-@pytest.mark.filterwarnings("ignore:.*LANG.*start over")
 def test_map_captures_environment_once(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
