@@ -44,13 +44,16 @@ def _is_alias(case: Case) -> bool:
     return case.access in ("attribute", "default", "closure") and case.kind not in _NOT_SENT
 
 
-CAUSES: dict[str, Callable[[Case], bool]] = {
-    "the main file's top level does not run": _is_top_level_change,
-    "aliases within the main file become separate copies": _is_alias,
-    "a library's generator is not seeded by the client": lambda case: (
+CAUSES: dict[str, Callable[[Case, str], bool]] = {
+    "the main file's top level does not run": lambda case, _: _is_top_level_change(case),
+    "aliases within the main file become separate copies": lambda case, _: _is_alias(case),
+    "a library's generator is not seeded by the client": lambda case, _: (
         case[:2] == ("generator", "installed") and case.times == "top"
     ),
-    "a module's sentinel keeps its identity even as an argument": lambda case: (
+    "a module's generator travels only with the calls that refer to it": lambda case, reader: (
+        case[:2] == ("generator", "own") and case.times == "top" and reader == "module"
+    ),
+    "a module's sentinel keeps its identity even as an argument": lambda case, _: (
         case.kind == "sentinel" and case.access == "argument"
     ),
 }
@@ -78,7 +81,10 @@ def test_every_silent_difference_has_a_known_cause(one_slot_cluster: ProcessClus
     unexplained = []
     for kind in KINDS:
         for difference in iter_differences(one_slot_cluster, tmp_path / kind, kind):
-            cause = next((cause for cause, applies in CAUSES.items() if applies(difference.case)), None)
+            cause = next(
+                (cause for cause, applies in CAUSES.items() if applies(difference.case, difference.reader)),
+                None,
+            )
             if cause is None:
                 unexplained.append(difference)
             else:

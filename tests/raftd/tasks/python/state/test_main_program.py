@@ -21,10 +21,11 @@ from raftd.tasks.python.state.main_program import load
 CLIENT = """
 import sys
 from msgspec import msgpack
-from raftctl.client.program.main_program import MAIN_TRACKER
+from raftctl.client.program.main_program import MAIN_TRACKER, dump_decimal_context
 from raftctl.client.serialization.pickling import dump_call
 from raftd.tasks.environment.runtime_env import RuntimeEnv
 env = RuntimeEnv(main=MAIN_TRACKER.refresh(), path=tuple(sys.path))
+env.main.decimal_context = dump_decimal_context()
 sys.stdout.buffer.write(msgpack.encode((env, dump_call(function, (), {}))))
 """
 
