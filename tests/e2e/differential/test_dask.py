@@ -15,9 +15,11 @@ from pathlib import Path
 
 import pytest
 
+from raftd.base.formats import FORMAT
 from tests.e2e.differential.process_pool import POOL, with_main_guard
 from tests.support.faulty_worker import mounted, run_worker
 from tests.support.process_cluster import ProcessCluster, new_home
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.check("dask"), pytest.mark.requires(modules=["dask"])]
 
@@ -479,6 +481,10 @@ def test_stored_values_survive_leader_failure() -> None:
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         cluster.up(3, "--slots", "1")
+        # Until a follower has applied the switch, values pass through the client.
+        wait_until(
+            lambda: cluster.json("version")["format"] == FORMAT, timeout_s=60, what="the format switch"
+        )
         assert run_program(cluster, program) == "(True, 6)"
 
 
