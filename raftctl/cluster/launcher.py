@@ -117,7 +117,7 @@ class Launcher:
         # Always wait until every member is serving: it could not be restarted without a data directory.
         stage = Stage.READY if wait or overrides.slow else Stage.SERVING
         result = await self._start(record, record.names, stage)
-        if overrides.slow:
+        if overrides.slow and overrides.backup is not None:  # its settings replace the initial lease
             async with AsyncClient(self.directory.endpoints(record), timeout=self.timeout_s) as client:
                 await client.admin.set_settings({"lease_ms": slow_elections.LEASE_MS})
         self.directory.write(replace(record, complete=True))
@@ -147,7 +147,7 @@ class Launcher:
                 options.allow,
                 backup,
                 names=names,
-                lease_ms=overrides.lease_ms,
+                lease_ms=slow_elections.LEASE_MS if overrides.slow else overrides.lease_ms,
             )
             store_ids = {file.name: f"{file.store_id:016x}" for file in files.values()}
             cluster_id, now = next(iter(files.values())).cluster_id, format_iso(1000 * time.time())
