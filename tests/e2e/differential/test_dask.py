@@ -481,10 +481,11 @@ def test_stored_values_survive_leader_failure() -> None:
     with new_home() as home:
         cluster = ProcessCluster("test", home)
         cluster.up(3, "--slots", "1")
-        # Until a follower has applied the switch, values pass through the client.
+        # Values pass through the client if it asks a follower that has not applied the switch yet.
         wait_until(
             lambda: cluster.json("version")["format"] == FORMAT, timeout_s=60, what="the format switch"
         )
+        cluster.run("cluster", "start")  # waits until every member has caught up
         assert run_program(cluster, program) == "(True, 6)"
 
 
