@@ -97,7 +97,11 @@ class Call:
         if self.verdict is Verdict.RIGHT:
             return False
         if self.verdict is Verdict.RESTARTED:
-            return not any("start over" in text for text in self.warnings)
+            reasons = (
+                "start over",
+                f"generator {self.variable.path}",
+            )  # its state can arrive after the first call
+            return not any(reason in text for reason in reasons for text in self.warnings)
         return not any(
             self.variable.name in text and ("start over" not in text or "generator" in text)
             for text in self.warnings
