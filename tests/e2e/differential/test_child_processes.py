@@ -21,7 +21,7 @@ def start(barrier):
     atexit.register(Path(f"{node}.exiting").touch)
     subprocess.Popen(f"until [ -e {node}.exiting ]; do sleep 0.1; done; sleep 0.2; touch {node}.done", shell=True)
     return node, subprocess.Popen(["tail", "-f", "/dev/null"], start_new_session=True).pid
-with multiprocessing.Manager() as manager, Pool() as pool:
+with multiprocessing.get_context("fork").Manager() as manager, Pool() as pool:
     barrier = manager.Barrier(2)
     futures = [pool.submit(start, barrier) for _ in range(2)]
 for node, pid in (future.result() for future in futures):
