@@ -174,6 +174,11 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingResponse.FromString,
                 _registered_method=True)
+        self.SetCheckpoint = channel.unary_unary(
+                '/raftd.v2.Scheduler/SetCheckpoint',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.SetCheckpointRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.SetCheckpointResponse.FromString,
+                _registered_method=True)
         self.Attach = channel.stream_stream(
                 '/raftd.v2.Scheduler/Attach',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.AttachUp.SerializeToString,
@@ -379,6 +384,14 @@ class SchedulerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SetCheckpoint(self, request, context):
+        """Makes a stored blob the checkpoint of the calling attempt's task. Idempotent. Fails with `rejected` if the attempt
+        has set one with a higher number. Needs format 11.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Attach(self, request_iterator, context):
         """The stream between an executor and the leader; see docs/internals/attach.md. Nodes only.
         """
@@ -528,6 +541,11 @@ def add_SchedulerServicer_to_server(servicer, server):
                     servicer.DeclareWaiting,
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingResponse.SerializeToString,
+            ),
+            'SetCheckpoint': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetCheckpoint,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.SetCheckpointRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.SetCheckpointResponse.SerializeToString,
             ),
             'Attach': grpc.stream_stream_rpc_method_handler(
                     servicer.Attach,
@@ -1291,6 +1309,33 @@ class Scheduler(object):
             '/raftd.v2.Scheduler/DeclareWaiting',
             raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.DeclareWaitingResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetCheckpoint(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v2.Scheduler/SetCheckpoint',
+            raftd_dot_pb_dot_scheduler__pb2.SetCheckpointRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.SetCheckpointResponse.FromString,
             options,
             channel_credentials,
             insecure,

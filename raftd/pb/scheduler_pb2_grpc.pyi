@@ -84,6 +84,10 @@ class SchedulerStub:
     attempt in its place. The attempt calls its local node with its own token, and receives one response as an
     acknowledgement.
     """
+    SetCheckpoint: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.SetCheckpointRequest, _scheduler_pb2.SetCheckpointResponse]
+    """Makes a stored blob the checkpoint of the calling attempt's task. Idempotent. Fails with `rejected` if the attempt
+    has set one with a higher number. Needs format 11.
+    """
     Attach: _aio.StreamStreamMultiCallable[_scheduler_pb2.AttachUp, _scheduler_pb2.AttachDown]
     """The stream between an executor and the leader; see docs/internals/attach.md. Nodes only."""
 
@@ -312,6 +316,16 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         """Declares that the calling attempt is blocked on other tasks. While the RPC is open, the node may run another
         attempt in its place. The attempt calls its local node with its own token, and receives one response as an
         acknowledgement.
+        """
+
+    @_abc_1.abstractmethod
+    def SetCheckpoint(
+        self,
+        request: _scheduler_pb2.SetCheckpointRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.SetCheckpointRequest, _abc.Awaitable[_scheduler_pb2.SetCheckpointResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.SetCheckpointResponse]:
+        """Makes a stored blob the checkpoint of the calling attempt's task. Idempotent. Fails with `rejected` if the attempt
+        has set one with a higher number. Needs format 11.
         """
 
     @_abc_1.abstractmethod

@@ -587,6 +587,7 @@ def _apply_settlement(
         finished_at_ms=ctx.now_ms if terminal else 0,
         changed_index=ctx.index,
         pinned_blobs=(),
+        checkpoint=None if settlement.state is TaskState.SUCCEEDED else task.checkpoint,
     )
 
 

@@ -101,10 +101,11 @@ def retry_digest(
     memory_mib: int = 0,
     files: tuple[tuple[str, str], ...] = (),
     run_timeout_ms: int | None = None,
+    fresh: bool = False,
 ) -> bytes:
     """Return the content digest of a ``Retry`` command. Without the newer overrides, it is the same as in format 8."""
     timeout = () if run_timeout_ms is None else (run_timeout_ms,)
-    return _digest("retry", task_id, job_id, memory_mib, *files, *timeout)
+    return _digest("retry", task_id, job_id, memory_mib, *files, *timeout, *(["fresh"] if fresh else []))
 
 
 def _digest(*parts: object) -> bytes:

@@ -1,4 +1,4 @@
-"""What a retry changes in the tasks that it requeues: their memory request, run timeout and uploaded files."""
+"""What a retry changes in the tasks that it requeues: their memory request, run timeout, files and checkpoint."""
 
 from __future__ import annotations
 
@@ -34,6 +34,7 @@ class Overrides:
     memory_mib: int = 0
     files: _Files = ()
     run_timeout_ms: int | None = None
+    fresh: bool = False
 
     def apply(self, spec: TaskSpec) -> TaskSpec:
         """Return the changed spec. Files are never added and digests have one length, so they keep their size."""
@@ -93,7 +94,8 @@ def check_overrides(state: State, command: Retry, target: Task | Job) -> RetryRe
     groups = list(_group_tasks(state, target))
     retried = [group for group in groups if group.state.unsuccessful]
     if not retried:
-        message = f"cannot change the limits or files of {label}: found no failed or cancelled task"
+        action = f"start {label} over" if command.fresh else f"change the limits or files of {label}"
+        message = f"cannot {action}: found no failed or cancelled task"
         return Rejection("rejected", message, f"raftctl task list {label}")
     outdated = [group for group in groups if overrides.would_change(group)]
     if command.files:
@@ -101,6 +103,7 @@ def check_overrides(state: State, command: Retry, target: Task | Job) -> RetryRe
             _validate_names(command, retried, label, is_graph=isinstance(target, Job) and not target.kind)
             or _validate_overlaps(command, retried, label)
             or validate_files(state, command.files)
+            or _validate_checkpoints(state, command, target, label)
         )
         if rejection is not None:
             return rejection
@@ -183,6 +186,21 @@ def _validate_names(command: Retry, groups: list[_Group], label: str, *, is_grap
             return Rejection(
                 "invalid_request", f"{label} has no upload named {name[:255]!r} to replace", hint
             )
+    return None
+
+
+def _validate_checkpoints(state: State, command: Retry, target: Task | Job, label: str) -> Rejection | None:
+    """Require a choice if a task has a checkpoint. Only the user knows whether it is valid for the new files."""
+    if command.resume or command.fresh:
+        return None
+    task_ids = target.task_ids if isinstance(target, Job) else [target.id]
+    for task_id in state.indexes.checkpointed.between(task_ids[0], task_ids[-1]):
+        if state.tasks[task_id].state.unsuccessful:
+            message = (
+                f"t{task_id} has a checkpoint from the old files: choose whether to resume or start over"
+            )
+            hint = f"raftctl retry {label} --in PATH --resume, or raftctl retry {label} --in PATH --fresh"
+            return Rejection("rejected", message, hint)
     return None
 
 

@@ -23,6 +23,7 @@ from raftd.scheduler.rules.blob_records import (
     set_unreadable,
 )
 from raftd.scheduler.rules.cancellation import cancel, enforce_max_failures, expire, mark_stopping
+from raftd.scheduler.rules.checkpoints import set_checkpoint
 from raftd.scheduler.rules.dependencies import update_dependents
 from raftd.scheduler.rules.invitations import invite, revoke_invitation
 from raftd.scheduler.rules.key_rotation import change_keys
@@ -77,6 +78,7 @@ from raftd.scheduler.state.commands import (
     RemoveBlobName,
     Retry,
     RevokeInvitation,
+    SetCheckpoint,
     SetDecommissioning,
     SetEligibility,
     SetLabels,
@@ -134,6 +136,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     SetLabels: set_labels,
     SetSettings: set_settings,
     RecordBlob: record_blob,
+    SetCheckpoint: set_checkpoint,
     DropReplicas: drop_replicas,
     SetUnreadable: set_unreadable,
     SetDecommissioning: set_decommissioning,

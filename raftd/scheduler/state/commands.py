@@ -209,6 +209,8 @@ class Retry(Record, tag=11):
         memory_mib: overrides the target's memory request unless 0. Requeued dependents keep their own.
         files: (name, digest) pairs that replace the target's uploads of the same names. Since format 9.
         run_timeout_ms: overrides the target's run timeout unless None; 0 removes it. Since format 10.
+        fresh: drop the target's checkpoints. Since format 11.
+        resume: keep them even though ``files`` replaces an input, which requires one of the two. Since format 11.
     """
 
     task_id: int | None
@@ -219,11 +221,13 @@ class Retry(Record, tag=11):
     memory_mib: int = 0
     files: tuple[tuple[str, str], ...] = ()
     run_timeout_ms: int | None = None
+    fresh: bool = False
+    resume: bool = False
 
     @property
     def has_overrides(self) -> bool:
         """Whether the retry changes the tasks that it requeues."""
-        return bool(self.memory_mib or self.files) or self.run_timeout_ms is not None
+        return bool(self.memory_mib or self.files or self.fresh) or self.run_timeout_ms is not None
 
 
 class ContinueRetries(Record, tag=41):
@@ -408,6 +412,19 @@ class RecordBlob(Record, tag=8):
     is_replica: bool = False
 
 
+class SetCheckpoint(Record, tag=42):
+    """Make a stored blob a task's checkpoint, if ``token`` is current and no higher ``number`` came first.
+
+    See ``Checkpoint`` for the other fields. Since format 11.
+    """
+
+    task_id: int
+    token: FencingToken
+    number: int
+    digest: str
+    is_object: bool
+
+
 class DropReplicas(Record, tag=36):
     """Remove a member from these blobs' locations: it lost its replicas, and no other member could restore them."""
 
@@ -585,6 +602,7 @@ Command: TypeAlias = (
     | SetLabels
     | SetSettings
     | RecordBlob
+    | SetCheckpoint
     | DropReplicas
     | SetUnreadable
     | SetDecommissioning

@@ -116,6 +116,7 @@ VALIDATORS: Mapping[type, Callable[[Any], Rejection | None] | None] = {
     commands.DeleteBlobs: None,
     commands.DeleteNode: None,
     commands.RemoveBlobName: None,
+    commands.SetCheckpoint: None,
     commands.SetEligibility: None,
     commands.SetUnreadable: None,
     commands.SetWaiting: None,

@@ -79,7 +79,9 @@ def validate_graph(command: SubmitGraph) -> Rejection | None:
 
 
 def validate_retry(command: Retry) -> Rejection | None:
-    """Validate a retry's request id, memory request and file names."""
+    """Validate a retry's request id, options and file names."""
+    if command.fresh and command.resume:
+        return Rejection("invalid_request", "a retry cannot both resume and start over", parameter="fresh")
     if len(command.files) > MAX_FILES:
         return Rejection("invalid_request", f"the retry has {len(command.files)} files (limit: {MAX_FILES})")
     for name, _ in command.files:

@@ -15,6 +15,7 @@ from raftd.scheduler.state.model.nodes import Eligibility, Health, Node, NodeRol
 from raftd.scheduler.state.model.tasks import (
     Attempt,
     AttemptOutcome,
+    Checkpoint,
     Condition,
     Dependency,
     JobId,
@@ -37,6 +38,7 @@ __all__ = [
     "AttemptOutcome",
     "BlobName",
     "BlobRecord",
+    "Checkpoint",
     "Condition",
     "Dependency",
     "Eligibility",

@@ -24,7 +24,7 @@ class BlobRecord(Record):
     Attributes:
         locations: sorted names of the nodes with a durable replica. A blob with none is *lost*.
         used_at_ms: when it was last stored, or when its last reference was dropped.
-        is_payload: it is only an offloaded task payload, unknown to clients, and is deleted with its last reference.
+        is_payload: it is only an offloaded task payload or a checkpoint, and is deleted with its last reference.
         last_removed: the location most recently removed from the cluster. Its data directory may still contain a
             replica.
         unreadable: the locations that have reported a read error, sorted. They do not count toward the replica quorum.

@@ -1,0 +1,56 @@
+"""Checkpoints: the state that a task saves for its later attempts.
+
+An attempt stores a blob, and then proposes ``SetCheckpoint``. Saves are ordered by fencing token and then by the number
+that the attempt gave each one when it began, so neither a partitioned attempt nor a slow save can undo a newer one. The
+next attempt receives the checkpoint with its assignment. By then, the token of every earlier attempt is stale.
+
+The checkpoint is dropped when the task succeeds or is evicted, or by a retry with ``fresh``.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raftd.scheduler.rules.blob_records import find_blob
+from raftd.scheduler.state.commands import SetCheckpoint
+from raftd.scheduler.state.model import Checkpoint, Task, TaskSpec
+from raftd.scheduler.state.replicated import ApplyContext
+from raftd.scheduler.state.replies import Affected, Rejection, Reply
+from raftd.spec.file_names import files_for
+
+
+def set_checkpoint(ctx: ApplyContext, command: SetCheckpoint) -> Reply:
+    """Replace a task's checkpoint. Idempotent until the next save."""
+    state = ctx.state
+    task = state.tasks.get(command.task_id)
+    if task is None or (attempt := task.current) is None or attempt.token != command.token:
+        message = f"cannot save the checkpoint of t{command.task_id}: token {command.token} is stale"
+        return Rejection("stale_token", message)
+    old = task.checkpoint
+    if old is not None and (old.attempt, old.number) >= (attempt.number, command.number):
+        if (old.number, old.blob.digest) == (command.number, command.digest):
+            return Affected(0, None)
+        message = f"save {command.number} of t{task.id} is obsolete: save {old.number} has finished first"
+        return Rejection("rejected", message, "start a save only after the previous one has returned")
+    record = find_blob(state, command.digest)
+    if record is None or not record.locations:
+        return Rejection("blob_not_found", f"blob {command.digest[:12]!r} not found", "store it again")
+    # Waiting for ``blob_retention_ms`` would keep every checkpoint of the last hour.
+    state.put_blob(replace(record, is_payload=True))
+    saved = replace(
+        task,
+        checkpoint=Checkpoint(record.ref, command.is_object, attempt.number, command.number, ctx.now_ms),
+        first_checkpoint_attempt=task.first_checkpoint_attempt or attempt.number,
+        changed_index=ctx.index,
+    )
+    state.replace_task(task, saved)
+    return Affected(1, None)
+
+
+def with_replaced_inputs(task: Task, spec: TaskSpec) -> Checkpoint | None:
+    """Return a task's checkpoint for a retry with ``spec``, which may have other versions of its input files."""
+    if task.checkpoint is None:
+        return None
+    old, new = files_for(task.spec.files, task.array_index), files_for(spec.files, task.array_index)
+    names = {name for name, _ in new.items() - old.items()}.union(task.checkpoint.replaced_inputs)
+    return replace(task.checkpoint, replaced_inputs=tuple(sorted(names)))
