@@ -169,7 +169,11 @@ class MemberServer:
                 self._directory.snapshots, sender, member.applier, member.node.loop, config
             ),
             backups=BackupCreator(
-                lambda: member.state, refresh, member.blobs.fetcher.open_group, config.single_host
+                lambda: member.state,
+                refresh,
+                member.blobs.fetcher.open_group,
+                config.single_host,
+                member.blobs.writer.renew_on,
             ),
             raft_events=self._raft_events,
             leader_stats=self._leader_stats,

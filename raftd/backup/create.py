@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager, suppress
 from dataclasses import replace
 from itertools import chain
 from typing import TypeAlias
@@ -18,9 +18,10 @@ from typing import TypeAlias
 from msgspec.structs import replace as replace_record
 
 import raftd
+from raftd.base.background import BackgroundTasks
 from raftd.blobs.local import BlobReader, split_groups
 from raftd.codec.snapshot import encode_snapshot
-from raftd.errors import BlobNotFound, BlobUnreadable
+from raftd.errors import BlobNotFound, BlobUnreadable, RaftdError
 from raftd.scheduler.reads import queries
 from raftd.scheduler.rules.restore import find_retried_specs, redact_environments
 from raftd.scheduler.rules.upstream_files import input_sources
@@ -29,6 +30,7 @@ from raftd.scheduler.state.indexes import result_blobs
 from raftd.scheduler.state.model import BlobRecord
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.tables import as_task
+from raftd.spec.records import BlobRef
 from raftd.wire import backup_archive
 from raftd.wire.backup_archive import Manifest
 
@@ -39,6 +41,12 @@ STATE_PART_BYTES = 1024 * 1024
 OpenGroup: TypeAlias = Callable[[Sequence[BlobRecord]], Awaitable[Sequence[BlobReader]]]
 """Opens the available blobs of a group (``raftd.blobs.fetcher.BlobFetcher.open_group``)."""
 
+Renew: TypeAlias = Callable[[str, Sequence[BlobRef]], Awaitable[None]]
+"""Keeps a member's replicas from being deleted for a while (``raftd.blobs.writer.BlobWriter.renew_on``)."""
+
+RENEW_INTERVAL_S = 5.0
+"""Well below ``raftd.node.blob_gc.UNRECORDED_MS``."""
+
 
 class BackupCreator:
     """Creates backups on a member.
@@ -47,6 +55,7 @@ class BackupCreator:
         state: returns the applied state.
         read_barrier: waits until all currently committed entries are applied. Raises ``RaftdError``.
         single_host: whether this is a local cluster.
+        renew: None if the blobs are offline, where nothing deletes them.
     """
 
     def __init__(
@@ -55,11 +64,13 @@ class BackupCreator:
         read_barrier: Callable[[], Awaitable[object]],
         open_group: OpenGroup,
         single_host: bool,
+        renew: Renew | None = None,
     ) -> None:
         self._state = state
         self._read_barrier = read_barrier
         self._open_group = open_group
         self._single_host = single_host
+        self._renew = renew
 
     async def create(
         self, *, allow_missing: bool = False, without_results: bool = False
@@ -84,23 +95,51 @@ class BackupCreator:
         state = self._state()
         manifest = _build_manifest(state, without_results=without_results)
         frozen = _without_tokens(state.freeze())
-        if without_results:
-            frozen = await _without_results(state, frozen)
-        frozen = await asyncio.to_thread(redact_environments, frozen)
+        checkpoints = _find_checkpoints(state)
         hasher = hashlib.sha256()
         buffer = bytearray()
-        async with aclosing(self._encode_members(manifest, frozen, allow_missing)) as members:
-            async for chunk in members:
-                buffer += chunk
-                if len(buffer) >= backup_archive.CHUNK_BYTES:
-                    hasher.update(buffer)
-                    yield bytes(buffer)
-                    buffer.clear()
+        with self._keep_replicas(checkpoints.values()):
+            if without_results:
+                frozen = await _without_results(state, frozen)
+            frozen = await asyncio.to_thread(redact_environments, frozen)
+            async with aclosing(
+                self._encode_members(manifest, frozen, checkpoints, allow_missing)
+            ) as members:
+                async for chunk in members:
+                    buffer += chunk
+                    if len(buffer) >= backup_archive.CHUNK_BYTES:
+                        hasher.update(buffer)
+                        yield bytes(buffer)
+                        buffer.clear()
         hasher.update(buffer)
         yield bytes(buffer) + backup_archive.encode_trailer(hasher.hexdigest())
 
+    @contextmanager
+    def _keep_replicas(self, records: Collection[BlobRecord]) -> Iterator[None]:
+        """Renew these blobs' replicas during the block. Members delete a checkpoint soon after the next save."""
+
+        async def repeat(renew: Renew, node: str) -> None:
+            refs = [record.ref for record in records if node in record.locations]
+            while True:
+                with suppress(RaftdError):  # one replica is enough, and the backup fails without any
+                    await renew(node, refs)
+                await asyncio.sleep(RENEW_INTERVAL_S)
+
+        renewals = BackgroundTasks()
+        if self._renew is not None:
+            for node in sorted({node for record in records for node in record.locations}):
+                renewals.spawn(repeat(self._renew, node))
+        try:
+            yield
+        finally:
+            renewals.cancel()
+
     async def _encode_members(
-        self, manifest: Manifest, frozen: FrozenState, allow_missing: bool
+        self,
+        manifest: Manifest,
+        frozen: FrozenState,
+        checkpoints: Mapping[str, BlobRecord],
+        allow_missing: bool,
     ) -> AsyncGenerator[bytes, None]:
         yield backup_archive.encode_manifest(manifest)
         async with aclosing(_rechunk(encode_snapshot(frozen))) as parts:
@@ -115,12 +154,16 @@ class BackupCreator:
             async for chunk in blobs:
                 yield chunk
         # A busy cluster garbage-collects blobs during a long backup. Tolerate that, or every retry would fail too.
-        absent = list(filter(None, map(self._state().blob, missing)))
+        # Checkpoints are the exception: the restored tasks would have neither the old one nor its successor.
+        absent = list(
+            filter(None, (self._state().blob(digest) or checkpoints.get(digest) for digest in missing))
+        )
         if absent and not allow_missing:
             lost_count = sum(not record.locations for record in absent)
             error_type = BlobNotFound if lost_count else BlobUnreadable
             raise error_type(
-                f"{len(absent)} inputs or results are unavailable, such as blob {absent[0].ref.digest[:12]}"
+                f"{len(absent)} inputs, results or checkpoints are unavailable, "
+                f"such as blob {absent[0].ref.digest[:12]}"
                 + (f" ({lost_count} lost)" if lost_count else " (unreadable, or on unreachable nodes)"),
                 hint="allow a backup without them; to recover them: raftctl doctor",
                 parameter="allow_missing",
@@ -161,6 +204,13 @@ def _build_manifest(state: State, *, without_results: bool) -> Manifest:
         cancelled=counts.cancelled,
         without_results=without_results,
     )
+
+
+def _find_checkpoints(state: State) -> dict[str, BlobRecord]:
+    """Return the blob records of all checkpoints, by digest."""
+    checkpoints = filter(None, (state.tasks[task_id].checkpoint for task_id in state.indexes.checkpointed))
+    records = filter(None, (state.blob(checkpoint.blob.digest) for checkpoint in checkpoints))
+    return {record.ref.digest: record for record in records}
 
 
 def _without_tokens(frozen: FrozenState) -> FrozenState:

@@ -263,10 +263,13 @@ class LocalBlobs:
             await asyncio.to_thread(self._renew, refs)
 
     def _renew(self, refs: Sequence[BlobRef]) -> None:
+        missing = []
         for ref in refs:
             stat = self.stat(ref.digest)
             if stat is None or stat.ref != ref or not self._touch(ref):
-                raise BlobNotFound(f"no replica of blob {ref.digest[:12]}")
+                missing.append(ref)  # a backup still needs the others
+        if missing:
+            raise BlobNotFound(f"no replica of blob {missing[0].digest[:12]}")
 
     def _touch(self, ref: BlobRef) -> bool:
         return self.packs.touch(ref.digest) or self.disk.touch(ref.digest)
