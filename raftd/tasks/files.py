@@ -25,6 +25,7 @@ import time
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from itertools import dropwhile
 from pathlib import Path
 from types import MappingProxyType
 from typing import IO, TYPE_CHECKING, BinaryIO, TypeAlias
@@ -146,21 +147,21 @@ def list_special_files(directory: Path, name: str = TASK_DIR) -> dict[str, str]:
     """Map each entry that ``list_files`` skips to a description such as "a named pipe"."""
     special: dict[str, str] = {}
     for _, entries, cycles in _walk(directory, name):
-        special |= {entry: kind for entry, path in entries.items() if (kind := _describe_special(path))}
+        special |= {entry: kind for entry, path in entries.items() if (kind := describe_special(path))}
         special |= dict.fromkeys(cycles, "a symlink loop")
     return special
 
 
 def reject_special_file(path: Path) -> None:
     """Raise ``InvalidArguments`` for a special file, since reading it might never finish."""
-    if kind := _describe_special(path):
+    if kind := describe_special(path):
         raise InvalidArguments(
             f"{path} is {kind}; only files and directories can be uploaded",
             "copy its content to a regular file",
         )
 
 
-def _describe_special(path: Path) -> str:
+def describe_special(path: Path) -> str:
     """Return a description such as "a named pipe", or "" for a regular file or directory."""
     if not exists(path):
         return "a broken symlink" if is_symlink(path) else ""
@@ -179,7 +180,7 @@ def archive_entries(path: Path, name: str) -> dict[str, Path]:
     members = {} if name == TASK_DIR else {name.removesuffix("/"): path}
     for _, entries, _ in _walk(path, name):
         members |= entries
-    return {entry: path for entry, path in members.items() if not _describe_special(path)}
+    return {entry: path for entry, path in members.items() if not describe_special(path)}
 
 
 def _walk(
@@ -278,9 +279,24 @@ def _effective_mode(path: Path, name: str, packed: Container[str] = ()) -> int:
     return mode
 
 
+def resolve_link(name: str, target: str) -> str:
+    """Resolve a symlink to an archive entry name, or return "" if that would depend on other links.
+
+    The target must be relative, and may have ``..`` only at its start.
+    """
+    if os.path.isabs(target) or ".." in dropwhile("..".__eq__, Path(target).parts):
+        return ""
+    return os.path.normpath(Path(name).parent / target)
+
+
 def _link_target(name: str, target: str) -> str:
-    """Resolve a symlink to an archive entry name. Return "" if its target is absolute or contains ``..``."""
-    return "" if os.path.isabs(target) or ".." in target.split("/") else str(Path(name).parent / target)
+    """Like ``resolve_link``, but allow no ``..`` at all."""
+    return "" if ".." in target.split("/") else resolve_link(name, target)
+
+
+def _links_to_file(name: str, files: Mapping[str, Path]) -> bool:
+    target = files.get(_link_target(name, os.readlink(files[name]))) if is_symlink(files[name]) else None
+    return target is not None and stat.S_ISREG(target.lstat().st_mode)
 
 
 def pack(
@@ -289,6 +305,7 @@ def pack(
     root: str = TASK_DIR,
     *,
     directory_times: bool = False,
+    links: Container[str] | None = None,
 ) -> None:
     """Create a reproducible tar archive: the same contents, modes and mtimes yield the same bytes.
 
@@ -300,6 +317,7 @@ def pack(
         root: the directory that entry names are relative to. Its own entry is ``.``.
         directory_times: whether to record directory mtimes. Inputs omit them, since an editor's temporary file would
             change the digest and force another upload.
+        links: the symlinks to preserve instead. Only checkpoints set this, because 1.2.0 cannot extract the others.
 
     Raises:
         OSError: reading a file or writing the archive failed.
@@ -312,8 +330,7 @@ def pack(
         for name, path in sorted(files.items()):
             member = tarfile.TarInfo("." if f"{name}/" == root else name.removeprefix(root))
             member.mode = _effective_mode(path, name, files)
-            target = files.get(_link_target(name, os.readlink(path))) if is_symlink(path) else None
-            if target and stat.S_ISREG(target.lstat().st_mode):
+            if _links_to_file(name, files) if links is None else name in links:
                 member.type, member.linkname = tarfile.SYMTYPE, os.readlink(path)
             elif is_dir(path):
                 member.type = tarfile.DIRTYPE
@@ -348,6 +365,7 @@ def unpack_to(
     *,
     in_place: bool = False,
     before_write: Callable[[int], None] = _ignore_size,
+    any_links: bool = False,
 ) -> None:
     """Extract an archive, overwriting existing files.
 
@@ -360,6 +378,7 @@ def unpack_to(
         title: the archive's name in error messages.
         in_place: write new files under their final names, which is faster. Nobody may read them meanwhile.
         before_write: called with the size of each write, and with 1 for a directory.
+        any_links: accept a symlink to any entry, as in a checkpoint, even if `resolve` skips its target.
 
     Raises:
         OSError: the archive is corrupt or has an entry that ``pack`` would not produce, or a write failed.
@@ -368,7 +387,7 @@ def unpack_to(
 
     remaining_bytes = archive.seek(0, os.SEEK_END)
     archive.seek(0)
-    extractor = _Extractor(resolve, title, before_write, in_place=in_place)
+    extractor = _Extractor(resolve, title, before_write, in_place=in_place, any_links=any_links)
     try:
         with tarfile.open(fileobj=archive, mode="r:") as tar:
             end = 0
@@ -403,8 +422,10 @@ class _Extractor:
         before_write: Callable[[int], None],
         *,
         in_place: bool,
+        any_links: bool,
     ) -> None:
         self._before_write = before_write
+        self._any_links = any_links
         self._resolve, self._title, self._in_place = resolve, title, in_place
         self._selected: dict[str, bool] = {}  # regular file name -> whether it has a destination
         self._masks: dict[str, int] = {}  # directory name -> mode bits to clear on its entries
@@ -418,7 +439,7 @@ class _Extractor:
     def add(self, tar: tarfile.TarFile, member: tarfile.TarInfo) -> None:
         """Extract a file or directory. Symlinks are deferred to ``finish``."""
         mode = member.mode & 0o1777 & ~self._masks.get(os.path.dirname(member.name) or ".", 0)
-        if member.issym() and _link_target(member.name, member.linkname):
+        if member.issym():
             self._links.append(member)
         elif member.isdir():
             self._masks[member.name] = _blocked_bits(mode)
@@ -444,12 +465,19 @@ class _Extractor:
 
     def finish(self, tar: tarfile.TarFile) -> None:
         """Create the symlinks, then set directory mtimes, which every new entry would have reset."""
+        names = {link.name for link in self._links}
+        # If its target was skipped, a link could point to one of the user's own files.
+        targets = self._selected
+        if self._any_links:
+            targets = dict.fromkeys((*self._selected, *self._masks, *names), True)
         for link in self._links:
-            target = _link_target(link.name, link.linkname)
-            if target not in self._selected or link.name in self._selected:
+            target = (resolve_link if self._any_links else _link_target)(link.name, link.linkname)
+            # Below another link, its ``..`` could lead out of the destination.
+            is_nested = not names.isdisjoint(map(str, Path(link.name).parents))
+            if target not in targets or link.name in self._selected or is_nested:
                 raise self.entry_error(link)
-            # If its target was skipped, the link could point to one of the user's own files.
-            if self._selected[target] and (path := self._resolve(link.name)):
+            if targets[target] and (path := self._resolve(link.name)):
+                path.parent.mkdir(parents=True, exist_ok=True)
                 path.unlink(missing_ok=True)
                 path.symlink_to(link.linkname)
                 self._times_ns[path] = _mtime_ns(link)
@@ -509,7 +537,9 @@ def find_outputs(
         files: dict[str, Path] = {}
         for name, path in matches.items():
             files |= list_files(path, name) if path in baseline and is_dir(path) else {name: path}
-        changed = {name: path for name, path in files.items() if baseline.get(path) != _file_state(path)}
+        changed = {
+            name: path for name, path in files.items() if baseline.get(path) != file_state(path.stat())
+        }
         if not changed:
             raise AttemptFailed(f"the task did not create or modify any file matching {pattern!r}")
         outputs |= changed
@@ -522,7 +552,7 @@ def scan_baseline(patterns: Sequence[str], directory: Path) -> dict[Path, FileSt
     for pattern in patterns:
         for path in _find_matches(pattern, directory).values():
             for entry in (path, *list_files(path).values()):
-                states[entry] = _file_state(entry)
+                states[entry] = file_state(entry.stat())
     return states
 
 
@@ -539,8 +569,8 @@ def _find_matches(pattern: str, directory: Path) -> dict[str, Path]:
     return matches
 
 
-def _file_state(path: Path) -> FileState:
-    status = path.stat()
+def file_state(status: os.stat_result) -> FileState:
+    """Return the parts of a file's status that a modification changes."""
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 

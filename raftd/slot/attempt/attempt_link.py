@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from raftd.slot.attempt.work_dirs import WorkDir
+from raftd.slot.attempt.work_dirs import WorkDir, remove_tree
 from raftd.slot.patches import debugging
 from raftd.slot.patches.sigterm import RecordingHandler
 from raftd.slot.protocol.channel import Channel
@@ -59,6 +59,8 @@ class AttemptLink:
         in_setup: whether the current attempt's task code has yet to start.
         stopped: whether the current attempt has received a stop request.
         handler_was_replaced: whether the last attempt left its own SIGTERM handler installed, or ever ignored SIGTERM.
+        checkpoint_dir: see ``CheckpointContext.scratch_dir``.
+        has_used_checkpoint: whether the last attempt restored or saved a checkpoint. ``clean_workdir`` sets it.
     """
 
     def __init__(self, channel: Channel, run_dir: Path, workdir: WorkDir | None = None) -> None:
@@ -67,6 +69,8 @@ class AttemptLink:
         self.in_setup = True
         self.stopped = False
         self.handler_was_replaced = False
+        self.checkpoint_dir = b""
+        self.has_used_checkpoint = False
         self._handler = RecordingHandler(self._on_sigterm)
         self._token = ""
         self._context: TaskContext | None = None
@@ -82,6 +86,7 @@ class AttemptLink:
     def begin_attempt(self, request: RunRequest) -> TaskContext:
         """Reset the per-attempt state and return the new attempt's context."""
         self._token = request.token
+        self.checkpoint_dir = os.fsencode(f"{self.run_dir}/{request.token}.checkpoint")
         self.in_setup = True
         self.stopped = False
         RecordingHandler.was_received = RecordingHandler.was_ignored = False
@@ -348,5 +353,8 @@ class AttemptLink:
         return self._workdir.get_or_create(self._token)
 
     def clean_workdir(self) -> str:
-        """Discard the contents of the attempt's private directory. See ``WorkDir.clean`` for the result."""
+        """Discard the attempt's private directory and ``checkpoint_dir``. See ``WorkDir.clean`` for the result."""
+        self.has_used_checkpoint = os.access(self.checkpoint_dir, os.F_OK)
+        if self.has_used_checkpoint:
+            remove_tree(Path(os.fsdecode(self.checkpoint_dir)))
         return self._workdir.clean()

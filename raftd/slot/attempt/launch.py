@@ -13,12 +13,15 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
+from pathlib import Path
 
+from msgspec import json
 from msgspec.structs import replace
 
 from raftd.base import capacity
 from raftd.slot.protocol.frames import RunRequest
 from raftd.slot.system import environ, syscalls
+from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, CheckpointContext
 from raftd.spec.file_names import PROJECT, from_utf8
 from raftd.tasks import builtin
 from raftd.tasks.context import AttemptFailed, TaskContext
@@ -116,10 +119,18 @@ class Launch:
         if request.gpus:
             self.env = with_gpus(self.env, request, node_env)
 
+    def allow_checkpoints(
+        self, scratch_dir: bytes, private_dir: Path | None, *, is_project_call: bool = False
+    ) -> None:
+        """Add the variable that describes the attempt's checkpoint. See ``CheckpointContext`` for the arguments."""
+        private = b"" if private_dir is None else bytes(private_dir)
+        context = CheckpointContext(scratch_dir, private, is_project_call, self.request.resume_from)
+        self.env[CHECKPOINT_VARIABLE.encode()] = json.encode(context)
+
     def fixed_variables(self) -> set[str]:
         """Return the names of the variables that describe this attempt or were set with ``env=``."""
         gpu_variables = (*capacity.GPU_VARIABLES, capacity.GPU_ORDER) if self.request.gpus else ()
-        return {*self._attempt_env, *self.request.env, *gpu_variables}
+        return {*self._attempt_env, *self.request.env, *gpu_variables, CHECKPOINT_VARIABLE}
 
     def env_in(self, directory: str) -> dict[bytes, bytes]:
         """Return the environment for a process running in ``directory``, an absolute path.

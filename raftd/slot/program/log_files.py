@@ -29,9 +29,9 @@ class LogFiles:
 
     def __init__(self, descriptors: dict[int, int]) -> None:
         self.descriptors = descriptors
-        self._copied_bytes = {
-            fd: 0 for fd, file in descriptors.items() if stat.S_ISREG(os.fstat(file).st_mode)
-        }
+        statuses = {fd: os.fstat(file) for fd, file in descriptors.items()}
+        # What a file already holds is the output of earlier attempts.
+        self._copied_bytes = {fd: item.st_size for fd, item in statuses.items() if stat.S_ISREG(item.st_mode)}
         if len(self._copied_bytes) == 2 and os.path.sameopenfile(descriptors[1], descriptors[2]):
             del self._copied_bytes[2]
 
@@ -49,7 +49,7 @@ class LogFiles:
 
 @contextmanager
 def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
-    """Create or truncate an attempt's log files, creating directories as needed.
+    """Open an attempt's log files, creating directories as needed. Truncate them unless it resumes a checkpoint.
 
     On exit, copy any remaining output and sync the files, so that a successful task's logs are durable.
 
@@ -69,7 +69,9 @@ def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
                     f"{name!r} would be deleted with the task directory; set a persistent one with --cwd"
                 )
             paths[fd] = os.path.join(directory or "", launch.recode(name))
-            descriptors[fd] = _open_log(paths[fd], launch.umask)
+            descriptors[fd] = _open_log(
+                paths[fd], launch.umask, 0 if launch.request.resume_from else os.O_TRUNC
+            )
             files.callback(os.close, descriptors[fd])
         logs = LogFiles(descriptors)
         yield logs
@@ -82,12 +84,12 @@ def open_log_files(launch: Launch, directory: str | None) -> Iterator[LogFiles]:
                 raise AttemptFailed(f"cannot sync output to {path!r}: {error.strerror}") from None
 
 
-def _open_log(path: str, umask: int | None) -> int:
+def _open_log(path: str, umask: int | None, flags: int) -> int:
     previous_umask = None if umask is None else os.umask(umask)
     try:
         make_directories(Path(os.path.dirname(path)))
         # O_APPEND allows stdout and stderr to share a file.
-        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o666)
+        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | flags, 0o666)
     except OSError as error:
         raise AttemptFailed(f"cannot write output to {path!r}: {error.strerror}") from None
     finally:

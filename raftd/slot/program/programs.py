@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from raftd.slot.attempt.attempt_link import AttemptLink, OutputsNotStored
 from raftd.slot.attempt.launch import Launch, set_limits
 from raftd.slot.attempt.work_dirs import visible_files
+from raftd.slot.program.launcher import has_raftctl, write_launcher
 from raftd.slot.program.log_files import REPLICATION_INTERVAL_MS, LogFiles, open_log_files
 from raftd.slot.program.scripts import describe_exec_error, diagnose_script, exec_error_status, with_shell
 from raftd.slot.protocol.frames import AttemptReport, RunRequest
@@ -77,12 +78,15 @@ class ProgramRunner:
             directory = launch.directory()
             with open_log_files(launch, directory) as logs:
                 if directory:
+                    self._allow_checkpoints(launch, None)
                     return self.execute(argv, launch, directory, logs=logs)
                 workdir = self._link.make_workdir()
+                self._allow_checkpoints(launch, workdir)
                 return _flag_new_files(self.execute(argv, launch, workdir, logs=logs), workdir, set())
         workdir = self._link.make_workdir()
         directory = None if context.files or request.outputs else launch.directory()
         has_inputs = context.files or STDIN in request.files
+        self._allow_checkpoints(launch, None if directory else workdir)
         with ExitStack() as stack:
             with self._enter_phase(STAGING) if has_inputs else nullcontext():
                 if context.files:
@@ -114,6 +118,15 @@ class ProgramRunner:
                 return self._link.diagnose(failure, error)
             report.output_files = context._output_files
         return report
+
+    def _allow_checkpoints(self, launch: Launch, private_dir: Path | None) -> None:
+        """Describe the attempt's checkpoint in its environment, and make sure that it finds a working ``raftctl``."""
+        launch.allow_checkpoints(self._link.checkpoint_dir, private_dir)
+        path = search_path(launch.env)
+        if PROJECT in launch.request.files:
+            launch.env[b"PATH"] = os.fsencode(write_launcher(self._link.run_dir) + os.pathsep + path)
+        elif not has_raftctl(path):
+            launch.env[b"PATH"] = os.fsencode(path + os.pathsep + write_launcher(self._link.run_dir))
 
     def clean_up(self, report: AttemptReport) -> None:
         """Empty the working directory after ``run``, even if that raised, and add the file times to the report."""

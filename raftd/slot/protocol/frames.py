@@ -13,6 +13,7 @@ import msgspec
 from raftd.slot.system.syscalls import ProcessId
 from raftd.spec.arrays import SLURM_TASK_ID
 from raftd.spec.attempt_stats import NO_STATS, AttemptStats
+from raftd.spec.checkpoints import ResumePoint
 from raftd.spec.reasons import Reason
 from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE, SINGLE_CALL_VARIABLE
 
@@ -49,6 +50,7 @@ class RunRequest(Frame, tag=1):
         stop_first: idle interpreters, in any slot, that must exit before the attempt starts.
         exit_grace_ms: the grace period for an idle interpreter's shutdown.
         kept_dir: where to move ``outputs`` if they cannot be stored.
+        resume_from: the task's checkpoint, if any.
     """
 
     task_id: int
@@ -82,6 +84,7 @@ class RunRequest(Frame, tag=1):
     stderr: str = ""
     exit_grace_ms: int = 0
     kept_dir: bytes = b""
+    resume_from: ResumePoint | None = None
 
     def environment(self, submitter_env: Mapping[bytes, bytes]) -> dict[str, str]:
         """Return the variables to add to the attempt's runtime environment.

@@ -27,6 +27,7 @@ import gc
 import os
 import signal
 import sys
+import threading
 import time
 import traceback
 from enum import Enum, auto
@@ -408,7 +409,9 @@ class Interpreter:
         # A retry must run a failed initializer again.
         self._has_leftovers = leftovers.were_found or runtime_env.SETUP.error is not None
         if not self._has_leftovers:
-            if self._task_count != runtime_env.SETUP.max_tasks:
+            # A thread that keeps saving would write this call's state to the next call's checkpoint.
+            may_save = self._link.has_used_checkpoint and threading.active_count() > 1
+            if self._task_count != runtime_env.SETUP.max_tasks and not may_save:
                 return False
             leftovers.reset()  # this call's threads may finish too
         if threads := leftovers.list_earlier_threads():
@@ -435,7 +438,12 @@ class Interpreter:
         is_private = self._project_dir is not None or bool(request.outputs)
         directory = None if is_private else launch.directory()
         # Not restored after the attempt: lingering threads may still open relative paths.
-        os.chdir(directory or (self._link.make_workdir() if kind.workdir or is_private else self._tmp_dir))
+        workdir = self._link.make_workdir() if not directory and (kind.workdir or is_private) else None
+        os.chdir(directory or workdir or self._tmp_dir)
+        is_project = self._project_dir is not None
+        launch.allow_checkpoints(
+            self._link.checkpoint_dir, None if is_project else workdir, is_project_call=is_project
+        )
         if self._project_dir is not None:  # the submitter's values point to another virtualenv
             launch.env[b"VIRTUAL_ENV"] = os.fsencode(sys.prefix)
             launch.env[b"PYTHONPATH"] = os.fsencode(os.pathsep.join(self._project_path))

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from raftd.spec.attempt_ids import ATTEMPT_ID_VARIABLE
+from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, IN_CHUNK
 from raftd.tasks.context import AttemptCancelled, current_context, run_finish_callbacks
 from raftd.tasks.failure import InputError, NotStarted
 from raftd.tasks.pickled_names import pickled
@@ -41,6 +42,7 @@ class EachRow:
 
     def __call__(self, start: int, rows: Sequence[tuple[Any, ...]]) -> list[Any]:
         """Call the function with each argument tuple and return the results. `start` is the first one's map index."""
+        os.environ[CHECKPOINT_VARIABLE] = IN_CHUNK
         if sys.byteorder != "little":
             return [invoke(self._function, *row) for row in rows]
         # Calls can be so short that `encode_item` and `invoke` would dominate. So store the little-endian tag as a
@@ -93,6 +95,7 @@ class EachItem(EachRow):
 
         # An item can succeed in an attempt that fails, so its nested calls must not end with the attempt.
         os.environ[ATTEMPT_ID_VARIABLE] = ""
+        os.environ[CHECKPOINT_VARIABLE] = IN_CHUNK
         results: list[Any] = []
         errors: dict[int, bytes] = {}
         pid, first_error, context = os.getpid(), "", current_context()
@@ -152,6 +155,7 @@ def run_chunk(load_function: Loader, rows: Sequence[bytes]) -> tuple[list[tuple[
     outcomes: list[tuple[bool, bytes]] = []
     pid, start_s, size_bytes = os.getpid(), time.monotonic(), 0
     get_function = _reusing(load_function)
+    os.environ[CHECKPOINT_VARIABLE] = IN_CHUNK
     initial_state = _process_state()
     now_s, context = start_s, current_context()
     for arguments in () if context.crashes else rows:

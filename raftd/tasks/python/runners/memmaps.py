@@ -6,6 +6,7 @@ joblib's own implementation is private, and returns wrong values for transposed 
 from __future__ import annotations
 
 import mmap
+import operator
 import os
 import pickle
 import sys
@@ -16,6 +17,7 @@ from typing import Any
 
 from raftd.base.paths import exists
 from raftd.errors import InvalidArguments
+from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, IN_CHUNK
 from raftd.tasks.pickled_names import pickled
 from raftd.tasks.python.pickling.pickles import Reducers, WithReducers, using
 
@@ -30,6 +32,8 @@ def in_calls(*, is_local: bool) -> AbstractContextManager[None]:
 @pickled
 def joblib_batch(batch: Callable[[], Any], is_local: bool) -> WithReducers:
     """Run a joblib batch in a task. Memmaps in its results are shared where possible, and copied otherwise."""
+    if operator.length_hint(batch) > 1:
+        os.environ[CHECKPOINT_VARIABLE] = IN_CHUNK
     return WithReducers(batch(), _make_reducers(is_local=is_local, is_result=True))
 
 

@@ -1,0 +1,35 @@
+"""Makes ``raftctl`` available to every program, which needs it for checkpoints."""
+
+from __future__ import annotations
+
+import os
+import sys
+from functools import lru_cache
+from pathlib import Path
+
+from raftd.base.paths import exists
+
+
+@lru_cache(maxsize=1)  # consecutive programs usually share a submitter
+def has_raftctl(path: str) -> bool:
+    """Return whether a value of ``PATH`` leads to a ``raftctl``."""
+    return any(os.access(os.path.join(directory, "raftctl"), os.X_OK) for directory in path.split(os.pathsep))
+
+
+def write_launcher(run_dir: Path) -> str:
+    """Return a directory whose only command is this node's ``raftctl``. Raises ``OSError``.
+
+    The command ignores ``PYTHONPATH``, where a project's modules could shadow its dependencies.
+    """
+    import shlex  # lazy: few tasks need the launcher
+
+    from raftd.base.replacing import replacing
+
+    launcher = run_dir / "bin" / "raftctl"
+    if not exists(launcher):
+        code = f"import sys; sys.path[:] = {sys.path!a}; import raftctl.__main__"
+        launcher.parent.mkdir(exist_ok=True)
+        # The directory does not outlive a reboot.
+        with replacing(launcher, mode=0o700, durable=False) as file:
+            file.write(os.fsencode(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-Ic", code])} "$@"\n'))
+    return str(launcher.parent)
