@@ -50,6 +50,7 @@ _HELP_SECTIONS = {
         "render": CommandEntry("render.command", "Render an image, one task per tile"),
         "kinds": CommandEntry("kinds", "Describe task kinds and their arguments"),
         "blob": CommandEntry("blob", "Upload, download and manage files"),
+        "checkpoint": CommandEntry("checkpoint", "Save and restore a long task's state"),
     },
     "Clusters": {
         "cluster": CommandEntry("cluster.command", "Manage clusters; start with: raftctl cluster up -n 5"),

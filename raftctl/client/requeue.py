@@ -11,32 +11,23 @@ from raftctl.client.routing.sender import Sender
 from raftctl.client.wire import decode_error
 from raftd.errors import EVICTED, InvalidRequest, OutcomeUnknown, Rejected, Unavailable
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.resources import new_resources
 from raftd.wire.proto_mapper import ProtoMapper
 
 _REQUEUED = ProtoMapper(m.Requeued, pb.RetryResult, only_record=["id", "error"], only_message=["skip_error"])
 
 
 async def requeue(
-    sender: Sender,
-    request_ids: Mapping[str, str],
-    mem: str,
-    files: Mapping[str, str],
-    run_timeout_ms: int | None,
+    sender: Sender, request_ids: Mapping[str, str], overrides: pb.RetryItem
 ) -> list[m.Requeued]:
     """Retry tasks and jobs, and return each one's result.
 
     Args:
         request_ids: the idempotency key for each task or job id.
-        mem: the new memory request; empty to keep it.
-        files: the digests of the uploads to replace, by name.
-        run_timeout_ms: the new run timeout; None to keep it.
+        overrides: the options for all of them.
 
     Raises:
         OutcomeUnknown: a request was sent, but no response arrived.
     """
-    memory_mib = new_resources(mem, 0, {}).memory_mib
-    overrides = pb.RetryItem(memory_mib=memory_mib, files=files, run_timeout_ms=run_timeout_ms)
     items = [_encode_item(ident, request_id, overrides) for ident, request_id in request_ids.items()]
     replies: list[pb.RetryReply] = []
     sent_count = 0

@@ -268,6 +268,7 @@ class Client(BlockingCaller, _SyncWrapper[AsyncClient]):
 
     upload_files = _blocking(AsyncClient.upload_files)
     download_files = _blocking(AsyncClient.download_files)
+    download_checkpoint = _blocking(AsyncClient.download_checkpoint)
 
     @validate_call
     def gather(

@@ -34,6 +34,7 @@ from raftctl.dashboard.pickle_text import describe
 from raftctl.dashboard.state import dump_job_row
 from raftctl.dashboard.task_lists import Data, TaskFilter, TaskQueries, parse_filter
 from raftctl.views import data, resources, task_times
+from raftctl.views.tasks import format_checkpoint
 from raftd.base.bounded_read import decode
 from raftd.base.cancellation import run_until
 from raftd.errors import InvalidRequest, RaftdError, Unavailable
@@ -116,6 +117,7 @@ class Dashboard:
             "command": shlex.join(argv),
             "resources": task.resources and resources.format_requests(task.resources),
             "phases": task_times.format_phases(task, now_ms(task.read)),
+            "saved": task.checkpoint and format_checkpoint(task.checkpoint, now_ms(task.read)),
             "using": resources.format_current_usage(rows.get(task.task_id)),
             "attempts_since_retry": [attempt.number for attempt in task.attempts_since_retry],
         }

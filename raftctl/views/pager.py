@@ -24,9 +24,13 @@ class Pager:
 
     Args:
         follow: start at the end, and stay there as text arrives. Scrolling to the end has the same effect.
+
+    Attributes:
+        status: a note that stays visible, wherever the text is scrolled to.
     """
 
     def __init__(self, *, follow: bool = False) -> None:
+        self.status = ""
         self._lines = deque([""], maxlen=MAX_LINES)  # the last one is unterminated
         self._line_count = 1  # including evicted lines
         self._top: _Position | None = None if follow else (0, 0)
@@ -59,13 +63,13 @@ class Pager:
         self._top = top if top < self._find_last_top() else None
 
     def render(self, width: int, height: int) -> tuple[list[str], str]:
-        """Return the visible rows, and a note such as ``lines 1-20 of 75`` if there are more."""
+        """Return the visible rows, and a note: the `status`, and ``lines 1-20 of 75`` if there are more."""
         self._width, self._height = width, height
         rows = dict(islice(self._walk_down(self._find_top()), height))
         note = ""
         if self._find_last_top() > (0, 0):
             note = f"lines {min(rows)[0] + 1}-{max(rows)[0] + 1} of {self._line_numbers.stop}"
-        return list(rows.values()), note
+        return list(rows.values()), "; ".join(filter(None, (self.status, note)))
 
     @property
     def _line_numbers(self) -> range:

@@ -21,6 +21,7 @@ from raftctl.client.models import (
     Attempt,
     AttemptOutcome,
     BlobStat,
+    Checkpoint,
     Condition,
     Dependency,
     ExecutingRow,
@@ -198,6 +199,7 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
         ("env", " ".join(task.env_names) or None),
         ("state", style.colorize(str(task.state))),
         ("progress", _render_progress(task)),
+        ("checkpoint", format_checkpoint(task.checkpoint, now) if task.checkpoint else None),
         ("paused", f"until `{prog()} resume {task.task_id}`" if is_paused else None),
         ("reason", Text(sanitize(task.reason), style="red") if task.reason else None),
         ("note", note if note and note != task.reason else None),
@@ -236,6 +238,12 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
     ]
     attempts = (Text(), render_attempts(task, now, wide=wide)) if task.attempts else ()
     return _prepend_staleness(task.read, _render_fields(fields), *attempts)
+
+
+def format_checkpoint(checkpoint: Checkpoint, now: int) -> str:
+    """Format a checkpoint's size and age: ``1.2 MiB, saved 5m ago by attempt 2``."""
+    size, age = format_size(checkpoint.blob.size_bytes), format_age(checkpoint.saved_at_ms, now)
+    return f"{size}, saved {age} by attempt {checkpoint.attempt}"
 
 
 def _render_progress(task: Task) -> Text | None:

@@ -27,6 +27,7 @@ from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.follow import TaskWatch, follow_task, open_transcript, watch_task
 from raftctl.commands.waiting.messages import format_submitted, post_submit_error, timeout_error
 from raftctl.commands.waiting.oom_warnings import warn_oom_kill_after_output
+from raftctl.commands.waiting.transcript import OutputMismatch
 from raftd import errors
 from raftd.base.cancellation import task_group
 from raftd.errors import ExitCode, RaftdError
@@ -61,7 +62,17 @@ class AttachedProgram:
         Raises:
             CliError: the output is incomplete, or a file cannot be written.
         """
-        status = await self._run(submission)
+        try:
+            status = await self._run(submission)
+        except OutputMismatch:
+            await self._download(downloader)  # the files are exact, whatever happened to stdout
+            raise
+        await self._download(downloader)
+        if self._finished_task is not None and status and submission.outputs:
+            await self._suggest_retry(self._finished_task, downloader)
+        return status
+
+    async def _download(self, downloader: Downloader) -> None:
         if self._finished_task is not None:  # signal handlers are restored, so Ctrl-C aborts a long download
             async with (
                 show_transfers(self._options),
@@ -69,9 +80,6 @@ class AttachedProgram:
             ):
                 await downloader.fetch(self._finished_task, downloads)
             await downloader.finish()
-            if status and submission.outputs:
-                await self._suggest_retry(self._finished_task, downloader)
-        return status
 
     async def _suggest_retry(self, task: Task, downloader: Downloader) -> None:
         """Suggest retrying the task, or the dependency that cancelled it, which requeues both."""
@@ -104,6 +112,8 @@ class AttachedProgram:
                         diagnostics.extend_timeout(self._client, _CANCEL_TIMEOUT_S),
                     )
                 return 128 + signal.SIGPIPE
+            except OutputMismatch:
+                raise  # the wait itself has succeeded
             except RaftdError as error:
                 raise post_submit_error(error, task_id) from error
 

@@ -119,6 +119,8 @@ async def retry(
         list[str] | None,
         typer.Option("--in", metavar="PATH", help="Replace the uploaded file or directory of this name."),
     ] = None,
+    fresh: Annotated[bool, typer.Option("--fresh", help="Drop checkpoints, and start over.")] = False,
+    resume: Annotated[bool, typer.Option("--resume", help="With --in: keep checkpoints.")] = False,
 ) -> None:
     """Requeue failed and cancelled tasks.
 
@@ -128,18 +130,24 @@ async def retry(
     Tasks keep their ids, environment and uploaded files. After fixing a file, upload it again with --in. The options
     change only the requeued tasks of the given IDs. To rerun a successful task, submit it again.
 
+    A task with a checkpoint resumes from it. With --in, it requires --resume or --fresh.
+
     Python calls keep their submitted code. Retrying a schedule triggers a run immediately.
 
     Examples:
       raftctl retry j1 && raftctl wait last
       raftctl retry j2 --in total.py
     """
+    if fresh and resume:
+        raise UsageError("--fresh cannot be used with --resume", "omit one of them")
     targets = await resolve_newest(options, client, ids, own=True)
     for path in paths or ():
         _check_replacement(path)
     files = await client.upload_files(*paths) if paths else {}
     samples = await sample_retry_targets(client, targets, has_files=bool(files))
-    replies = await client.retry(*targets, mem=mem, run_timeout=run_timeout, files=files, missing_ok=True)
+    replies = await client.retry(
+        *targets, mem=mem, run_timeout=run_timeout, files=files, missing_ok=True, fresh=fresh, resume=resume
+    )
     requeued = [task for reply in replies if reply.ids for task in samples.get(reply.id, ())]
     warn_reused(options, requeued, files)
     show_requeued(options, replies, has_files=bool(files))

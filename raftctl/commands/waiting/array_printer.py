@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import sys
 from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.connection import get_connection
 from raftctl.client.models import LogChunk, Task, TaskState
 from raftctl.client.reads.output_text import decode_chunks
+from raftctl.client.reads.resumed_output import has_earlier_stdout
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.commands.waiting.spool import Spool
 from raftctl.commands.waiting.task_output import is_repeated, print_task
@@ -107,6 +109,7 @@ class ArrayPrinter:
         is_complete = await print_task(
             self.options, task, chain(head, chunks), spooled.error, tag, omit_heading=not self._needs_headings
         )
+        is_complete &= sys.stdout.isatty() or bool(task.stdout) or not has_earlier_stdout(task)
         if not is_complete and task.state is TaskState.SUCCEEDED:
             self._incomplete_ids.append(task.task_id)
 

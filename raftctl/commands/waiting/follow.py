@@ -18,6 +18,7 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
 from raftctl.client.reads.output_events import describe_rerun
+from raftctl.client.reads.resumed_output import describe_resume
 from raftctl.client.reads.task_output import LogCursor, describe_unknown_length, release_output
 from raftctl.client.reads.watch import WatchFilter
 from raftctl.client.wire import reject_redacted
@@ -223,11 +224,12 @@ async def follow_task(
             notice := describe_rerun(previous.number, previous.node, previous.outcome, attempt.node)
         ):
             notify(options, f"{task.task_id}: {notice}")
+        if resume_note := describe_resume(task, attempt):
+            notify(options, resume_note)
         if transcript is not None:
             # The output thread may still be processing a chunk of the lost attempt, so queue the reset behind it.
-            await asyncio.get_running_loop().run_in_executor(
-                OUTPUT_THREAD, copy_context().run, transcript.begin_attempt
-            )
+            reset = partial(transcript.resume, previous) if resume_note else transcript.begin_attempt
+            await asyncio.get_running_loop().run_in_executor(OUTPUT_THREAD, copy_context().run, reset)
         last_printed = attempt.number
         try:
             await _follow_attempt(options, client, watch, last_printed, tail, transcript)

@@ -20,6 +20,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
+from raftctl.client.reads.resumed_output import describe_resume
 from raftctl.client.reads.selectors import last_run_id
 from raftctl.client.reads.task_output import (
     AttemptReader,
@@ -124,6 +125,8 @@ async def print_output(
         # A stale read, so that output stays available without a leader.
         async for task in client.tasks(ids=task_id, stale=True):
             note_old_attempt(options, task, reader.status.cursor.attempt)
+            if note := describe_resume(task):
+                output.notify(options, note)
     if chunks and not any(chunk.data for chunk in chunks):
         raise OutputLost(
             f"no node has the output of {task_id}: it has expired or was lost",
@@ -199,6 +202,8 @@ async def print_task(
     is_complete = await _print_chunks(options, chunks, heading, tag)
     if error:
         output.print_error(describe_incomplete(task.task_id, error))
+    if note := describe_resume(task):
+        output.notify(options, note)
     if task.state in (TaskState.FAILED, TaskState.CANCELLED):
         output.notify(options, views.tasks.format_outcome(task))
     return is_complete and not error

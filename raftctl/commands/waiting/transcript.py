@@ -7,6 +7,9 @@ skipped as long as the bytes match. Output often diverges, though, for example b
 - Redirected stdout is read by programs and must never mix two attempts. Output stops, and the command fails once the
   task finishes (`ExactStream`).
 
+An attempt that resumes from a checkpoint replays nothing, so its output is appended, as with ``--stdout``. The command
+then fails only if redirected stdout may lack some of the earlier output.
+
 `raftctl.commands.waiting.follow` does the reading and printing.
 """
 
@@ -22,7 +25,7 @@ from msgspec.structs import replace
 from raftctl import views
 from raftctl.base.hints import prog
 from raftctl.cli.input_files import MIN_FREE_BYTES
-from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
+from raftctl.client.models import Attempt, LogChunk, OutputStream, Task, TaskState
 from raftctl.errors import CliError
 from raftd.base.digests import Hash
 
@@ -118,8 +121,19 @@ class Transcript:
         self._stdout = DisplayStream() if is_terminal else ExactStream()
         self._stderr = DisplayStream()
         self._mismatches: dict[OutputStream, str] = {}  # why a stream of the current attempt is incomplete
+        self._earlier_loss = ""  # why the stdout that a resumed attempt continues may be incomplete
+        self._has_stdout = False
         # A copy of stdout in case the attempt diverges. The node discards consumed output, even the skipped prefix.
         self._spool: IO[bytes] | None = None
+
+    def resume(self, previous: Attempt | None) -> None:
+        """Like `begin_attempt`, if the attempt resumes from a checkpoint. `previous` is None if it was evicted."""
+        if isinstance(self._stdout, ExactStream):
+            is_unknown = previous is None or previous.stdout_bytes is None
+            loss = "an earlier attempt was lost with its node" if is_unknown else ""
+            self._earlier_loss = self._earlier_loss or self._mismatches.get(OutputStream.STDOUT, loss)
+        self._stdout, self._stderr = type(self._stdout)(), DisplayStream()
+        self.begin_attempt()
 
     def begin_attempt(self) -> None:
         """Reset for a new attempt."""
@@ -136,6 +150,7 @@ class Transcript:
         if chunk.stream in self.skipped:
             return None
         stream = self._stdout if chunk.stream is OutputStream.STDOUT else self._stderr
+        self._has_stdout |= chunk.stream is OutputStream.STDOUT
         if chunk.gap_bytes:
             self.mark_incomplete(chunk.stream, "its node discarded part of it, or could not store it")
             return chunk
@@ -180,6 +195,11 @@ class Transcript:
         Raises:
             OutputMismatch: a stream differs. The error gives the task's outcome and where to find its output.
         """
+        if self._earlier_loss and self._has_stdout and task.state is TaskState.SUCCEEDED:
+            raise OutputMismatch(
+                f"{views.tasks.format_outcome(task)}, but stdout may be incomplete: {self._earlier_loss}",
+                "keep exact results in an --out file that is part of the checkpoint",
+            )
         is_shorter = self._stdout.is_behind and OutputStream.STDOUT not in self._mismatches
         if is_shorter and task.state is TaskState.SUCCEEDED:
             truncation = "restarted and wrote only a prefix of its earlier output"

@@ -215,11 +215,12 @@ function renderTask(task) {
     ['Owner', task.owner],
     ...times.map(([name, time]) => [name, time && formatDate(time)]),
     ['Time', task.phases],
+    ['Checkpoint', task.saved],
     ['Requests', task.slots && [`${task.slots} slot${task.slots > 1 ? 's' : ''}`, task.resources, ...required].filter(Boolean).join(', ')],
     ['Using', task.using],
     ['Used', usage && `${formatDuration(usage.cpu_ms)} of CPU time${usage.peak_memory_bytes ? `, ${formatCount(Math.ceil(usage.peak_memory_bytes / 2 ** 20))} MiB of memory` : ''}`],
   ].filter(([, value]) => value).map(([name, value]) =>
-    create('div', { className: ['Command', 'Values', 'Time'].includes(name) ? 'long' : '' }, create('dt', { textContent: name }), create('dd', {}, value)))
+    create('div', { className: ['Command', 'Values', 'Time', 'Checkpoint'].includes(name) ? 'long' : '' }, create('dt', { textContent: name }), create('dd', {}, value)))
   const notice = task.redacted && `This task belongs to ${task.owner || 'another owner'}; its arguments, reasons, output and result are hidden.`
   return [
     reason && create('p', { textContent: reason, className: task.state === 'failed' ? 'danger' : '' }),

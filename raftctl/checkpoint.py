@@ -1,0 +1,110 @@
+"""Checkpoints: a long task saves its state in the cluster, and its next attempt continues from there. New in 1.3.
+
+Example::
+
+    from raftctl import checkpoint
+
+    def simulate(steps):
+        step, total = checkpoint.restore((0, 0.0))
+        while step < steps:
+            step, total = step + 1, total + compute(step)
+            checkpoint.save((step, total))
+        return total
+
+A task has one checkpoint: either an object or files. It restores once at its start, and saves whenever its state is
+consistent. Threads, child processes and signal handlers may save too. During an outage, all functions wait. Outside a
+task, they only warn.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import warnings
+from functools import partial
+from typing import Any, BinaryIO
+
+# Not lazy: a signal handler could interrupt the import, and then need the same modules.
+from raftctl.client.checkpoints import archives, transfer
+from raftctl.client.checkpoints.attempt import OUTSIDE_TASK, AttemptCheckpoint, is_in_task
+from raftd.spec.checkpoints import ResumePoint
+
+__all__ = ["restore", "restore_files", "save", "save_files"]
+
+
+def restore(default: Any = None) -> Any:
+    """Return the object that this task saved last, or `default` if it has no checkpoint.
+
+    Raises:
+        Rejected: this attempt has already restored or saved, in any of its processes; the checkpoint holds files; or
+            the call shares its task with others, as in a chunk of a ``map``.
+        DataLost: the checkpoint is lost. ``raftctl retry --fresh`` starts the task over.
+    """
+    if not _check_in_task():
+        return default
+    loaded = []
+    AttemptCheckpoint(is_object=True).restore(lambda file, _: loaded.append(pickle.load(file)))
+    return loaded[0] if loaded else default
+
+
+def save(state: object) -> None:
+    """Replace this task's checkpoint with an object, and return once a majority of the members has it.
+
+    Args:
+        state: anything that the standard `pickle` module accepts. No other thread may change it meanwhile.
+
+    Raises:
+        Rejected: this attempt has not restored the existing checkpoint, or has restored files; or a save that began
+            later has finished first.
+        Unavailable: disks have been full for 90 s. The previous checkpoint stays.
+        RaftdError: another attempt has replaced this one, or a node is older than 1.3.
+    """
+    if _check_in_task():
+        AttemptCheckpoint(is_object=True).save(partial(pickle.dump, state, protocol=5))
+
+
+def restore_files() -> bool:
+    """Write the files that this task saved last to its private directory. Return whether it has a checkpoint.
+
+    They overwrite input files of the same names, except those that a retry has replaced since.
+
+    Raises:
+        Rejected: the task has no private directory, or the checkpoint holds an object. See also `restore`.
+        DataLost: see `restore`.
+    """
+    if not _check_in_task():
+        return False
+    checkpoint = AttemptCheckpoint(is_object=False)
+
+    def unpack(archive: BinaryIO, point: ResumePoint) -> None:
+        wait_for_space = partial(transfer.wait_for_space, checkpoint.root)
+        for name in archives.unpack(archive, checkpoint.root, point.replaced_inputs, wait_for_space):
+            transfer.notify(f"not restoring {name}: a retry has replaced that input")
+
+    return checkpoint.restore(unpack)
+
+
+def save_files(*paths: str | os.PathLike[str]) -> None:
+    """Replace this task's checkpoint with files, and return once a majority of the members has it.
+
+    A relative symlink stays a link if its target is saved too. Any other link to a file is saved as that file.
+
+    Args:
+        paths: files and directories inside the task's private directory. They are restored to the same place in it.
+
+    Raises:
+        InvalidRequest: there is no file; or a path is the private directory itself, is outside it, or is a special file
+            or any other link to a directory.
+        Rejected: a file changed meanwhile, or the task has no private directory. See also `save`.
+        OSError: a path is missing or unreadable.
+    """
+    if _check_in_task():
+        checkpoint = AttemptCheckpoint(is_object=False)
+        checkpoint.save(partial(archives.pack, paths, checkpoint.root))
+
+
+def _check_in_task() -> bool:
+    """Return whether this process belongs to a task, and warn if not."""
+    if not is_in_task():
+        warnings.warn(OUTSIDE_TASK, stacklevel=3)
+    return is_in_task()

@@ -1,0 +1,82 @@
+"""``raftctl checkpoint``: save, restore and download a task's state."""
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftctl import checkpoint, views
+from raftctl.cli import interrupts, output
+from raftctl.cli.command_group import CommandGroup
+from raftctl.cli.options import GlobalOptions
+from raftctl.cli.transfers import show_transfers
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.checkpoints.attempt import OUTSIDE_TASK, is_in_task
+from raftctl.client.models import now_ms
+
+app = CommandGroup("Save a task's state, so that its next attempt continues from there.")
+
+
+@app.command()
+async def restore(options: GlobalOptions) -> None:
+    """In a task: write the files that it saved last, if any.
+
+    Run it once, at the start. It succeeds if there is no checkpoint yet, so every failure must end the task. The task
+    needs a private directory: --cwd private, --in, --out or --project. Outside a task, this only warns.
+
+    Examples:
+      raftctl checkpoint restore || exit
+    """
+    if _check_in_task(options):
+        with interrupts.interruptible():
+            checkpoint.restore_files()
+
+
+@app.command()
+async def save(
+    options: GlobalOptions,
+    paths: Annotated[list[str], typer.Argument(metavar="PATH", help="Files and directories.")],
+) -> None:
+    """In a task: replace its checkpoint with these files.
+
+    Returns once a majority of the members has them, and waits during an outage. The files must not change meanwhile.
+    Outside a task, this only warns.
+
+    Examples:
+      raftctl checkpoint save model.pt optimizer.pt || exit
+    """
+    if _check_in_task(options):
+        with interrupts.interruptible():
+            checkpoint.save_files(*paths)
+
+
+def _check_in_task(options: GlobalOptions) -> bool:
+    if not is_in_task():
+        output.notify(options, f"warning: {OUTSIDE_TASK}")
+    return is_in_task()
+
+
+@app.command()
+async def download(
+    options: GlobalOptions,
+    client: AsyncClient,
+    task: Annotated[str, typer.Argument(metavar="ID", help="A task id or name, or `last`.")],
+    into: Annotated[
+        str,
+        typer.Option("--into", metavar="DIR", help="A new or empty directory.", parser=os.path.expanduser),
+    ],
+) -> None:
+    """Download a running, failed or cancelled task's checkpoint.
+
+    An object that Python saved becomes DIR/checkpoint.pickle.
+
+    Examples:
+      raftctl checkpoint download last --into snapshot
+    """
+    async with show_transfers(options):
+        saved = await client.download_checkpoint(task, Path(into))
+    document = views.data.dump_fields(saved) | {"directory": into}
+    output.emit(
+        options, document, [into], lambda: f"{into}: {views.tasks.format_checkpoint(saved, now_ms(None))}"
+    )
