@@ -9,18 +9,19 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, nullcontext
 from itertools import product
 from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from raftctl.client.models import LogChunk, OutputStream, TaskState
 from raftctl.commands.waiting import transcript as _transcript
 from raftctl.commands.waiting.transcript import OutputMismatch, Transcript
-from tests.raftctl.views.samples import make_task
+from tests.raftctl.views.samples import make_attempt, make_task
 from tests.support import EFFORT
 
 STDOUT = OutputStream.STDOUT
@@ -150,3 +151,27 @@ def test_shorter_output_is_an_error_only_on_success() -> None:
 
 def test_shorter_output_is_only_noted_on_terminal() -> None:
     assert print_attempts([[b"abc"], [b"a"]], is_terminal=True) == (b"abc|", "")
+
+
+@pytest.mark.parametrize(
+    ("stdout_bytes", "gap_bytes", "is_terminal", "is_complete"),
+    [(6, 0, False, True), (None, 0, False, False), (9, 3, False, False), (None, 0, True, True)],
+    ids=["complete", "lost", "gap", "terminal"],
+)
+def test_resumed_attempt_appends_and_fails_if_earlier_stdout_may_be_missing(
+    stdout_bytes: int | None, gap_bytes: int, is_terminal: bool, is_complete: bool
+) -> None:
+    with closing(Transcript("t1", lambda _: None, is_terminal=is_terminal)) as transcript:
+        transcript.feed(make_chunk(b"row 1\n"))
+        transcript.feed(make_chunk(b"", gap_bytes=gap_bytes))
+        transcript.resume(replace(make_attempt(), stdout_bytes=stdout_bytes))
+        for data in (b"row 1\n", b"row 2\n"):
+            assert transcript.feed(make_chunk(data)) == make_chunk(data)
+        with nullcontext() if is_complete else pytest.raises(OutputMismatch, match=r"^(?!.*full output)"):
+            transcript.check_complete(SUCCEEDED)
+
+
+def test_silent_task_that_resumes_after_a_node_loss_is_complete() -> None:
+    with closing(Transcript("t1", lambda _: None, is_terminal=False)) as transcript:
+        transcript.resume(replace(make_attempt(), stdout_bytes=None))
+        transcript.check_complete(SUCCEEDED)

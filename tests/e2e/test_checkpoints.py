@@ -1,0 +1,264 @@
+"""Checkpoints in real programs and calls. tests/raftctl/test_checkpoint.py covers the rules in detail."""
+
+import os
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from raftd.errors import ExitCode
+from tests.support import ROOT
+from tests.support.doc_examples import Command, parse_steps, replay_steps
+from tests.support.fake_uv import UV
+from tests.support.hosts import network
+from tests.support.process_cluster import ClusterFactory, ProcessCluster
+from tests.support.sdk_programs import run_python
+from tests.support.waiting import wait_until
+
+RETRIES = ("--retries", "2", "--backoff", "10ms..10ms")
+
+ROWS = """
+raftctl checkpoint restore || exit
+for ((i = $(cat next 2>/dev/null || echo 1); i <= 4; i++)); do
+    echo "row $i"; echo $((i + 1)) > next; raftctl checkpoint save next || exit
+    if [ $RAFTD_ATTEMPT$i = 12 ]; then exit 9; fi
+done
+"""
+ALL_ROWS = "row 1\nrow 2\nrow 3\nrow 4\n"
+
+
+@pytest.fixture
+def cluster(small_cluster: ProcessCluster) -> ProcessCluster:
+    (small_cluster.home / "rows.sh").write_text(ROWS)
+    return small_cluster
+
+
+def run_script(cluster: ProcessCluster, source: str) -> str:
+    (cluster.home / "main.py").write_text(textwrap.dedent(source))
+    return run_python(cluster, "main.py", after_node_loss=True).strip()
+
+
+@pytest.mark.timeout(300)
+def test_shell_recipe(home: Path, tmp_path: Path) -> None:
+    steps = parse_steps(ROOT / "docs/guide/long-tasks.md", "A shell loop")
+    replay_steps([Command("raftctl -q cluster up -n 1", "...\n"), *steps], home, tmp_path)
+
+
+@pytest.mark.main_path
+def test_run_appends_a_resumed_attempts_output(cluster: ProcessCluster) -> None:
+    # The submitter's PATH has no raftctl.
+    result = cluster.run("run", *RETRIES, "--in", "rows.sh", "--env", "PATH=/usr/bin:/bin", "bash", "rows.sh")
+    assert result.stdout == ALL_ROWS
+    assert "--attempt 1" in result.stderr
+    result = cluster.run("result", "last")
+    assert result.stdout == "row 3\nrow 4\n"
+    assert "--attempt 1" in result.stderr
+    assert not list(cluster.directory.glob("*/work/**/*.checkpoint"))
+
+
+def test_stdout_file_has_all_rows_until_a_fresh_retry(cluster: ProcessCluster, tmp_path: Path) -> None:
+    log = tmp_path / "rows.log"
+    cluster.run("run", "--in", "rows.sh", "--stdout", str(log), "bash rows.sh && exit 3", code=9)
+    for flags in ((), ("--fresh",)):
+        cluster.run("retry", "last", *flags)
+        cluster.run("wait", "last", code=ExitCode.TASK_FAILED)
+        assert log.read_text() == ALL_ROWS
+        assert cluster.run("logs", "last").stdout == (ALL_ROWS if flags else "row 3\nrow 4\n")
+
+
+def test_job_array_does_not_pass_a_part_off_as_its_output(cluster: ProcessCluster) -> None:
+    result = cluster.run("run", *RETRIES, "--array", "1-2", "--in", "rows.sh", "bash", "rows.sh", code=None)
+    assert result.code == ExitCode.NOT_RUN, result
+    assert result.stderr.count("--attempt 1") == 2
+
+
+def test_files_are_rejected_in_the_submitters_directory(cluster: ProcessCluster) -> None:
+    assert "--cwd private" in cluster.run("run", "bash", "rows.sh", code=ExitCode.REJECTED).stderr
+    assert not (cluster.home / "next").exists()
+
+
+def test_second_process_of_an_attempt_cannot_restore(cluster: ProcessCluster) -> None:
+    restore = "raftctl checkpoint restore"
+    result = cluster.run("run", "--cwd", "private", f"{restore} && echo once && {restore}", code=None)
+    assert (result.code, result.stdout) == (ExitCode.REJECTED, "once\n")
+
+
+def test_call_resumes_an_object_of_the_scripts_class_and_its_files(cluster: ProcessCluster) -> None:
+    source = """
+        import logging, os, pathlib, random
+        from dataclasses import dataclass
+        from raftctl import RaftExecutor, checkpoint
+
+        @dataclass
+        class State:
+            rng: random.Random
+            step: int = 0
+
+        def walk():
+            state = checkpoint.restore(State(random.Random(7)))
+            assert isinstance(state, State)
+            first = state.step
+            while state.step < 4:
+                state.step, last = state.step + 1, state.rng.random()
+                checkpoint.save(state)
+                if (state.step, first) == (2, 0):
+                    os._exit(1)
+            return first, last
+
+        def write():
+            is_resumed = checkpoint.restore_files()
+            os.makedirs("run", exist_ok=True)
+            os.chdir("run")
+            if is_resumed:
+                return pathlib.Path("n").read_text()
+            with open("n", "w") as file:
+                file.write("5")
+            checkpoint.save_files("n")
+            os._exit(1)
+
+        logging.disable()  # the crashes are announced
+        with RaftExecutor(cwd="private") as executor:
+            rng = random.Random(7)
+            print(executor.submit(walk).result() == (2, [rng.random() for _ in range(4)][-1]))
+            print(executor.submit(write).result())
+    """
+    assert run_script(cluster, source).split() == ["True", "5"]
+
+
+def test_calls_that_share_a_task_or_a_setup_cannot_restore(cluster: ProcessCluster) -> None:
+    source = """
+        import traceback, joblib, raftctl.joblib
+        from raftctl import Client, RaftExecutor, Rejected, checkpoint
+
+        def restore(_=None):
+            try:
+                return checkpoint.restore("allowed")
+            except Rejected:
+                return "rejected"
+
+        def prepare():
+            global outcome
+            outcome = restore()
+
+        def restore_if_chunked(_):
+            return restore() if "run_chunk" in str(traceback.extract_stack()) else ""
+
+        with RaftExecutor() as executor, Client() as client:
+            print(*executor.map(restore, range(2), chunksize=2))
+            print(*client.gather(client.map(restore, range(2), chunksize=2)))
+            print(*executor.map(restore, range(2), chunksize=1))
+            print(*set(executor.map(restore_if_chunked, range(1_000))) - {""})
+        with joblib.parallel_config(backend="raft"):
+            for size in (2, 1):
+                parallel = joblib.Parallel(n_jobs=2, batch_size=size)
+                print(*parallel(map(joblib.delayed(restore), range(4)))[:1])
+        with RaftExecutor(initializer=prepare) as executor:
+            print(executor.submit(lambda: outcome).result())
+    """
+    assert run_script(cluster, source).splitlines() == [
+        "rejected rejected",
+        "rejected rejected",
+        "allowed allowed",
+        "rejected",
+        "rejected",
+        "allowed",
+        "rejected",
+    ]
+
+
+def test_thread_that_outlives_its_call_cannot_save_for_the_next(make_cluster: ClusterFactory) -> None:
+    source = """
+        import os, threading
+        from raftctl import RaftExecutor, checkpoint
+
+        def leave_thread():
+            checkpoint.restore()
+            threading.Thread(target=threading.Event().wait, daemon=True).start()
+            return os.getpid()
+
+        with RaftExecutor() as executor:
+            print(executor.submit(leave_thread).result() != executor.submit(os.getpid).result())
+    """
+    assert run_script(make_cluster(1, "--slots", "1"), source) == "True"
+
+
+def test_task_saves_while_its_node_shuts_down(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster, started = make_cluster(3), tmp_path / "started"
+    script = f"""
+        raftctl checkpoint restore || exit
+        cat state && exit
+        trap 'echo saved > state; raftctl checkpoint save state; exit 1' TERM
+        echo $RAFTD_NODE > {started}
+        sleep 600 & wait
+    """
+    cluster.run("run", "-d", "--cwd", "private", "--grace", "60s", "bash", "-c", script)
+    cluster.run(
+        "node", "stop", wait_until(lambda: started.exists() and started.read_text().strip(), 60, "t1") or ""
+    )
+    cluster.run("wait", "t1")
+    assert cluster.run("result", "t1").stdout == "saved\n"
+
+
+def test_project_has_a_working_raftctl_and_its_calls_save_only_objects(
+    make_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    uv, project = tmp_path / "bin" / "uv", tmp_path / "project"
+    for directory in (uv.parent, project):
+        directory.mkdir()
+    uv.write_text(UV.format(log=tmp_path / "log", python=sys.executable))
+    uv.chmod(0o755)
+    (project / "requirements.txt").touch()
+    (project / "typer.py").write_text("raise SystemExit('this module belongs to the project')")
+    (project / "rows.sh").write_text(ROWS)
+    monkeypatch.setenv("PATH", f"{uv.parent}:{os.environ['PATH']}")
+    cluster = make_cluster(1)
+    assert cluster.run("run", *RETRIES, "--project", str(project), "bash", "rows.sh").stdout == ALL_ROWS
+    source = f"""
+        from raftctl import RaftExecutor, checkpoint
+
+        def save():
+            checkpoint.restore()
+            checkpoint.save(1)
+            checkpoint.save_files("rows.sh")
+
+        with RaftExecutor(project={str(project)!r}) as executor:
+            print(executor.submit(save).exception().hint)
+    """
+    hint = run_script(cluster, source)
+    assert "save(state)" in hint
+    assert "run --project" in hint
+
+
+@pytest.mark.hosts
+@pytest.mark.timeout(300)
+def test_checkpoint_may_exceed_tmpdir_but_not_the_disk(tmp_path: Path) -> None:
+    program = """
+        import os, sys
+        from raftctl import checkpoint, Unavailable
+        from raftctl.client.checkpoints import transfer
+
+        if checkpoint.restore_files():
+            sys.exit(print("resumed with", os.path.getsize("model") >> 20))
+        with open("model", "wb") as file:
+            file.write(os.urandom(20 << 20))
+        checkpoint.save_files("model")
+        transfer.GIVE_UP_S = 1
+        for size_mib in (100, 200):  # too much for the member, and then for packing
+            os.truncate("model", size_mib << 20)
+            try:
+                checkpoint.save_files("model")
+            except Unavailable as error:
+                print(error.code, flush=True)
+        sys.exit(1)
+    """
+    with network("m1", directory=tmp_path) as hosts:
+        root = hosts["m1"]
+        (root.home / "train.py").write_text(textwrap.dedent(program))
+        user = root.as_non_root()
+        for name, size in (("disk", "280m"), ("tmp", "8m")):
+            root.run(f"mkdir {name} && mount -t tmpfs -o size={size},uid={user.uid},mode=700 tmpfs {name}")
+        user.variables.update(XDG_STATE_HOME=str(user.home / "disk"), TMPDIR=str(user.home / "tmp"))
+        user.run("raftctl cluster up -n 1")
+        output = user.run("raftctl run --retries 1 --in train.py python train.py 2>/dev/null", timeout_s=240)
+        assert output.splitlines() == ["disk_full", "disk_full", "resumed with 20"]
