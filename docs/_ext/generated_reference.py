@@ -50,8 +50,13 @@ CLASS_PAGES = {
 }
 """The classes that have their own page, and its title."""
 
-TASK_MODULES = ("raftd.tasks.registry", "raftd.tasks.context", "raftd.tasks.testing")
-"""The public modules for authors of task kinds."""
+TASK_MODULES = (
+    "raftctl.checkpoint",
+    "raftd.tasks.registry",
+    "raftd.tasks.context",
+    "raftd.tasks.testing",
+)
+"""The public modules for code that runs in a task."""
 
 Pages = dict[str, Iterable[str]]
 """reStructuredText blocks by page title."""

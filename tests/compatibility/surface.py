@@ -20,7 +20,14 @@ from tests.compatibility import inventory
 
 SNAPSHOT = Path(__file__).with_name("surface.txt")
 
-MODULES = ("raftctl", "raftctl.joblib", "raftd.tasks.context", "raftd.tasks.registry", "raftd.tasks.testing")
+MODULES = (
+    "raftctl",
+    "raftctl.checkpoint",
+    "raftctl.joblib",
+    "raftd.tasks.context",
+    "raftd.tasks.registry",
+    "raftd.tasks.testing",
+)
 """The modules whose ``__all__`` is public."""
 
 NAMESPACES = {

@@ -1,5 +1,6 @@
 """``raftctl.checkpoint`` and the commands around it. The test process plays each attempt of t1."""
 
+import asyncio
 import os
 import pickle
 import signal
@@ -13,18 +14,23 @@ from pathlib import Path
 
 import pytest
 
-from raftctl import Client, checkpoint
+from raftctl import AsyncClient, Client, checkpoint
+from raftctl.cli.runner import background_task
 from raftctl.client.checkpoints import transfer
 from raftctl.client.routing import timeouts
+from raftctl.commands.status import actions
+from raftctl.views.pager import Pager
 from raftd import errors
 from raftd.base.blob_files import HEADROOM_BYTES
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.state import commands
 from raftd.spec.checkpoints import CHECKPOINT_VARIABLE
 from tests.raftctl.harness.cli_runner import CliRunner, use_invitation
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.tasks import Attempts
+from tests.support.waiting import eventually
 
 WAIT_S = 60
 
@@ -353,3 +359,20 @@ def test_download_follows_a_checkpoint_that_was_just_replaced(
         node.failures["BlobGet"] = [Failure("blob_not_found")]
         assert client.download_checkpoint("t1", "snapshot").blob.digest == new.blob.digest
     assert pickle.loads(Path("snapshot/checkpoint.pickle").read_bytes()) == 2
+
+
+async def test_watch_shows_a_checkpoint_that_is_saved_while_its_pane_is_open(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(actions, "CHECKPOINT_POLL_INTERVAL_S", 0.01)
+    cluster.submit()
+    cluster.start_task("t1")
+    pager, is_open = Pager(), asyncio.Event()
+    async with (
+        AsyncClient(cluster.endpoints) as client,
+        background_task(actions.follow_output(client, "t1", pager, is_open.set)),
+    ):
+        await is_open.wait()
+        token = (await client.task("t1")).attempts[0].fencing_token
+        cluster.propose(commands.SetCheckpoint(1, token, 1, cluster.put_blob(bytes(2_048)), False))
+        await eventually(lambda: "2.0 KiB" in pager.render(80, 10)[1], WAIT_S, "the checkpoint")

@@ -1,1 +1,1 @@
-"""Tests of raftctl.client.blobs."""
+"""Tests of raftctl.client.checkpoints."""
