@@ -319,7 +319,9 @@ class Demand(Record):
 
     Attributes:
         workers: how many additional workers the pending tasks could fill within their limits, capped at 32.
+        expiring_workers: the names of the workers that are too close to their time limit for some of those tasks.
     """
 
     classes: tuple[DemandClass, ...]
     workers: int
+    expiring_workers: tuple[str, ...] = ()

@@ -162,6 +162,7 @@ class SlotCore:
         slot_count: the configured number of slots, excluding added slots.
         kinds: the supported task kinds.
         stop_grace_ms: the default grace period between SIGTERM and SIGKILL.
+        shutdown_at_ms: when the worker reaches its time limit; 0 for never.
 
     Attributes:
         health_error: why the node is unhealthy; empty if it is healthy.
@@ -169,13 +170,20 @@ class SlotCore:
     """
 
     def __init__(
-        self, port: SlotPort, name: str, slot_count: int, kinds: Collection[str], stop_grace_ms: int
+        self,
+        port: SlotPort,
+        name: str,
+        slot_count: int,
+        kinds: Collection[str],
+        stop_grace_ms: int,
+        shutdown_at_ms: int = 0,
     ) -> None:
         self._port = port
         self._name = name
         self._base_count = slot_count
         self._kinds = frozenset(kinds)
         self._grace_ms = stop_grace_ms
+        self._shutdown_at_ms = shutdown_at_ms
         # Added slots are appended and never removed, so that they keep rejecting stale tokens after their process
         # exits.
         self._slots = [SlotState(index) for index in range(slot_count)]
@@ -292,6 +300,10 @@ class SlotCore:
         self._attempts[assignment.token] = attempt
         slot.unsent.append(attempt)
         slot.refill_threshold = slot.attempt_count // 2
+        if assignment.early_stop_ms:
+            self._start_timer(
+                attempt, self._until_early_stop_ms(assignment), lambda: self._stop_early(attempt)
+            )
         if assignment.stop is not None:
             self._stop(attempt, assignment.stop)
         elif not slot.sent:
@@ -361,7 +373,7 @@ class SlotCore:
             attempt.fraction, attempt.message = fraction, message
 
     def on_storing(self, index: int) -> None:
-        """End the run timeout of a slot's current attempt, whose program has exited and whose outputs are next."""
+        """Cancel the run timeout or early stop of a slot's current attempt, which is about to store its outputs."""
         attempt = self._slots[index].current
         if attempt is not None and attempt.stop_outcome is None:  # otherwise, the timer is its grace period
             self._stop_timer(attempt)
@@ -511,6 +523,8 @@ class SlotCore:
             return Reason.of(ReasonCode.NODE_UNHEALTHY, node=self._name, health_error=self.health_error)
         if self.restart_required:
             return Reason.of(ReasonCode.RESTART_REQUIRED, node=self._name)
+        if assignment.early_stop_ms and self._until_early_stop_ms(assignment) <= 0:
+            return Reason.of(ReasonCode.WORKER_TIME_LIMIT, node=self._name)
         if not 0 <= assignment.slot < self._base_count + MAX_WAITING:
             return Reason.of(ReasonCode.NOT_STARTED, f"node {self._name} has no slot {assignment.slot}")
         if assignment.kind not in self._kinds:
@@ -565,7 +579,8 @@ class SlotCore:
         for attempt in unstarted:
             attempt.phase = Phase.UNSENT
             attempt.started_at_ms = 0
-            self._stop_timer(attempt)
+            if attempt.assignment.run_timeout_ms:  # an early stop stays due
+                self._stop_timer(attempt)
         slot.unsent.extendleft(reversed(unstarted))
         if slot.current is not previous:
             self._mark_next_started(slot)  # the process has already dequeued it
@@ -617,6 +632,15 @@ class SlotCore:
 
     def _grace_period_ms(self, attempt: AttemptState) -> int:
         return attempt.assignment.grace_ms or self._grace_ms
+
+    def _until_early_stop_ms(self, assignment: Assignment) -> int:
+        return self._shutdown_at_ms - assignment.early_stop_ms - self._port.now_ms()
+
+    def _stop_early(self, attempt: AttemptState) -> None:
+        """Stop an attempt ahead of the worker's time limit. As in ``shut_down``, this consumes no retry."""
+        reason = Reason.of(ReasonCode.WORKER_TIME_LIMIT, node=self._name)
+        with self._drained_queues([attempt]):
+            self._begin_stop(attempt, AttemptOutcome.CANCELLED, reason, self._grace_period_ms(attempt))
 
     def _time_out(self, attempt: AttemptState) -> None:
         attempt.overdue_at_ms = attempt.overdue_at_ms or self._port.now_ms()

@@ -96,6 +96,7 @@ _CLAUSES: Mapping[str, list[str]] = {
     ReasonCode.RESTART_REQUIRED: ["another version was installed over {node}: restart required"],
     ReasonCode.DISK_ERROR: ["{node} had a disk error"],
     ReasonCode.NODE_SHUTTING_DOWN: ["node {node} is shutting down"],
+    ReasonCode.WORKER_TIME_LIMIT: ["{node} is near its time limit"],
     ReasonCode.LEASE_EXPIRED: ["the lease expired"],
     ReasonCode.SOME_CALLS_FAILED: ["a call in the chunk raised an exception"],
     ReasonCode.ALL_CALLS_FAILED: ["every call in the chunk raised an exception"],

@@ -102,6 +102,7 @@ class ReasonCode(StrEnum):
     # Since format 11
     OUTPUTS_NOT_STORED = auto()
     NO_DISK_SPACE = auto()
+    WORKER_TIME_LIMIT = auto()
 
 
 PROCESS_CRASH_CODES = (ReasonCode.PROCESS_DIED, ReasonCode.OUT_OF_MEMORY)

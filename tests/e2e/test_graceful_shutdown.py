@@ -3,6 +3,8 @@
 import os
 import select
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -73,3 +75,24 @@ def test_second_signal_aborts_grace_period(
     cluster.run("cluster", "start")
     cluster.run("wait", "t1")
     assert "when its node shut down" in cluster.task("t1")["attempts"][0]["reason"]
+
+
+def test_worker_stops_task_ahead_of_its_time_limit(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster = make_cluster(1, "--slots", "1")
+    cluster.run("node", "cordon", "n1")
+    cluster.run("cluster", "invite", "workers", "--role", "worker")
+    join_file = str(cluster.home / "workers.join")
+    command = [sys.executable, "-m", "raftd", "run", "--join-file", join_file, "--time-limit", "30s"]
+    (tmp_path / "go").touch()
+
+    with subprocess.Popen([*command, "--slots", "1"], env=cluster.environment) as worker:
+        try:
+            start_saving_task(cluster, tmp_path)
+            wait_until(lambda: cluster.task("t1")["state"] == "pending", timeout_s=60, what="t1 is requeued")
+        finally:
+            worker.terminate()
+
+    assert (tmp_path / "saved").exists()
+    assert cluster.task("t1")["attempts"][0]["reason_code"] == "worker_time_limit"
+    cluster.run("node", "uncordon", "n1")
+    cluster.run("wait", "t1")

@@ -156,7 +156,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
             "name", "store_id", "incarnation", "role", "labels", "kinds", "address", "health", "eligibility",
             "executing", "operator_labels", "drain_deadline_ms", "prefetched", "out_of_memory_at_ms",
             "waiting", "added_slots", "finished_at_ms", "invitation", "revocation", "temporary",
-            "expires_at_ms", "stopped", "evict_at_ms", "down_at_ms", "machine_id",
+            "expires_at_ms", "stopped", "evict_at_ms", "down_at_ms", "machine_id", "lifetime_ms",
         ],
     },
     Settings: {

@@ -6,7 +6,7 @@ state that it needs to detect failing workers.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -102,7 +102,11 @@ class Pool:
         return len(self.failed) >= MAX_FAILURES
 
     def plan(
-        self, allocations: Mapping[str, bool], demand: int, task_ids: AbstractSet[str] = frozenset()
+        self,
+        allocations: Mapping[str, bool],
+        demand: int,
+        task_ids: AbstractSet[str] = frozenset(),
+        expiring: Container[str] = (),
     ) -> Plan:
         """Return the next scaling actions.
 
@@ -113,6 +117,7 @@ class Pool:
             allocations: maps each allocation that the engine lists to whether it is pending.
             demand: the number of idle workers that the pending tasks would fill.
             task_ids: the first pending task of each class that the workers could run.
+            expiring: the workers that are too close to their time limit for those tasks, and so need replacing.
         """
         self._task_ids = task_ids
         for allocation, entry in tuple(self._unproven.items()):
@@ -127,5 +132,7 @@ class Pool:
         # An incomplete listing, for example from a faulty --list, must not raise the size limit.
         count = max(len(allocations), len(self.workers))
         # Idle workers count as spare capacity, like starting ones: a new worker would not take the tasks either.
-        spare = count - sum(node.name in self._busy or node.restart_required for node in self.workers)
+        spare = count - sum(
+            node.name in self._busy or node.name in expiring or node.restart_required for node in self.workers
+        )
         return Plan(max(0, min(demand - spare, self._max_size - count, MAX_PENDING - len(pending))))

@@ -135,7 +135,7 @@ class PoolLoop:
             self._log(f"no worker for tasks like {unfit[reasons]}: {reasons}")
         self._unfit = set(unfit)
         runnable = {group.task_id for group in demand.classes if not group.reasons}
-        return self._pool.plan(allocations, demand.workers, runnable)
+        return self._pool.plan(allocations, demand.workers, runnable, demand.expiring_workers)
 
     async def _poll_nodes(self) -> None:
         status = await diagnostics.brief_status(self._client)

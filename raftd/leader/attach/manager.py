@@ -28,7 +28,7 @@ from raftd.leader.leases import NodeLeases
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.reads.queries import node_assignments
 from raftd.scheduler.state.attach import Assignment, AttachDown, AttachUp, Heartbeat, Renewal, Stop, Welcome
-from raftd.scheduler.state.capacity import total_capacity
+from raftd.scheduler.state.capacity import early_stop_ms, total_capacity
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import Health, Node, Task
 from raftd.scheduler.state.replies import (
@@ -40,6 +40,7 @@ from raftd.scheduler.state.replies import (
     NodeChanged,
     StopRequested,
 )
+from raftd.scheduler.state.task_class import classify
 from raftd.security.attempt_tokens import new_token_verifier
 from raftd.spec.attempt_ids import format_attempt_id
 from raftd.spec.file_names import STDIN
@@ -337,10 +338,11 @@ class SessionManager:
         if state.format >= 9:
             attempt_id = format_attempt_id(state.cluster_id, task.id, assignment.attempt)
             assignment = replace(assignment, attempt_id=attempt_id)
-        node = state.nodes.get(session.hello.name) if assignment.memory_bytes else None
-        if node is None:
-            return assignment
-        return replace(assignment, node_memory_bytes=total_capacity(node)[0] * MIB)
+        if assignment.grace_ms and (node := state.nodes.get(session.hello.name)):
+            assignment = replace(assignment, early_stop_ms=early_stop_ms(node, classify(task.spec)))
+        if assignment.memory_bytes and (node := state.nodes.get(session.hello.name)):
+            assignment = replace(assignment, node_memory_bytes=total_capacity(node)[0] * MIB)
+        return assignment
 
     async def _read(self, session: Session, incoming: AsyncIterator[AttachUp]) -> None:
         """Handle the executor's messages until the stream closes."""

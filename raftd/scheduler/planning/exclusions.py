@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.planning.machine_sizes import MachineSizes
 from raftd.scheduler.rules.crashes import MAX_OOM_MACHINES, crash_signature
+from raftd.scheduler.rules.occupy_vacate import is_exempt_requeue
 from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.model import Attempt, AttemptOutcome, Node, Task, TaskSpec
@@ -149,7 +150,7 @@ class _Workload:
             attempt.node for attempt in task.attempts_since_retry if _missing_module(attempt.reason)
         } | missing_on
         # The attempt history is truncated, so subtract unrelated requeues from the total instead of counting.
-        unrelated = sum(map(_is_unrelated_requeue, task.attempts_since_retry))
+        unrelated = sum(_is_unrelated_requeue(state, attempt) for attempt in task.attempts_since_retry)
         uncharged_attempts = task.uncharged_attempts - task.input_waits - unrelated
         if uncharged_attempts + 1 < MAX_UNCHARGED_ATTEMPTS and any(
             _other_nodes(state, classify(task.spec), tried, now_ms)
@@ -288,11 +289,11 @@ def _missing_module(reason: Reason | None) -> str:
     return "" if reason is None else reason.truncated().get("module")
 
 
-def _is_unrelated_requeue(attempt: Attempt) -> bool:
-    """Return whether an attempt can count in ``Task.uncharged_attempts``, but not for a module or an input."""
+def _is_unrelated_requeue(state: State, attempt: Attempt) -> bool:
+    """Return whether an attempt can count in ``Task.uncharged_attempts``, but not for a module or as exempt."""
     code = code_of(attempt.reason)
-    is_input_wait = code in (ReasonCode.INPUT_UNREADABLE, ReasonCode.NO_DISK_SPACE)
-    if attempt.stopping is not None or is_input_wait or _missing_module(attempt.reason):
+    is_exempt = code == ReasonCode.NO_DISK_SPACE or is_exempt_requeue(state, attempt.reason)
+    if attempt.stopping is not None or is_exempt or _missing_module(attempt.reason):
         return False
     return attempt.outcome in _RETURNS or code == ReasonCode.OUT_OF_MEMORY
 

@@ -7,6 +7,7 @@ tasks, which are waiting for an earlier task to finish rather than for a slot.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from itertools import islice
 
 from msgspec import Struct
@@ -14,7 +15,7 @@ from msgspec import Struct
 from raftd.errors import InvalidRequest
 from raftd.scheduler.planning.planner import due_tasks
 from raftd.scheduler.rules.guards import MAX_KINDS
-from raftd.scheduler.state.capacity import FreeCapacity, unfit_reasons
+from raftd.scheduler.state.capacity import FreeCapacity, is_past_stop_time, unfit_reasons
 from raftd.scheduler.state.indexes import key_task_id
 from raftd.scheduler.state.model import Eligibility, Health, Node, NodeRole, TaskId
 from raftd.scheduler.state.replicated import State
@@ -49,10 +50,11 @@ class ClassBacklog(Struct, frozen=True):
 
 
 class Demand(Struct, frozen=True):
-    """The backlog, and the number of workers it would fill."""
+    """The backlog, the number of workers it would fill, and the existing workers that are past its stop times."""
 
     classes: tuple[ClassBacklog, ...]
     workers: int
+    expiring_workers: tuple[str, ...] = ()
 
 
 def estimate_demand(state: State, offer: WorkerOffer, now_ms: int) -> Demand:
@@ -89,11 +91,20 @@ def estimate_demand(state: State, offer: WorkerOffer, now_ms: int) -> Demand:
     reasons = {cls: tuple(unfit_reasons(node, cls, now_ms)) for cls in counts}
     classes = (ClassBacklog(sample_ids[cls], reasons[cls]) for cls in counts)
     feasible = {cls: counts[cls] for cls in sorted(counts, key=_pack_order, reverse=True) if not reasons[cls]}
+    expiring = _find_expiring_workers(state, feasible, now_ms)
     headroom = {name: limit.headroom for name, limit in state.indexes.limits.items()}
     workers = 0
     while workers < MAX_WORKERS and _pack_node(node, feasible, headroom):
         workers += 1
-    return Demand(tuple(islice(classes, MAX_CLASSES)), workers)
+    return Demand(tuple(islice(classes, MAX_CLASSES)), workers, expiring)
+
+
+def _find_expiring_workers(state: State, classes: Iterable[TaskClass], now_ms: int) -> tuple[str, ...]:
+    """Return the workers that are past the stop time of one of the classes."""
+    earliest = max((cls for cls in classes if not cls.time_ms), key=lambda cls: cls.grace_ms, default=None)
+    if earliest is None:
+        return ()
+    return tuple(name for name, node in state.nodes.items() if is_past_stop_time(node, earliest, now_ms))
 
 
 def _pack_order(cls: TaskClass) -> tuple[int, int, int]:

@@ -99,6 +99,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
         temporary=command.temporary and member is None,
         expires_at_ms=command.expires_at_ms,
         machine_id=command.machine_id,
+        lifetime_ms=max(0, command.expires_at_ms - ctx.now_ms) if state.format >= 11 else 0,
     )
     ctx.change_node(NodeChange.UP, node)
     if old is not None:

@@ -561,6 +561,14 @@ def _restart_queue_timeouts(ctx: ApplyContext, job: Job, timeout_ms: int) -> Non
         ctx.state.put_job(replace(job, min_queue_deadline_ms=min(ctx.now_ms + timeout_ms, MAX_TIME_MS)))
 
 
+def is_exempt_requeue(state: State, reason: Reason | None) -> bool:
+    """Return whether a requeue counts in ``Task.input_waits``. A long task may outlive any number of workers."""
+    code = code_of(reason)
+    if code in (ReasonCode.NODE_SHUTTING_DOWN, ReasonCode.NODE_STOPPED, ReasonCode.WORKER_TIME_LIMIT):
+        return state.format >= 11
+    return code == ReasonCode.INPUT_UNREADABLE
+
+
 def _apply_settlement(
     ctx: ApplyContext, task: Task, finished: Attempt, settlement: Settlement, result: bytes | BlobRef | None
 ) -> Task:
@@ -568,7 +576,7 @@ def _apply_settlement(
     # A failed attempt's result describes the error. Keep it only for the final attempt.
     task_error = settlement.state is TaskState.FAILED and finished.outcome is AttemptOutcome.FAILED
     charge, delay_ms = settlement.charge, settlement.delay_ms
-    waits_for_input = charge is Charge.REQUEUE and code_of(finished.reason) == ReasonCode.INPUT_UNREADABLE
+    is_exempt = charge is Charge.REQUEUE and is_exempt_requeue(ctx.state, finished.reason)
     return replace(
         task,
         state=settlement.state,
@@ -580,7 +588,7 @@ def _apply_settlement(
         uncharged_attempts=task.uncharged_attempts + 1
         if charge is Charge.REQUEUE
         else task.uncharged_attempts,
-        input_waits=task.input_waits + 1 if waits_for_input else task.input_waits,
+        input_waits=task.input_waits + 1 if is_exempt else task.input_waits,
         result=result if task_error or settlement.state is TaskState.SUCCEEDED else None,
         reason=settlement.reason,
         oom_limits=settlement.oom_limits or task.oom_limits,

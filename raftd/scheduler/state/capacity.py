@@ -159,6 +159,21 @@ def can_run(node: Node, task_class: TaskClass, now_ms: int) -> bool:
     return not any(unfit_reasons(node, task_class, now_ms))
 
 
+def early_stop_ms(node: Node, task_class: TaskClass) -> int:
+    """Return how long before its time limit a worker stops a task of this class; 0 if the task runs until then.
+
+    That is the task's grace period, but at most half of the worker's lifetime, so that the task makes progress. A task
+    with a run timeout is exempt, because it is placed only where both its timeout and its grace period fit.
+    """
+    return 0 if task_class.time_ms else min(task_class.grace_ms, node.lifetime_ms // 2)
+
+
+def is_past_stop_time(node: Node, task_class: TaskClass, now_ms: int) -> bool:
+    """Return whether a worker is so close to its time limit that it has stopped the tasks of this class."""
+    early_ms = early_stop_ms(node, task_class)
+    return early_ms > 0 and now_ms >= node.expires_at_ms - early_ms
+
+
 def describe_memory_request(resources: Resources, available_mib: int) -> str:
     """Describe a request that does not fit. Mention the rounding only if it is the cause."""
     text = f"{format_memory_request(resources.memory_mib)} requested"
@@ -174,6 +189,9 @@ def unfit_reasons(node: Node, task_class: TaskClass, now_ms: int) -> Iterator[st
     elif task_class.time_ms and 0 < node.expires_at_ms < now_ms + task_class.time_ms:
         remaining, needed = format_duration(node.expires_at_ms - now_ms), format_duration(task_class.time_ms)
         yield f"time limit expires in {remaining}, but the run timeout and grace period require {needed}"
+    elif task_class.grace_ms and is_past_stop_time(node, task_class, now_ms):
+        remaining = format_duration(max(0, node.expires_at_ms - now_ms))
+        yield f"time limit expires in {remaining}, within the grace period of {format_duration(task_class.grace_ms)}"
     if node.eligibility is not Eligibility.READY:
         yield f"node is {node.eligibility.name.lower()}"
     if task_class.kind not in node.kinds:

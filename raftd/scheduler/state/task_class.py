@@ -25,6 +25,7 @@ class TaskClass(Record):
         python: for Python calls, the version that pickled them.
         submitter_id: for Python calls, ``TaskSpec.submitter_id``, so that excluding a node for one program does not
             affect others.
+        grace_ms: ``TaskSpec.grace_ms``, which decides when a worker with a time limit stops the task.
         avoided: names of excluded nodes. Set only by the planner (``planning.exclusions``).
     """
 
@@ -36,6 +37,7 @@ class TaskClass(Record):
     time_ms: int = 0
     python: str = ""
     submitter_id: str = ""
+    grace_ms: int = 0
     avoided: frozenset[str] = frozenset()
 
     def avoiding(self, names: AbstractSet[str]) -> TaskClass:
@@ -59,8 +61,11 @@ def classify(spec: TaskSpec) -> TaskClass:
             time_ms,
             spec.args[0],
             spec.submitter_id,
+            spec.grace_ms,
         )
-    return TaskClass(spec.kind, spec.require, spec.slots, resources, spec.owner, time_ms)
+    return TaskClass(
+        spec.kind, spec.require, spec.slots, resources, spec.owner, time_ms, grace_ms=spec.grace_ms
+    )
 
 
 def workload_key(task: Task | TaskSpec) -> WorkloadKey:

@@ -154,6 +154,7 @@ class SlotWorld:
     Args:
         slots: the number of slots.
         queue_size: the capacity of each slot's request queue.
+        time_limit_ms: the worker's time limit, from now.
 
     Attributes:
         processes: the slot processes by index.
@@ -166,10 +167,12 @@ class SlotWorld:
         has_backlog: whether any are.
     """
 
-    def __init__(self, slots: int = 1, queue_size: int = 1_000) -> None:
+    def __init__(self, slots: int = 1, queue_size: int = 1_000, time_limit_ms: int = 0) -> None:
         self.now_ms = START_MS
         self._port = RecordingPort(self, queue_size)
-        self.core = SlotCore(self._port, "n1", slots, ("noop",), GRACE_MS)
+        self.core = SlotCore(
+            self._port, "n1", slots, ("noop",), GRACE_MS, time_limit_ms and START_MS + time_limit_ms
+        )
         self.processes: dict[int, FakeProcess] = {}
         self.finished: dict[int, AttemptFinished] = {}
         self.deferrable: list[int] = []

@@ -14,17 +14,20 @@ from random import Random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from raftd.executor.slot_states import STOP_OUTCOMES
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.spec.records import BlobRef
-from tests.raftd.executor.slot_world import LEASE_MS, SlotWorld
+from tests.raftd.executor.fakes import make_assignment
+from tests.raftd.executor.slot_world import LEASE_MS, START_MS, SlotWorld
 from tests.support import EFFORT
 
 pytestmark = pytest.mark.ci
 
 BASE_SLOTS = 2
 SLOTS = BASE_SLOTS + 1  # the last one is an added slot, which has a process only while it is used
+TIME_LIMIT_MS = 3 * LEASE_MS
 BLOB = BlobRef("ab" * 32, size_bytes=100_000)
 OUTCOMES = {"succeeded": AttemptOutcome.SUCCEEDED, "failed": AttemptOutcome.FAILED}
 
@@ -52,7 +55,7 @@ class RandomSlots(SlotWorld):
         self._waits: list[int] = []
         self._required_slots = set(range(BASE_SLOTS))  # slots that must have a process
         self._dying: set[int] = set()  # slots whose process raftd is terminating
-        super().__init__(BASE_SLOTS, queue_size=4)
+        super().__init__(BASE_SLOTS, queue_size=4, time_limit_ms=TIME_LIMIT_MS)
         self.on_retract = self.race
         # Repetitions act as weights.
         self._events: tuple[Callable[[], object], ...] = (
@@ -100,7 +103,12 @@ class RandomSlots(SlotWorld):
             self.accepted.append(task_id)
             timeout_ms = self.rng.choice((0, 1_000))
             self.allowed_outcomes[task_id] = {AttemptOutcome.TIMED_OUT} if timeout_ms else set()
-            self.assign(task_id, slot=slot, run_timeout_ms=timeout_ms)
+            assignment = make_assignment(task_id, slot=slot, run_timeout_ms=timeout_ms)
+            if not timeout_ms and self.rng.random() < 0.3:
+                stop_at_ms = self.now_ms + self.rng.choice((1, 1_000))
+                assignment = replace(assignment, early_stop_ms=max(0, START_MS + TIME_LIMIT_MS - stop_at_ms))
+                self.allow_outcome(task_id, AttemptOutcome.CANCELLED)
+            self.assign_attempt(assignment)
 
     def stop_some(self) -> None:
         reason = self.rng.choice(list(StopReason))

@@ -139,6 +139,7 @@ SCENARIOS: dict[str, Scenario] = {
     "Refused start": reported(AttemptOutcome.NOT_STARTED, Reason.of(ReasonCode.NODE_UNHEALTHY)),
     "Replaced installation": reported(AttemptOutcome.CANCELLED, Reason.of(ReasonCode.RESTART_REQUIRED)),
     "Node shutdown": reported(AttemptOutcome.CANCELLED, SHUTDOWN),
+    "Early stop": reported(AttemptOutcome.CANCELLED, Reason.of(ReasonCode.WORKER_TIME_LIMIT)),
     "Drain deadline": drain,
     "Retraction": retract,
     "Cancellation": cancel,
@@ -224,6 +225,7 @@ def test_placement(row: Row) -> None:
     [
         pytest.param(AttemptOutcome.CANCELLED, SHUTDOWN, id="shutdown"),
         pytest.param(AttemptOutcome.CANCELLED, Reason.of(ReasonCode.RESTART_REQUIRED), id="upgrade"),
+        pytest.param(AttemptOutcome.CANCELLED, Reason.of(ReasonCode.WORKER_TIME_LIMIT), id="time limit"),
         pytest.param(AttemptOutcome.NOT_STARTED, DISK_ERROR, id="disk error"),
         pytest.param(AttemptOutcome.NOT_STARTED, Reason.of(ReasonCode.NO_DISK_SPACE), id="no space"),
         pytest.param(AttemptOutcome.LOST, LEASE_EXPIRED, id="lease expiry"),

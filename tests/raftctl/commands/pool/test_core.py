@@ -117,6 +117,12 @@ def test_worker_whose_tasks_wait_for_others_is_neither_spare_nor_failed() -> Non
     assert not pool.failed
 
 
+def test_idle_worker_near_its_time_limit_is_replaced() -> None:
+    pool = make_pool(make_worker(free=SLOTS))
+    assert pool.plan({"1": RUNNING}, demand=1, expiring=["w"]) == Plan(submit=1)
+    assert pool.plan({"1": RUNNING, "2": PENDING}, demand=1, expiring=["w"]) == Plan()
+
+
 def test_worker_needing_restart_is_not_a_failed_allocation() -> None:
     pool = make_pool()
     pool.record_submitted("1", ticket="ticket")

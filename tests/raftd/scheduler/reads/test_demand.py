@@ -3,13 +3,14 @@
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from raftd.errors import InvalidRequest
 from raftd.scheduler.reads.demand import MAX_WORKERS, WorkerOffer, estimate_demand
-from raftd.scheduler.state.model import Dependency, TaskSpec
+from raftd.scheduler.state.model import Dependency, NodeRole, TaskSpec
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.resources import Resources
-from tests.raftd.scheduler.world import SchedulerWorld, submission
+from tests.raftd.scheduler.world import SchedulerWorld, registration, submission
 
 OFFER = WorkerOffer(slots=4, labels=(("gpus", "0,1"), ("mem", "8G")), time_limit_ms=3_600_000)
 
@@ -104,3 +105,16 @@ def test_oversized_offer_is_rejected(world: SchedulerWorld) -> None:
     submit(world, count=100)
     with pytest.raises(InvalidRequest):
         estimate_workers(world, WorkerOffer(1 << 31))
+
+
+def test_worker_past_stop_time_of_backlog_is_expiring(world: SchedulerWorld) -> None:
+    for name, remaining_ms in (("w7", 100_000), ("w8", 200_000)):
+        worker = replace(registration(name, 1), role=NodeRole.WORKER)
+        world.propose(replace(worker, expires_at_ms=world.now_ms + remaining_ms))
+    world.advance(70_000)
+    submit(world, 1, grace_ms=10_000)
+    assert estimate_demand(world.state, OFFER, world.now_ms).expiring_workers == ()
+
+    submit(world, 1, grace_ms=30_000)
+    demand = estimate_demand(world.state, OFFER, world.now_ms)
+    assert (demand.workers, demand.expiring_workers) == (1, ("w7",))

@@ -1,19 +1,24 @@
 """Tests for the worker lifecycle: graceful shutdown, temporary workers and time limits.
 
 Worker w7 has one slot. If it has a time limit, it accepts only tasks whose timeout plus grace period fits into its
-remaining time, and tasks without a timeout.
+remaining time, and tasks without a timeout until their stop time.
 """
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
+from raftd.executor.health import MAX_FREE_ATTEMPTS
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, place_new_tasks
 from raftd.scheduler.reads.explain import explain
+from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.rules.nodes import LOST_WORKER_TTL_MS
+from raftd.scheduler.state.capacity import early_stop_ms
 from raftd.scheduler.state.commands import DeleteNode, NodeLost, RecordBlob, RegisterNode
-from raftd.scheduler.state.model import Eligibility, NodeRole, TaskSpec, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Eligibility, NodeRole, TaskSpec, TaskState
 from raftd.scheduler.state.task_class import classify
+from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import BlobRef
 from tests.raftd.scheduler.planning.leader import Leader
 from tests.raftd.scheduler.world import START_MS, SchedulerWorld, registration, submission
@@ -146,6 +151,59 @@ def test_time_limit_applies_to_new_tasks_and_prefetching() -> None:
     short = submit_with_timeout(world, run_timeout_ms=1_000)
     leader.place()
     assert world.on_slot("w7") == [first, short]
+
+
+@pytest.mark.parametrize(
+    ("lifetime_ms", "stop_ms"), [(HOUR_MS, 50 * MINUTE_MS), (4 * MINUTE_MS, 2 * MINUTE_MS)]
+)
+def test_worker_gets_no_task_past_its_stop_time(lifetime_ms: int, stop_ms: int) -> None:
+    world = make_world(worker(remaining_ms=lifetime_ms))
+    world.advance(stop_ms - 1)
+    graceful = submit_with_timeout(world, run_timeout_ms=0, grace_ms=10 * MINUTE_MS)
+    assert world.plan()
+
+    world.advance(1)
+    assert world.plan() == ()
+    (verdict,) = explain(world.state, world.task(graceful), world.now_ms).nodes
+    (reason,) = verdict.reasons
+    assert all(fact in reason for fact in ("time limit", "grace", "10m"))
+
+    brief = submit_with_timeout(world, run_timeout_ms=0, grace_ms=MINUTE_MS)
+    world.place()
+    assert world.on_slot("w7") == [brief]
+
+
+def test_task_with_run_timeout_is_not_stopped_early() -> None:
+    node = make_world(worker(remaining_ms=HOUR_MS)).state.nodes["w7"]
+    spec = TaskSpec("noop", grace_ms=MINUTE_MS)
+    assert early_stop_ms(node, classify(spec)) == MINUTE_MS
+    assert early_stop_ms(node, classify(replace(spec, run_timeout_ms=MINUTE_MS))) == 0
+
+
+def test_no_task_is_stopped_early_before_format_11() -> None:
+    world = SchedulerWorld(format=10)
+    world.propose(worker(remaining_ms=HOUR_MS))
+    world.advance(HOUR_MS - 1)
+    task_id = submit_with_timeout(world, run_timeout_ms=0, grace_ms=MINUTE_MS)
+    world.place()
+    assert world.on_slot("w7") == [task_id]
+    assert early_stop_ms(world.state.nodes["w7"], classify(world.task(task_id).spec)) == 0
+
+
+@pytest.mark.parametrize("code", [ReasonCode.WORKER_TIME_LIMIT, ReasonCode.NODE_SHUTTING_DOWN])
+def test_task_outlives_any_number_of_workers_without_charge(code: ReasonCode) -> None:
+    world = make_world(worker())
+    task_id = world.submit()
+    for _ in range(5 * MAX_FREE_ATTEMPTS):
+        world.place()
+        world.vacate(task_id, AttemptOutcome.CANCELLED, reason=Reason.of(code))
+        world.advance(MINUTE_MS)
+    world.place()
+
+    task = world.task(task_id)
+    assert (task.state, task.failures, task.crashes) == (TaskState.RUNNING, 0, 0)
+    assignment = build_assignment(task)
+    assert assignment.attempt - assignment.input_waits == 1  # what `MAX_FREE_ATTEMPTS` limits
 
 
 def test_worker_updates_time_limit_without_losing_tasks() -> None:
