@@ -2,8 +2,8 @@
 
 import os
 import time
-from collections.abc import Awaitable, Iterator
-from contextlib import nullcontext
+from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -24,7 +24,7 @@ from raftctl.cluster.start_errors import Degraded
 from raftctl.cluster.startup import StartResult
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions, check_kinds
 from raftctl.commands.cluster import conditions, join_files, keys, listing, recovery
-from raftctl.commands.cluster.local import Name, local_directory, open_launcher
+from raftctl.commands.cluster.local import Name, local_directory, open_launcher, warn_about_running_tasks
 from raftctl.commands.node.eligibility import drain_for_restart
 from raftctl.discovery import defaults
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
@@ -268,7 +268,7 @@ async def restart(
       raftctl cluster restart --allow shell --slots 2
     """
     if drain and not rolling:
-        raise UsageError("--drain requires --rolling", f"{prog()} cluster restart --rolling --drain")
+        raise UsageError("--drain requires --rolling", _drain_hint())
     check_kinds(allow or ())
     overrides = UpOptions(
         slots=slots,
@@ -279,13 +279,28 @@ async def restart(
         raftd=raftd,
     )
     with open_launcher(options) as launcher:
-        context = (
-            partial(drain_for_restart, options, client, launcher.directory)
-            if drain
-            else lambda names: nullcontext(names[0])
-        )
-        operation = launcher.rolling_restart(overrides, context) if rolling else launcher.restart(overrides)
+        directory = launcher.directory
+        if rolling:
+            next_node = partial(drain_for_restart if drain else _interrupt_next, options, client, directory)
+            operation = launcher.rolling_restart(overrides, next_node)
+        else:
+            names = directory.require().names
+            await warn_about_running_tasks(options, client, directory, names, _drain_hint())
+            operation = launcher.restart(overrides)
         await _report_start(options, launcher, operation)
+
+
+def _drain_hint() -> str:
+    return f"{prog()} cluster restart --rolling --drain"
+
+
+@asynccontextmanager
+async def _interrupt_next(
+    options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, candidates: Sequence[str]
+) -> AsyncIterator[str]:
+    """Choose the next node of a rolling restart, without draining it."""
+    await warn_about_running_tasks(options, client, directory, candidates[:1], _drain_hint())
+    yield candidates[0]
 
 
 app.command("list")(listing.list_)

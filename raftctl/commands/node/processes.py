@@ -2,14 +2,20 @@
 
 import signal
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from typing import Annotated
 
+import typer
+
+from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NodesFailed
-from raftctl.commands.cluster.local import open_launcher
+from raftctl.commands.cluster.local import open_launcher, warn_about_running_tasks
+from raftctl.commands.node.eligibility import drain_for_restart
 from raftctl.commands.node.names import Nodes, check_leader_alias, resolve_local_nodes
 
 START_TIMEOUT_S = 30.0
@@ -47,17 +53,30 @@ async def stop(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> Non
 
 
 @app.command()
-async def restart(options: GlobalOptions, client: AsyncClient, nodes: Nodes) -> None:
+async def restart(
+    options: GlobalOptions,
+    client: AsyncClient,
+    nodes: Nodes,
+    drain: Annotated[bool, typer.Option("--drain", help="Let running tasks finish first.")] = False,
+) -> None:
     """Stop nodes with SIGTERM, and start them again.
 
     Examples:
       raftctl node restart n2
-      raftctl node restart leader
+      raftctl node restart leader --drain
     """
     with open_launcher(options, START_TIMEOUT_S) as launcher:
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
-        await launcher.stop(names)
-        await _start(options, launcher, names, "restarted")
+        directory = launcher.directory
+        async with AsyncExitStack() as drains:
+            if drain:
+                for name in names:
+                    await drains.enter_async_context(drain_for_restart(options, client, directory, [name]))
+            else:
+                hint = f"{prog()} node restart {' '.join(names)} --drain"
+                await warn_about_running_tasks(options, client, directory, names, hint)
+            await launcher.stop(names)
+            await _start(options, launcher, names, "restarted")
 
 
 @app.command()

@@ -182,6 +182,35 @@ def test_killed_rolling_restart_leaves_no_node_drained(raftctl: Raftctl, directo
     assert eligibilities() == ["cordoned", "ready"]
 
 
+def test_restarts_count_the_tasks_they_interrupt(raftctl: Raftctl) -> None:
+    def running_count() -> int:
+        return len(raftctl("status -o json").json()["executing"])
+
+    raftctl("cluster up -n 1 --slots 2")
+    assert "--drain" not in raftctl("node restart n1").err
+    raftctl("submit sleep 600 --array 1-3")
+
+    for line in ("node restart n1", "cluster restart", "cluster restart --rolling"):
+        wait_until(lambda: running_count() == 2, TIMEOUT_S, "two tasks to run")
+        message = raftctl(line).err
+        assert "2 running tasks" in message
+        assert "--drain" in message
+
+    raftctl("cluster stop")
+    assert "running task" not in raftctl("cluster restart").err
+
+
+def test_node_restart_with_drain_lets_task_finish(raftctl: Raftctl) -> None:
+    raftctl("cluster up -n 1")
+    raftctl("submit sleep 3")
+    wait_until(lambda: raftctl("task info t1 -o json").json()["attempts"], TIMEOUT_S, "t1 to start")
+
+    raftctl("node restart n1 --drain")
+    task = raftctl("task info t1 -o json").json()
+    assert (task["state"], len(task["attempts"])) == ("succeeded", 1)
+    assert raftctl("node list -o json").json()[0]["eligibility"] == "ready"
+
+
 def test_timed_out_creation_reports_its_cause_and_leaves_nothing(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
