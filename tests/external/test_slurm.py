@@ -4,6 +4,8 @@ Only ``scripts/nightly`` runs this file, because it needs the Slurm packages.
 """
 
 import json
+import shlex
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +26,26 @@ pytestmark = [
 ]
 
 POOL = "raftctl pool slurm cpu --interval 1s --idle-timeout 5s"
+
+COUNT_TO_70 = """
+import os, signal, sys, time
+from raftctl import checkpoint
+
+step, starts = checkpoint.restore((0, []))
+starts.append((os.environ["SLURM_JOB_ID"], step))
+stopping = []
+signal.signal(signal.SIGTERM, lambda *_: stopping.append(True))
+while step < 70 and not stopping:
+    time.sleep(1)
+    step += 1
+if step < 70:
+    time.sleep(6)  # longer than the 4 s that remain at the time limit itself
+    checkpoint.save((step, starts))
+    sys.exit(1)
+for job_id, first_step in starts:
+    print(job_id, first_step)
+"""
+"""Takes 70 s, and saves only when it is stopped. Prints the allocation and the first step of each attempt."""
 
 
 @dataclass(frozen=True)
@@ -83,6 +105,19 @@ def test_tasks_survive_loss_of_allocation_and_pool_node(site: Site) -> None:
     site.run("touch go && raftctl wait j1")
     assert site.run_json("raftctl job info j1")["succeeded"] == 60
     wait_until(lambda: not site.run("squeue -h"), timeout_s=120, what="Slurm's queue is empty")
+
+
+def test_task_longer_than_an_allocation_finishes(site: Site) -> None:
+    site.hosts["m1"].start(f"{site.shell_setup}; exec {POOL} --max 2 --slots 1 --time-limit 1m")
+    program = shlex.join([sys.executable, "-c", COUNT_TO_70])
+    site.run(f"raftctl run -d --cwd private --retries 0 --grace 15s -- {program} && raftctl wait t1")
+
+    starts = [line.split() for line in site.run("raftctl result t1 2>/dev/null").splitlines()]
+    steps = [int(step) for _, step in starts]
+    assert len({job_id for job_id, _ in starts}) == len(starts) > 1
+    assert steps == sorted(set(steps))
+    attempts = site.run_json("raftctl task info t1")["attempts"]
+    assert sum(attempt["reason_code"] == "worker_time_limit" for attempt in attempts) >= len(starts) - 1
 
 
 def test_pool_exits_on_invalid_options_or_revoked_invitation(site: Site) -> None:
