@@ -12,8 +12,8 @@ Example::
         return total
 
 A task has one checkpoint: either an object or files. It restores once at its start, and saves whenever its state is
-consistent. Threads, child processes and signal handlers may save too. During an outage, all functions wait. Outside a
-task, they only warn.
+consistent. Threads, signal handlers and child processes may save too, except one that was forked with an open client.
+During an outage, all functions wait. Outside a task, they only warn.
 """
 
 from __future__ import annotations
@@ -69,7 +69,8 @@ def restore_files() -> bool:
     They overwrite input files of the same names, except those that a retry has replaced since.
 
     Raises:
-        Rejected: the task has no private directory, or the checkpoint holds an object. See also `restore`.
+        Rejected: the task has no private directory, the checkpoint holds an object, or one of its files is also in a
+            directory that a retry has replaced. See also `restore`.
         DataLost: see `restore`.
     """
     if not _check_in_task():

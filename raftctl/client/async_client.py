@@ -824,7 +824,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
             suffix = f": {record.reason}" if record.reason else ""
             raise failure_error(f"{record.task_id} {record.state}{suffix}", record.task_id, record)
         if record.kind == "shell" and (note := describe_resume(record)):
-            log.warning("note: the result is only the last attempt's output: %s", note)
+            log.warning("note: %s", note)
         if record.stdout_tail:
             return await read_stdout(self._router, record)
         if record.result is None:

@@ -31,7 +31,7 @@ async def backup(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")],
     check: Annotated[bool, typer.Option("--check", help="Verify and summarize FILE.")] = False,
     allow_missing: Annotated[
-        bool, typer.Option("--allow-missing", help="Skip unavailable inputs and results.")
+        bool, typer.Option("--allow-missing", help="Skip unavailable files and results.")
     ] = False,
     without_results: Annotated[
         bool,

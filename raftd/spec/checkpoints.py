@@ -29,7 +29,8 @@ class CheckpointContext(Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         scratch_dir: a directory to create on demand, which the node deletes after the attempt.
-        private_dir: the working directory in which the attempt started; empty if it shares that with others.
+        private_dir: the working directory in which the attempt started; empty if it would share that with others on
+            this or any other node.
         is_project_call: whether it shares the directory with the other calls of a project.
     """
 

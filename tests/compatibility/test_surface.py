@@ -59,7 +59,7 @@ def find_private_names(text: str) -> set[str]:
     for module, imported in re.findall(r"\bfrom (raft(?:d|ctl)\b[\w.]*) import (\([^)]*|[\w, ]+)", text):
         exporter = "raftctl" if module == "raftd.errors" else module
         names.update(f"{exporter}:{name}" for name in re.findall(r"(\w+)(?: as \w+)?", imported))
-    names -= {*PUBLIC, *surface.MODULES}
+    names -= {*PUBLIC, *surface.MODULES, "raftctl:checkpoint"}  # a module that users import by name
 
     # Add each attribute access, such as `client.x` or `self._client.x`, that is not public in its class.
     for receiver, cls in RECEIVERS.items():

@@ -167,18 +167,18 @@ def test_calls_that_share_a_task_or_a_setup_cannot_restore(cluster: ProcessClust
     ]
 
 
-def test_thread_that_outlives_its_call_cannot_save_for_the_next(make_cluster: ClusterFactory) -> None:
+def test_nothing_that_outlives_a_call_can_save_for_the_next(make_cluster: ClusterFactory) -> None:
     source = """
-        import os, threading
+        import asyncio, os
         from raftctl import RaftExecutor, checkpoint
 
-        def leave_thread():
+        async def leave_callback():
             checkpoint.restore()
-            threading.Thread(target=threading.Event().wait, daemon=True).start()
+            asyncio.get_running_loop().call_later(1, checkpoint.save, "stale")
             return os.getpid()
 
         with RaftExecutor() as executor:
-            print(executor.submit(leave_thread).result() != executor.submit(os.getpid).result())
+            print(executor.submit(leave_callback).result() != executor.submit(os.getpid).result())
     """
     assert run_script(make_cluster(1, "--slots", "1"), source) == "True"
 

@@ -332,6 +332,16 @@ def test_task_output_is_scrolled_to_bottom(cluster: ProcessCluster, page: Page) 
     page.run("location.hash = ''")
 
 
+def test_details_show_a_running_tasks_checkpoint(cluster: ProcessCluster, page: Page) -> None:
+    program = "raftctl checkpoint restore && echo 1 > next && raftctl checkpoint save next && sleep 600"
+    task_id = cluster.submit("shell", "--cwd", "private", "--", "sh", "-c", program)
+    page.run(f"location.hash = '{task_id}'")
+    terms = "[...document.querySelectorAll('dt')].find(term => term.textContent === 'Checkpoint')"
+    page.wait(f"{terms}?.nextSibling.textContent.includes('KiB')", TIMEOUT_S)
+    cluster.run("cancel", task_id)
+    page.run("location.hash = ''")
+
+
 def test_earlier_notice_timer_does_not_hide_error(page: Page) -> None:
     """A success notice hides itself on a timer. Fake timers let the test fire it after an error has replaced it."""
     notice = page.run("""import('/page/actions.js').then(async ({ runAction }) => {

@@ -28,7 +28,8 @@ pytestmark = [
 POOL = "raftctl pool slurm cpu --interval 1s --idle-timeout 5s"
 
 COUNT_TO_70 = """
-import os, signal, sys, time
+import os, signal, sys
+from time import sleep
 from raftctl import checkpoint
 
 step, starts = checkpoint.restore((0, []))
@@ -36,10 +37,10 @@ starts.append((os.environ["SLURM_JOB_ID"], step))
 stopping = []
 signal.signal(signal.SIGTERM, lambda *_: stopping.append(True))
 while step < 70 and not stopping:
-    time.sleep(1)
+    sleep(1)
     step += 1
 if step < 70:
-    time.sleep(6)  # longer than the 4 s that remain at the time limit itself
+    sleep(6)  # longer than the 4 s that remain at the time limit itself
     checkpoint.save((step, starts))
     sys.exit(1)
 for job_id, first_step in starts:

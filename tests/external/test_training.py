@@ -27,6 +27,7 @@ assert first.keys() == second.keys() and all(torch.equal(first[key], second[key]
 HOLD_EPOCHS = """
 import os, runpy, time, lightning
 from pathlib import Path
+from time import sleep
 
 attempt, is_first = int(os.environ["RAFTD_ATTEMPT"]), True
 
@@ -42,7 +43,7 @@ def on_train_batch_start(module, batch, index):
     if (attempt, module.current_epoch, index) in ((1, 3, 2), (2, 7, 2)):
         record(f"held-{attempt}")
         while not module.trainer.received_sigterm:
-            time.sleep(0.05)
+            sleep(0.05)
 
 lightning.LightningModule.on_train_batch_start = on_train_batch_start
 runpy.run_path("fit.py", run_name="__main__")

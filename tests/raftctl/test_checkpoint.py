@@ -189,7 +189,12 @@ def test_older_save_that_finishes_last_fails(attempts: Attempts) -> None:
 
 def test_older_save_that_finishes_first_is_replaced(attempts: Attempts) -> None:
     has_begun, may_finish = threading.Event(), threading.Event()
-    newer = Pausing(2, lambda: (has_begun.set(), may_finish.wait(WAIT_S)))
+
+    def pause() -> None:
+        has_begun.set()
+        may_finish.wait(WAIT_S)
+
+    newer = Pausing(2, pause)
     with ThreadPoolExecutor() as threads:
         checkpoint.save(Pausing(1, lambda: (threads.submit(checkpoint.save, newer), has_begun.wait(WAIT_S))))
         may_finish.set()
@@ -201,7 +206,12 @@ def test_older_save_that_finishes_first_is_replaced(attempts: Attempts) -> None:
 def has_handled() -> Iterator[threading.Event]:
     """Set once a handler for SIGUSR1 has saved step 2."""
     event = threading.Event()
-    previous = signal.signal(signal.SIGUSR1, lambda *_: (checkpoint.save(2), event.set()))
+
+    def handle(*_: object) -> None:
+        checkpoint.save(2)
+        event.set()
+
+    previous = signal.signal(signal.SIGUSR1, handle)
     yield event
     signal.signal(signal.SIGUSR1, previous)
 

@@ -23,6 +23,7 @@ MEMBERS, WORKERS = ("m1", "m2", "m3"), ("w1", "w2")
 GATES = """
 import os, runpy, signal, sys, time
 from pathlib import Path
+from time import sleep
 from raftctl import checkpoint
 from raftctl.client.blobs.store import BlobStore
 
@@ -38,7 +39,7 @@ def record(event):
 def hold(gate):
     record(gate)
     while not (Path.home() / gate).exists():
-        time.sleep(0.05)
+        sleep(0.05)
 
 def recording_restore():
     state = restore()

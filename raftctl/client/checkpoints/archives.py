@@ -50,24 +50,33 @@ def unpack(
     replaced_inputs: Iterable[str] = (),
     before_write: Callable[[int], None] = lambda _: None,
 ) -> list[str]:
-    """Extract an archive into a directory, overwriting existing files. Raises OSError.
+    """Extract an archive into a directory, overwriting existing files.
 
     Args:
-        replaced_inputs: as in ``Checkpoint``. The files that exist under these names stay.
+        replaced_inputs: as in ``Checkpoint``. The files of these names stay.
         before_write: see ``files.unpack_to``.
 
     Returns:
         The names that were skipped for that reason.
+
+    Raises:
+        Rejected: the archive would overwrite a file in a replaced directory. It could be a fix, or the initial state.
+        OSError: the archive is corrupt, or a write failed.
     """
     protected = [Path(from_utf8(name)) for name in replaced_inputs]
     skipped = []
 
     def resolve(name: str) -> Path | None:
         path = root / name
-        if not name.endswith("/") and any(map(Path(name).is_relative_to, protected)) and lexists(path):
-            skipped.append(name)
-            return None
-        return path
+        if name.endswith("/") or not any(map(Path(name).is_relative_to, protected)) or not lexists(path):
+            return path
+        if Path(name) not in protected:
+            raise errors.Rejected(
+                f"{name} is both in the checkpoint and in a directory that a retry has replaced",
+                "remove it from that directory and retry with --in and --resume; or retry with --fresh",
+            )
+        skipped.append(name)
+        return None
 
     files.unpack_to(archive, resolve, "the checkpoint", before_write=before_write, any_links=True)
     return skipped

@@ -130,7 +130,7 @@ class AttemptCheckpoint:
     def _kind_error(self, kind: str, suffix: str = "") -> errors.Rejected:
         return errors.Rejected(
             f"the checkpoint of {self._task_id} holds {kind}, not {_KINDS[self._is_object]}",
-            f"use either restore and save, or restore_files and save_files{suffix}",
+            f"use one kind throughout; the commands, restore_files and save_files handle files{suffix}",
         )
 
 
@@ -140,9 +140,16 @@ class _Spool(io.FileIO):
     def __init__(self, descriptor: int, directory: Path) -> None:
         super().__init__(descriptor, "r+")
         self._directory = directory
+        self._error: errors.DiskFull | None = None
 
     def write(self, data: Any, /) -> int:
-        transfer.wait_for_space(self._directory, memoryview(data).nbytes)
+        if self._error is not None:  # closing flushes the buffer, which must not wait again
+            raise self._error
+        try:
+            transfer.wait_for_space(self._directory, memoryview(data).nbytes)
+        except errors.DiskFull as error:
+            self._error = error
+            raise
         return super().write(data)
 
 
@@ -170,10 +177,10 @@ def _require_private_dir(task_id: str, context: CheckpointContext) -> None:
     if context.is_project_call:
         raise errors.Rejected(
             f"{task_id} shares its project's directory with other calls, so it cannot have a checkpoint of files",
-            f"checkpoint.save(state), or run it as a program: {prog()} run --project . python SCRIPT",
+            f"checkpoint.save(state), or run it as a program: {prog()} run --project DIR python SCRIPT",
         )
     if not context.private_dir:
         raise errors.Rejected(
-            f"{task_id} runs in a shared directory, where a restore could overwrite your files",
+            f"{task_id} can run in a shared directory, where a restore could overwrite your files",
             f'{prog()} run --cwd private PROGRAM, or cwd="private" in Python',
         )

@@ -46,7 +46,7 @@ def wait_for_space(directory: Path, size_bytes: int) -> None:
     if free_bytes(directory) >= needed_bytes:
         return
     node, deadline_s = os.environ["RAFTD_NODE"], time.monotonic() + GIVE_UP_S
-    notify(f"the checkpoint is waiting for disk space on {node}")
+    notify(f"waiting for disk space for the checkpoint on {node}")
     while free_bytes(directory) < needed_bytes:
         if time.monotonic() >= deadline_s:
             message = f"no space for the checkpoint on {node}; the stored checkpoint is unchanged"
@@ -99,7 +99,7 @@ def _run(operation: Callable[[Sender, BlobStore], Awaitable[None]]) -> None:
             return False
         if error.code not in notices:
             notices.add(error.code)
-            notify(f"the checkpoint is waiting for the cluster: {error.message}")
+            notify(f"waiting for the cluster to transfer the checkpoint: {error.message}")
         return True
 
     async def run() -> None:

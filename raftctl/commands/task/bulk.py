@@ -109,9 +109,7 @@ def show_requeued(options: GlobalOptions, replies: Sequence[Requeued], *, has_fi
             f"note: {pluralize(count, 'dependent')} not requeued, because of another dependency or owner",
         )
     if count := sum(reply.resumed_count for reply in replies):
-        output.notify(
-            options, f"note: {pluralize(count, 'task')} will resume from a checkpoint, unlike with --fresh"
-        )
+        output.notify(options, f"note: {pluralize(count, 'task')} will resume from a checkpoint")
     _warn_unchanged(options, replies, has_files=has_files)
     if count := sum(reply.paused_count for reply in replies):
         output.notify(

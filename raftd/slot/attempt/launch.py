@@ -154,6 +154,11 @@ class Launch:
         """
         return None if self.runtime is None else self.runtime.directory()
 
+    @property
+    def has_directory(self) -> bool:
+        """Whether the submitter has named a working directory, even if this node lacks it."""
+        return self.runtime is not None and bool(self.runtime.cwd)
+
     def recode(self, text: str) -> str:
         """Transcode a path or argument so that it has the same bytes as in the submitter's locale."""
         return from_utf8(text) if self.runtime is None else self.runtime.recode(from_utf8(text))

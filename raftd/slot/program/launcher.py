@@ -7,13 +7,14 @@ import sys
 from functools import lru_cache
 from pathlib import Path
 
-from raftd.base.paths import exists
+from raftd.base.paths import exists, is_file
 
 
 @lru_cache(maxsize=1)  # consecutive programs usually share a submitter
 def has_raftctl(path: str) -> bool:
     """Return whether a value of ``PATH`` leads to a ``raftctl``."""
-    return any(os.access(os.path.join(directory, "raftctl"), os.X_OK) for directory in path.split(os.pathsep))
+    commands = (Path(directory, "raftctl") for directory in path.split(os.pathsep))
+    return any(os.access(command, os.X_OK) and is_file(command) for command in commands)
 
 
 def write_launcher(run_dir: Path) -> str:

@@ -81,12 +81,13 @@ class ProgramRunner:
                     self._allow_checkpoints(launch, None)
                     return self.execute(argv, launch, directory, logs=logs)
                 workdir = self._link.make_workdir()
-                self._allow_checkpoints(launch, workdir)
+                self._allow_checkpoints(launch, None if launch.has_directory else workdir)
                 return _flag_new_files(self.execute(argv, launch, workdir, logs=logs), workdir, set())
         workdir = self._link.make_workdir()
-        directory = None if context.files or request.outputs else launch.directory()
+        is_private = context.files or request.outputs or not launch.has_directory  # on every node
+        directory = None if is_private else launch.directory()
         has_inputs = context.files or STDIN in request.files
-        self._allow_checkpoints(launch, None if directory else workdir)
+        self._allow_checkpoints(launch, workdir if is_private else None)
         with ExitStack() as stack:
             with self._enter_phase(STAGING) if has_inputs else nullcontext():
                 if context.files:

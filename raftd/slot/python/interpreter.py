@@ -27,7 +27,6 @@ import gc
 import os
 import signal
 import sys
-import threading
 import time
 import traceback
 from enum import Enum, auto
@@ -409,9 +408,8 @@ class Interpreter:
         # A retry must run a failed initializer again.
         self._has_leftovers = leftovers.were_found or runtime_env.SETUP.error is not None
         if not self._has_leftovers:
-            # A thread that keeps saving would write this call's state to the next call's checkpoint.
-            may_save = self._link.has_used_checkpoint and threading.active_count() > 1
-            if self._task_count != runtime_env.SETUP.max_tasks and not may_save:
+            # A thread, asyncio task or signal handler could save this call's state to the next call's checkpoint.
+            if self._task_count != runtime_env.SETUP.max_tasks and not self._link.has_used_checkpoint:
                 return False
             leftovers.reset()  # this call's threads may finish too
         if threads := leftovers.list_earlier_threads():
@@ -435,14 +433,17 @@ class Interpreter:
         request = launch.request
         # A task with output files runs in a private directory, so that it cannot return the submitter's own files. With
         # --project, that directory also holds the project, and its modules are imported from there.
-        is_private = self._project_dir is not None or bool(request.outputs)
+        is_project = self._project_dir is not None
+        is_private = is_project or bool(request.outputs)
         directory = None if is_private else launch.directory()
         # Not restored after the attempt: lingering threads may still open relative paths.
         workdir = self._link.make_workdir() if not directory and (kind.workdir or is_private) else None
         os.chdir(directory or workdir or self._tmp_dir)
-        is_project = self._project_dir is not None
+        may_be_shared = is_project or (
+            launch.has_directory and not request.outputs
+        )  # if only on another node
         launch.allow_checkpoints(
-            self._link.checkpoint_dir, None if is_project else workdir, is_project_call=is_project
+            self._link.checkpoint_dir, None if may_be_shared else workdir, is_project_call=is_project
         )
         if self._project_dir is not None:  # the submitter's values point to another virtualenv
             launch.env[b"VIRTUAL_ENV"] = os.fsencode(sys.prefix)

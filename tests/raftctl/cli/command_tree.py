@@ -13,7 +13,7 @@ def find_examples(help_text: str) -> list[str]:
         text = line.lstrip().removeprefix('eval "$(')
         if line.startswith(" ") and text.startswith("raftctl "):
             without_description = text.partition("  ")[0]
-            examples.append(without_description.partition(" | ")[0].removesuffix(')"'))
+            examples.append(without_description.partition(" |")[0].removesuffix(')"'))
     return examples
 
 

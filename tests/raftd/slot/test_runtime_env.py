@@ -12,12 +12,13 @@ from typing import Any
 
 import cloudpickle
 import pytest
-from msgspec import msgpack
+from msgspec import json, msgpack
 from msgspec.structs import replace
 
 from raftd import __version__
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.protocol.frames import RunRequest
+from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, CheckpointContext
 from raftd.spec.file_names import PROJECT, RUNTIME_ENV
 from raftd.spec.reason_messages import describe_reason
 from raftd.spec.task_variables import NOT_IN_BACKUP, RELOADS_VARIABLE, RUNTIME_ENV_VARIABLE
@@ -65,6 +66,21 @@ async def test_submitter_cwd_is_used_unless_its_inode_differs(tmp_path: Path) ->
             report = await harness.run(task)
             assert isinstance(report.result, bytes)
             assert (report.result.decode() == f"{shared}\n") is is_used
+
+
+async def test_file_checkpoints_are_allowed_on_all_nodes_or_on_none(tmp_path: Path) -> None:
+    async with ExecutorHarness(tmp_path / "node") as harness:
+        for task_id, cwd, is_allowed in (
+            (1, "", True),
+            (2, str(tmp_path), False),
+            (3, "/not/mounted/here", False),
+        ):
+            task = make_assignment(task_id, "shell", "printenv", CHECKPOINT_VARIABLE)
+            report = await harness.run(
+                with_runtime_env(harness, task, RuntimeEnv(cwd=cwd, with_node_env=True))
+            )
+            assert isinstance(report.result, bytes)
+            assert bool(json.decode(report.result, type=CheckpointContext).private_dir) is is_allowed
 
 
 async def test_missing_required_cwd_fails_task(tmp_path: Path) -> None:

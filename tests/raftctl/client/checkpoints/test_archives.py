@@ -155,9 +155,24 @@ def test_restore_overwrites_inputs_unless_a_retry_has_replaced_them(root: Path) 
     (inputs / "ck").mkdir(parents=True)
     (inputs / "ck/post.py").write_text("fixed")
     (inputs / "model").write_text("initial weights")
-    target = save_and_restore(root, "ck", "model", replaced=["ck/"])
+    target = save_and_restore(root, "ck", "model", replaced=["ck/post.py"])
     contents = {name: (target / name).read_text() for name in list_tree(target)}
     assert contents == {"ck/post.py": "fixed", "ck/step-2/n": "2", "model": "weights"}
+
+
+@pytest.mark.parametrize("directory", ["ck/", "./"])
+def test_restore_does_not_guess_which_files_of_a_replaced_directory_are_fixes(
+    root: Path, directory: str
+) -> None:
+    initial = root.with_name("second attempt") / "ck/step-2/n"
+    initial.parent.mkdir(parents=True)
+    initial.write_text("0")
+    with pytest.raises(Rejected, match="ck/step-2/n"):
+        save_and_restore(root, "ck", replaced=[directory])
+    assert initial.read_text() == "0"
+    initial.unlink()
+    save_and_restore(root, "ck", replaced=[directory])
+    assert initial.read_text() == "2"
 
 
 @pytest.mark.parametrize(
