@@ -41,6 +41,7 @@ from raftd.base.blob_files import (
     HEADROOM_BYTES,
     SYNC_INTERVAL_BYTES,
     OwnedFile,
+    low_space_mark_bytes,
     open_regular,
     spool_name,
 )
@@ -257,6 +258,8 @@ class DiskBlobs:
         self._max_mtime_ns = 0
         """The highest mtime of any blob file."""
         self._upload_count = 0
+        self.probed_free_bytes = self.probed_total_bytes = 0
+        """The disk's space at the last ``probe``, for readers that must not block."""
         try:
             self._load(path)
         except OSError as error:
@@ -335,8 +338,21 @@ class DiskBlobs:
             if not is_dir(directory):
                 directory.mkdir(0o700)
                 sync_directory(directory.parent)
-        if not self._make_space(min(MIN_FREE_BYTES, shutil.disk_usage(root).total // 10)):
+        self.probed_free_bytes, self.probed_total_bytes = (
+            self._free_bytes(root),
+            shutil.disk_usage(root).total,
+        )
+        if not self._make_space(min(MIN_FREE_BYTES, self.probed_total_bytes // 10)):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def check_low_space_mark(self, size_bytes: int) -> None:
+        """Raise ``DiskFull`` if writing this much would leave less than the mark free. Also raises ``StorageError``."""
+        try:
+            mark_bytes = low_space_mark_bytes(shutil.disk_usage(self._temp_dir).total)
+            if self._free_bytes(self._temp_dir) - size_bytes < mark_bytes:
+                raise DiskFull(f"partial files must leave {mark_bytes} bytes free", hint=DISK_FULL_HINT)
+        except OSError as error:
+            raise storage_error("measuring the free space", error) from error
 
     def has_headroom(self) -> bool:
         """Return whether the half of the headroom that only the log may use is free after eviction."""
@@ -535,6 +551,12 @@ class DiskBlobs:
         self._move(digest, pinned=False)
         with self._lock:
             self._evict(self._cache_limit_bytes)
+
+    def evict(self, digest: str) -> None:
+        """Delete a cached copy, unless it is held. Raises ``StorageError``."""
+        with self._lock:
+            if digest in self._lru and digest not in self.holds:
+                self.delete(digest)
 
     def delete_unchanged(self, blobs: Iterable[tuple[str, int]]) -> None:
         """Delete blobs, unless they have been written or read since ``list_idle`` listed them."""

@@ -160,6 +160,8 @@ class LocalBlobs:
         self._scrub_debt_bytes = 0
         """Bytes scrubbed but not yet paid for. Files are verified whole, so a large one delays the next."""
         self._in_use: Counter[str] = Counter()
+        self._admitted_bytes = 0
+        """The size of the partial files that are being received."""
         self.frame_size_for: Callable[[str], AdaptiveFrameSize] = lru_cache(MAX_RECEIVERS)(
             lambda _: AdaptiveFrameSize()
         )
@@ -295,6 +297,28 @@ class LocalBlobs:
             holds[digest] -= 1
             if not holds[digest]:
                 del holds[digest]
+
+    @asynccontextmanager
+    async def admit_partial(self, refs: Iterable[BlobRef]) -> AsyncIterator[None]:
+        """Reserve space for a failed task's files while the block stores them, because many tasks can fail at once.
+
+        Raises:
+            DiskFull: new replicas would leave less free space than ``low_space_mark_bytes``.
+        """
+        stats = {ref: self.stat(ref.digest) for ref in refs}
+        size_bytes = sum(ref.size_bytes for ref, stat in stats.items() if stat is None)
+        self._admitted_bytes += size_bytes
+        try:
+            if not all(stat and stat.pinned for stat in stats.values()):
+                await asyncio.to_thread(self.disk.check_low_space_mark, self._admitted_bytes)
+            yield
+        finally:
+            self._admitted_bytes -= size_bytes
+
+    async def evict(self, blob: Blob) -> None:
+        """Delete a blob's file, if it has one, unless it is a replica or in use."""
+        if blob.data is None and blob.ref.digest not in self._in_use:
+            await asyncio.to_thread(self.disk.evict, blob.ref.digest)
 
     async def unpin(self, blob: Blob) -> None:
         """Make a blob's file, if it has one, evictable."""

@@ -14,8 +14,14 @@ from raftd.spec.records import BlobRef
 class PeerBlobs(Protocol):
     """Blob RPCs to other nodes, addressed by name. All methods report progress and may raise ``RaftdError``."""
 
-    async def push(self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk]) -> None:
-        """Send a group, and wait until the node has verified, pinned and synced it."""
+    async def push(
+        self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk], *, is_partial: bool = False
+    ) -> None:
+        """Send a group, and wait until the node has verified, pinned and synced it.
+
+        Args:
+            is_partial: the node first calls ``LocalBlobs.admit_partial``.
+        """
 
     def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
         """Stream the requested blobs that the node has. Empty chunks are keepalives while it verifies a file."""

@@ -120,6 +120,13 @@ class UploadStalled(RaftdError):
     """An attempt's upload has kept failing without making progress, so it is not retried again."""
 
 
+class PartialFileRefused(RaftdError):
+    """Members refused a failed task's file to protect their free space, so it is not retried."""
+
+    def __init__(self, full_nodes: Collection[str]) -> None:
+        super().__init__(f"too little free disk space on {', '.join(full_nodes)}")
+
+
 def find_full_nodes(error: RaftdError) -> tuple[str, ...]:
     """Return the members that had no space for a failed quorum write."""
     return error.full_nodes if isinstance(error, NotEnoughReplicas | TooManyDisksFull) else ()

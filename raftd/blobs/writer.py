@@ -21,7 +21,7 @@ import os
 import stat
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -39,6 +39,7 @@ from raftd.blobs.quorum_write import QuorumWrite, TransferTimeouts, has_majority
 from raftd.blobs.ref import (
     ContentMismatch,
     NotEnoughReplicas,
+    PartialFileRefused,
     TooManyDisksFull,
     UploadProgress,
     UploadStalled,
@@ -81,6 +82,7 @@ class _Upload:
     """The per-node progress of a blob that an attempt is storing."""
 
     size_bytes: int
+    is_partial: bool = False
     sent_bytes: Counter[str] = field(default_factory=Counter)
     full_nodes: tuple[str, ...] = ()
 
@@ -160,8 +162,12 @@ class BlobWriter:
         """
         return await self._publish(self._local.ingest(data), task_id)
 
-    async def put_file(self, path: Path, task_id: int) -> BlobRef:
-        """Like ``put``, but for a file. Also raises ``OSError`` unless it is a readable regular file."""
+    async def put_file(self, path: Path, task_id: int, *, is_partial: bool = False) -> BlobRef:
+        """Like ``put``, but for a file. Also raises ``OSError`` unless it is a readable regular file.
+
+        Args:
+            is_partial: it is a failed task's file. Raise ``PartialFileRefused`` instead of waiting for space.
+        """
         # A device or pipe might never reach EOF.
         if not stat.S_ISREG(mode := (await asyncio.to_thread(path.stat)).st_mode):
             raise OSError(errno.EINVAL, f"not a regular file (mode {mode:o})", str(path))
@@ -169,7 +175,9 @@ class BlobWriter:
             size_bytes = os.fstat(file.fileno()).st_size
             await self.check_size(size_bytes)  # before the copy, which may take minutes
             frames = _read_frames(file, size_bytes)
-            return await self._publish(self._local.receive(frames, None, size_bytes), task_id)
+            # This node's copy of a partial file becomes a replica only if it is admitted like any other.
+            ingestion = self._local.receive(frames, None, size_bytes, pinned=not is_partial)
+            return await self._publish(ingestion, task_id, is_partial=is_partial)
 
     async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:
         """Like ``put``, but a file that is too large for a pack becomes the local replica."""
@@ -178,20 +186,24 @@ class BlobWriter:
         except ContentMismatch as error:
             raise StorageError(f"{source.path.name} is corrupt: {error.message}", CHECK_DISK) from error
 
-    async def _publish(self, ingestion: Awaitable[Blob], task_id: int) -> BlobRef:
+    async def _publish(
+        self, ingestion: Awaitable[Blob], task_id: int, *, is_partial: bool = False
+    ) -> BlobRef:
         """Ingest a blob, log the intent, replicate the blob and log its locations."""
         try:
             blob = await ingestion
         except DiskFull as error:  # not retryable, unlike a full quorum: the task can run on another node
             raise StorageError(error.message, DISK_FULL_HINT) from error
-        upload = _Upload(blob.ref.size_bytes)
+        upload = _Upload(blob.ref.size_bytes, is_partial)
         self._uploads[upload] = task_id
         try:
-            with self._local.protect([blob.ref]):
+            with self._local.protect([blob.ref]), self._local.hold(blob.ref.digest):
                 await self._upload(blob, upload, task_id)
         finally:
             del self._uploads[upload]
-            if self._is_worker:
+            if is_partial:
+                await self._local.evict(blob)
+            elif self._is_worker:
                 await self._local.unpin(blob)
         return blob.ref
 
@@ -202,11 +214,12 @@ class BlobWriter:
         while True:
             try:
                 await self._record_locations(blob.ref, (), task_id)
-                await self._record_locations(
-                    blob.ref, await self.replicate([blob], upload.sent_bytes), task_id
-                )
+                locations = await self.replicate([blob], upload.sent_bytes, is_partial=upload.is_partial)
+                await self._record_locations(blob.ref, locations, task_id)
                 return
             except RaftdError as error:
+                if upload.is_partial and (full_nodes := find_full_nodes(error)):
+                    raise PartialFileRefused(full_nodes) from error
                 if not error.retryable or (blob.data is None and not self._local.stat(blob.ref.digest)):
                     raise
                 if (sent_bytes := upload.quorum_bytes(self._directory.voters())) > furthest_bytes:
@@ -239,7 +252,7 @@ class BlobWriter:
         )
 
     async def replicate(
-        self, blobs: Sequence[Blob], sent_bytes: Counter[str] | None = None
+        self, blobs: Sequence[Blob], sent_bytes: Counter[str] | None = None, *, is_partial: bool = False
     ) -> tuple[str, ...]:
         """Write blobs to a quorum. Return the nodes that store all of them.
 
@@ -248,17 +261,21 @@ class BlobWriter:
 
         Args:
             sent_bytes: updated with a large blob's per-node progress.
+            is_partial: see ``LocalBlobs.admit_partial``. Such a blob is never batched, since it may be refused.
 
         Raises:
             NotEnoughReplicas: no quorum stored them. It is safe to retry.
             DiskFull: too many voters are out of disk space.
             PayloadTooLarge: see ``check_size``.
         """
-        if not all(is_small(blob.ref) for blob in blobs):
+        if is_partial or not all(is_small(blob.ref) for blob in blobs):
             await self.check_size(max(blob.ref.size_bytes for blob in blobs))
             # A batched large blob would delay the small ones and could not be cancelled.
             return await self._push_quorum(
-                blobs, Counter() if sent_bytes is None else sent_bytes, self._timeouts.stall_s
+                blobs,
+                Counter() if sent_bytes is None else sent_bytes,
+                self._timeouts.stall_s,
+                is_partial=is_partial,
             )
         batch = self._open_batch
         if batch is None:
@@ -281,9 +298,9 @@ class BlobWriter:
             return await self._push_quorum(batch.blobs, Counter(), self._timeouts.hedge_delay_s)
 
     async def _push_quorum(
-        self, blobs: Sequence[Blob], sent_bytes: Counter[str], stall_s: float
+        self, blobs: Sequence[Blob], sent_bytes: Counter[str], stall_s: float, *, is_partial: bool = False
     ) -> tuple[str, ...]:
-        push = partial(self._push, blobs, sent_bytes)
+        push = partial(self._push, blobs, sent_bytes, is_partial=is_partial)
         return await self._write_quorum([blob.ref for blob in blobs], push, sent_bytes, stall_s)
 
     async def replicate_existing(self, ref: BlobRef) -> tuple[str, ...]:
@@ -340,7 +357,9 @@ class BlobWriter:
             key=lambda node: (not self._health.is_healthy(node), node not in preferred, node != self._node),
         )
 
-    async def _push(self, blobs: Sequence[Blob], sent_bytes: Counter[str], node: str) -> None:
+    async def _push(
+        self, blobs: Sequence[Blob], sent_bytes: Counter[str], node: str, *, is_partial: bool
+    ) -> None:
         async def tally(first: BlobRef, parts: AsyncIterator[Chunk]) -> AsyncGenerator[Chunk, None]:
             if self._local.passes_as_file(first):
                 yield {first: b""}  # a receiver that can copy the file requests no further chunk
@@ -349,14 +368,16 @@ class BlobWriter:
                 sent_bytes[node] += sum(map(len, chunk.values()))
 
         for group in split_groups(blobs):
+            refs = [blob.ref for blob in group]
             if node == self._node:
-                await self._local.pin(group)
+                async with self._local.admit_partial(refs) if is_partial else nullcontext():
+                    await self._local.pin(group)
             else:
                 async with (
                     aclosing(self._local.send(group, node)) as parts,
                     aclosing(tally(group[0].ref, parts)) as sent,
                 ):
-                    await self._peers.push(node, [blob.ref for blob in group], sent)
+                    await self._peers.push(node, refs, sent, is_partial=is_partial)
             record_progress()
         sent_bytes[node] = sum(blob.ref.size_bytes for blob in blobs)
 

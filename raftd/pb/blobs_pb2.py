@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from raftd.pb import scheduler_pb2 as raftd_dot_pb_dot_scheduler__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14raftd/pb/blobs.proto\x12\x08raftd.v2\x1a\x18raftd/pb/scheduler.proto\"A\n\tPutHeader\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x10\n\x08spool_id\x18\x03 \x01(\x06\"P\n\nPutRequest\x12#\n\x06header\x18\x01 \x01(\x0b\x32\x13.raftd.v2.PutHeader\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0f\n\x07spooled\x18\x03 \x01(\x08\"S\n\x0bPutResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x11\n\tlocations\x18\x02 \x03(\t\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x03 \x01(\x08\"6\n\x0eGetBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x14\n\x0c\x61\x63\x63\x65pts_file\x18\x02 \x01(\x08\"D\n\x0fGetBlobResponse\x12\x12\n\nsize_bytes\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0f\n\x07\x61s_file\x18\x03 \x01(\x08\"/\n\x0fStatBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"\x9d\x01\n\x10StatBlobResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x11\n\tlocations\x18\x02 \x03(\t\x12\r\n\x05local\x18\x03 \x01(\x08\x12\r\n\x05names\x18\x04 \x03(\t\x12\x11\n\tref_count\x18\x05 \x01(\r\x12\x10\n\x08task_ids\x18\x06 \x03(\t\x12\x12\n\nunreadable\x18\x07 \x03(\t\"x\n\x10ListBlobsRequest\x12\x0e\n\x06unused\x18\x01 \x01(\x08\x12\x13\n\x0bname_prefix\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x18\n\x10under_replicated\x18\x05 \x01(\x08\"W\n\x11ListBlobsResponse\x12)\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x1a.raftd.v2.StatBlobResponse\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"/\n\x0fNameBlobRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\"3\n\x10NameBlobResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\"4\n\x12RemoveBlobsRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0f\n\x07\x64igests\x18\x02 \x03(\t\",\n\x13RemoveBlobsResponse\x12\x15\n\rremoved_count\x18\x01 \x01(\r\"#\n\x11VerifyBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\"<\n\x12VerifyBlobResponse\x12\x17\n\nwas_intact\x18\x01 \x01(\x08H\x00\x88\x01\x01\x42\r\n\x0b_was_intact\"X\n\x11RecordBlobRequest\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x11\n\tlocations\x18\x02 \x03(\t\x12\x0f\n\x07task_id\x18\x03 \x01(\x04\"R\n\x12RecordBlobResponse\x12\x11\n\tlocations\x18\x01 \x03(\t\x12\x13\n\x0bnext_voters\x18\x02 \x03(\t\x12\x14\n\x0cretention_ms\x18\x03 \x01(\x04\"A\n\x08Replicas\x12#\n\x08replicas\x18\x01 \x03(\x0b\x32\x11.raftd.v2.Replica\x12\x10\n\x08has_more\x18\x02 \x01(\x08\"8\n\x07Replica\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"\'\n\x13PutReplicasResponse\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\x08\"%\n\x12GetReplicasRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t\"8\n\x14RenewReplicasRequest\x12 \n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x11.raftd.v2.BlobRef\"\x17\n\x15RenewReplicasResponse\"9\n\x12PinReplicasRequest\x12#\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x14.raftd.v2.PinnedBlob\"T\n\nPinnedBlob\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x11\n\tlocations\x18\x02 \x03(\t\x12\x12\n\nunreadable\x18\x03 \x03(\t\"\x85\x01\n\x13PinReplicasResponse\x12=\n\x08\x66\x61ilures\x18\x01 \x03(\x0b\x32+.raftd.v2.PinReplicasResponse.FailuresEntry\x1a/\n\rFailuresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"&\n\x13\x44ropReplicasRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t\"\x16\n\x14\x44ropReplicasResponse\";\n\x14SetUnreadableRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t\x12\x12\n\nunreadable\x18\x02 \x01(\x08\"\x17\n\x15SetUnreadableResponse2\xd9\x07\n\x05\x42lobs\x12\x36\n\x03Put\x12\x14.raftd.v2.PutRequest\x1a\x15.raftd.v2.PutResponse(\x01\x30\x01\x12<\n\x03Get\x12\x18.raftd.v2.GetBlobRequest\x1a\x19.raftd.v2.GetBlobResponse0\x01\x12=\n\x04Stat\x12\x19.raftd.v2.StatBlobRequest\x1a\x1a.raftd.v2.StatBlobResponse\x12?\n\x04List\x12\x1a.raftd.v2.ListBlobsRequest\x1a\x1b.raftd.v2.ListBlobsResponse\x12=\n\x04Name\x12\x19.raftd.v2.NameBlobRequest\x1a\x1a.raftd.v2.NameBlobResponse\x12\x45\n\x06Remove\x12\x1c.raftd.v2.RemoveBlobsRequest\x1a\x1d.raftd.v2.RemoveBlobsResponse\x12\x45\n\x06Verify\x12\x1b.raftd.v2.VerifyBlobRequest\x1a\x1c.raftd.v2.VerifyBlobResponse0\x01\x12\x43\n\x06Record\x12\x1b.raftd.v2.RecordBlobRequest\x1a\x1c.raftd.v2.RecordBlobResponse\x12\x44\n\x0bPutReplicas\x12\x12.raftd.v2.Replicas\x1a\x1d.raftd.v2.PutReplicasResponse(\x01\x30\x01\x12\x41\n\x0bGetReplicas\x12\x1c.raftd.v2.GetReplicasRequest\x1a\x12.raftd.v2.Replicas0\x01\x12P\n\rRenewReplicas\x12\x1e.raftd.v2.RenewReplicasRequest\x1a\x1f.raftd.v2.RenewReplicasResponse\x12L\n\x0bPinReplicas\x12\x1c.raftd.v2.PinReplicasRequest\x1a\x1d.raftd.v2.PinReplicasResponse0\x01\x12M\n\x0c\x44ropReplicas\x12\x1d.raftd.v2.DropReplicasRequest\x1a\x1e.raftd.v2.DropReplicasResponse\x12P\n\rSetUnreadable\x12\x1e.raftd.v2.SetUnreadableRequest\x1a\x1f.raftd.v2.SetUnreadableResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14raftd/pb/blobs.proto\x12\x08raftd.v2\x1a\x18raftd/pb/scheduler.proto\"A\n\tPutHeader\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x10\n\x08spool_id\x18\x03 \x01(\x06\"P\n\nPutRequest\x12#\n\x06header\x18\x01 \x01(\x0b\x32\x13.raftd.v2.PutHeader\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0f\n\x07spooled\x18\x03 \x01(\x08\"S\n\x0bPutResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x11\n\tlocations\x18\x02 \x03(\t\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x03 \x01(\x08\"6\n\x0eGetBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x14\n\x0c\x61\x63\x63\x65pts_file\x18\x02 \x01(\x08\"D\n\x0fGetBlobResponse\x12\x12\n\nsize_bytes\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0f\n\x07\x61s_file\x18\x03 \x01(\x08\"/\n\x0fStatBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"\x9d\x01\n\x10StatBlobResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x11\n\tlocations\x18\x02 \x03(\t\x12\r\n\x05local\x18\x03 \x01(\x08\x12\r\n\x05names\x18\x04 \x03(\t\x12\x11\n\tref_count\x18\x05 \x01(\r\x12\x10\n\x08task_ids\x18\x06 \x03(\t\x12\x12\n\nunreadable\x18\x07 \x03(\t\"x\n\x10ListBlobsRequest\x12\x0e\n\x06unused\x18\x01 \x01(\x08\x12\x13\n\x0bname_prefix\x18\x02 \x01(\t\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x18\n\x10under_replicated\x18\x05 \x01(\x08\"W\n\x11ListBlobsResponse\x12)\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x1a.raftd.v2.StatBlobResponse\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"/\n\x0fNameBlobRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\"3\n\x10NameBlobResponse\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\"4\n\x12RemoveBlobsRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0f\n\x07\x64igests\x18\x02 \x03(\t\",\n\x13RemoveBlobsResponse\x12\x15\n\rremoved_count\x18\x01 \x01(\r\"#\n\x11VerifyBlobRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\"<\n\x12VerifyBlobResponse\x12\x17\n\nwas_intact\x18\x01 \x01(\x08H\x00\x88\x01\x01\x42\r\n\x0b_was_intact\"X\n\x11RecordBlobRequest\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x11\n\tlocations\x18\x02 \x03(\t\x12\x0f\n\x07task_id\x18\x03 \x01(\x04\"R\n\x12RecordBlobResponse\x12\x11\n\tlocations\x18\x01 \x03(\t\x12\x13\n\x0bnext_voters\x18\x02 \x03(\t\x12\x14\n\x0cretention_ms\x18\x03 \x01(\x04\"U\n\x08Replicas\x12#\n\x08replicas\x18\x01 \x03(\x0b\x32\x11.raftd.v2.Replica\x12\x10\n\x08has_more\x18\x02 \x01(\x08\x12\x12\n\nis_partial\x18\x03 \x01(\x08\"8\n\x07Replica\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"\'\n\x13PutReplicasResponse\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\x08\"%\n\x12GetReplicasRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t\"8\n\x14RenewReplicasRequest\x12 \n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x11.raftd.v2.BlobRef\"\x17\n\x15RenewReplicasResponse\"9\n\x12PinReplicasRequest\x12#\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x14.raftd.v2.PinnedBlob\"T\n\nPinnedBlob\x12\x1f\n\x04\x62lob\x18\x01 \x01(\x0b\x32\x11.raftd.v2.BlobRef\x12\x11\n\tlocations\x18\x02 \x03(\t\x12\x12\n\nunreadable\x18\x03 \x03(\t\"\x85\x01\n\x13PinReplicasResponse\x12=\n\x08\x66\x61ilures\x18\x01 \x03(\x0b\x32+.raftd.v2.PinReplicasResponse.FailuresEntry\x1a/\n\rFailuresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"&\n\x13\x44ropReplicasRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t\"\x16\n\x14\x44ropReplicasResponse\";\n\x14SetUnreadableRequest\x12\x0f\n\x07\x64igests\x18\x01 \x03(\t\x12\x12\n\nunreadable\x18\x02 \x01(\x08\"\x17\n\x15SetUnreadableResponse2\xd9\x07\n\x05\x42lobs\x12\x36\n\x03Put\x12\x14.raftd.v2.PutRequest\x1a\x15.raftd.v2.PutResponse(\x01\x30\x01\x12<\n\x03Get\x12\x18.raftd.v2.GetBlobRequest\x1a\x19.raftd.v2.GetBlobResponse0\x01\x12=\n\x04Stat\x12\x19.raftd.v2.StatBlobRequest\x1a\x1a.raftd.v2.StatBlobResponse\x12?\n\x04List\x12\x1a.raftd.v2.ListBlobsRequest\x1a\x1b.raftd.v2.ListBlobsResponse\x12=\n\x04Name\x12\x19.raftd.v2.NameBlobRequest\x1a\x1a.raftd.v2.NameBlobResponse\x12\x45\n\x06Remove\x12\x1c.raftd.v2.RemoveBlobsRequest\x1a\x1d.raftd.v2.RemoveBlobsResponse\x12\x45\n\x06Verify\x12\x1b.raftd.v2.VerifyBlobRequest\x1a\x1c.raftd.v2.VerifyBlobResponse0\x01\x12\x43\n\x06Record\x12\x1b.raftd.v2.RecordBlobRequest\x1a\x1c.raftd.v2.RecordBlobResponse\x12\x44\n\x0bPutReplicas\x12\x12.raftd.v2.Replicas\x1a\x1d.raftd.v2.PutReplicasResponse(\x01\x30\x01\x12\x41\n\x0bGetReplicas\x12\x1c.raftd.v2.GetReplicasRequest\x1a\x12.raftd.v2.Replicas0\x01\x12P\n\rRenewReplicas\x12\x1e.raftd.v2.RenewReplicasRequest\x1a\x1f.raftd.v2.RenewReplicasResponse\x12L\n\x0bPinReplicas\x12\x1c.raftd.v2.PinReplicasRequest\x1a\x1d.raftd.v2.PinReplicasResponse0\x01\x12M\n\x0c\x44ropReplicas\x12\x1d.raftd.v2.DropReplicasRequest\x1a\x1e.raftd.v2.DropReplicasResponse\x12P\n\rSetUnreadable\x12\x1e.raftd.v2.SetUnreadableRequest\x1a\x1f.raftd.v2.SetUnreadableResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -69,33 +69,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RECORDBLOBRESPONSE']._serialized_start=1231
   _globals['_RECORDBLOBRESPONSE']._serialized_end=1313
   _globals['_REPLICAS']._serialized_start=1315
-  _globals['_REPLICAS']._serialized_end=1380
-  _globals['_REPLICA']._serialized_start=1382
-  _globals['_REPLICA']._serialized_end=1438
-  _globals['_PUTREPLICASRESPONSE']._serialized_start=1440
-  _globals['_PUTREPLICASRESPONSE']._serialized_end=1479
-  _globals['_GETREPLICASREQUEST']._serialized_start=1481
-  _globals['_GETREPLICASREQUEST']._serialized_end=1518
-  _globals['_RENEWREPLICASREQUEST']._serialized_start=1520
-  _globals['_RENEWREPLICASREQUEST']._serialized_end=1576
-  _globals['_RENEWREPLICASRESPONSE']._serialized_start=1578
-  _globals['_RENEWREPLICASRESPONSE']._serialized_end=1601
-  _globals['_PINREPLICASREQUEST']._serialized_start=1603
-  _globals['_PINREPLICASREQUEST']._serialized_end=1660
-  _globals['_PINNEDBLOB']._serialized_start=1662
-  _globals['_PINNEDBLOB']._serialized_end=1746
-  _globals['_PINREPLICASRESPONSE']._serialized_start=1749
-  _globals['_PINREPLICASRESPONSE']._serialized_end=1882
-  _globals['_PINREPLICASRESPONSE_FAILURESENTRY']._serialized_start=1835
-  _globals['_PINREPLICASRESPONSE_FAILURESENTRY']._serialized_end=1882
-  _globals['_DROPREPLICASREQUEST']._serialized_start=1884
-  _globals['_DROPREPLICASREQUEST']._serialized_end=1922
-  _globals['_DROPREPLICASRESPONSE']._serialized_start=1924
-  _globals['_DROPREPLICASRESPONSE']._serialized_end=1946
-  _globals['_SETUNREADABLEREQUEST']._serialized_start=1948
-  _globals['_SETUNREADABLEREQUEST']._serialized_end=2007
-  _globals['_SETUNREADABLERESPONSE']._serialized_start=2009
-  _globals['_SETUNREADABLERESPONSE']._serialized_end=2032
-  _globals['_BLOBS']._serialized_start=2035
-  _globals['_BLOBS']._serialized_end=3020
+  _globals['_REPLICAS']._serialized_end=1400
+  _globals['_REPLICA']._serialized_start=1402
+  _globals['_REPLICA']._serialized_end=1458
+  _globals['_PUTREPLICASRESPONSE']._serialized_start=1460
+  _globals['_PUTREPLICASRESPONSE']._serialized_end=1499
+  _globals['_GETREPLICASREQUEST']._serialized_start=1501
+  _globals['_GETREPLICASREQUEST']._serialized_end=1538
+  _globals['_RENEWREPLICASREQUEST']._serialized_start=1540
+  _globals['_RENEWREPLICASREQUEST']._serialized_end=1596
+  _globals['_RENEWREPLICASRESPONSE']._serialized_start=1598
+  _globals['_RENEWREPLICASRESPONSE']._serialized_end=1621
+  _globals['_PINREPLICASREQUEST']._serialized_start=1623
+  _globals['_PINREPLICASREQUEST']._serialized_end=1680
+  _globals['_PINNEDBLOB']._serialized_start=1682
+  _globals['_PINNEDBLOB']._serialized_end=1766
+  _globals['_PINREPLICASRESPONSE']._serialized_start=1769
+  _globals['_PINREPLICASRESPONSE']._serialized_end=1902
+  _globals['_PINREPLICASRESPONSE_FAILURESENTRY']._serialized_start=1855
+  _globals['_PINREPLICASRESPONSE_FAILURESENTRY']._serialized_end=1902
+  _globals['_DROPREPLICASREQUEST']._serialized_start=1904
+  _globals['_DROPREPLICASREQUEST']._serialized_end=1942
+  _globals['_DROPREPLICASRESPONSE']._serialized_start=1944
+  _globals['_DROPREPLICASRESPONSE']._serialized_end=1966
+  _globals['_SETUNREADABLEREQUEST']._serialized_start=1968
+  _globals['_SETUNREADABLEREQUEST']._serialized_end=2027
+  _globals['_SETUNREADABLERESPONSE']._serialized_start=2029
+  _globals['_SETUNREADABLERESPONSE']._serialized_end=2052
+  _globals['_BLOBS']._serialized_start=2055
+  _globals['_BLOBS']._serialized_end=3040
 # @@protoc_insertion_point(module_scope)

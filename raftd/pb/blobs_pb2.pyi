@@ -491,8 +491,11 @@ class Replicas(_message.Message):
 
     REPLICAS_FIELD_NUMBER: _builtins.int
     HAS_MORE_FIELD_NUMBER: _builtins.int
+    IS_PARTIAL_FIELD_NUMBER: _builtins.int
     has_more: _builtins.bool
     """first PutReplicas message only: more follow after `accepted`; if false, there is one response"""
+    is_partial: _builtins.bool
+    """First PutReplicas message only: these are a failed task's files, which a member that is low on disk space refuses."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Replica]: ...
     def __init__(
@@ -500,10 +503,11 @@ class Replicas(_message.Message):
         *,
         replicas: _abc.Iterable[Global___Replica] | None = ...,
         has_more: _builtins.bool = ...,
+        is_partial: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "is_partial", b"is_partial", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,7 +12,7 @@ import functools
 import logging
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence, Sized
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from typing import cast
 
 from google.protobuf.message import Message
@@ -160,10 +160,14 @@ class BlobsService(MemberService, BlobsServicer):
         if not first.has_more:
             # Drain the stream, or gRPC keeps the message alive until the next garbage collection.
             await anext(requests, None)
-        responses = self._put_replicas(decode_chunk(first), requests if first.has_more else None)
-        async with aclosing(
-            with_keepalives(responses, pb.PutReplicasResponse()) if first.has_more else responses
-        ) as stream:
+        chunk = decode_chunk(first)
+        responses = self._put_replicas(chunk, requests if first.has_more else None)
+        async with (
+            self._member.blobs.local.admit_partial(chunk) if first.is_partial else nullcontext(),
+            aclosing(
+                with_keepalives(responses, pb.PutReplicasResponse()) if first.has_more else responses
+            ) as stream,
+        ):
             async for response in stream:
                 yield response
 

@@ -41,9 +41,9 @@ def decode_ref(message: scheduler_pb2.BlobRef) -> BlobRef:
     return BlobRef(message.digest, message.size_bytes)
 
 
-def encode_chunk(chunk: Chunk, *, has_more: bool = False) -> pb.Replicas:
+def encode_chunk(chunk: Chunk, *, has_more: bool = False, is_partial: bool = False) -> pb.Replicas:
     """Convert a chunk to protobuf."""
-    message = pb.Replicas(has_more=has_more)
+    message = pb.Replicas(has_more=has_more, is_partial=is_partial)
     for ref, data in chunk.items():
         message.replicas.add(blob=encode_ref(ref), data=data)
     return message
@@ -70,14 +70,21 @@ class GrpcPeerBlobs:
         self._pushes = SharedProgress()
         self._pulls = SharedProgress()
 
-    async def push(self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk]) -> None:
+    async def push(
+        self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk], *, is_partial: bool = False
+    ) -> None:
         """Upload a group of blobs. Return once the peer has verified and persisted them."""
         with self._pushes.join(node) as progress:
-            await self._push(node, refs, chunks, progress)
+            await self._push(node, refs, chunks, progress, is_partial)
             progress()
 
     async def _push(
-        self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk], progress: Callable[[], None]
+        self,
+        node: str,
+        refs: Sequence[BlobRef],
+        chunks: AsyncIterator[Chunk],
+        progress: Callable[[], None],
+        is_partial: bool,
     ) -> None:
         remote = self._resolve(node)
         channel = await self._client.connect(remote, Purpose.BLOBS, CONNECT_TIMEOUT_S)
@@ -86,12 +93,13 @@ class GrpcPeerBlobs:
             if all(ref in first and len(first[ref]) == ref.size_bytes for ref in refs):
                 # The peer sees a unary RPC as a single-message stream, and it costs half the CPU of a streaming RPC.
                 rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(PUT_REPLICAS)
-                await rpc(encode_chunk(first).SerializeToString(), metadata=self._client.metadata(remote))
+                request = encode_chunk(first, is_partial=is_partial)
+                await rpc(request.SerializeToString(), metadata=self._client.metadata(remote))
                 await anext(chunks, None)  # the producer counts a chunk as sent when the next is requested
             else:
                 call = BlobsStub(channel).PutReplicas(metadata=self._client.metadata(remote))
                 rest = (encode_chunk(chunk) async for chunk in chunks)
-                await upload(call, encode_chunk(first, has_more=True), rest, progress)
+                await upload(call, encode_chunk(first, has_more=True, is_partial=is_partial), rest, progress)
         except grpc.aio.AioRpcError as error:
             raise self._typed_error(node, wrap_rpc_error(error)) from None
         except grpc.aio.UsageError:

@@ -168,11 +168,14 @@ class FakePeers:
         self._network = network
         self._directory = directory
 
-    async def push(self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk]) -> None:
+    async def push(
+        self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk], *, is_partial: bool = False
+    ) -> None:
         self._network.pushes.append(node)
         await self._reach(node)
         peer = self._network.nodes[node]
-        await peer.write(await peer.receive_group(self._delayed(node, chunks)))
+        async with peer.admit_partial(refs if is_partial else ()):
+            await peer.write(await peer.receive_group(self._delayed(node, chunks)))
 
     async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
         self._network.pulls.append(node)

@@ -161,8 +161,9 @@ class NodeBlobs:
     async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:
         return await self.cluster.writer.adopt(source, task_id)
 
-    async def put_file(self, path: Path, task_id: int) -> BlobRef:
-        return await self.put(file_content(bytes(path)), task_id)
+    async def put_file(self, path: Path, task_id: int, *, is_partial: bool = False) -> BlobRef:
+        ingestion = self.local.ingest(file_content(bytes(path)))
+        return await self.cluster.writer._publish(ingestion, task_id, is_partial=is_partial)
 
     async def fetch(self, digest: str) -> Path:
         return await self.cluster.fetcher.fetch(digest)
@@ -195,16 +196,19 @@ class NodeBlobs:
 
     # Methods of ``raftd.blobs.protocols.PeerBlobs``. All chunks are sent in one message.
 
-    async def push(self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk]) -> None:
+    async def push(
+        self, node: str, refs: Sequence[BlobRef], chunks: AsyncIterator[Chunk], *, is_partial: bool = False
+    ) -> None:
         batch = [chunk async for chunk in chunks]
-        await self._call(node, lambda peer: peer.blobs._receive(batch))
+        await self._call(node, lambda peer: peer.blobs._receive(batch, refs if is_partial else ()))
 
-    async def _receive(self, batch: Sequence[Chunk]) -> None:
+    async def _receive(self, batch: Sequence[Chunk], partial_refs: Sequence[BlobRef]) -> None:
         async def chunks() -> AsyncIterator[Chunk]:
             for chunk in batch:
                 yield chunk
 
-        await self.local.write(await self.local.receive_group(chunks()))
+        async with self.local.admit_partial(partial_refs):
+            await self.local.write(await self.local.receive_group(chunks()))
 
     async def pull(self, node: str, digests: Sequence[str]) -> AsyncGenerator[Chunk, None]:
         for chunk in await self._call(node, lambda peer: peer.blobs._send(digests)):
