@@ -134,8 +134,11 @@ class BlobSink(Protocol):
         """Return the progress of a task's current uploads."""
         ...
 
-    async def put_file(self, path: Path, task_id: int) -> BlobRef:
+    async def put_file(self, path: Path, task_id: int, *, is_partial: bool = False) -> BlobRef:
         """Store a file as a blob, like ``put``.
+
+        Args:
+            is_partial: it is a failed task's file, which members refuse if they are low on disk space.
 
         Raises:
             RaftdError: see ``put``.

@@ -13,6 +13,7 @@ An attempt starts in UNSENT and is dropped once it reaches FINISHED (``slot_stat
     SENT         drained from the queue                                    UNSENT
                  stopped or timed out: SIGTERM, later SIGKILL              SENT
                  discarded: SIGKILL                                        SENT
+                 it has failed, and the slot stores its partial files      SENT
                  report: terminated by an external SIGTERM                 INTERRUPTED
                  report: the result is in a file and still needed          STORING
                  any other report, or the process exits                    FINISHED
@@ -43,6 +44,9 @@ its queue is empty, and sends it nothing more until it has acknowledged the sign
 
 An attempt must not start before the supervisor can read its deadline, and the reset of its predecessor's longer lease.
 The core therefore sends no attempt while messages to the supervisor are buffered (``SlotPort.has_backlog``).
+
+A slot announces a failure before it stores the attempt's partial files (``on_storing_partial``). That report is final,
+whether the upload then completes, is interrupted, or dies with the slot.
 
 All times come from ``SlotPort.now_ms``.
 """
@@ -91,6 +95,12 @@ DEQUEUE_TIMEOUT_MS = 10_000
 KILL_TIMEOUT_MS = 10_000
 """An attempt that survives SIGKILL for this long is considered blocked in the kernel."""
 
+PARTIAL_UPLOAD_TIMEOUT_MS = 600_000
+"""How long a failed attempt may keep its slot to store its partial files."""
+
+PARTIAL_STOP_GRACE_MS = 2_000
+"""How long that upload may take to stop. A slot that is packing a directory does not notice the request."""
+
 
 class SlotPort(Protocol):
     """The core's side effects. The core is not reentrant, so no method may call back into it synchronously."""
@@ -112,6 +122,12 @@ class SlotPort(Protocol):
 
     def signal(self, attempt: AttemptState, signum: int) -> None:
         """Send a signal to a running attempt's program."""
+
+    def stop_storing(self, attempt: AttemptState) -> None:
+        """Tell the slot process to abandon this attempt's upload. Unlike ``stop``, this sends no signal."""
+
+    def kill_program(self, attempt: AttemptState) -> None:
+        """Tell the slot process to kill all processes of this attempt's program."""
 
     def kill(self, slot: int) -> None:
         """Kill the slot's process tree. The supervisor respawns the slot."""
@@ -319,6 +335,8 @@ class SlotCore:
         attempt = self._attempts.get(token)
         if attempt is not None:
             with self._drained_queues([attempt]):
+                if reason in (StopReason.CANCELLED, StopReason.DRAINED):
+                    self._stop_partial(attempt, "the attempt was stopped")
                 self._stop(attempt, reason)
 
     def discard(self, tokens: Iterable[FencingToken]) -> None:
@@ -345,6 +363,7 @@ class SlotCore:
         with self._drained_queues(attempts):
             for attempt in attempts:
                 grace_ms = self._grace_period_ms(attempt) if limit_ms is None else limit_ms
+                self._stop_partial(attempt, "its node shut down", min(grace_ms, PARTIAL_STOP_GRACE_MS))
                 # Unless a user cancelled the task, the scheduler requeues it on this outcome without consuming a retry.
                 self._begin_stop(attempt, AttemptOutcome.CANCELLED, reason, grace_ms)
                 if attempt.phase is Phase.SENT and attempt.kill_at_ms > self._port.now_ms() + grace_ms:
@@ -375,8 +394,20 @@ class SlotCore:
     def on_storing(self, index: int) -> None:
         """Cancel the run timeout or early stop of a slot's current attempt, which is about to store its outputs."""
         attempt = self._slots[index].current
-        if attempt is not None and attempt.stop_outcome is None:  # otherwise, the timer is its grace period
+        if attempt is not None and not attempt.kill_at_ms:  # otherwise, the timer kills it then
             self._stop_timer(attempt)
+
+    def on_storing_partial(self, index: int, report: Report) -> None:
+        """Record the failure of a slot's current attempt, and bound the upload of its partial files."""
+        attempt = self._slots[index].current
+        if attempt is None or attempt.token_str != report.token or attempt.is_storing_partial:
+            return
+        attempt.report, attempt.is_storing_partial = report, True
+        attempt.kill_at_ms = self._port.now_ms() + PARTIAL_UPLOAD_TIMEOUT_MS
+        cause = f"storing them took over {PARTIAL_UPLOAD_TIMEOUT_MS // 60_000} minutes"
+        self._start_timer(attempt, PARTIAL_UPLOAD_TIMEOUT_MS, lambda: self._stop_partial(attempt, cause))
+        if attempt.partial_stop:
+            self._stop_partial(attempt, attempt.partial_stop)
 
     def on_report(self, index: int, report: Report) -> bool:
         """Handle an attempt's final report. The attempt must have stopped running and its output must be drained.
@@ -390,12 +421,13 @@ class SlotCore:
             return False
         if report.has_output:
             self._port.continue_slot(index)
+        if (failure := attempt.report) is not None:  # see `on_storing_partial`
+            failure.finished_at_ms, failure.stats = report.finished_at_ms, report.stats
+            failure.interpreter = report.interpreter
+            report = failure
         attempt.report = report
         if report.sigterm and attempt.stop_outcome is None:
-            # systemd, for example, sends SIGTERM to all of a node's processes, so the program can exit before raftd
-            # notices the shutdown. Defer the outcome so that this does not count as a failure.
-            self._detach(attempt, Phase.INTERRUPTED)
-            self._start_timer(attempt, SIGTERM_WAIT_MS, lambda: self._apply_report(attempt, report))
+            self._defer_report(attempt, report)
         else:
             self._apply_report(attempt, report)
         if slot.unsent and len(slot.sent) <= slot.send_threshold:
@@ -658,6 +690,8 @@ class SlotCore:
             return
         attempt.stop_outcome, attempt.stop_reason = outcome, reason
         if attempt.phase is Phase.SENT:
+            if attempt.is_storing_partial:
+                return  # its code has ended, and `_stop_partial` ends the upload
             slot = self._slots[attempt.assignment.slot]
             # Do not send SIGTERM to a successor that has started.
             if slot.process is SlotProcessState.READY and self._is_latest(attempt):
@@ -679,7 +713,31 @@ class SlotCore:
                 reason = attempt.stop_reason or Reason.of(ReasonCode.STOPPED)
                 attempt.killed_after_grace = True
                 attempt.stop_reason = reason.with_note(f"killed because it had not exited {detail}")
+                if (
+                    attempt.assignment.keeps_partial_files
+                    and attempt.assignment.kind == "shell"
+                    and not attempt.partial_stop
+                ):
+                    # It has timed out. Spare the slot, which stores the program's files.
+                    self._port.kill_program(attempt)
+                    self._kill_later(attempt, KILL_TIMEOUT_MS // 2)
+                    return
             self._kill(attempt)
+
+    def _stop_partial(self, attempt: AttemptState, cause: str, grace_ms: int = PARTIAL_STOP_GRACE_MS) -> None:
+        """End the upload of an attempt's partial files, or do so as soon as it begins."""
+        attempt.partial_stop = attempt.partial_stop or cause
+        if attempt.is_storing_partial and attempt.phase is Phase.SENT:
+            self._port.stop_storing(attempt)
+            attempt.kill_at_ms = self._port.now_ms() + grace_ms
+            self._kill_later(attempt, grace_ms)
+
+    def _kill_later(self, attempt: AttemptState, delay_ms: int) -> None:
+        def expire() -> None:
+            with self._drained_queues([attempt]):
+                self._kill(attempt)
+
+        self._start_timer(attempt, delay_ms, expire)
 
     def _expect_acknowledgement(self, slot: SlotState) -> None:
         """Kill a signalled, idle slot unless it acknowledges in time. Its interpreter may never release the queue."""
@@ -708,12 +766,27 @@ class SlotCore:
         """Finish the attempts that a dead process had started. Queued attempts are unaffected."""
         with self._drained_queues(slot.sent):
             for attempt in list(slot.sent):
-                if attempt.stop_outcome is None or outcome is AttemptOutcome.LOST:
+                if (failure := attempt.report) is not None:  # see `on_storing_partial`
+                    attempt.partial_stop = attempt.partial_stop or "the slot died while storing them"
+                    if failure.sigterm and attempt.stop_outcome is None:
+                        self._defer_report(attempt, failure)
+                    else:
+                        self._apply_report(attempt, failure)
+                elif attempt.stop_outcome is None or outcome is AttemptOutcome.LOST:
                     self._finish(attempt, outcome, reason)
                 else:
                     self._finish(attempt, attempt.stop_outcome, attempt.stop_reason or reason)
 
     # --- completion -------------------------------------------------------------------------------------------------
+
+    def _defer_report(self, attempt: AttemptState, report: Report) -> None:
+        """Apply the report of an attempt that an external SIGTERM ended, unless the node shuts down first.
+
+        systemd, for example, sends SIGTERM to all of a node's processes, so the program can exit before raftd notices
+        the shutdown. That must not count as a failure.
+        """
+        self._detach(attempt, Phase.INTERRUPTED)
+        self._start_timer(attempt, SIGTERM_WAIT_MS, lambda: self._apply_report(attempt, report))
 
     def _apply_report(self, attempt: AttemptState, report: Report) -> None:
         """Finish an attempt according to its report, first uploading the result if it is large."""

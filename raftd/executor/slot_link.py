@@ -408,7 +408,10 @@ class BlobTransfers:
     def store_blob(self, link: SlotLink, request: StoreBlob, attempt: AttemptState | None) -> None:
         """Upload a file in the background and reply with its digest. Retries transient errors."""
         task_id = 0 if attempt is None else attempt.assignment.task_id
-        self._serve(link, request.request_id, attempt, lambda: self._put_file(request, task_id))
+        is_partial = attempt is not None and attempt.is_storing_partial
+        # The attempt has already failed, so a disk error must not change its outcome.
+        blamed = None if is_partial else attempt
+        self._serve(link, request.request_id, blamed, lambda: self._put_file(request, task_id, is_partial))
 
     def cancel_transfers(self, link: SlotLink) -> None:
         """Cancel a slot's transfers and release its inputs when its attempt finishes."""
@@ -455,18 +458,18 @@ class BlobTransfers:
             raise
         return BlobResponse("", path=bytes(path.absolute()))
 
-    async def _put_file(self, request: StoreBlob, task_id: int) -> BlobResponse:
+    async def _put_file(self, request: StoreBlob, task_id: int, is_partial: bool) -> BlobResponse:
         path = Path(os.fsdecode(request.path))
         if request.is_temporary:
             ref = await self._put_owned(await _take(path), task_id, "a blob")
         else:
-            ref = await _retry(lambda: self._put_copy(path, task_id), f"storing blob {path}")
+            ref = await _retry(lambda: self._put_copy(path, task_id, is_partial), f"storing blob {path}")
         return BlobResponse("", digest=ref.digest)
 
-    async def _put_copy(self, path: Path, task_id: int) -> BlobRef:
+    async def _put_copy(self, path: Path, task_id: int, is_partial: bool) -> BlobRef:
         """Store a task's file. An ``OSError`` fails the task permanently; convert those that are the node's fault."""
         try:
-            return await self._sink.put_file(path, task_id)
+            return await self._sink.put_file(path, task_id, is_partial=is_partial)
         except OSError as error:
             if is_exhausted(error):
                 raise Unavailable(str(error)) from error

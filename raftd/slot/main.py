@@ -192,10 +192,14 @@ class Slot:
         # Some programs, such as Node.js, leave the pipes non-blocking. The next program would then lose output.
         for fd in (1, 2):
             os.set_blocking(fd, True)
-        self._programs.clean_up(report)
         if self._link.stopped:
             report.outcome, report.result, report.only_status = "stopped", "none", False
-        report.started_at_ms, report.finished_at_ms = started_at_ms, syscalls.boottime_ms()
+        report.started_at_ms = started_at_ms
+        if self._link.has_partial_files(report):
+            report.finished_at_ms = syscalls.boottime_ms()
+            self._programs.store_partial_files(request, self._link.diagnose(report))
+        self._programs.clean_up(report)
+        report.finished_at_ms = syscalls.boottime_ms()
         if report.oom_kills and report.outcome == "succeeded":
             self._wait_for_victim()
         return self._link.diagnose(report)

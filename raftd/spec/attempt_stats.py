@@ -36,6 +36,7 @@ class AttemptStats(Struct, frozen=True, gc=False, array_like=True):
         staging_ms: how long it took to fetch, unpack and finally delete a program's inputs, and to install its
             project. Since format 10.
         storing_ms: how long it took to pack and store its output files. Since format 10.
+        partial_files_error: why some or all of a failed attempt's output files were not stored. Since format 11.
     """
 
     exit_status: int | None = None
@@ -46,6 +47,7 @@ class AttemptStats(Struct, frozen=True, gc=False, array_like=True):
     undeclared_files_deleted: bool = False
     staging_ms: int | None = None
     storing_ms: int | None = None
+    partial_files_error: str = ""
 
     @property
     def may_have_output(self) -> bool:

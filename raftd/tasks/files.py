@@ -709,11 +709,35 @@ class TaskFiles(Mapping[str, Path]):
         if len(outputs) <= _ARCHIVE_THRESHOLD:
             for name, path in outputs.items():
                 self.add(path, name)
-            return
+        else:
+            self._store_as_one(outputs)
+
+    def _store_as_one(self, outputs: Mapping[str, Path]) -> None:
         files: dict[str, Path] = {}
         for name, path in outputs.items():
             files |= archive_entries(path, name)
         self._store_archive(files, TASK_DIR)
+
+    def _add_partial(self, patterns: Sequence[str], directory: Path) -> Iterator[str]:
+        """Replace the outputs with those matching files that can be stored. Yield each one's error, or "" once stored.
+
+        Files come before directories, and small before large, because the caller's time is limited.
+        """
+        self._outputs = {}
+        outputs: dict[str, Path] = {}
+        for pattern in patterns:
+            with suppress(AttemptFailed):  # the task did not get that far
+                outputs |= find_outputs([pattern], directory, self._baseline)
+        if len(outputs) > _ARCHIVE_THRESHOLD:
+            self._store_as_one(outputs)
+            return
+        for name in sorted(outputs, key=lambda name: (name.endswith("/"), outputs[name].stat().st_size)):
+            try:
+                self.add(outputs[name], name)
+            except (OSError, InvalidArguments) as error:
+                yield str(error)
+            else:
+                yield ""
 
     def _store_archive(self, files: Mapping[str, Path], name: str) -> None:
         archive = self._workdir() / f".{len(self._outputs)}.tar"

@@ -104,7 +104,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         Step.STORAGE | Step.PACKED | Step.CLIENT: [
             "id", "state", "job_id", "array_index", "request_id", "submitted_at_ms", "finished_at_ms",
             "attempts", "failures", "crashes", "result", "reason", "output_files", "values", "spec",
-            "schedule",
+            "schedule", "partial_files",
         ],
         Step.STORAGE | Step.PACKED | Step.API | Step.SDK: ["changed_index"],
         Step.STORAGE | Step.CLIENT: ["not_before_ms", "after"],
@@ -124,7 +124,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
     AttemptStats: {
         Step.STORAGE | Step.PACKED | Step.CLIENT: [
             "exit_status", "usage", "stdout_bytes", "stderr_bytes", "undeclared_files_deleted",
-            "staging_ms", "storing_ms",
+            "staging_ms", "storing_ms", "partial_files_error",
         ],
         Step.STORAGE | Step.PACKED: ["killed_after_grace"],
     },

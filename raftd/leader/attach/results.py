@@ -22,7 +22,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
-from raftd.spec.reasons import Reason, ReasonCode
+from raftd.spec.reasons import MAX_REASON_CHARS, Reason, ReasonCode
 from raftd.spec.records import BlobRef, FencingToken
 from raftd.tasks.files import check_name as check_file_name
 
@@ -207,6 +207,9 @@ def vacate_command(report: AttemptFinished) -> Vacate:
     """
     if reason := validate_result(report.result):
         report = _without_result(report, reason)
+    stats = report.stats
+    if stats.partial_files_error:
+        stats = replace(stats, partial_files_error=stats.partial_files_error[:MAX_REASON_CHARS])
     return Vacate(
         task_id=report.task_id,
         attempt=report.attempt,
@@ -218,7 +221,7 @@ def vacate_command(report: AttemptFinished) -> Vacate:
         started_at_ms=report.started_at_ms,
         finished_at_ms=report.finished_at_ms,
         output_files=report.output_files,
-        stats=report.stats,
+        stats=stats,
     )
 
 
@@ -226,5 +229,7 @@ def vacate_bytes(command: Vacate) -> int:
     """Estimate a Vacate command's encoded size."""
     result = len(command.result) if isinstance(command.result, bytes) else 0
     reason = encoded_bytes(command.reason) if command.reason else 0
+    if command.stats.partial_files_error:
+        reason += 4 * MAX_REASON_CHARS
     files = sum(80 + 4 * len(name) for name, _ in command.output_files)
     return 256 + reason + result + files + sum(4 * len(name) for name in command.blob_locations)

@@ -538,8 +538,11 @@ def finish_attempt(
     if reason and _lacks_space(ctx, outcome, reason):
         finished = replace(finished, occupied_at_ms=0, started_at_ms=0)  # so the queue timeout still applies
     settled = _apply_settlement(ctx, task, finished, settlement, result)
-    if output_files and settled.state is TaskState.SUCCEEDED:
-        settled = replace(settled, output_files=output_files)
+    if output_files:
+        if settled.state is TaskState.SUCCEEDED:
+            settled = replace(settled, output_files=output_files)
+        elif settled.state is TaskState.FAILED and state.format >= 11:
+            settled = replace(settled, partial_files=output_files)
     state.replace_task(task, settled)
     if state.indexes.children:
         record_if_failed(state, task.id, attempt.number)

@@ -27,14 +27,16 @@ from raftd.slot.protocol.frames import (
     FilePhase,
     Frame,
     OutputsKept,
+    PartialFiles,
     ProgressReport,
     RunRequest,
     SignalRequest,
     SpaceClaimed,
     StopRequest,
     StoreBlob,
+    StoringPartial,
 )
-from raftd.slot.protocol.reports import shorten
+from raftd.slot.protocol.reports import describe_error, shorten
 from raftd.spec.attempt_stats import STORING
 from raftd.tasks.context import AttemptCancelled, AttemptFailed, BlobUnavailable, TaskContext
 
@@ -73,6 +75,8 @@ class AttemptLink:
         self.has_used_checkpoint = False
         self._handler = RecordingHandler(self._on_sigterm)
         self._token = ""
+        self._keeps_partial_files = False
+        self._has_complete_outputs = False  # whether its code succeeded after its run timeout
         self._context: TaskContext | None = None
         self._workdir = workdir or WorkDir(run_dir)
         self._interruptible = False
@@ -87,6 +91,7 @@ class AttemptLink:
         """Reset the per-attempt state and return the new attempt's context."""
         self._token = request.token
         self.checkpoint_dir = os.fsencode(f"{self.run_dir}/{request.token}.checkpoint")
+        self._keeps_partial_files, self._has_complete_outputs = request.keeps_partial_files, False
         self.in_setup = True
         self.stopped = False
         RecordingHandler.was_received = RecordingHandler.was_ignored = False
@@ -132,12 +137,18 @@ class AttemptLink:
     def store_outputs(self, request: RunRequest, context: TaskContext) -> None:
         """Store the declared outputs of a task whose code has succeeded, or else keep them on this node.
 
+        After a run timeout, the attempt fails anyway, so they are left to ``store_partial_files``.
+
         Raises:
             AttemptFailed: the task did not produce an output. Nothing is kept.
             OutputsNotStored: they cannot be stored.
             AttemptCancelled: the attempt was stopped.
         """
         self.disable_interrupts()  # blob requests still notice a stop request
+        if self._keeps_partial_files and (self.stopped or self._has_pending_timeout()):
+            self._has_complete_outputs = True
+            context._output_files.clear()
+            return
         with self.announce_phase(STORING):
             try:
                 context.files._add_matching(request.outputs, context.workdir)
@@ -148,10 +159,39 @@ class AttemptLink:
             except Exception as error:
                 raise OutputsNotStored(f"{error}{self._keep_outputs(request, context)}") from error
 
+    def _has_pending_timeout(self) -> bool:
+        """Return whether the request to stop after a timeout is unread, as it is if the task handles SIGTERM."""
+        if self.channel.intact:
+            self._drain_socket()
+        return StopRequest(self._token, is_timeout=True) in self.channel.peek(StopRequest)
+
+    def has_partial_files(self, report: AttemptReport) -> bool:
+        """Return whether to call ``store_partial_files``: the task's code ran and failed, and no outputs are stored."""
+        is_failure = report.outcome in ("failed", "stopped") and not self.in_setup
+        return self._keeps_partial_files and is_failure and not report.output_files
+
+    def store_partial_files(self, request: RunRequest, report: AttemptReport) -> None:
+        """Store the declared outputs that exist. raftd bounds the time, and uses ``report`` whatever happens."""
+        context = self._context
+        assert context is not None
+        self.channel.send(StoringPartial(report))
+        errors: list[str] = []
+        with self.announce_phase(STORING):
+            try:
+                for error in context.files._add_partial(request.outputs, context.workdir):
+                    errors += [error] if error else []
+                    self.channel.send(PartialFiles(context._output_files, shorten("; ".join(errors))))
+            except (Exception, AttemptCancelled) as error:
+                errors.append(describe_error(error))
+            if errors and self._has_complete_outputs:
+                errors[-1] += self._keep_outputs(request, context)
+            self.channel.send(PartialFiles(context._output_files, shorten("; ".join(errors))))
+
     def _keep_outputs(self, request: RunRequest, context: TaskContext) -> str:
         """Move the outputs out of the working directory. Return a note if that fails, or else ""."""
         from raftd.slot.attempt.outputs import keep_outputs  # lazy: rarely needed
 
+        self._keeps_partial_files = False  # another upload would fail in the same way
         try:
             keep_outputs(context.files, request.outputs, context.workdir, Path(os.fsdecode(request.kept_dir)))
         except OSError as error:
@@ -249,7 +289,9 @@ class AttemptLink:
         """
         should_stop = not self.channel.intact
         while (stop := self.channel.pop(StopRequest)) is not None:
-            should_stop = should_stop or stop.token == self._token
+            if stop.token == self._token:
+                should_stop = True
+                self._keeps_partial_files &= stop.is_timeout
         if should_stop:
             self.stopped = True
             if self._context is not None:

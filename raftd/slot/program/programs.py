@@ -129,6 +129,11 @@ class ProgramRunner:
         elif not has_raftctl(path):
             launch.env[b"PATH"] = os.fsencode(path + os.pathsep + write_launcher(self._link.run_dir))
 
+    def store_partial_files(self, request: RunRequest, report: AttemptReport) -> None:
+        """Call ``AttemptLink.store_partial_files``, and measure it."""
+        with self._measure(STORING):
+            self._link.store_partial_files(request, report)
+
     def clean_up(self, report: AttemptReport) -> None:
         """Empty the working directory after ``run``, even if that raised, and add the file times to the report."""
         if not self._times_ms:
@@ -317,7 +322,10 @@ class ProgramRunner:
     def _forward_signals(self, pid: int) -> None:
         """Forward signals to the program's process group, like a terminal, and stop requests to its whole tree."""
         for signum in self._link.consume_signals():
-            syscalls.send_signal((-pid,), signal.Signals(signum))
+            if signum == signal.SIGKILL:  # its grace period is over
+                self._signal_all(signal.SIGKILL)
+            else:
+                syscalls.send_signal((-pid,), signal.Signals(signum))
         if self._link.consume_stop():
             self._signal_all(signal.SIGTERM)
             self._signal_all(signal.SIGCONT)  # a suspended process handles SIGTERM only after SIGCONT

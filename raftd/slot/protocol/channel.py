@@ -28,6 +28,7 @@ from raftd.slot.protocol.frames import (
     OomResponse,
     OutputPipes,
     OutputsKept,
+    PartialFiles,
     ProcessExited,
     ProgressReport,
     RunRequest,
@@ -37,6 +38,7 @@ from raftd.slot.protocol.frames import (
     StopAcknowledged,
     StopRequest,
     StoreBlob,
+    StoringPartial,
 )
 from raftd.slot.system.stdio import ReservedFd
 
@@ -66,6 +68,8 @@ _decoder = msgspec.msgpack.Decoder(
     | OomResponse
     | OutputPipes
     | AttemptReport
+    | StoringPartial
+    | PartialFiles
     | Idle
     | CommandLine
     | Isolated
@@ -170,6 +174,10 @@ class Channel:
                 self._frames.remove(frame)
                 return frame
         return None
+
+    def peek(self, frame_type: type[F]) -> list[F]:
+        """Return the buffered frames of this type without consuming them."""
+        return [frame for frame in self._frames if isinstance(frame, frame_type)]
 
     def wait_for(self, frame_type: type[F]) -> F | None:
         """Block until a frame of this type arrives, and pop it. Return None if the socket is closed."""

@@ -51,6 +51,7 @@ class RunRequest(Frame, tag=1):
         exit_grace_ms: the grace period for an idle interpreter's shutdown.
         kept_dir: where to move ``outputs`` if they cannot be stored.
         resume_from: the task's checkpoint, if any.
+        keeps_partial_files: as in ``Assignment``.
     """
 
     task_id: int
@@ -85,6 +86,7 @@ class RunRequest(Frame, tag=1):
     exit_grace_ms: int = 0
     kept_dir: bytes = b""
     resume_from: ResumePoint | None = None
+    keeps_partial_files: bool = False
 
     def environment(self, submitter_env: Mapping[bytes, bytes]) -> dict[str, str]:
         """Return the variables to add to the attempt's runtime environment.
@@ -112,9 +114,10 @@ class RunRequest(Frame, tag=1):
 
 
 class StopRequest(Frame, tag=2):
-    """Stop this attempt if it is running."""
+    """Stop this attempt if it is running. Unless it has timed out, it stores no partial files."""
 
     token: str
+    is_timeout: bool = False
 
 
 class BlobResponse(Frame, tag=3):
@@ -294,6 +297,19 @@ class AttemptReport(Frame, tag=21):
     in_setup: bool = False
     wants_exit: bool = False
     oom_kills: tuple[int, int] | None = None
+
+
+class StoringPartial(Frame, tag=40):
+    """The running attempt has failed or timed out, and its partial files are next. The report is repeated later."""
+
+    report: AttemptReport
+
+
+class PartialFiles(Frame, tag=41):
+    """The partial files that are stored so far, as in ``AttemptReport.output_files``, and why others are not."""
+
+    files: dict[str, tuple[str, int, _Mode, _TimeNs]]
+    error: str
 
 
 # --- between a slot and its interpreters -----------------------------------------------------------------------------

@@ -393,6 +393,14 @@ class Interpreter:
         report.finished_at_ms = syscalls.boottime_ms()
         return report, state
 
+    def _finish_files(self, report: AttemptReport, request: RunRequest) -> None:
+        """Store a failed attempt's partial files, then clean the working directory."""
+        if self._link.has_partial_files(report):
+            report.sigterm = sigterm.RecordingHandler.was_received
+            report.finished_at_ms = syscalls.boottime_ms()
+            self._link.store_partial_files(request, report)
+        self._link.clean_workdir()
+
     def _finish_failed_job(
         self, report: AttemptReport, request: RunRequest, leftovers: LeftoverTracker
     ) -> None:
@@ -548,7 +556,9 @@ class Interpreter:
         is_clean = False
         try:
             is_clean = self._clean_up()
-            deleted_name = self._link.clean_workdir()
+            deleted_name = (
+                "" if request.keeps_partial_files else self._link.clean_workdir()
+            )  # see `_finish_files`
             has_added_files = bool(report.output_files) and not request.outputs
             if self._undeclared_files.finish(deleted_name, has_added_files=has_added_files):
                 report.stats = replace(report.stats, undeclared_files_deleted=True)
@@ -571,6 +581,8 @@ class Interpreter:
             report.outcome = "stopped" if self._link.stopped else "failed"
             report.reason = report.reason or Reason.of(ReasonCode.RESULT_NOT_STORED, describe_error(error))
             self._link.diagnose(report, error)
+        if request.keeps_partial_files:
+            self._finish_files(report, request)
         return is_clean
 
     def _clean_up(self) -> bool:

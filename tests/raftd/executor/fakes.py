@@ -207,6 +207,8 @@ class FakeStore:
         self.blobs: dict[str, bytes] = {}
         self.pending_errors: list[Exception] = []
         self.puts = 0
+        self.partial_names: list[str] = []
+        self.partial_errors: dict[str, Exception] = {}  # by file name
         self.fetches = 0
         self.held: list[str] = []
 
@@ -228,7 +230,11 @@ class FakeStore:
     async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:
         return await self.put_file(source.path, task_id)
 
-    async def put_file(self, path: Path, task_id: int) -> BlobRef:
+    async def put_file(self, path: Path, task_id: int, *, is_partial: bool = False) -> BlobRef:
+        if is_partial:
+            self.partial_names.append(path.name)
+            if path.name in self.partial_errors:
+                raise self.partial_errors[path.name]
         return await self.put(await asyncio.to_thread(path.read_bytes), task_id)
 
     @contextmanager

@@ -10,6 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from functools import partial
+from typing import Any
 
 from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_states import AttemptState, Phase, SlotProcessState
@@ -155,6 +156,7 @@ class SlotWorld:
         slots: the number of slots.
         queue_size: the capacity of each slot's request queue.
         time_limit_ms: the worker's time limit, from now.
+        kinds: the supported task kinds.
 
     Attributes:
         processes: the slot processes by index.
@@ -167,11 +169,17 @@ class SlotWorld:
         has_backlog: whether any are.
     """
 
-    def __init__(self, slots: int = 1, queue_size: int = 1_000, time_limit_ms: int = 0) -> None:
+    def __init__(
+        self,
+        slots: int = 1,
+        queue_size: int = 1_000,
+        time_limit_ms: int = 0,
+        kinds: Collection[str] = ("noop",),
+    ) -> None:
         self.now_ms = START_MS
         self._port = RecordingPort(self, queue_size)
         self.core = SlotCore(
-            self._port, "n1", slots, ("noop",), GRACE_MS, time_limit_ms and START_MS + time_limit_ms
+            self._port, "n1", slots, kinds, GRACE_MS, time_limit_ms and START_MS + time_limit_ms
         )
         self.processes: dict[int, FakeProcess] = {}
         self.finished: dict[int, AttemptFinished] = {}
@@ -237,6 +245,14 @@ class SlotWorld:
             "finished_at_ms": self.now_ms,
         }
         self.processes[slot].end(AttemptReport(running.token, **(values | report)))  # type: ignore[arg-type]  # arbitrary fields
+
+    def store_partial(self, slot: int = 0, **report: Any) -> None:
+        """Announce that a slot's running attempt has ended as reported, and that it is storing partial files."""
+        running = self.processes[slot].running
+        assert running is not None
+        self.core.on_storing_partial(slot, AttemptReport(running.token, **report))
+        self.core.on_storing(slot)
+        self.check()
 
     def deliver(self, slot: int = 0) -> None:
         """Deliver a slot's pending frames to raftd."""
@@ -395,6 +411,12 @@ class RecordingPort(SlotPort):
 
     def signal(self, attempt: AttemptState, number: int) -> None:
         self._world.record_call(f"signal {number} for", attempt.assignment.task_id)
+
+    def stop_storing(self, attempt: AttemptState) -> None:
+        self._world.record_call("stop storing", attempt.assignment.task_id)
+
+    def kill_program(self, attempt: AttemptState) -> None:
+        self._world.record_call("kill program", attempt.assignment.task_id)
 
     def kill(self, slot: int) -> None:
         self._world.record_call("kill slot", slot)

@@ -366,6 +366,13 @@ def _check_task(task: Task) -> None:
         task.id,
         task.state.name,
     )
+    _require(
+        not task.partial_files or (task.state is TaskState.FAILED and not task.output_files),
+        "TasksConserved",
+        "t{} has partial files, but is {}",
+        task.id,
+        task.state.name,
+    )
     numbers = [attempt.number for attempt in task.attempts]
     _require(
         all(later == earlier + 1 for earlier, later in pairwise(numbers)),

@@ -47,7 +47,7 @@ def training_call() -> Assignment:
 each_kind = pytest.mark.parametrize("make_task", [training_program, training_call])
 
 
-async def never_store(*_: object) -> BlobRef:
+async def never_store(*_: object, **__: object) -> BlobRef:
     return await asyncio.Future()
 
 

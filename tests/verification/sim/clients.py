@@ -262,6 +262,7 @@ class Client:
             retries=rng.choice((0, 1, 3)),
             backoff=Backoff(rng.choice((0, 50, 400)), 800),
             run_timeout_ms=rng.choice((0, 0, 0, 500)),
+            outputs=() if kind == "noop" else ("out",),
         )
         if self._world.plan.shared_resources:
             resources = rng.choice(RESOURCE_REQUESTS) if rng.random() < 0.5 else None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from copy import copy
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, TypeVarTuple
@@ -21,10 +22,12 @@ from raftd.slot.protocol.frames import (
     Frame,
     Outcome,
     OutputsKept,
+    PartialFiles,
     RunRequest,
     SlotReady,
     StopRequest,
     StoreBlob,
+    StoringPartial,
 )
 from raftd.slot.protocol.reports import not_started_reason
 from raftd.spec.attempt_stats import STORING, AttemptStats
@@ -105,6 +108,8 @@ class SlotProcess(FakeProcess):
         self._rng = supervisor.rng
         self._started_ms = 0
         self._has_stop_signal = False
+        self._stop_request = StopRequest("")
+        self._failure: AttemptReport | None = None  # while partial files are being stored
         self._output_files: dict[str, tuple[str, int, int, int]] = {}
 
     # Called by raftd.
@@ -123,12 +128,16 @@ class SlotProcess(FakeProcess):
     def receive(self, frame: Frame) -> None:
         """Receive a frame. A stop request takes effect only when the signal arrives (see ``terminate``)."""
         if isinstance(frame, StopRequest):
-            self.signalled_for = frame.token
+            self._stop_request = frame
+            if self._failure is not None and self._failure.token == frame.token:
+                self._supervisor.call_later(0.001, self._end_partial, self._failure, "")
         elif isinstance(frame, BlobResponse):
             token, name = frame.request_id.split()
             if self.running is None or self.running.token != token:
                 return
-            if name == "payload":
+            if name == "partial" and self._failure is not None:
+                self._supervisor.call_later(0.001, self._end_partial, self._failure, frame.digest)
+            elif name == "payload":
                 if frame.error:
                     self._finish(self.running, "not_started" if frame.retryable else "failed")
             elif not frame.error:
@@ -156,7 +165,7 @@ class SlotProcess(FakeProcess):
 
     def terminate(self) -> None:
         """Handle the stop signal: stop whichever attempt is running. Some attempts ignore the signal."""
-        self._has_stop_signal = True
+        self._has_stop_signal, self.signalled_for = True, self._stop_request.token
         if (request := self.running) is None:
             self._start_next()
         elif self._rng.random() < 0.9:
@@ -219,7 +228,7 @@ class SlotProcess(FakeProcess):
 
     def _finish(self, request: RunRequest, outcome: Outcome = "succeeded") -> None:
         """Finish an attempt if it is still running."""
-        if self.running is not request:
+        if self.running is not request or (self._failure and self._failure.token == request.token):
             return
         if hang_s := self._supervisor.hang_left_s:
             self._supervisor.call_later(hang_s + 0.001, self._finish, request, outcome)
@@ -253,6 +262,27 @@ class SlotProcess(FakeProcess):
                 else:
                     report.result = "file"
                     report.path = self._file_name(request).encode()
+        has_timed_out = outcome == "stopped" and self._stop_request.is_timeout
+        if request.keeps_partial_files and (outcome == "failed" or has_timed_out) and not report.reason:
+            self._failure = report
+            store = StoreBlob(f"{request.token} partial", self._file_name(request).encode())
+            self.frames += [StoringPartial(copy(report)), FilePhase(STORING), store]
+            self.on_sent()
+        else:
+            self._report(report)
+
+    def _end_partial(self, report: AttemptReport, digest: str) -> None:
+        """Finish storing a failed attempt's partial file. The digest is empty if that failed."""
+        if self.running is None or self.running.token != report.token:
+            return
+        if digest:
+            self._supervisor.trace.count("partial file returned")
+        files = {"out": (digest, 0, 0o600, 10**18)} if digest else {}
+        self.frames += [PartialFiles(files, "" if digest else "not stored"), FilePhase("")]
+        self._report(report)
+
+    def _report(self, report: AttemptReport) -> None:
+        self._failure = None
         if not report.has_output:
             self.output_task_id = 0
         self._record_end()

@@ -59,6 +59,7 @@ EXPECTED_EVENTS = (
     "one-way partition",
     "outcome unknown",
     "output file returned",
+    "partial file returned",
     "pause",
     "peer exit detected",
     "placed on submission",

@@ -99,6 +99,41 @@ def test_output_files_are_retained_with_task_record() -> None:
     assert unused_digests(world) == [DIGEST]
 
 
+PARTIAL_FILES = (("log", BlobRef(DIGEST, size_bytes=7)),)
+
+
+@pytest.mark.parametrize("outcome", [AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT])
+def test_last_attempt_leaves_partial_files_until_a_retry(outcome: AttemptOutcome) -> None:
+    world = make_world(DIGEST)
+    task_id = world.submit(retries=1)
+    for expected in ((), PARTIAL_FILES):
+        world.occupy(task_id)
+        world.vacate(task_id, outcome, output_files=PARTIAL_FILES)
+        assert (world.task(task_id).partial_files, world.task(task_id).output_files) == (expected, ())
+        world.advance(2 * RETENTION_MS)
+    assert unused_digests(world) == []
+
+    world.retry(task_id)
+    assert world.task(task_id).partial_files == ()
+    world.advance(RETENTION_MS)
+    assert unused_digests(world) == [DIGEST]
+
+
+def test_cancelled_task_has_no_partial_files() -> None:
+    world = make_world(DIGEST)
+    world.occupy(task_id := world.submit())
+    world.cancel(task_id)
+    world.vacate(task_id, AttemptOutcome.FAILED, output_files=PARTIAL_FILES)
+    assert world.task(task_id).partial_files == ()
+
+
+def test_partial_files_require_format_11() -> None:
+    world = SchedulerWorld(["n1"], format=10)
+    world.occupy(task_id := world.submit())
+    world.vacate(task_id, AttemptOutcome.FAILED, output_files=PARTIAL_FILES)
+    assert world.task(task_id).partial_files == ()
+
+
 def test_array_file_can_target_one_index() -> None:
     world = make_world(DIGEST, OTHER)
     files = (("all", DIGEST), (name_for_index(0, "part"), DIGEST), (name_for_index(1, "part"), OTHER))
