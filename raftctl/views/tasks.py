@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 
 from msgspec.structs import replace
@@ -20,6 +20,7 @@ from raftctl.base.text import format_size, pluralize, sanitize
 from raftctl.client.models import (
     Attempt,
     AttemptOutcome,
+    BlobRef,
     BlobStat,
     Checkpoint,
     Condition,
@@ -123,6 +124,21 @@ def summarize_files(tasks: Sequence[Task], count: int = 0) -> str:
     return f"{pluralize(count or len(sizes), 'file')} ({format_size(sum(sizes))})"
 
 
+def format_partial_command(ids: str, into: str = "") -> str:
+    """Return the command that downloads the partial files of tasks or jobs."""
+    return f"{prog()} result {ids} --into {shlex.quote(into or 'DIR')} --partial"
+
+
+def get_partial_error(task: Task) -> str:
+    """Return why some of a failed task's files were not kept; empty if all were."""
+    attempt = task.last_attempt
+    return sanitize(attempt.partial_files_error) if attempt and task.state is TaskState.FAILED else ""
+
+
+def _list_files(files: Mapping[str, BlobRef]) -> list[str]:
+    return [f"{name}  {format_size(ref.size_bytes)}" for name, ref in sorted(files.items())]
+
+
 def format_outcome(task: Task) -> str:
     """Format a task's outcome: ``t17 succeeded on n3 in 1.2s``."""
     attempt = task.last_attempt
@@ -189,7 +205,6 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
     note = attempt.reason if attempt and task.state.terminal else ""
     usage = next((item.usage for item in reversed(task.attempts_since_retry) if item.usage), None)
     is_paused = task.paused and not task.state.terminal
-    outputs = [f"{name}  {format_size(ref.size_bytes)}" for name, ref in sorted(task.output_files.items())]
     origin = f"{task.schedule_id} for {format_iso(task.scheduled_at_ms)}" if task.schedule_id else None
     fields: list[tuple[str, RenderableType | None]] = [
         ("task", Text(task.task_id, style="bold")),
@@ -234,7 +249,10 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
         ("stderr", task.stderr or None),
         ("result", _format_result(task) or None),
         *_render_files([task]),
-        ("output files", _render_lines(outputs)),
+        ("output files", _render_lines(_list_files(task.output_files))),
+        ("partial files", _render_lines(_list_files(task.partial_files))),
+        ("download", format_partial_command(task.task_id) if task.partial_files else None),
+        ("not kept", get_partial_error(task) or None),
     ]
     attempts = (Text(), render_attempts(task, now, wide=wide)) if task.attempts else ()
     return _prepend_staleness(task.read, _render_fields(fields), *attempts)

@@ -14,6 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from raftctl.base.arguments import validate_methods
 from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.client import wire
@@ -112,7 +114,9 @@ class FileTransfers(ABC):
         await self._uploader.check_limits(files, job_array)
         return await self._uploader.upload(files)
 
-    async def download_files(self, task: Selector, directory: str | os.PathLike[str]) -> list[Path]:
+    async def download_files(
+        self, task: Selector, directory: str | os.PathLike[str], *, partial: bool = False
+    ) -> list[Path]:
         """Download a task's output files and return their paths. Existing files are overwritten.
 
         The files are synced to disk before this method returns.
@@ -121,6 +125,7 @@ class FileTransfers(ABC):
             task: a successful task, as a `Selector`.
             directory: the target directory, created if necessary. Each file appears atomically. Do not build this path
                 from `Task.values`, which the task's submitter controls.
+            partial: if the task failed, download its `Task.partial_files`, which may be incomplete. New in 1.3.
 
         Raises:
             InvalidRequest: a file name is absolute, contains ``..``, or leaves its output directory through a symlink.
@@ -130,6 +135,8 @@ class FileTransfers(ABC):
             OSError: a file cannot be written.
         """
         task = await self._task_record(task)
+        if partial:
+            task = with_partial_files(task)
         async with ReadAhead(self._store, task) as downloads:
             return await download_outputs(downloads, task, Destination(task.task_id, Path(directory)))
 
@@ -204,6 +211,11 @@ def _scan_input(name: str, path: Path) -> tuple[Mapping[str, Path], int]:
         entries = archive_entries(path, name) if name.endswith("/") else {name: path}
     _reject_join_files(entries.values())
     return entries, sum(entry.stat().st_size for entry in entries.values())
+
+
+def with_partial_files(task: Task) -> Task:
+    """Return a record whose `output_files` are its partial files, if it has any, so that they can be downloaded."""
+    return replace(task, output_files=task.partial_files) if task.partial_files else task
 
 
 async def download_outputs(

@@ -23,7 +23,7 @@ from raftctl.client.models import AttemptOutcome, Task, TaskState
 from raftctl.client.submission import Submission
 from raftctl.commands.submit.retry_hints import find_retry_target
 from raftctl.commands.submit.send import prepare_for_wait, send
-from raftctl.commands.waiting.downloads import Downloader
+from raftctl.commands.waiting.downloads import Downloader, mention_partial_files
 from raftctl.commands.waiting.follow import TaskWatch, follow_task, open_transcript, watch_task
 from raftctl.commands.waiting.messages import format_submitted, post_submit_error, timeout_error
 from raftctl.commands.waiting.oom_warnings import warn_oom_kill_after_output
@@ -69,6 +69,7 @@ class AttachedProgram:
             raise
         await self._download(downloader)
         if self._finished_task is not None and status and submission.outputs:
+            mention_partial_files(self._options, [self._finished_task])
             await self._suggest_retry(self._finished_task, downloader)
         return status
 

@@ -66,6 +66,9 @@ async def result(
             parser=os.path.expanduser,
         ),
     ] = "",
+    partial: Annotated[
+        bool, typer.Option("--partial", help="With --into: also the files that failed tasks left.")
+    ] = False,
 ) -> None:
     """Print task results, or download output files.
 
@@ -80,6 +83,8 @@ async def result(
     """
     if into and options.output_file:
         raise UsageError("-o FILE cannot be used with --into", "omit one of them")
+    if partial and not into:
+        raise UsageError("--partial requires --into", f"{prog()} result ID --into DIR --partial")
     ids = await resolve_newest(options, client, ids, runs=True)
     task_ids = await resolve_ids(client, ids, IdKind.TASKS)
     tasks = await read_tasks(client, task_ids)
@@ -96,7 +101,7 @@ async def result(
             )
     try:
         if into:
-            await save_outputs(options, client, tasks, into)
+            await save_outputs(options, client, tasks, into, with_partial=partial)
         else:
             await print_results(options, client, tasks)
     except (TaskFailed, CliError):

@@ -18,6 +18,7 @@ from raftctl.cli import interrupts, output
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.files import with_partial_files
 from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.calls.maps.named_map import find_map_marker
 from raftctl.client.connection import get_connection
@@ -25,7 +26,7 @@ from raftctl.client.models import Task, TaskResult, TaskState
 from raftctl.client.serialization.pickling import load_plain
 from raftctl.commands.render import image
 from raftctl.commands.waiting.bulk_read import format_subject, read_each
-from raftctl.commands.waiting.downloads import Downloader
+from raftctl.commands.waiting.downloads import Downloader, mention_partial_files, warn_missing_files
 from raftctl.errors import CliError, UsageError
 from raftd.base.durability import sync_in_place
 from raftd.errors import TaskFailed
@@ -152,8 +153,10 @@ def _print_result(task: Task, content: bytes) -> None:
         output.write_data("\n")
 
 
-async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task], into: str) -> None:
-    """Download successful tasks' output files. See `Downloader` for `into`.
+async def save_outputs(
+    options: GlobalOptions, client: AsyncClient, tasks: Sequence[Task], into: str, *, with_partial: bool
+) -> None:
+    """Download successful tasks' output files, and optionally failed tasks' partial files. See `Downloader` for `into`.
 
     Raises:
         TaskFailed: a task did not succeed. The other tasks' files are written first.
@@ -161,20 +164,24 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
     """
     succeeded = [task for task in tasks if task.state is TaskState.SUCCEEDED]
     unfinished = [task for task in tasks if not task.state.terminal]
-    if succeeded:
-        if not any(task.output_files for task in succeeded) and not any(task.outputs for task in unfinished):
+    incomplete = [with_partial_files(task) for task in tasks if with_partial and task.partial_files]
+    if sources := succeeded + incomplete:
+        has_files = any(task.output_files or task.partial_files for task in tasks)
+        if not has_files and not any(task.outputs for task in unfinished):
             raise CliError(f"{succeeded[0].task_id} has no output files", "resubmit it with --out FILE")
         downloader = Downloader(options, into, None)
-        for task in succeeded:  # validate before writing anything
+        for task in sources:  # validate before writing anything
             downloader.validate(task)
-        async with show_transfers(options), ReadAhead(get_connection(client).blobs, *succeeded) as downloads:
-            files = {
-                task.task_id: list(map(str, await downloader.save(task, downloads))) for task in succeeded
-            }
+        async with show_transfers(options), ReadAhead(get_connection(client).blobs, *sources) as downloads:
+            files = {task.task_id: list(map(str, await downloader.save(task, downloads))) for task in sources}
         await downloader.sync()
         documents = [{"task_id": task_id, "files": paths} for task_id, paths in files.items()]
         all_paths = [path for paths in files.values() for path in paths]
         output.emit(options, output.unwrap_single(documents), all_paths, downloader.format_summary)
+    if with_partial:
+        warn_missing_files(tasks)
+    else:
+        mention_partial_files(options, tasks, into)
     if unfinished:
         message = f"{format_subject([task.task_id for task in unfinished])} not finished yet"
         if failed := [
@@ -183,7 +190,12 @@ async def save_outputs(options: GlobalOptions, client: AsyncClient, tasks: Seque
             message += f"; {format_subject(failed)} failed or been cancelled"
         hint = f"{prog()} wait {unfinished[0].job_id or unfinished[0].task_id}, then repeat this command"
         raise CliError(f"output files are missing: {message}", hint)
-    _raise_if_failed(tasks, "no output files, because only successful tasks return files")
+    if incomplete:
+        _raise_if_failed(tasks, "not succeeded, so files may be missing or incomplete")
+    elif with_partial:
+        _raise_if_failed(tasks, "not succeeded, and left no partial files")
+    else:
+        _raise_if_failed(tasks, "no output files, because only successful tasks return files")
 
 
 def _raise_if_failed(tasks: Sequence[Task], problem: str) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import os
 import shlex
 from collections import Counter
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
@@ -23,6 +24,22 @@ from raftctl.client.submission import Submission, get_array
 from raftctl.errors import CliError, format_error
 from raftd.base.durability import sync_file_systems
 from raftd.errors import RaftdError
+
+
+def mention_partial_files(options: GlobalOptions, tasks: Sequence[Task], into: str = "") -> None:
+    """Explain how to download the files that failed tasks left, and warn of those that were not kept."""
+    warn_missing_files(tasks)
+    if ids := dict.fromkeys(task.job_id or task.task_id for task in tasks if task.partial_files):
+        command = views.tasks.format_partial_command(" ".join(ids), into)
+        output.notify(options, f"to download the partial files: {command}")
+
+
+def warn_missing_files(tasks: Sequence[Task]) -> None:
+    """Warn if not all of the failed tasks' partial files were kept."""
+    if errors := {task.task_id: error for task in tasks if (error := views.tasks.get_partial_error(task))}:
+        task_id, error = next(iter(errors.items()))
+        others = f" and {pluralize(len(errors) - 1, 'other task')}" if len(errors) > 1 else ""
+        output.print_error(f"warning: not all partial files of {task_id}{others} were kept: {error}")
 
 
 class Downloader:
@@ -70,7 +87,7 @@ class Downloader:
                 self._claim_path(task, destination.directory, name)
 
     async def save(self, task: Task, downloads: ReadAhead) -> list[Path]:
-        """Download a successful task's files and return their paths. They are not durable until `sync`."""
+        """Download a task's `output_files` and return their paths. They are not durable until `sync`."""
         destination = self._resolve_destination(task)
         claim = partial(self._claim_path, task, destination.directory)
         destination.defer_sync = True

@@ -21,6 +21,7 @@ from raftctl.client.reads import selectors
 from raftctl.client.submission import Submission
 from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.bulk_read import describe_missing, format_subject, raise_if_missing
+from raftctl.commands.waiting.downloads import mention_partial_files
 from raftctl.commands.waiting.follow import follow_task, open_transcript, watch_task
 from raftctl.commands.waiting.messages import (
     format_cancelled,
@@ -193,6 +194,8 @@ async def _watch(
                 on_finished=on_finished,
                 on_interruption=lambda reason: notify(options, f"{reason}: connecting to another node"),
             )
+    if not is_silent:
+        mention_partial_files(options, [item for item in finished.values() if isinstance(item, Task)])
 
 
 async def _follow(
@@ -211,6 +214,7 @@ async def _follow(
             transcript.check_complete(task)
         notify(options, views.tasks.format_outcome(task))
         warn_oom_kill_after_output(task)
+        mention_partial_files(options, [task])
         return
     async with show_progress(options, client, ids, finished):
         task_ids = (await client.job(ident)).task_ids
@@ -252,6 +256,7 @@ async def _summarize(
         # One stage's timeout would also apply to the later stages of a graph.
         flags = suggest_mem_flag(failed) + ("" if job.graph else suggest_timeout_flag(failed))
         output.notify(options, f"to retry the failures: {prog()} retry {job.job_id}{flags}")
+        mention_partial_files(options, failed)
 
 
 async def _cancel(options: GlobalOptions, client: AsyncClient, ids: Sequence[str]) -> None:

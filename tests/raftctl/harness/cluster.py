@@ -487,6 +487,7 @@ class ThreadedCluster:
         exit_status: int | None = None,
         usage: tuple[int, int] | None = None,
         files: Mapping[str, bytes] = {},
+        partial_files_error: str = "",
     ) -> None:
         """Finish a task's attempt, starting it if necessary.
 
@@ -497,7 +498,9 @@ class ThreadedCluster:
             files: output files by name. Those whose content starts with ``#!`` are executable.
         """
         node, request = self.run(self._start(parse_id(task_id, "t")))
-        stats = AttemptStats(exit_status, None if usage is None else Usage(*usage))
+        stats = AttemptStats(
+            exit_status, None if usage is None else Usage(*usage), partial_files_error=partial_files_error
+        )
         reason = task_error(reason) if isinstance(reason, str) else reason
         report = AttemptReport(request.token, "succeeded", reason, stats=stats)
         if state == pb.TASK_STATE_SUCCEEDED:

@@ -18,11 +18,13 @@ from pathlib import Path
 
 import pytest
 
+from raftctl import Client, Submission
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.connection import get_connection
 from raftctl.commands.waiting.downloads import Downloader
+from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import is_output, list_files, pack
@@ -77,6 +79,48 @@ def test_output_files_are_written_to_a_directory(cli: CliRunner, cluster: Thread
     result = cli("task", "result", "t2", "--into", "here", "-o", "json")
     assert result.json() == {"task_id": "t2", "files": ["here/frame_4", "here/log"]}
     assert "output files  frame_4  1 B" in cli("task", "info", "t2").out
+
+
+@pytest.mark.ci
+def test_partial_files_are_downloaded_only_on_request(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("run", "-d", "--array", "1-2", "--out", "log{}", "true")
+    cli("run", "-d", "--in", "t2:log2", "true")
+    cluster.finish_task("t1", files={"log1": b"whole"})
+    cluster.finish_task("t2", pb.TASK_STATE_FAILED, files={"log2": b"half"}, partial_files_error="no space")
+
+    for command in (("wait", "t2"), ("wait", "j1"), ("result", "j1", "--into", "plain")):
+        result = cli(*command)
+        assert result.code == ExitCode.TASK_FAILED
+        assert "--partial" in result.err
+        assert "no space" in result.err
+    assert read_tree("plain") == {"log1": "whole"}
+    info = cli("task", "info", "t2").out
+    assert all(text in info for text in ("log2  4 B", "--partial", "no space"))
+    assert cli("task", "info", "t3", "-o", "json").json()["state"] == "cancelled"
+
+    result = cli("result", "j1", "--into", "all", "--partial")
+    assert result.code == ExitCode.TASK_FAILED
+    assert "no space" in result.err
+    assert read_tree("all") == {"log1": "whole", "log2": "half"}
+    assert cli("result", "t2", "--partial").code == ExitCode.USAGE
+
+    with Client(cluster.endpoints) as client:
+        assert client.download_files("t2", "sdk") == []
+        assert client.download_files("t2", "sdk", partial=True) == [Path("sdk/log2")]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("version", [BASE_FORMAT, FORMAT])
+def test_only_a_last_attempt_under_format_11_keeps_partial_files(
+    monkeypatch: pytest.MonkeyPatch, version: int
+) -> None:
+    monkeypatch.setattr("raftd.leader.leadership.FORMAT", version)
+    monkeypatch.setattr("tests.raftctl.harness.cluster.FORMAT", version)
+    with ThreadedCluster() as cluster, Client(cluster.endpoints) as client:
+        client.submit(Submission("noop", outputs="log", retries=1))
+        client.submit(Submission("noop", outputs="log"))
+        requests = [cluster.run(cluster._start(task_id))[1] for task_id in (1, 2)]
+    assert [request.keeps_partial_files for request in requests] == [False, version >= 11]
 
 
 def test_task_without_output_files_is_reported(cli: CliRunner, cluster: ThreadedCluster) -> None:
