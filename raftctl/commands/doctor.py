@@ -34,7 +34,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.models import BlobStat
+from raftctl.client.models import BlobStat, TaskState
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import (
     ERROR,
@@ -60,6 +60,7 @@ from raftctl.errors import format_error
 from raftctl.views.data import dump_fields
 from raftctl.views.style import SEVERITY_STYLES
 from raftd.base import capacity, slot_limits
+from raftd.base.blob_files import low_space_mark_bytes
 from raftd.base.durability import full_fsync
 from raftd.base.extras import install_hint
 from raftd.base.paths import exists
@@ -72,6 +73,7 @@ LOW_FREE_BYTES = 2 * 1024**3
 MIN_OPEN_FILES = 4096
 FSYNC_SAMPLES = 9
 MAX_LISTED_BLOBS = 10
+MAX_LISTED_TASKS = 5
 IMPORT_TIMEOUT_S = 60.0
 SLOW_ROUND_TRIP_MS = 200  # TCP takes at least this long to retransmit a lost packet
 HIGH_LOAD_PER_CORE = 2.0
@@ -129,6 +131,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
         findings += _check_cgroups(view)
         findings += _check_slot_priority(view)
         findings += _check_slot_limits(view)
+        findings += await _check_member_disks(client, view)
         if has_leader(view) and (await client.admin.members()).certificates.count("BEGIN") > 1:
             message = "key rotation is incomplete: the old signing key is still accepted"
             findings.append(
@@ -426,6 +429,42 @@ def _check_slot_limits(view: ClusterView) -> Iterator[Finding]:
             limits = info.open_file_limit, info.process_limit, info.pipe_page_limit
             for problem, hint in slot_limits.find_problems(node.slots, *limits, info.has_noexec_work_dir):
                 yield Finding(Code.SLOTS_LIMITED, WARNING, node.name, f"{node.name} {problem}", hint)
+
+
+async def _check_member_disks(client: AsyncClient, view: ClusterView) -> list[Finding]:
+    """Warn about the members that refuse partial files, and show how much space a purge would free."""
+    findings = [
+        Finding(
+            Code.LOW_DISK_SPACE,
+            WARNING,
+            name,
+            f"{name} has {format_size(info.disk_free_bytes)} free, and refuses partial files below {format_size(mark)}",
+            f"free space on the disk of {name}",
+        )
+        for name, info in sorted(view.infos.items())
+        if info.disk_free_bytes < (mark := low_space_mark_bytes(info.disk_total_bytes))
+    ]
+    if findings and has_leader(view):
+        total_bytes, task_ids = await _measure_retained_files(client)
+        if total_bytes:
+            message = f"finished tasks' checkpoints and partial files hold {format_size(total_bytes)}"
+            ids = " ".join(task_ids)
+            if len(task_ids) > MAX_LISTED_TASKS:
+                ids = "--older-than 0s --state failed"
+            hint = f"{prog()} task purge {ids}, then wait for blob_retention_ms"
+            findings.append(Finding(Code.LOW_DISK_SPACE, WARNING, None, message, hint))
+    return findings
+
+
+async def _measure_retained_files(client: AsyncClient) -> tuple[int, list[str]]:
+    """Return the size of one replica of finished tasks' partial files, and the ids of those tasks."""
+    sizes: dict[str, int] = {}  # by digest, because tasks share identical files
+    task_ids = []
+    async for task in client.tasks(states=[TaskState.FAILED]):
+        if refs := list(task.partial_files.values()):
+            sizes |= {ref.digest: ref.size_bytes for ref in refs}
+            task_ids.append(task.task_id)
+    return sum(sizes.values()), task_ids
 
 
 async def _list_unavailable_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:

@@ -90,6 +90,8 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             storage_queue=storage.queue_depth,
             diverged_members=sorted(filter(None, map(member.members.name_of, member.consistency.diverged))),
             format=member.state.format,
+            disk_free_bytes=member.blobs.local.disk.probed_free_bytes,
+            disk_total_bytes=member.blobs.local.disk.probed_total_bytes,
             recent_elections=member.raft_events.count_recent(RaftEventKind.BECAME_LEADER, RECENT_MS),
         )
         info.MergeFrom(member.node_info())

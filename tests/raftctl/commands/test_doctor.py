@@ -24,6 +24,7 @@ from raftctl.discovery.process import identify
 from raftd.base import capacity, last_error
 from raftd.errors import ExitCode
 from raftd.pb.admin_pb2 import PeerProgress
+from raftd.pb.scheduler_pb2 import TASK_STATE_FAILED
 from raftd.scheduler.state.commands import SetEligibility
 from raftd.scheduler.state.model import Eligibility
 from raftd.storage.errors import EntryFailed
@@ -392,3 +393,21 @@ def test_bad_conditions_are_notes(cli: CliRunner, cluster: ThreadedCluster) -> N
     notes = {finding["code"] for finding in result.json() if finding["severity"] == "info"}
     assert notes >= {"slow_round_trips", "recent_elections", "leases_expired", "high_load"}
     assert result.code == 0
+
+
+@pytest.mark.ci
+def test_member_below_the_low_space_mark_is_a_warning(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    assert cli("submit", "noop", "--array", "1-3", "--out", "log").code == 0
+    for task_id, files in (("t1", {"log": bytes(700)}), ("t2", {}), ("t3", {"log": bytes(700)})):
+        cluster.finish_task(task_id, TASK_STATE_FAILED, files=files)
+    cluster.nodes["n1"].override_response("NodeInfo", disk_free_bytes=999, disk_total_bytes=10_000)
+
+    result = cli("doctor", "-o", "json")
+    member, retained = [finding for finding in result.json() if finding["code"] == "low_disk_space"]
+    assert (result.code, member["severity"], member["node"]) == (0, "warning", "n1")
+    assert "700 B" in retained["message"]  # identical files are stored once
+
+    purge = retained["hint"].partition(",")[0].split()[1:]
+    assert cli(*purge).code == 0
+    assert cli("task", "list", "j1", "-q").out.split() == ["t2"]
+    assert [finding["code"] for finding in cli("doctor", "-o", "json").json()].count("low_disk_space") == 1
