@@ -450,18 +450,18 @@ async def _check_member_disks(client: AsyncClient, view: ClusterView) -> list[Fi
             message = f"finished tasks' checkpoints and partial files hold {format_size(total_bytes)}"
             ids = " ".join(task_ids)
             if len(task_ids) > MAX_LISTED_TASKS:
-                ids = "--older-than 0s --state failed"
+                ids = "--older-than 0s --state failed --state cancelled"
             hint = f"{prog()} task purge {ids}, then wait for blob_retention_ms"
             findings.append(Finding(Code.LOW_DISK_SPACE, WARNING, None, message, hint))
     return findings
 
 
 async def _measure_retained_files(client: AsyncClient) -> tuple[int, list[str]]:
-    """Return the size of one replica of finished tasks' partial files, and the ids of those tasks."""
+    """Return the size of one replica of finished tasks' checkpoints and partial files, and the ids of those tasks."""
     sizes: dict[str, int] = {}  # by digest, because tasks share identical files
     task_ids = []
-    async for task in client.tasks(states=[TaskState.FAILED]):
-        if refs := list(task.partial_files.values()):
+    async for task in client.tasks(states=[TaskState.FAILED, TaskState.CANCELLED]):
+        if refs := [*task.partial_files.values(), *([task.checkpoint.blob] if task.checkpoint else [])]:
             sizes |= {ref.digest: ref.size_bytes for ref in refs}
             task_ids.append(task.task_id)
     return sum(sizes.values()), task_ids

@@ -24,9 +24,10 @@ from raftctl.discovery.process import identify
 from raftd.base import capacity, last_error
 from raftd.errors import ExitCode
 from raftd.pb.admin_pb2 import PeerProgress
-from raftd.pb.scheduler_pb2 import TASK_STATE_FAILED
-from raftd.scheduler.state.commands import SetEligibility
+from raftd.pb.scheduler_pb2 import TASK_STATE_CANCELLED, TASK_STATE_FAILED
+from raftd.scheduler.state.commands import SetCheckpoint, SetEligibility
 from raftd.scheduler.state.model import Eligibility
+from raftd.spec.records import FencingToken
 from raftd.storage.errors import EntryFailed
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
@@ -411,3 +412,26 @@ def test_member_below_the_low_space_mark_is_a_warning(cli: CliRunner, cluster: T
     assert cli(*purge).code == 0
     assert cli("task", "list", "j1", "-q").out.split() == ["t2"]
     assert [finding["code"] for finding in cli("doctor", "-o", "json").json()].count("low_disk_space") == 1
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("count", [1, 8])
+def test_low_space_warning_includes_cancelled_tasks_checkpoints(
+    cli: CliRunner, cluster: ThreadedCluster, count: int
+) -> None:
+    for number in range(1, count + 1):
+        cluster.submit()
+        cluster.start_task(f"t{number}")
+        sent = cluster.tasks[f"t{number}"].attempts[0].fencing_token
+        token = FencingToken(sent.epoch, sent.counter)
+        cluster.propose(SetCheckpoint(number, token, 1, cluster.put_blob(bytes([number]) * 100), False))
+        assert cli("cancel", f"t{number}").code == 0
+        cluster.finish_task(f"t{number}", TASK_STATE_CANCELLED)
+    cluster.nodes["n1"].override_response("NodeInfo", disk_free_bytes=999, disk_total_bytes=10_000)
+
+    _, retained = [
+        finding for finding in cli("doctor", "-o", "json").json() if finding["code"] == "low_disk_space"
+    ]
+    assert f"{count * 100} B" in retained["message"]
+    assert cli(*retained["hint"].partition(",")[0].split()[1:]).code == 0
+    assert not cli("task", "list", "-q").out
