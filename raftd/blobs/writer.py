@@ -382,13 +382,19 @@ class BlobWriter:
         sent_bytes[node] = sum(blob.ref.size_bytes for blob in blobs)
 
     async def renew_on(self, node: str, refs: Sequence[BlobRef]) -> None:
-        """Extend the GC grace period of a member's new replicas. Raises ``BlobNotFound``, ``Unavailable``."""
+        """Extend the GC grace period of a member's replicas. Raises ``BlobNotFound``, ``Unavailable``."""
+        missing: BlobNotFound | None = None
         for start in range(0, len(refs), GROUP_COUNT):
             group = refs[start : start + GROUP_COUNT]
-            if node == self._node:
-                await self._local.renew(group)
-            else:
-                await self._peers.renew(node, group, 2 * self._timeouts.renew_interval_s)
+            try:
+                if node == self._node:
+                    await self._local.renew(group)
+                else:
+                    await self._peers.renew(node, group, 2 * self._timeouts.renew_interval_s)
+            except BlobNotFound as error:
+                missing = error  # a backup still needs the other groups
+        if missing is not None:
+            raise missing
 
 
 async def _read_frames(file: BinaryIO, size_bytes: int) -> AsyncIterator[bytes]:

@@ -83,7 +83,7 @@ async def test_unreachable_blob_fails_backup_unless_allowed(tmp_path: Path, path
     source = BackupSource(tmp_path)
     await source.store(data, ("n2",))
     source.network.partitioned.add("n2")
-    with pytest.raises(BlobUnreadable, match="1 inputs or results are unavailable"):
+    with pytest.raises(BlobUnreadable, match="1 inputs, results or checkpoints are unavailable"):
         await source.write(path)
 
     await source.write(path, allow_missing=True)

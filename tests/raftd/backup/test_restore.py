@@ -6,17 +6,22 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from raftd.app import bootstrap
-from raftd.blobs.ref import PACKED_BLOB_BYTES, ContentMismatch
+from raftd.blobs.ref import PACKED_BLOB_BYTES, ContentMismatch, compute_ref
 from raftd.codec.snapshot import encode_snapshot
 from raftd.errors import ConfigError, StorageError
 from raftd.node.snapshots import InitialState, load_initial_state
-from raftd.scheduler.state.model import TaskState
+from raftd.scheduler.reads.queries import build_assignment
+from raftd.scheduler.rules.state_machine import StateMachine
+from raftd.scheduler.state.model import Eligibility, TaskState
+from raftd.scheduler.state.replies import Affected
 from raftd.storage.directory import BLOBS_DIRECTORY, DataDirectory
 from raftd.storage.errors import NotInitialised
 from raftd.wire.backup_archive import RestoreSource, read_checksum
 from tests.raftd.blobs.fakes import open_local_blobs
+from tests.raftd.scheduler.world import SchedulerWorld, registration
 from tests.support.backups import BackupSource
 from tests.support.crash_points import kill_before_each_change, run_in_new_process
 
@@ -29,13 +34,13 @@ BLOBS = (b"small", b"large" * PACKED_BLOB_BYTES)
 
 @pytest.fixture
 def backup(tmp_path: Path) -> Path:
-    """A backup with a running task and two blobs."""
+    """A backup with a running task and two blobs. The large one is the task's checkpoint."""
 
     async def write_backup() -> None:
         source = BackupSource(tmp_path)
         source.world.occupy(source.world.submit())
-        for data in BLOBS:
-            await source.store(data, ("n1", "n2"))
+        await source.store(BLOBS[0], ("n1", "n2"))
+        await source.save(1, BLOBS[1], ("n1", "n2"))
         await source.write(tmp_path / "a.backup")
 
     asyncio.run(write_backup())
@@ -88,6 +93,24 @@ def test_members_restore_identical_state_and_all_blobs(backup: Path) -> None:
 
     for data_dir in directories:
         assert read_blobs(data_dir, first) == sorted(BLOBS)
+
+
+def test_restored_task_resumes_from_its_checkpoint(backup: Path) -> None:
+    data_dir = restore_member(backup, "n1")
+    initial = load_state(data_dir)
+    world = SchedulerWorld()
+    world.machine = StateMachine(initial.state)
+    world.propose(replace(registration("n1"), store_id=0xB1))
+    world.set_eligibility("n1", Eligibility.READY)
+    world.occupy(1)
+    checkpoint = build_assignment(world.task(1)).checkpoint
+    assert checkpoint is not None
+    assert checkpoint.blob == compute_ref(BLOBS[1])
+    assert BLOBS[1] in read_blobs(data_dir, initial)
+
+    # The new attempt's first save replaces it.
+    assert world.propose(world.save_command(1, compute_ref(BLOBS[0]).digest)) == Affected(1, None)
+    assert world.state.blob(checkpoint.blob.digest) is None
 
 
 def test_epoch_increases_even_if_clock_is_behind(backup: Path) -> None:

@@ -31,6 +31,7 @@ from raftd.scheduler.state.commands import (
     Occupy,
     RegisterNode,
     Retry,
+    SetCheckpoint,
     SetEligibility,
     SetLabels,
     SetWaiting,
@@ -119,9 +120,17 @@ def graph(request_id: str, *tasks: GraphTask, max_failures: int = 0) -> SubmitGr
     return SubmitGraph(request_id, digest, request_time_ms(request_id), "graph", tasks, max_failures)
 
 
-def task_retry(request_id: str, task_id: int, *, files: tuple[tuple[str, str], ...] = ()) -> Retry:
-    digest = request_ids.retry_digest(task_id, files=files)
-    return Retry(task_id, request_id, digest, request_time_ms(request_id), files=files)
+def task_retry(
+    request_id: str,
+    task_id: int,
+    *,
+    files: tuple[tuple[str, str], ...] = (),
+    fresh: bool = False,
+    resume: bool = False,
+) -> Retry:
+    digest = request_ids.retry_digest(task_id, files=files, fresh=fresh)
+    created_ms = request_time_ms(request_id)
+    return Retry(task_id, request_id, digest, created_ms, files=files, fresh=fresh, resume=resume)
 
 
 def job_retry(
@@ -131,11 +140,12 @@ def job_retry(
     memory_mib: int = 0,
     files: tuple[tuple[str, str], ...] = (),
     run_timeout_ms: int | None = None,
+    fresh: bool = False,
+    resume: bool = False,
 ) -> Retry:
-    digest = request_ids.retry_digest(None, job_id, memory_mib, files, run_timeout_ms)
-    return Retry(
-        None, request_id, digest, request_time_ms(request_id), job_id, memory_mib, files, run_timeout_ms
-    )
+    overrides = memory_mib, files, run_timeout_ms, fresh
+    digest = request_ids.retry_digest(None, job_id, *overrides)
+    return Retry(None, request_id, digest, request_time_ms(request_id), job_id, *overrides, resume)
 
 
 class SchedulerWorld:
@@ -304,6 +314,10 @@ class SchedulerWorld:
                 stats=stats,
             )
         )
+
+    def save_command(self, task_id: int, digest: str, number: int = 1) -> SetCheckpoint:
+        """Return the command with which the task's latest attempt makes a blob its checkpoint."""
+        return SetCheckpoint(task_id, self.attempt(task_id).token, number, digest, is_object=True)
 
     def run(
         self, task_id: int, outcome: AttemptOutcome = AttemptOutcome.SUCCEEDED, node: str = "n1"
