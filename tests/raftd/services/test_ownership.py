@@ -312,6 +312,51 @@ async def all_read_responses(stub: Any, last_index: int) -> list[Message]:
     ]
 
 
+async def test_checkpoint_is_hidden_from_other_owners(cluster: ThreadedCluster) -> None:
+    async with connections_to(cluster) as connect:
+        cluster.submit(array=ArrayRange(0, 3), owner="anna")
+        cluster.submit(owner="bob")  # t5
+        digest = cluster.put_blob(b"state")
+        await connect(attempt_token(cluster, "t1")).SetCheckpoint(
+            pb.SetCheckpointRequest(digest=digest, number=1)
+        )
+
+        async def can_see(user: str) -> bool:
+            return digest[:12] in str(await all_read_responses(connect(user), cluster.index))
+
+        bobs_attempt = attempt_token(cluster, "t5")
+        for is_finished in (False, True):
+            if is_finished:
+                cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+            users = ("anna", "vera", "olga", "bob", bobs_attempt)
+            assert [user for user in users if await can_see(user)] == ["anna", "vera", "olga"]
+
+
+async def test_only_current_attempt_sets_its_own_checkpoint(cluster: ThreadedCluster) -> None:
+    async with connections_to(cluster) as connect:
+        cluster.submit(count=2, owner="anna")
+        attempt = connect(attempt_token(cluster, "t2"))
+        request = pb.SetCheckpointRequest(digest=cluster.put_blob(b"state"), number=2, is_object=True)
+        for user in (*ROLES, cluster.token):
+            assert await rpc_error_code(connect(user).SetCheckpoint(request)) == "permission_denied"
+
+        for _ in range(2):  # a resend succeeds too
+            await attempt.SetCheckpoint(request)
+        saved = cluster.tasks["t2"].checkpoint
+        assert (saved.blob.digest, saved.number, saved.is_object) == (request.digest, 2, True)
+        assert not cluster.tasks["t1"].HasField("checkpoint")
+
+        other = cluster.put_blob(b"other state")
+        for digest, number, code in ((other, 1, "rejected"), ("ab" * 32, 3, "blob_not_found")):
+            invalid = pb.SetCheckpointRequest(digest=digest, number=number)
+            assert await rpc_error_code(attempt.SetCheckpoint(invalid)) == code
+
+        cluster.finish_task("t2", pb.TASK_STATE_FAILED)
+        late = pb.SetCheckpointRequest(digest=other, number=3)
+        assert await rpc_error_code(attempt.SetCheckpoint(late)) in ("unauthenticated", "stale_token")
+        assert cluster.tasks["t2"].checkpoint.blob == saved.blob
+
+
 async def test_other_owners_tasks_are_redacted(cluster: ThreadedCluster) -> None:
     async with connections_to(cluster) as connect:
         # Anna's job j1 is full of secrets. Its task t1 succeeds, t2 fails, t3 runs and t4 stays pending.
@@ -403,3 +448,19 @@ async def test_queued_submission_is_rejected_after_revocation(cluster: ThreadedC
             revoked.set()
             assert await rpc_error_code(submitting) == "unauthenticated"
         assert not cluster.tasks
+
+
+async def test_checkpoints_are_rejected_before_format_switch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftd.leader.leadership.FORMAT", 8)
+    monkeypatch.setattr("tests.raftctl.harness.cluster.FORMAT", 8)
+    with ThreadedCluster() as cluster:
+        async with connections_to(cluster) as connect:
+            cluster.submit(owner="anna")
+            request = pb.SetCheckpointRequest(digest=cluster.put_blob(b"state"), number=1)
+            attempt = connect(attempt_token(cluster, "t1"))
+            assert await rpc_error_code(attempt.SetCheckpoint(request)) == "incompatible_version"
+
+            cluster.finish_task("t1", pb.TASK_STATE_FAILED)
+            anna = connect("anna")
+            assert await rpc_error_code(retry(anna, task_id="t1", fresh=True)) == "incompatible_version"
+            assert (await retry(anna, task_id="t1")).result.requeued_count == 1
