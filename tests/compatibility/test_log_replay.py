@@ -138,9 +138,8 @@ def test_request_digests_are_unchanged(release: Release) -> None:
             case SubmitGraph():
                 digest = graph_digest(command.name, command.tasks, command.max_failures)
             case Retry():
-                digest = retry_digest(
-                    command.task_id, command.job_id, command.memory_mib, command.files, command.run_timeout_ms
-                )
+                overrides = command.memory_mib, command.files, command.run_timeout_ms, command.fresh
+                digest = retry_digest(command.task_id, command.job_id, *overrides)
             case _:
                 continue
         assert digest == command.digest, command

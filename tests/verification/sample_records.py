@@ -129,6 +129,9 @@ BASE_RECORDS: dict[type, Any] = {
     Task: TASK,
     Attempt: ATTEMPT,
     AttemptStats: AttemptStats(),
+    model.Checkpoint: model.Checkpoint(
+        BlobRef("ab" * 32, size_bytes=1), is_object=False, attempt=1, number=1, saved_at_ms=5
+    ),
     Dependency: Dependency(1),
     Job: JOB,
     model.Node: replace(populate(model.Node), executing=(None, None), prefetched=()),
@@ -172,6 +175,8 @@ def wrap_in_record(value: Any) -> Any:
             return replace(TASK, attempts=(value,))
         case AttemptStats():
             return wrap_in_record(replace(ATTEMPT, stats=value))
+        case model.Checkpoint():
+            return replace(TASK, checkpoint=value)
         case Dependency():
             return replace(TASK, after=(value,))
         case members.Member():

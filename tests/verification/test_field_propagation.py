@@ -104,9 +104,9 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         Step.STORAGE | Step.PACKED | Step.CLIENT: [
             "id", "state", "job_id", "array_index", "request_id", "submitted_at_ms", "finished_at_ms",
             "attempts", "failures", "crashes", "result", "reason", "output_files", "values", "spec",
-            "schedule", "partial_files",
+            "schedule", "checkpoint", "partial_files",
         ],
-        Step.STORAGE | Step.PACKED | Step.API | Step.SDK: ["changed_index"],
+        Step.STORAGE | Step.PACKED | Step.API | Step.SDK: ["changed_index", "first_checkpoint_attempt"],
         Step.STORAGE | Step.CLIENT: ["not_before_ms", "after"],
         Step.STORAGE | Step.PACKED: [
             "uncharged_attempts", "upstream_failed", "attempts_before_retry", "input_waits", "oom_limits",
@@ -127,6 +127,10 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
             "staging_ms", "storing_ms", "partial_files_error",
         ],
         Step.STORAGE | Step.PACKED: ["killed_after_grace"],
+    },
+    model.Checkpoint: {
+        Step.STORAGE | Step.PACKED | Step.CLIENT: ["blob", "is_object", "attempt", "saved_at_ms"],
+        Step.STORAGE | Step.PACKED | Step.API: ["number", "replaced_inputs"],
     },
     Dependency: {
         Step.LOG | Step.DIGEST | Step.STORAGE | Step.CLIENT: ["target", "job", "condition"],
@@ -149,7 +153,9 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         ],
     },
     model.PendingRetry: {
-        Step.STORAGE: ["request_id", "job_id", "owner", "memory_mib", "worklist", "files", "run_timeout_ms"],
+        Step.STORAGE: [
+            "request_id", "job_id", "owner", "memory_mib", "worklist", "files", "run_timeout_ms", "fresh",
+        ],
     },
     model.Node: {
         Step.STORAGE: [

@@ -28,6 +28,7 @@ STRUCTS = r"""
     codec.entries:(_BatchHeader|_Changes|_Bootstrap) leader.decommission:DecommissionProgress output.batches:Piece
     rpc.principal:Principal reads.queries:TaskCounts security.join_file:JoinFile
     storage.wal:LogEnd environment.runtime_env:(MainProgram|Setup|RuntimeEnv|_VersionHeader) dask_values:StoredValue
+    spec.checkpoints:(CheckpointContext|ResumePoint)
 """
 ENUMS = r"""
     replies:\w+Change segment:\w+Kind cli.options:OutputFormat discovery.process:ProcessState
@@ -45,6 +46,7 @@ CONSTANTS = r"""
     monitoring.metrics:OTHER output.store:(STDERR|STDOUT)
     rules.request_ids:OWNER_SEPARATOR
     spec.arrays:SLURM_\w+ spec.task_variables:(NOT_IN_BACKUP|BACKGROUND_JOB) spec.attempt_stats:(STAGING|STORING)
+    spec.checkpoints:IN_CHUNK
     spec.file_names:(MAP_INPUT|PINNED_PREFIX|PROJECT|STDIN|RUNTIME_ENV|INDEX_SEPARATOR)
     security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)
     scheduler.status:REMOVED

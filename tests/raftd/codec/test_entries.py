@@ -45,6 +45,7 @@ from raftd.scheduler.state.commands import (
     RemoveBlobName,
     Retry,
     RevokeInvitation,
+    SetCheckpoint,
     SetDecommissioning,
     SetEligibility,
     SetLabels,
@@ -238,6 +239,9 @@ COMMANDS: list[Command] = [
     SetDecommissioning("n1", decommissioning=True),
     CountUnderReplicatedOutput("n1", count=2, count_before=1),
     SetPaused(paused=True, job_id=3, by="anna"),
+    SetCheckpoint(task_id=17, token=TOKEN, number=2**64 - 1, digest=REF.digest, is_object=True),
+    Retry(task_id=17, request_id="id", digest=b"", created_ms=0, fresh=True),
+    Retry(task_id=17, request_id="id", digest=b"", created_ms=0, files=(("a", REF.digest),), resume=True),
 ]
 
 

@@ -48,6 +48,7 @@ from raftd.scheduler.state.commands import (
     RecordBlob,
     RegisterNode,
     RevokeInvitation,
+    SetCheckpoint,
     SetDecommissioning,
     SetEligibility,
     SetLabels,
@@ -72,6 +73,7 @@ from raftd.scheduler.state.model import (
     NodeRole,
     Schedule,
     StopReason,
+    Task,
     TaskSpec,
     TaskState,
 )
@@ -114,6 +116,7 @@ _STORES = range(14)
 _U32, _U64 = (1 << 32) - 1, (1 << 64) - 1
 _INVALID_BLOB = BlobRef("no", 1)
 _PAYLOADS = (None, None, BlobRef("a1" * 32, 5_000), BlobRef("b2" * 32, 9_000))
+_CHECKPOINTS = tuple(BlobRef(f"c{number}" * 32, 100) for number in range(3))
 
 _RESOURCES = (
     Resources(3072),
@@ -238,6 +241,8 @@ class HistoryGenerator:
         if rng.random() < 0.4:
             view = PlanningView(state, InFlight())
             commands += plan(view, Observations(), max(self._now_ms, state.cluster_time_ms))
+        if state.format >= 11 and rng.random() < 0.3:
+            commands = (*commands, *self._save_checkpoint(state))
         if self._upgrades_early and state.format < FORMAT:
             commands += (UseFormat(FORMAT),)
         is_extreme = self._extreme_clock and rng.random() < 0.05
@@ -466,6 +471,9 @@ class HistoryGenerator:
     def _retry(self, state: State) -> Command:
         rng = self._rng
         request_id = f"r{rng.randrange(20)}"
+        saved = [task for task in state.tasks.values() if task.checkpoint and task.state.unsuccessful]
+        if saved and rng.random() < 0.7:
+            return self._retry_saved(request_id, rng.choice(saved), self._uploads(state))
         fixable = [task for task in state.tasks.values() if task.spec.files and task.state.unsuccessful]
         if state.format >= 9 and fixable and rng.random() < 0.7:
             task, files = rng.choice(fixable), self._uploads(state)
@@ -479,6 +487,22 @@ class HistoryGenerator:
         memory_mib = 64 if 0.4 < roll < 0.6 else 0
         run_timeout_ms = (0 if roll < 0.3 else 5_000) if state.format >= 10 and 0.2 < roll < 0.5 else None
         return job_retry(request_id, job_id, memory_mib=memory_mib, run_timeout_ms=run_timeout_ms)
+
+    def _retry_saved(self, request_id: str, task: Task, files: tuple[tuple[str, str], ...]) -> Command:
+        """Retry a task that has a checkpoint, or its job."""
+        rng = self._rng
+        files, fresh, resume = files if task.spec.files else (), rng.random() < 0.4, rng.random() < 0.4
+        if task.job_id is None or rng.random() < 0.3:
+            return task_retry(request_id, task.id, files=files, fresh=fresh, resume=resume)
+        return job_retry(request_id, task.job_id, files=files, fresh=fresh, resume=resume)
+
+    def _save_checkpoint(self, state: State) -> tuple[Command, ...]:
+        """Usually store a blob, and make it a checkpoint. Tasks may also use it as an input or a result."""
+        rng = self._rng
+        task_id, _, token = self._attempt(state)
+        ref = rng.choice((*_CHECKPOINTS * 3, BlobRef("ab" * 32, 7), _INVALID_BLOB))
+        save = SetCheckpoint(task_id, token, rng.choice((0, 1, 2, 3, _U64)), ref.digest, rng.random() < 0.5)
+        return (RecordBlob(ref, ("n1", "n2")), save) if rng.random() < 0.8 else (save,)
 
     def _purge(self, state: State) -> Command:
         rng = self._rng

@@ -67,6 +67,7 @@ def check(state: State) -> None:
     _check_invitations(state)
     _check_locations(state)
     _check_payloads(state, tasks)
+    _check_checkpoints(state, tasks)
 
 
 def check_entry(state: State, effects: Sequence[object], last_token: FencingToken) -> FencingToken:
@@ -621,6 +622,7 @@ def _check_indexes(state: State, tasks: Tasks) -> None:
     actual = state.indexes
     for name in (
         "paused",
+        "checkpointed",
         "unfinished_jobs",
         "delayed",
         "dependents",
@@ -743,6 +745,20 @@ def _check_payloads(state: State, tasks: Tasks) -> None:
     for key, record in state.blobs.items():
         is_used = key in state.indexes.blob_refcounts  # a name or an input file can have the same digest
         _require(not record.is_payload or is_used, "PayloadsRetained", "nothing needs {}", record)
+
+
+def _check_checkpoints(state: State, tasks: Tasks) -> None:
+    """CheckpointsRetained: a task's checkpoint is from one of its attempts, and pinned until it succeeds."""
+    for task in tasks.values():
+        if (checkpoint := task.checkpoint) is None:
+            is_valid = not task.first_checkpoint_attempt or task.state is TaskState.SUCCEEDED
+        else:
+            is_valid = (
+                task.state is not TaskState.SUCCEEDED
+                and 0 < task.first_checkpoint_attempt <= checkpoint.attempt <= task.attempts[-1].number
+                and blob_key(checkpoint.blob.digest) in state.indexes.blob_refcounts
+            )
+        _require(is_valid, "CheckpointsRetained", "t{} is {}", task.id, task)
 
 
 def _check_unique_members(state: State) -> None:

@@ -287,6 +287,32 @@ def test_histories_cover_prefetch_transitions() -> None:
 
 
 @pytest.mark.ci
+def test_histories_cover_checkpoint_transitions() -> None:
+    # Each is the task's old state, its new state, and what became of its checkpoint.
+    missing = {
+        "running, running, replaced",
+        "running, pending, kept",
+        "running, succeeded, dropped",
+        "failed, pending, kept",
+        "failed, pending, dropped",
+    }
+    for seed in range(2_000):
+        machine = bootstrap_machine()
+        generator = HistoryGenerator(seed)
+        state = machine.state
+        for index in range(FIRST_INDEX, 100):
+            before = [task for task in state.tasks.values() if task.checkpoint]
+            apply_entry(machine, index, generator.entry(state))
+            for old in before:
+                if (task := state.tasks.get(old.id)) is not None:
+                    change = {old.checkpoint: "kept", None: "dropped"}.get(task.checkpoint, "replaced")
+                    missing.discard(f"{old.state.name}, {task.state.name}, {change}".lower())
+        if not missing:
+            return
+    raise AssertionError(f"no history reached these cases: {missing}")
+
+
+@pytest.mark.ci
 def test_histories_cover_membership_changes() -> None:
     cases: set[str] = set()
     rejection_codes: set[str] = set()

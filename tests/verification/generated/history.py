@@ -35,6 +35,7 @@ from raftd.node.clock import ClusterClock, SystemClock
 from raftd.node.member_directory import MemberDirectory
 from raftd.pb import admin_pb2, blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
+from raftd.rpc.authentication.tokens import AttemptId
 from raftd.rpc.grpc_status import local_context
 from raftd.rpc.permissions import PERMISSIONS, AccessRole
 from raftd.rpc.principal import Principal, set_principal
@@ -53,6 +54,7 @@ from raftd.scheduler.state.commands import (
     OccupyNew,
     RecordBlob,
     Retry,
+    SetCheckpoint,
     SetEligibility,
     SetPriority,
     Submit,
@@ -70,7 +72,7 @@ from raftd.services.member_service import ServingMember
 from raftd.services.scheduler import attempt_list
 from raftd.services.scheduler import service as task_calls
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.records import BlobRef
+from raftd.spec.records import BlobRef, FencingToken
 from raftd.wire.stream import MAX_MESSAGE_BYTES
 from tests.raftd.scheduler import invariants
 from tests.raftd.scheduler.histories import (
@@ -271,6 +273,7 @@ class GeneratedHistory:
             Occupy(3, "n2", 1, 0),
             Vacate(2, 1, second, AttemptOutcome.SUCCEEDED, None, None, ("n1",)),
             RecordBlob(BlobRef("d" * 64, 7), ("n1",)),
+            SetCheckpoint(2, second, 1, _FILES[0][1].digest, is_object=True),
             SetPriority(priority=1, job_id=1),
             SetEligibility("n1", Eligibility.DRAINING),
             INVITE_WORKERS,
@@ -427,11 +430,20 @@ class GeneratedHistory:
         method = self._rng.choice(self._rng.choice((METHODS, submitting)))
         allowed = [
             principal
-            for principal in PRINCIPALS
+            for principal in (*PRINCIPALS, self._attempt_principal())
             if principal.role in PERMISSIONS[f"{method.containing_service.name}/{method.name}"]
         ]
         request = self._values.request(GetMessageClass(method.input_type))
         await self._call(method, request, self._rng.choice(allowed))
+
+    def _attempt_principal(self) -> Principal:
+        """Return a running attempt as a caller, or one that has finished since it was authenticated."""
+        callers = [
+            (row.task.spec.owner, AttemptId(row.task.id, row.attempt.token))
+            for row in queries.executing_rows(self._state)
+        ]
+        owner, attempt = self._rng.choice([*callers, ("anna", AttemptId(1, FencingToken(1, 0)))])
+        return Principal(AccessRole.ATTEMPT, f"t{attempt.task_id}", owner, attempt=attempt)
 
     async def _read_everything(self) -> None:
         """Send every RPC that a viewer may use, for every task and job."""

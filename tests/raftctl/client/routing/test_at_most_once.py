@@ -64,6 +64,7 @@ IDEMPOTENT = {
     "RenewReplicas",
     "Decommission",
     "Cancel",  # has no effect on a finished task
+    "SetCheckpoint",  # the save number keeps it from undoing a later save
     "StopInterpreters",  # the executor has shut down permanently
     "HandOffOutput",  # duplicate output is stored once
     "IssueCertificate",  # a rejoining worker gets the same response
