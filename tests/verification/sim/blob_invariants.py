@@ -122,6 +122,12 @@ class BlobInvariants:
                 return False
         return True
 
+    def is_retained(self, digest: str) -> bool:
+        """Return whether a blob has a record, and a location with an intact replica unless a fault destroyed one."""
+        record = next((record for record in self.records if record.ref.digest == digest), None)
+        was_destroyed = any(digest == destroyed for _, destroyed in self._destroyed_at_s)
+        return record is not None and (was_destroyed or bool(self._intact_nodes(digest, record.locations)))
+
     def stranded_digests(self) -> set[str]:
         """Return the blobs whose only location is a lost disk, because others were destroyed or never existed."""
         destroyed_counts = Counter(digest for _, digest in self._destroyed_at_s)

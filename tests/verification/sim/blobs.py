@@ -173,26 +173,33 @@ class NodeBlobs:
 
     # Stand-ins for ``raftd.services.blobs.BlobsService``.
 
+    async def put_for_client(self, data: bytes) -> None:
+        """Store a blob like the Put RPC. Unlike an attempt's result, it is not pinned."""
+        (ref,), locations = await self.cluster.writer.store([data])
+        await self._record_blob(ref, locations, 0)
+
     async def _record_blob(self, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
-        reply = await self._propose(RecordBlob(ref, tuple(locations), task_id))
+        reply = await self.propose(RecordBlob(ref, tuple(locations), task_id))
         assert isinstance(reply, Recorded), reply
         if locations and not reply.locations:
             raise Unavailable("all replica locations have left the cluster")
 
     async def _report_replicas(self, report: ReplicaReport) -> None:
-        await self._propose(report)
+        await self.propose(report)
 
     async def _write_barrier(self) -> None:
-        await self._propose(DeleteBlobs(()))
+        await self.propose(DeleteBlobs(()))
         await self._host.node.read_barrier(timeout=REQUEST_TIMEOUT_S)
 
-    async def _propose(self, command: Command) -> Reply:
-        async def propose(leader: SimulatedNode) -> Reply:
+    async def propose(self, command: Command) -> Reply:
+        """Forward a command to the leader."""
+
+        async def handler(leader: SimulatedNode) -> Reply:
             return (await leader.node.propose([command], timeout=REQUEST_TIMEOUT_S))[0]
 
         if not (leader := self._host.members.name_of(self._host.node.leader)):
             raise NoLeader("no leader is known")
-        return await self._call(leader, propose)
+        return await self._call(leader, handler)
 
     # Methods of ``raftd.blobs.protocols.PeerBlobs``. All chunks are sent in one message.
 

@@ -70,6 +70,7 @@ class Client:
         self._client_id = client_id
         self._rng = Random(f"{world.plan.seed}/client/{client_id}")
         self._parent_rng = Random(f"{world.plan.seed}/parents/{client_id}")  # keeps other choices stable
+        self._checkpoint_rng = Random(f"{world.plan.seed}/resume/{client_id}")  # likewise
         self._request_count = 0
         self._created_s: dict[str, float] = {}
         """Request id -> creation time, for ids that are sent with their age."""
@@ -91,7 +92,9 @@ class Client:
 
     async def _send_random_request(self) -> None:
         roll = self._rng.randrange(10)
-        if self._world.plan.job_control and self._rng.random() < 0.35:
+        if (retry := self._new_checkpoint_retry()) is not None:
+            await self._submit(retry, retry_rejections=False)
+        elif self._world.plan.job_control and self._rng.random() < 0.35:
             await self._send_job_control()
         elif self._world.plan.constraints and self._rng.random() < 0.3:
             await self._send_graph_retry_or_purge()
@@ -244,6 +247,19 @@ class Client:
             return spec
         parent = host.state.tasks[self._parent_rng.choice(running)]
         return replace(spec, parent_id=parent.id, parent_attempt=parent.attempts[-1].number)
+
+    def _new_checkpoint_retry(self) -> Retry | None:
+        """Sometimes retry an unsuccessful task that has a checkpoint, or its job. Random retries rarely hit one."""
+        rng, host = self._checkpoint_rng, self._world.machines[self._target - 1].host
+        if host is None or rng.random() < 0.8:
+            return None
+        tasks = [host.state.tasks[task_id] for task_id in host.state.indexes.checkpointed]
+        if not (tasks := [task for task in tasks if task.state.unsuccessful]):
+            return None
+        task, fresh = rng.choice(tasks), rng.random() < 0.4
+        task_id, job_id = (None, task.job_id) if task.job_id and rng.random() < 0.5 else (task.id, None)
+        digest = retry_digest(task_id, job_id, fresh=fresh)
+        return Retry(task_id, self._new_id(), digest, 0, job_id, fresh=fresh)
 
     def _new_array(self, size: int, max_failures: int = 0, max_running: int = 0) -> ArrayRange:
         """Return an array of at most ``array_window`` tasks, because the reference model omits unmaterialized tasks."""

@@ -1,7 +1,7 @@
 """Simulated slot processes and their supervisor.
 
 They belong to a machine and outlive ``raftd``. ``tests.verification.sim.slots`` connects them to the real ``SlotPool``.
-An attempt only fetches its payload, consumes time and returns blobs.
+An attempt only fetches its payload, consumes time and returns blobs. ``checkpoints`` adds its saves.
 """
 
 from __future__ import annotations
@@ -224,6 +224,7 @@ class SlotProcess(FakeProcess):
             self.frames.append(StoreBlob(f"{request.token} {name}", name.encode()))
             self.on_sent()
         self.on_begin(request, duration_s)
+        self._supervisor.on_begin(self, request, duration_s)
         self._hit_failpoint("begin")
 
     def _finish(self, request: RunRequest, outcome: Outcome = "succeeded") -> None:
@@ -320,6 +321,7 @@ class Supervisor:
         missing_module: if set, every Python task fails because this module is missing.
         is_disk_full: whether attempts are refused, because their inputs do not fit.
         fails: selects attempts that fail after ``failure_s``.
+        on_begin: like ``SlotProcess.on_begin``, for all slots.
     """
 
     def __init__(
@@ -332,6 +334,7 @@ class Supervisor:
         self.fails: Callable[[RunRequest], bool] = lambda _: False
         self.is_disk_full: Callable[[], bool] = lambda: False
         self.failure_s = 0.001
+        self.on_begin: Callable[[SlotProcess, RunRequest, float], None] = lambda *_: None
         self.clock = clock
         self.rng = rng
         self.running = running

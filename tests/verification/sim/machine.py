@@ -567,6 +567,7 @@ class Machine:
             world.loop, self.clock, Random(f"{world.plan.seed}/slots/{store_id}"), world.running, world.trace
         )
         self.supervisor.blobs = world.plan.blobs
+        self.supervisor.on_begin = partial(world.checkpoints.on_begin, self)
         self.host: SimulatedNode | None = None
         self.start_count = 0
         self.corrupted = False

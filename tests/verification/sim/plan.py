@@ -91,6 +91,7 @@ class Plan:
         max_task_ms: maximum task duration.
         blobs: probability that an attempt returns a blob, and that it returns a file. 0 also disables blob repair and
             garbage collection.
+        checkpoints: probability that a task saves checkpoints.
         constraints: whether clients use dependencies, delays, required labels and multi-slot tasks, and retry or purge
             finished tasks.
         shared_resources: whether tasks request memory, GPUs and named limits, with each client as a separate owner.
@@ -109,6 +110,7 @@ class Plan:
     payload_bytes: int = 0
     max_task_ms: int = 1_000
     blobs: float = 0.0
+    checkpoints: float = 0.0
     constraints: bool = False
     shared_resources: bool = False
     job_control: bool = False
@@ -309,6 +311,7 @@ def _generate_base_plan(seed: int) -> Plan:
         payload_bytes=rng.choice((0, 1_500, 6_000)),
         max_task_ms=rng.choice((300, 1_000, 3_000, 7_000)),
         blobs=0.2,
+        checkpoints=0.4,
         election_ticks=rng.choice((8, 8, 8, 5)),
         heartbeat_ticks=rng.choice((2, 2, 1)),
         pre_vote=rng.random() < 0.85,

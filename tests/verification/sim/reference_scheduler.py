@@ -32,6 +32,7 @@ from raftd.scheduler.state.commands import (
     Purge,
     RegisterNode,
     Retry,
+    SetCheckpoint,
     SetEligibility,
     SetLabels,
     SetPaused,
@@ -99,6 +100,8 @@ class _Task:
         oom_limits: its concurrency limits by machine, when its latest attempt was assigned.
         attempt_count, failed_attempts: how many attempts it was assigned, and which of them did not succeed.
         is_detached: whether its parent no longer matters, because of a retry or because the parent was purged first.
+        has_checkpoint: whether a save was accepted since the task last started over.
+        fresh_attempts: the numbers of its first attempt, and of the first after each retry with ``fresh``.
     """
 
     id: int
@@ -118,6 +121,8 @@ class _Task:
     attempt_count: int = 0
     failed_attempts: set[int] = field(default_factory=set)
     is_detached: bool = False
+    has_checkpoint: bool = False
+    fresh_attempts: list[int] = field(default_factory=lambda: [1])
 
 
 @dataclass(slots=True)
@@ -155,6 +160,8 @@ class ReferenceScheduler:
         self._stops: dict[FencingToken, StopReason] = {}
         self._new_files: dict[int, tuple[tuple[str, str], ...]] = {}
         """The files that a retry in progress gives to each task."""
+        self._fresh_targets: dict[str, range] = {}
+        """The tasks of each retry in progress that has ``fresh``, by request id."""
         self._allowed_requeues: Counter[int] = Counter()
         """Task -> pending retries of the task or its job, minus its requeues. Empty if no retry is pending."""
         self._format = BASE_FORMAT
@@ -198,6 +205,7 @@ class ReferenceScheduler:
         for task in self._cancelled:
             self._require_cause(task, results)
         self._apply_requeues(effects)
+        self._fresh_targets = {key: ids for key, ids in self._fresh_targets.items() if key in state.retries}
         if not state.retries:
             self._new_files.clear()
             self._allowed_requeues.clear()
@@ -205,6 +213,10 @@ class ReferenceScheduler:
     def is_purged(self, task_id: int) -> bool:
         """Return whether a client purged the task's record."""
         return self._tasks[task_id].purged
+
+    def first_attempt_since_fresh(self, task_id: int, attempt: int) -> int:
+        """Return the earliest attempt from whose checkpoint ``attempt`` may resume."""
+        return max(number for number in self._tasks[task_id].fresh_attempts if number <= attempt)
 
     # Effects.
 
@@ -385,6 +397,9 @@ class ReferenceScheduler:
         elif isinstance(command, Purge):
             if isinstance(reply, Purged):
                 self._record_purge(command, reply, state)
+        elif isinstance(command, SetCheckpoint):
+            if not isinstance(reply, Rejection):
+                self._tasks[command.task_id].has_checkpoint = True
         else:
             self._apply_operator_command(command, reply)
 
@@ -464,6 +479,8 @@ class ReferenceScheduler:
         self._allowed_requeues.update(reply.task_ids)
         if command.files:
             self._new_files.update(dict.fromkeys(reply.task_ids, command.files))
+        if command.fresh:
+            self._fresh_targets[command.request_id] = reply.task_ids
         self._trace.count("task retried" if command.job_id is None else "job retried")
 
     def _apply_requeues(self, effects: Sequence[object]) -> None:
@@ -492,11 +509,25 @@ class ReferenceScheduler:
             self._trace.count("upload replaced")
         if actual.spec.files != task.spec.files:
             raise ModelViolation("AckedDurable", f"t{task.id} was requeued without {task.spec.files}")
+        self._requeue_checkpoint(task, actual)
         task.is_detached = True
         task.after, task.paused, task.released_ms = actual.after, actual.spec.paused, self._now_ms
         if task.job_id is not None:
             self._jobs[task.job_id].unfinished_count += 1
             self._jobs[task.job_id].finished_ms = 0
+
+    def _requeue_checkpoint(self, task: _Task, actual: Task) -> None:
+        """Check that a requeued task keeps its checkpoint, unless a retry with ``fresh`` targets it."""
+        is_fresh = any(task.id in task_ids for task_ids in self._fresh_targets.values())
+        if task.has_checkpoint:
+            self._trace.count("checkpoint dropped by a retry" if is_fresh else "checkpoint kept by a retry")
+        if is_fresh:
+            task.has_checkpoint = False
+            task.fresh_attempts.append(task.attempt_count + 1)
+        if (actual.checkpoint is not None) != task.has_checkpoint:
+            raise ModelViolation(
+                "CheckpointCurrent", f"t{task.id} was requeued with {actual.checkpoint}, and {is_fresh=}"
+            )
 
     def _record_task(
         self, task_id: int, spec: TaskSpec, after: tuple[Dependency, ...], job_id: int | None

@@ -58,12 +58,16 @@ class _AcceptedRequest:
 
 
 class SchedulerInvariants:
-    """Tracks and checks the expected state of tasks, slots and requests in one run."""
+    """Tracks and checks the expected state of tasks, slots and requests in one run.
+
+    Attributes:
+        reference: the model of dependencies, placement and retries.
+    """
 
     def __init__(self, plan: Plan, trace: Trace) -> None:
         self._plan = plan
         self._trace = trace
-        self._reference = ReferenceScheduler(plan.settings, trace)
+        self.reference = ReferenceScheduler(plan.settings, trace)
         self._states: dict[int, TaskState] = {}
         self._counts: Counter[TaskState] = Counter()
         self._requeue_count = 0
@@ -118,7 +122,7 @@ class SchedulerInvariants:
                 self._trace.count("merged submissions")
             self._check_replies(entry, commands, replies, freed)
             results = tuple(zip(commands, replies, strict=True))
-            self._reference.on_applied(results, effects, batch.header.cluster_time_ms, state)
+            self.reference.on_applied(results, effects, batch.header.cluster_time_ms, state)
             self._count_completed_retries(entry, state)
         for task_state in (TaskState.PENDING, TaskState.PREFETCHED, TaskState.RUNNING):
             if self._counts[task_state] != state.indexes.count(task_state):
@@ -155,7 +159,7 @@ class SchedulerInvariants:
                 )
             queue = self._prefetch_queues.setdefault(slot, [])
             queue.append(token)
-            if len(queue) > self._reference.settings.prefetch_depth:
+            if len(queue) > self.reference.settings.prefetch_depth:
                 raise ModelViolation("WithinLimits", f"{len(queue)} attempts are prefetched on {slot}")
             self._set_state(task.id, TaskState.PREFETCHED)
             self._trace.count("prefetched")
@@ -365,7 +369,7 @@ class SchedulerInvariants:
                 )
             for task_id in reply.task_ids:
                 task = state.tasks.get(task_id)
-                if self._reference.is_purged(task_id):
+                if self.reference.is_purged(task_id):
                     if task is not None:
                         raise ModelViolation(
                             "TasksConserved", f"t{task_id} was purged, but the state has {task}"

@@ -18,6 +18,7 @@ from raftd.scheduler.state.model import TaskState
 from tests.raftd.raft.safety import Violation
 from tests.raftd.scheduler import invariants as state_invariants
 from tests.verification.sim.blob_invariants import BlobInvariants
+from tests.verification.sim.checkpoints import CheckpointingTasks
 from tests.verification.sim.clients import Client
 from tests.verification.sim.executor import RunningAttempts
 from tests.verification.sim.faults import FaultInjector
@@ -76,6 +77,7 @@ class SimulatedWorld:
         self.network = Network(self.loop, Random(f"{plan.seed}/network"), self.trace)
         self.running = RunningAttempts(self._on_overlap)
         self.blob_invariants = BlobInvariants(self)
+        self.checkpoints = CheckpointingTasks(self)
         self.files = TemporaryDirectory(
             prefix="raftd-sim-", dir=_TMPFS if os.access(_TMPFS, os.W_OK) else None
         )
@@ -284,6 +286,7 @@ class SimulatedWorld:
         self.loop.callback_failed = lambda _: None
         for host in self.hosts:
             host.process.kill()
+        self.checkpoints.process.kill()
         tasks = asyncio.all_tasks(self.loop)
         for task in tasks:
             task.cancel()
