@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.verification.mutants import (
     authorization,
     blobs,
+    checkpoints,
     clients,
     elections,
     membership,
@@ -26,6 +27,7 @@ MUTANTS = (
     *recovery.MUTANTS,
     *scheduling.MUTANTS,
     *scheduler_rules.MUTANTS,
+    *checkpoints.MUTANTS,
     *clients.MUTANTS,
     *authorization.MUTANTS,
 )
