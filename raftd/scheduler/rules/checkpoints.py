@@ -21,6 +21,8 @@ from raftd.spec.file_names import files_for
 
 def set_checkpoint(ctx: ApplyContext, command: SetCheckpoint) -> Reply:
     """Replace a task's checkpoint. Idempotent until the next save."""
+    if command.number < 0:  # no response could carry it
+        return Rejection("invalid_request", f"invalid save number {command.number}")
     state = ctx.state
     task = state.tasks.get(command.task_id)
     if task is None or (attempt := task.current) is None or attempt.token != command.token:

@@ -192,6 +192,11 @@ def test_unknown_or_lost_blob_is_rejected() -> None:
         assert world.expect_rejection(world.save_command(task_id, digest, 2)) == "blob_not_found"
 
 
+def test_negative_save_number_is_rejected() -> None:
+    world = World()
+    assert world.expect_rejection(world.upload(world.start(), FIRST, -1)) == "invalid_request"
+
+
 def test_format_10_rejects_checkpoint_commands() -> None:
     world = World()
     save = world.save_command(world.start(), FIRST)
