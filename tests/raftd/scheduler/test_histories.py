@@ -263,7 +263,7 @@ def test_histories_cover_prefetch_transitions() -> None:
         "cancelled, lost",
     }
     # The listed seeds cover all cases. The range is a fallback for when the generator changes.
-    for seed in (1, 37, 49, 118, 122, 136, 265, 803, *range(2_000)):
+    for seed in (0, 28, 32, 43, 79, 131, *range(2_000)):
         machine = bootstrap_machine()
         generator = HistoryGenerator(seed)
         state = machine.state
@@ -296,7 +296,7 @@ def test_histories_cover_checkpoint_transitions() -> None:
         "failed, pending, kept",
         "failed, pending, dropped",
     }
-    for seed in range(2_000):
+    for seed in (0, 1, 20, 31, *range(2_000)):
         machine = bootstrap_machine()
         generator = HistoryGenerator(seed)
         state = machine.state
