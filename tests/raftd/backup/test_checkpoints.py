@@ -21,7 +21,7 @@ from raftd.wire.backup_archive import check_backup
 from tests.raftd.backup.contents import read_contents
 from tests.raftd.blobs.fakes import FakeMember
 from tests.support.backups import NODES, BackupSource
-from tests.verification.sim.loop import SimulatedLoop
+from tests.verification.sim.loop import SimulatedLoop, sleep
 
 pytestmark = pytest.mark.ci
 
@@ -91,16 +91,16 @@ def test_slow_backup_has_checkpoint_that_was_replaced_meanwhile(
 ) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.save(1, data, locations)
-        await asyncio.sleep(GRACE_S)  # the replicas are no longer new
+        await sleep(GRACE_S)  # the replicas are no longer new
         backup = await cluster.begin_backup()
         await cluster.save(1, data + b"second", locations)
         await cluster.save(1, data + b"third", locations)
-        await asyncio.sleep(COLLECTED_AFTER_S)
+        await sleep(COLLECTED_AFTER_S)
         assert not cluster.network.locations(data + b"second")
 
         await cluster.finish_backup(backup)
         cluster.assert_backup_has_checkpoint(data)
-        await asyncio.sleep(COLLECTED_AFTER_S)
+        await sleep(COLLECTED_AFTER_S)
         assert not cluster.network.locations(data)
 
     run(scenario)
@@ -111,11 +111,11 @@ def test_abandoned_backup_releases_checkpoint_of_succeeded_task(run: Run) -> Non
         await cluster.save(1, FILE, ("n2",))
         backup = await cluster.begin_backup()
         cluster.world.vacate(1)
-        await asyncio.sleep(COLLECTED_AFTER_S)
+        await sleep(COLLECTED_AFTER_S)
         assert cluster.network.locations(FILE)
 
         await backup.aclose()
-        await asyncio.sleep(COLLECTED_AFTER_S)
+        await sleep(COLLECTED_AFTER_S)
         assert not cluster.network.locations(FILE)
 
     run(scenario)
@@ -127,7 +127,7 @@ def test_one_reachable_replica_suffices(run: Run) -> None:
         cluster.network.frozen.add("n2")
         backup = await cluster.begin_backup()
         await cluster.save(1, PACKED, ("n1", "n3"))
-        await asyncio.sleep(COLLECTED_AFTER_S)
+        await sleep(COLLECTED_AFTER_S)
         await cluster.finish_backup(backup)
         cluster.assert_backup_has_checkpoint(FILE)
 
@@ -148,7 +148,7 @@ def test_missing_replica_does_not_stop_other_renewals(
         cluster.world.vacate(1)
         cluster.world.vacate(2)
         cluster.delete_replica("n2", first)
-        await asyncio.sleep(COLLECTED_AFTER_S)
+        await sleep(COLLECTED_AFTER_S)
         await cluster.finish_backup(backup)
         cluster.assert_backup_has_checkpoint(b"first", task_id=1)
         cluster.assert_backup_has_checkpoint(b"second", task_id=2)
@@ -164,7 +164,7 @@ def test_deleted_checkpoint_fails_backup_unless_allowed(run: Run, data: bytes, a
         backup = await cluster.begin_backup(allow_missing=allow_missing)
         await cluster.save(1, b"newer", ("n2",))
         cluster.network.partitioned.add("n2")  # it receives no renewals
-        await asyncio.sleep(COLLECTED_AFTER_S)
+        await sleep(COLLECTED_AFTER_S)
         cluster.network.partitioned.clear()
 
         if allow_missing:
