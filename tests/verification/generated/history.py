@@ -437,12 +437,12 @@ class GeneratedHistory:
         await self._call(method, request, self._rng.choice(allowed))
 
     def _attempt_principal(self) -> Principal:
-        """Return a running attempt as a caller, or one that has finished since it was authenticated."""
+        """Return a running attempt as a caller, or one whose task was purged since it was authenticated."""
         callers = [
             (row.task.spec.owner, AttemptId(row.task.id, row.attempt.token))
             for row in queries.executing_rows(self._state)
         ]
-        owner, attempt = self._rng.choice([*callers, ("anna", AttemptId(1, FencingToken(1, 0)))])
+        owner, attempt = self._rng.choice([*callers, ("anna", AttemptId(0, FencingToken(1, 0)))])
         return Principal(AccessRole.ATTEMPT, f"t{attempt.task_id}", owner, attempt=attempt)
 
     async def _read_everything(self) -> None:
