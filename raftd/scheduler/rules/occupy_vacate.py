@@ -144,9 +144,6 @@ OOM_ALONE_CRASH_LIMIT = 2
 MAX_LEASE_EXPIRIES = 20
 """Bounds the reruns of a task that causes the expiries itself, for example by starving its node."""
 
-PERMANENT_FAILURES = (ReasonCode.OUTPUTS_NOT_STORED, ReasonCode.RESULT_TOO_LARGE)
-"""The task's code succeeded, and a retry would redo its work only to fail in the same way."""
-
 OOM_BACKOFF_FIRST_MS = 1_000
 REQUEUE_BACKOFF_FIRST_MS = 200
 REQUEUE_BACKOFF_MAX_MS = 10_000
@@ -207,7 +204,7 @@ def settle(
         return Settlement(TaskState.PENDING, charge, 0)
     if charge is Charge.FAILURE:
         failures = task.failures + 1
-        if failures > task.spec.retries or (code_of(reason) in PERMANENT_FAILURES and ctx.state.format >= 11):
+        if failures > task.spec.retries or (_is_permanent(reason) and ctx.state.format >= 11):
             code = ReasonCode.RUN_TIMEOUT if outcome is AttemptOutcome.TIMED_OUT else ReasonCode.TASK_ERROR
             return Settlement(TaskState.FAILED, charge, 0, reason or Reason.of(code))
         backoff = task.spec.backoff or Backoff()
@@ -228,6 +225,11 @@ def settle(
         splitmix64(random_u64, task.id),
     )
     return Settlement(TaskState.PENDING, charge, delay_ms)
+
+
+def _is_permanent(reason: Reason | None) -> bool:
+    """Return whether the task's code succeeded, so that a retry would redo its work only to fail in the same way."""
+    return code_of(reason) in (ReasonCode.OUTPUTS_NOT_STORED, ReasonCode.RESULT_TOO_LARGE)
 
 
 def _lacks_space(ctx: ApplyContext, outcome: AttemptOutcome, reason: Reason | None) -> bool:
