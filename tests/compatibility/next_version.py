@@ -72,7 +72,7 @@ _FIELD_EDITS = (
     ),
     _insert_before(_TASKS, "    @property\n    def attempts_since_retry", "    last_slot_pid: int = 0\n"),
     _insert_after("raftd/codec/api.py", '{"id": "task_id"},\n    only_record=[', '"last_slot_pid",'),
-    _insert_before("raftd/scheduler/rules/occupy_vacate.py", "    if output_files and settled.", _GATED_RULE),
+    _insert_before("raftd/scheduler/rules/occupy_vacate.py", "    if output_files:\n", _GATED_RULE),
     _insert_before(_TASKS, "class Attempt(Record):", '    note: str = ""\n'),
 )
 _COMMAND_EDITS = (

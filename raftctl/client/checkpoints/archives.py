@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+from raftctl.base.hints import prog
 from raftd import errors
 from raftd.base.paths import exists, is_dir, is_file, is_symlink, lexists
 from raftd.spec.file_names import from_utf8
@@ -73,7 +74,8 @@ def unpack(
         if Path(name) not in protected:
             raise errors.Rejected(
                 f"{name} is both in the checkpoint and in a directory that a retry has replaced",
-                "remove it from that directory and retry with --in and --resume; or retry with --fresh",
+                f"remove it from that directory, then {prog()} retry ID --in DIR --resume; "
+                f"to start over: {prog()} retry --fresh ID",
             )
         skipped.append(name)
         return None

@@ -24,7 +24,7 @@ from raftctl.discovery.process import identify
 from raftd.base import capacity, last_error
 from raftd.errors import ExitCode
 from raftd.pb.admin_pb2 import PeerProgress
-from raftd.pb.scheduler_pb2 import TASK_STATE_CANCELLED, TASK_STATE_FAILED
+from raftd.pb.scheduler_pb2 import TASK_STATE_FAILED
 from raftd.scheduler.state.commands import SetCheckpoint, SetEligibility
 from raftd.scheduler.state.model import Eligibility
 from raftd.spec.records import FencingToken
@@ -426,7 +426,7 @@ def test_low_space_warning_includes_cancelled_tasks_checkpoints(
         token = FencingToken(sent.epoch, sent.counter)
         cluster.propose(SetCheckpoint(number, token, 1, cluster.put_blob(bytes([number]) * 100), False))
         assert cli("cancel", f"t{number}").code == 0
-        cluster.finish_task(f"t{number}", TASK_STATE_CANCELLED)
+        assert cli("wait", f"t{number}").code == ExitCode.TASK_FAILED
     cluster.nodes["n1"].override_response("NodeInfo", disk_free_bytes=999, disk_total_bytes=10_000)
 
     _, retained = [

@@ -315,5 +315,6 @@ class FakeSmallBlobs(BlobWriter, BlobFetcher):
         return {digest: self.blobs[digest] for digest in digests if digest in self.blobs}
 
     def as_cluster_blobs(self) -> ClusterBlobs:
-        """Return a ``ClusterBlobs`` that has only a writer and a fetcher."""
-        return cast("ClusterBlobs", SimpleNamespace(writer=self, fetcher=self))
+        """Return a ``ClusterBlobs`` that has only a writer, a fetcher and a disk of unknown size."""
+        local = SimpleNamespace(disk=SimpleNamespace(probed_free_bytes=0, probed_total_bytes=0))
+        return cast("ClusterBlobs", SimpleNamespace(writer=self, fetcher=self, local=local))

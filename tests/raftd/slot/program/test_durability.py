@@ -94,7 +94,8 @@ def test_uv_cache_is_bypassed_only_if_its_metadata_is_empty(
 
 
 def write_logs(directory: Path, stdout: str, stderr: str = "") -> None:
-    launch = SimpleNamespace(request=SimpleNamespace(stdout=stdout, stderr=stderr), recode=str, umask=None)
+    request = SimpleNamespace(stdout=stdout, stderr=stderr, resume_from=None)
+    launch = SimpleNamespace(request=request, recode=str, umask=None)
     with open_log_files(cast("Launch", launch), str(directory)) as logs:
         for descriptor in logs.descriptors.values():
             os.write(descriptor, b"output")
