@@ -300,7 +300,7 @@ class LocalBlobs:
 
     @asynccontextmanager
     async def admit_partial(self, refs: Iterable[BlobRef]) -> AsyncIterator[None]:
-        """Reserve space for a failed task's files while the block stores them, because many tasks can fail at once.
+        """Reserve space for a failed task's files while the block stores them, because many tasks can fail together.
 
         Raises:
             DiskFull: new replicas would leave less free space than ``low_space_mark_bytes``.

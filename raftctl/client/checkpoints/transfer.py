@@ -41,7 +41,7 @@ def notify(text: str) -> None:
 
 
 def wait_for_space(directory: Path, size_bytes: int) -> None:
-    """Wait until this node's disk can take `size_bytes` beside the log's headroom, or raise DiskFull."""
+    """Wait until this node's disk has room for `size_bytes` and the log's headroom, or raise DiskFull."""
     needed_bytes = size_bytes + HEADROOM_BYTES
     if free_bytes(directory) >= needed_bytes:
         return

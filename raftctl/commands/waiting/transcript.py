@@ -8,7 +8,7 @@ skipped as long as the bytes match. Output often diverges, though, for example b
   task finishes (`ExactStream`).
 
 An attempt that resumes from a checkpoint replays nothing, so its output is appended, as with ``--stdout``. The command
-then fails only if redirected stdout may lack some of the earlier output.
+then fails only if redirected stdout may be missing earlier output.
 
 `raftctl.commands.waiting.follow` does the reading and printing.
 """

@@ -156,7 +156,7 @@ class Launch:
 
     @property
     def has_directory(self) -> bool:
-        """Whether the submitter has named a working directory, even if this node lacks it."""
+        """Whether the submitter has named a working directory, even if it is missing on this node."""
         return self.runtime is not None and bool(self.runtime.cwd)
 
     def recode(self, text: str) -> str:

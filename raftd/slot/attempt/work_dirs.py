@@ -5,7 +5,7 @@
 - ``TOKEN``: a program's working directory, reused by the next program if left empty.
 - ``TOKEN.result``: a result staged for the result store.
 - ``TOKEN.checkpoint``: an attempt's scratch directory for checkpoints. Interpreters have these too.
-- ``bin``: the ``raftctl`` command for programs that lack one.
+- ``bin``: the ``raftctl`` command for programs without one.
 - ``python-N``: an interpreter's directory. It holds working directories (``TOKEN``), staged blobs (``TOKEN.blob``),
   ``shared_memory`` markers (``*.shm``) and, if the task closed all sockets, the last report (``report``).
 
