@@ -718,7 +718,7 @@ class SlotCore:
                     and attempt.assignment.kind == "shell"
                     and not attempt.partial_stop
                 ):
-                    # It has timed out. Spare the slot, which stores the program's files.
+                    # Spare the slot, which stores the program's files if it has timed out.
                     self._port.kill_program(attempt)
                     self._kill_later(attempt, KILL_TIMEOUT_MS // 2)
                     return

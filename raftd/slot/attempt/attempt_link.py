@@ -77,6 +77,7 @@ class AttemptLink:
         self._token = ""
         self._keeps_partial_files = False
         self._has_complete_outputs = False  # whether its code succeeded after its run timeout
+        self._is_storing_partial = False
         self._context: TaskContext | None = None
         self._workdir = workdir or WorkDir(run_dir)
         self._interruptible = False
@@ -92,6 +93,7 @@ class AttemptLink:
         self._token = request.token
         self.checkpoint_dir = os.fsencode(f"{self.run_dir}/{request.token}.checkpoint")
         self._keeps_partial_files, self._has_complete_outputs = request.keeps_partial_files, False
+        self._is_storing_partial = False
         self.in_setup = True
         self.stopped = False
         RecordingHandler.was_received = RecordingHandler.was_ignored = False
@@ -146,6 +148,7 @@ class AttemptLink:
         """
         self.disable_interrupts()  # blob requests still notice a stop request
         if self._keeps_partial_files and (self.stopped or self._has_pending_timeout()):
+            self.consume_stop()  # sets `stopped`, so that the attempt cannot succeed without its outputs
             self._has_complete_outputs = True
             context._output_files.clear()
             return
@@ -174,6 +177,7 @@ class AttemptLink:
         """Store the declared outputs that exist. raftd bounds the time, and uses ``report`` whatever happens."""
         context = self._context
         assert context is not None
+        self._is_storing_partial = True
         self.channel.send(StoringPartial(report))
         errors: list[str] = []
         with self.announce_phase(STORING):
@@ -181,7 +185,9 @@ class AttemptLink:
                 for error in context.files._add_partial(request.outputs, context.workdir):
                     errors += [error] if error else []
                     self.channel.send(PartialFiles(context._output_files, shorten("; ".join(errors))))
-            except (Exception, AttemptCancelled) as error:
+            except AttemptCancelled as error:
+                errors.append(str(error))
+            except Exception as error:
                 errors.append(describe_error(error))
             if errors and self._has_complete_outputs:
                 errors[-1] += self._keep_outputs(request, context)
@@ -289,7 +295,8 @@ class AttemptLink:
         """
         should_stop = not self.channel.intact
         while (stop := self.channel.pop(StopRequest)) is not None:
-            if stop.token == self._token:
+            # A timeout may have been on its way when the task failed. It concerns the task's code, not the upload.
+            if stop.token == self._token and not (stop.is_timeout and self._is_storing_partial):
                 should_stop = True
                 self._keeps_partial_files &= stop.is_timeout
         if should_stop:
