@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
@@ -448,23 +449,23 @@ async def _check_member_disks(client: AsyncClient, view: ClusterView) -> list[Fi
         total_bytes, task_ids = await _measure_retained_files(client)
         if total_bytes:
             message = f"finished tasks' checkpoints and partial files hold {format_size(total_bytes)}"
-            ids = " ".join(task_ids)
+            hint = f"{prog()} task purge {' '.join(task_ids[:MAX_LISTED_TASKS])}, then wait for blob_retention_ms"
             if len(task_ids) > MAX_LISTED_TASKS:
-                ids = "--older-than 0s --state failed --state cancelled"
-            hint = f"{prog()} task purge {ids}, then wait for blob_retention_ms"
+                purge_all = f"{prog()} task purge --older-than 0s --state failed --state cancelled"
+                hint += f"; those are the largest. To delete all failed and cancelled tasks: {purge_all}"
             findings.append(Finding(Code.LOW_DISK_SPACE, WARNING, None, message, hint))
     return findings
 
 
 async def _measure_retained_files(client: AsyncClient) -> tuple[int, list[str]]:
-    """Return the size of one replica of finished tasks' checkpoints and partial files, and the ids of those tasks."""
+    """Return the size of finished tasks' checkpoints and partial files, and those tasks, largest first."""
     sizes: dict[str, int] = {}  # by digest, because tasks share identical files
-    task_ids = []
+    task_sizes: Counter[str] = Counter()
     async for task in client.tasks(states=[TaskState.FAILED, TaskState.CANCELLED]):
         if refs := [*task.partial_files.values(), *([task.checkpoint.blob] if task.checkpoint else [])]:
             sizes |= {ref.digest: ref.size_bytes for ref in refs}
-            task_ids.append(task.task_id)
-    return sum(sizes.values()), task_ids
+            task_sizes[task.task_id] = sum(ref.size_bytes for ref in refs)
+    return sum(sizes.values()), [task_id for task_id, _ in task_sizes.most_common()]
 
 
 async def _list_unavailable_blobs(client: AsyncClient, view: ClusterView) -> list[Finding]:

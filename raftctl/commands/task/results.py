@@ -193,7 +193,7 @@ async def save_outputs(
     if incomplete:
         _raise_if_failed(tasks, "not succeeded, so files may be missing or incomplete")
     elif with_partial:
-        _raise_if_failed(tasks, "not succeeded, and left no partial files")
+        _raise_if_failed(tasks, "not succeeded, and no partial files were kept")
     else:
         _raise_if_failed(tasks, "no output files, because only successful tasks return files")
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -420,18 +421,19 @@ def test_low_space_warning_includes_cancelled_tasks_checkpoints(
     cli: CliRunner, cluster: ThreadedCluster, count: int
 ) -> None:
     for number in range(1, count + 1):
-        cluster.submit()
+        cluster.submit(retries=1)
         cluster.start_task(f"t{number}")
         sent = cluster.tasks[f"t{number}"].attempts[0].fencing_token
         token = FencingToken(sent.epoch, sent.counter)
         cluster.propose(SetCheckpoint(number, token, 1, cluster.put_blob(bytes([number]) * 100), False))
+        cluster.finish_task(f"t{number}", TASK_STATE_FAILED)  # it is then pending
         assert cli("cancel", f"t{number}").code == 0
-        assert cli("wait", f"t{number}").code == ExitCode.TASK_FAILED
     cluster.nodes["n1"].override_response("NodeInfo", disk_free_bytes=999, disk_total_bytes=10_000)
 
     _, retained = [
         finding for finding in cli("doctor", "-o", "json").json() if finding["code"] == "low_disk_space"
     ]
     assert f"{count * 100} B" in retained["message"]
-    assert cli(*retained["hint"].partition(",")[0].split()[1:]).code == 0
+    for purge in re.findall(r"raftctl (task purge [^,]*)", retained["hint"]):
+        assert cli(*purge.split()).code == 0
     assert not cli("task", "list", "-q").out
