@@ -426,6 +426,7 @@ class _Extractor:
     ) -> None:
         self._before_write = before_write
         self._any_links = any_links
+        self._link_target = resolve_link if any_links else _link_target
         self._resolve, self._title, self._in_place = resolve, title, in_place
         self._selected: dict[str, bool] = {}  # regular file name -> whether it has a destination
         self._masks: dict[str, int] = {}  # directory name -> mode bits to clear on its entries
@@ -439,7 +440,7 @@ class _Extractor:
     def add(self, tar: tarfile.TarFile, member: tarfile.TarInfo) -> None:
         """Extract a file or directory. Symlinks are deferred to ``finish``."""
         mode = member.mode & 0o1777 & ~self._masks.get(os.path.dirname(member.name) or ".", 0)
-        if member.issym():
+        if member.issym() and self._link_target(member.name, member.linkname):
             self._links.append(member)
         elif member.isdir():
             self._masks[member.name] = _blocked_bits(mode)
@@ -471,7 +472,7 @@ class _Extractor:
         if self._any_links:
             targets = dict.fromkeys((*self._selected, *self._masks, *names), True)
         for link in self._links:
-            target = (resolve_link if self._any_links else _link_target)(link.name, link.linkname)
+            target = self._link_target(link.name, link.linkname)
             # Below another link, its ``..`` could lead out of the destination.
             is_nested = not names.isdisjoint(map(str, Path(link.name).parents))
             if target not in targets or link.name in self._selected or is_nested:

@@ -61,7 +61,8 @@ async def test_slots_run_in_parallel_with_one_attempt_each(tmp_path: Path) -> No
 
 
 PRINT_IDENTITY = """import os, sys
-env = {k: v for k, v in os.environ.items() if k.startswith("RAFTD_") and k not in ("RAFTD_SLOT_OF", "RAFTD_PRIORITY")}
+opaque = ("RAFTD_SLOT_OF", "RAFTD_PRIORITY", "RAFTD_CHECKPOINT")
+env = {k: v for k, v in os.environ.items() if k.startswith("RAFTD_") and k not in opaque}
 print(sorted(env.items()), os.environ["COLOUR"], sys.stdin.read(), os.listdir())"""
 
 
