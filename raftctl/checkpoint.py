@@ -33,7 +33,7 @@ __all__ = ["restore", "restore_files", "save", "save_files"]
 
 
 def restore(default: Any = None) -> Any:
-    """Return the object that this task saved last, or `default` if it has no checkpoint.
+    """Return the object that this task saved last, or `default` if it has no checkpoint. New in 1.3.
 
     Raises:
         Rejected: this attempt has already restored or saved, in any of its processes; the checkpoint holds files; or
@@ -48,7 +48,7 @@ def restore(default: Any = None) -> Any:
 
 
 def save(state: object) -> None:
-    """Replace this task's checkpoint with an object, and return once a majority of the members has it.
+    """Replace this task's checkpoint with an object, and return once a majority of the members has it. New in 1.3.
 
     Args:
         state: anything that the standard `pickle` module accepts. No other thread may change it meanwhile.
@@ -66,7 +66,7 @@ def save(state: object) -> None:
 def restore_files() -> bool:
     """Write the files that this task saved last to its private directory. Return whether it has a checkpoint.
 
-    They overwrite input files of the same names, except those that a retry has replaced since.
+    They overwrite input files of the same names, except those that a retry has replaced since. New in 1.3.
 
     Raises:
         Rejected: the task has no private directory, the checkpoint holds an object, or one of its files is also in a
@@ -86,7 +86,7 @@ def restore_files() -> bool:
 
 
 def save_files(*paths: str | os.PathLike[str]) -> None:
-    """Replace this task's checkpoint with files, and return once a majority of the members has it.
+    """Replace this task's checkpoint with files, and return once a majority of the members has it. New in 1.3.
 
     A relative symlink stays a link if its target is saved too. Any other link to a file is saved as that file.
 
