@@ -17,6 +17,7 @@ from raftd.errors import (
     InvalidArguments,
     InvalidRequest,
     RaftdError,
+    StorageError,
     Unavailable,
 )
 from raftd.spec.records import BlobRef
@@ -114,6 +115,10 @@ class TooManyDisksFull(DiskFull):
     def __init__(self, full_nodes: Collection[str], hint: str) -> None:
         self.full_nodes = tuple(sorted(full_nodes))
         super().__init__(f"too many disks are full: {', '.join(self.full_nodes)}", hint=hint)
+
+
+class LocalDiskFull(StorageError):
+    """An attempt's own node has no space for a blob. It is not retryable, because the task can run on another node."""
 
 
 class UploadStalled(RaftdError):

@@ -38,6 +38,7 @@ from raftd.blobs.protocols import BlobDirectory, PeerBlobs, RecordLocations
 from raftd.blobs.quorum_write import QuorumWrite, TransferTimeouts, has_majority
 from raftd.blobs.ref import (
     ContentMismatch,
+    LocalDiskFull,
     NotEnoughReplicas,
     PartialFileRefused,
     TooManyDisksFull,
@@ -156,7 +157,8 @@ class BlobWriter:
         It waits while there is no quorum, no leader or no space on the members.
 
         Raises:
-            StorageError: this node's disk is full or has failed.
+            LocalDiskFull: this node's disk is full.
+            StorageError: it has failed.
             UploadStalled: that wait exceeded ``TransferTimeouts.give_up_s``.
             RaftdError: if it is retryable, the local copy could not be written or has been lost.
         """
@@ -192,8 +194,8 @@ class BlobWriter:
         """Ingest a blob, log the intent, replicate the blob and log its locations."""
         try:
             blob = await ingestion
-        except DiskFull as error:  # not retryable, unlike a full quorum: the task can run on another node
-            raise StorageError(error.message, DISK_FULL_HINT) from error
+        except DiskFull as error:
+            raise LocalDiskFull(error.message, DISK_FULL_HINT) from error
         upload = _Upload(blob.ref.size_bytes, is_partial)
         self._uploads[upload] = task_id
         try:

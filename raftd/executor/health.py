@@ -144,6 +144,8 @@ class HealthMonitor:
         code = ReasonCode.NODE_UNHEALTHY if self._health_error else ReasonCode.DISK_ERROR
         cause = finished.reason or Reason.of(ReasonCode.TASK_ERROR)
         reason = cause.wrapped(code, node=self._name, health_error=self._health_error)
+        if attempt.disk_full or (report is not None and report.disk_full):
+            reason = reason.with_fields(disk_full="yes")
         return replace(finished, outcome=outcome, reason=reason, result=None)
 
 

@@ -25,7 +25,7 @@ from raftd.base.backoff import ExponentialBackoff
 from raftd.base.blob_files import OwnedFile, open_regular
 from raftd.base.expendable import remove_or_warn
 from raftd.base.fd_limits import is_exhausted
-from raftd.blobs.ref import PACKED_BLOB_BYTES
+from raftd.blobs.ref import PACKED_BLOB_BYTES, LocalDiskFull
 from raftd.errors import BlobUnreadable, DiskFull, RaftdError, StorageError, Unavailable
 from raftd.executor.config import BlobSink, BlobSource
 from raftd.executor.slot_states import AttemptState
@@ -434,6 +434,7 @@ class BlobTransfers:
             except RaftdError as error:
                 if attempt is not None:
                     attempt.disk_error |= isinstance(error, DiskFull | StorageError)
+                    attempt.disk_full |= isinstance(error, LocalDiskFull)
                     attempt.input_unreadable |= isinstance(error, BlobUnreadable)
                 response = BlobResponse("", error=error.message, retryable=error.retryable)
             except OSError as error:

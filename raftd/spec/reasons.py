@@ -127,6 +127,7 @@ class ReasonFields(Location, total=False):
     cause: str
     count: int
     dependency: str
+    disk_full: str
     failed: int
     file: str
     health_error: str
@@ -176,7 +177,9 @@ class Reason(Struct, frozen=True, gc=False, array_like=True):
 
     def get(
         self,
-        name: Literal["cause", "dependency", "item", "line", "local_cluster", "module", "signal", "status"],
+        name: Literal[
+            "cause", "dependency", "disk_full", "item", "line", "local_cluster", "module", "signal", "status"
+        ],
     ) -> str:
         """Return a field that the scheduler reads, or "". It may be any string, because nodes choose it."""
         return dict(self.fields).get(name, "")

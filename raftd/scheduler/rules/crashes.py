@@ -47,14 +47,15 @@ def repeated_crash_nodes(state: State, task: Task, reason: Reason) -> list[str]:
 
 
 def has_no_disk_for_outputs(state: State, task: Task, reason: Reason) -> bool:
-    """Return whether a disk error kept the task from storing its outputs, and no other disk is left to try.
+    """Return whether a full disk kept the task from storing its outputs, and no other disk is left to try.
 
-    A rerun on the same disk would redo the work, and fill the space until the kept outputs are deleted.
+    A rerun on the same disk would redo the work, and fill the space until the kept outputs are deleted. Other disk
+    errors do not come from the outputs and may pass, so they are ordinary crashes.
     """
-    if state.format < 11 or not _is_unstored(reason):
+    if state.format < 11 or not _outputs_did_not_fit(reason):
         return False
     *earlier, current = task.attempts_since_retry
-    names = {current.node, *(attempt.node for attempt in earlier if _is_unstored(attempt.reason))}
+    names = {current.node, *(attempt.node for attempt in earlier if _outputs_did_not_fit(attempt.reason))}
     if reason.get("local_cluster"):  # all its members share one directory
         names.update(member.name for member in state.members)
     task_class = classify(task.spec)
@@ -62,8 +63,10 @@ def has_no_disk_for_outputs(state: State, task: Task, reason: Reason) -> bool:
     return not any(can_run(node, task_class, state.cluster_time_ms) for node in untried)
 
 
-def _is_unstored(reason: Reason | None) -> bool:
-    return reason is not None and reason.get("cause") == ReasonCode.OUTPUTS_NOT_STORED
+def _outputs_did_not_fit(reason: Reason | None) -> bool:
+    if reason is None or not reason.get("disk_full"):
+        return False
+    return reason.get("cause") == ReasonCode.OUTPUTS_NOT_STORED
 
 
 def is_oom_victim(task: Task, reason: Reason | None, stats: AttemptStats) -> bool:

@@ -43,7 +43,8 @@ from raftd.tasks.context import AttemptCancelled, AttemptFailed, BlobUnavailable
 
 _THROTTLE_S = 0.1
 _EARLY_STORE_BYTES = 256 * 1024  # larger files are stored one at a time, to bound memory and disk use
-_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.ESTALE)
+_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+_DISK_ERRNOS = (*_FULL_ERRNOS, errno.EIO, errno.EROFS, errno.ESTALE)
 
 _FDS_CLOSED = "the task closed its slot's file descriptors"
 
@@ -119,9 +120,10 @@ class AttemptLink:
         if report.outcome == "failed":
             report.in_setup = self.in_setup
             cause = error.__cause__ if isinstance(error, OutputsNotStored) else error
-            is_disk_error = isinstance(cause, OSError) and cause.errno in _DISK_ERRNOS
+            number = cause.errno if isinstance(cause, OSError) else None
             # Lenient: an unreadable directory is a disk error too.
-            report.disk_error |= is_disk_error or not os.path.isdir(self.run_dir)
+            report.disk_error |= number in _DISK_ERRNOS or not os.path.isdir(self.run_dir)
+            report.disk_full |= number in _FULL_ERRNOS
         return report
 
     def finish_attempt(self) -> None:

@@ -273,6 +273,7 @@ class AttemptReport(Frame, tag=21):
         stats: forwarded to the leader.
         interpreter: the interpreter that ran the attempt, if it has released the queue and stays alive.
         disk_error: the attempt failed because the slot's own I/O did, or because its directory was deleted.
+        disk_full: that I/O failed for lack of space.
         in_setup: the attempt failed before any task code ran.
         wants_exit: the interpreter must be replaced, but may run its exit handlers first.
         oom_kills: the kernel's OOM kill counter before and after a program, if it rose.
@@ -297,6 +298,7 @@ class AttemptReport(Frame, tag=21):
     stats: AttemptStats = NO_STATS
     interpreter: ProcessId | None = None
     disk_error: bool = False
+    disk_full: bool = False
     in_setup: bool = False
     wants_exit: bool = False
     oom_kills: tuple[int, int] | None = None

@@ -537,6 +537,7 @@ class HistoryGenerator:
                     Reason.of(ReasonCode.WORKER_TIME_LIMIT),
                     Reason.of(ReasonCode.OUTPUTS_NOT_STORED),
                     Reason.of(ReasonCode.OUTPUTS_NOT_STORED).wrapped(ReasonCode.DISK_ERROR),
+                    Reason.of(ReasonCode.OUTPUTS_NOT_STORED).wrapped(ReasonCode.DISK_ERROR, disk_full="yes"),
                     Reason("c" * 99, (("item", "{"),) * 99, "\x00" * 2_000),
                 )
             ),

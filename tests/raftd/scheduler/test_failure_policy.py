@@ -21,7 +21,8 @@ from tests.support.reasons import LEASE_EXPIRED, OOM_KILL, SEGFAULT, task_error
 KINDS = ("noop", "python")
 MISSING_MODULE = Reason.of(ReasonCode.TASK_ERROR, module="numpy")
 DISK_ERROR = task_error("no space").wrapped(ReasonCode.DISK_ERROR)
-NO_SPACE_FOR_OUTPUTS = Reason.of(ReasonCode.OUTPUTS_NOT_STORED).wrapped(ReasonCode.DISK_ERROR)
+OUTPUTS_NOT_STORED = Reason.of(ReasonCode.OUTPUTS_NOT_STORED)
+NO_SPACE_FOR_OUTPUTS = OUTPUTS_NOT_STORED.wrapped(ReasonCode.DISK_ERROR, disk_full="yes")
 SHUTDOWN = Reason.of(ReasonCode.NODE_SHUTTING_DOWN)
 
 
@@ -295,6 +296,15 @@ def test_outputs_that_fit_on_no_node_fail_the_task(version: int, state: TaskStat
     for node in ("n1", "n2"):
         world.report(AttemptOutcome.CRASHED, NO_SPACE_FOR_OUTPUTS, node)
     assert world.task(world.subject).state is state
+
+
+@pytest.mark.parametrize("code", [ReasonCode.DISK_ERROR, ReasonCode.NODE_UNHEALTHY])
+def test_outputs_lost_to_other_disk_faults_rerun_on_the_same_nodes(code: ReasonCode) -> None:
+    """Unlike a lack of space, such a fault does not come from the outputs, and may pass."""
+    world = PolicyWorld()
+    for node in ("n1", "n2"):
+        world.report(AttemptOutcome.CRASHED, OUTPUTS_NOT_STORED.wrapped(code, local_cluster="yes"), node)
+        assert world.task(world.subject).state is TaskState.PENDING
 
 
 def test_members_of_a_local_cluster_count_as_one_disk() -> None:

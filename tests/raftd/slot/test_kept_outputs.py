@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from raftd.blobs.ref import LocalDiskFull
 from raftd.errors import PayloadTooLarge, StorageError
 from raftd.scheduler.state.attach import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
@@ -80,7 +81,9 @@ async def test_outputs_outlive_their_attempt_and_a_restart(
 
 @each_kind
 @pytest.mark.parametrize(
-    "error", [StorageError("no space"), OSError(errno.EIO, "I/O error")], ids=["write", "read"]
+    "error",
+    [LocalDiskFull("no space"), StorageError("read-only file system"), OSError(errno.EIO, "I/O error")],
+    ids=["full", "write", "read"],
 )
 async def test_local_disk_error_keeps_outputs_and_uses_no_retry(
     tmp_path: Path, make_task: Callable[[], Assignment], error: Exception
@@ -91,6 +94,8 @@ async def test_local_disk_error_keeps_outputs_and_uses_no_retry(
 
     assert (report.outcome, code_of(report.reason)) == (AttemptOutcome.CRASHED, ReasonCode.DISK_ERROR)
     assert read_tree(kept_dir(report)) == EXPECTED
+    assert report.reason is not None
+    assert bool(report.reason.get("disk_full")) == isinstance(error, LocalDiskFull)
 
 
 @each_kind

@@ -23,7 +23,8 @@ from raftd.slot.protocol.frames import (
 
 
 @pytest.mark.parametrize(
-    ("error_code", "is_disk_error"), [(errno.EIO, True), (errno.ESTALE, True), (errno.EACCES, False)]
+    ("error_code", "is_disk_error"),
+    [(errno.EIO, True), (errno.ESTALE, True), (errno.ENOSPC, True), (errno.EACCES, False)],
 )
 def test_errno_decides_whether_the_disk_is_blamed(
     tmp_path: Path, error_code: int, is_disk_error: bool
@@ -31,6 +32,7 @@ def test_errno_decides_whether_the_disk_is_blamed(
     link = AttemptLink(cast("Channel", None), tmp_path)  # the diagnosis sends nothing
     report = link.diagnose(AttemptReport("1.1", "failed"), OSError(error_code, "failed"))
     assert report.disk_error is is_disk_error
+    assert report.disk_full is (error_code == errno.ENOSPC)
 
 
 REQUEST = RunRequest(
