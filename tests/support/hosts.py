@@ -236,6 +236,13 @@ def network(*names: str, directory: Path) -> Iterator[dict[str, Host]]:
     )
     hosts: dict[str, Host] = {}
 
+    def continue_programs() -> None:
+        # nsenter stops itself when it sees that its child has stopped, which can be after a test has continued both.
+        # It then never reaps the child, and the host cannot exit.
+        for host in hosts.values():
+            for program in host.programs:
+                program.process.send_signal(signal.SIGCONT)
+
     def reap_programs() -> None:
         for host in hosts.values():
             for program in host.programs:
@@ -260,6 +267,7 @@ def network(*names: str, directory: Path) -> Iterator[dict[str, Host]]:
             _expect(machine, "connected")
             hosts[name] = Host(name, addresses[name], directory / name, machine.pid)
             hosts[name].home.mkdir()
+        stack.callback(continue_programs)
         yield hosts
 
 
