@@ -172,8 +172,12 @@ def fetch(url: str, origin: str, insecure_hosts: "list[str]") -> "tuple[str, byt
             context.load_cert_chain(os.environ["SSL_CLIENT_CERT"])
         handlers.append(urllib.request.HTTPSHandler(context=context))
     request = urllib.request.Request(re.sub(r"://[^/]*@", "://", url), headers={"Accept": "text/html, */*"})
-    with urllib.request.build_opener(*handlers).open(request, timeout=HTTP_TIMEOUT_S) as response:
-        return response.geturl(), response.read()
+    try:
+        with urllib.request.build_opener(*handlers).open(request, timeout=HTTP_TIMEOUT_S) as response:
+            return response.geturl(), response.read()
+    except HTTPError as error:
+        error.close()  # it is also the open response
+        raise
 
 
 def local_path(location: str) -> "Path | None":
