@@ -75,7 +75,8 @@ async def test_outputs_outlive_their_attempt_and_a_restart(
         assert read_tree(kept_dir(report)) == EXPECTED
 
     assert (report.outcome, code_of(report.reason)) == (AttemptOutcome.FAILED, ReasonCode.OUTPUTS_NOT_STORED)
-    assert "metrics.txt: too large" in describe_reason(report.reason)
+    # The uploads are concurrent, so either can get the error.
+    assert any(f"{name}: too large" in describe_reason(report.reason) for name in EXPECTED)
     assert "temporary" not in describe_reason(report.reason)
 
 
