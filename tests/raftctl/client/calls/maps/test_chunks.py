@@ -134,6 +134,8 @@ def test_items_cost_few_bytes_and_tasks(
 ) -> None:
     # A map that has no result by then takes its calls for slow ones, and sends up to 10,000 as separate tasks.
     monkeypatch.setattr(chunk_core, "STARTUP_S", float("inf"))
+    # Each interval can send a stripe of partial chunks, so the number of tasks would depend on the elapsed time.
+    monkeypatch.setattr(chunk_core, "WINDOW_DOUBLING_S", 3600)
     count = 50_000
     assert sum(executor.map(bool, range(count), buffersize=buffersize)) == count - 1
     assert len(cluster.tasks) < count / 50
