@@ -133,3 +133,13 @@ def test_local_cluster_does_not_rerun_on_its_full_disk(host: Host) -> None:
     host.run("raftctl wait t1", code=ExitCode.TASK_FAILED)
     assert len(attempts(host)) == 1
     check_kept(host)
+
+
+def test_directory_that_cannot_be_packed_does_not_rerun(host: Host) -> None:
+    """Here the slot runs out of space, rather than the blob store."""
+    host.run("raftctl cluster down && raftctl cluster up -n 3 --slots 1 && fallocate -l 290M disk/filler")
+    host.run("raftctl run -d --retries 1 --out model 'mkdir model && cp ~/model.bin model'")
+    host.run("raftctl wait t1", code=ExitCode.TASK_FAILED)
+    [attempt] = query(host, "task info t1")["attempts"]
+    assert "no space to pack" in attempt["reason"]
+    host.run(f"cmp model.bin '{attempt['reason_fields']['path']}/model/model.bin'")
