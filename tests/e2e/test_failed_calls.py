@@ -129,8 +129,8 @@ def test_interpreter_is_replaced_only_for_new_leftovers(cluster: ProcessCluster)
             await start_task()
 
         def leave_nothing():
-            os.posix_spawnp("true", ["true"], {})
-            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)  # a zombie is harmless
+            pid = os.posix_spawnp("true", ["true"], {})
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # a zombie is harmless
             with ThreadPoolExecutor() as pool:
                 pool.submit(subprocess.run, ["true"])
 
@@ -138,18 +138,19 @@ def test_interpreter_is_replaced_only_for_new_leftovers(cluster: ProcessCluster)
             (start_thread,), (start_child,), (start_daemon,), (start_task_on_own_loop,),
             (start_child_in_old_thread,), (start_process, "fork"), (start_process, "forkserver"),
         ]
-        with Executor(initializer=set_up, retries=1, backoff=(0.001, 0.001)) as executor:
-            # The initializer runs as part of this call.
-            [pid] = executor.submit(fail_after, os.getpid).exception().args
-            for starter in starters:
-                executor.submit(*starter).result()
-                assert executor.submit(fail_after, leave_nothing).exception().args == (None,)
-                assert executor.submit(os.getpid).result() == pid, starter
+        if __name__ == "__main__":  # the fork server's children import this file
+            with Executor(initializer=set_up, retries=1, backoff=(0.001, 0.001)) as executor:
+                # The initializer runs as part of this call.
+                [pid] = executor.submit(fail_after, os.getpid).exception().args
+                for starter in starters:
+                    executor.submit(*starter).result()
+                    assert executor.submit(fail_after, leave_nothing).exception().args == (None,)
+                    assert executor.submit(os.getpid).result() == pid, starter
 
-                [child] = executor.submit(fail_after, *starter).exception().args
-                assert not os.path.exists(f"/proc/{child}"), starter
-                assert not os.path.exists(f"/proc/{pid}"), starter
-                pid = executor.submit(os.getpid).result()
+                    [child] = executor.submit(fail_after, *starter).exception().args
+                    assert not os.path.exists(f"/proc/{child}"), starter
+                    assert not os.path.exists(f"/proc/{pid}"), starter
+                    pid = executor.submit(os.getpid).result()
     """
     run(cluster, program)
 
