@@ -137,7 +137,7 @@ class Blobs:
         """
         request = pb.NameBlobRequest(name=name, digest=_digest_or_name(digest))
         response = await self._router.call_once(
-            lambda s: s.blobs.Name, request, self._timeout_s, f"{prog()} blob list"
+            lambda s: s.blob_records.Name, request, self._timeout_s, f"{prog()} blob list"
         )
         return BlobRef(response.blob.digest, response.blob.size_bytes)
 
@@ -157,7 +157,7 @@ class Blobs:
         names = [key for key in keys if key not in digests]
         request = pb.RemoveBlobsRequest(digests=digests, names=names)
         response = await self._router.call_once(
-            lambda s: s.blobs.Remove, request, self._timeout_s, f"{prog()} blob list"
+            lambda s: s.blob_records.Remove, request, self._timeout_s, f"{prog()} blob list"
         )
         return response.removed_count
 

@@ -79,7 +79,7 @@ class Stubs:
     """The gRPC stubs for one node. Channels connect on first use.
 
     Attributes:
-        scheduler, admin, blob_records: for small RPCs.
+        scheduler, admin, blob_records: for small RPCs, and all non-idempotent ones: only their channel is probed.
         blobs, output, backups: for large transfers, which use the separate `bulk` channel.
     """
 

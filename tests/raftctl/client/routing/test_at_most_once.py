@@ -80,6 +80,11 @@ READS = (
 )
 
 
+def get_method(name: str) -> str:
+    """Return the harness's name for an RPC. It prefixes those of the Blobs service."""
+    return f"Blob{name}" if name in ("Name", "Remove") else name
+
+
 def test_every_rpc_is_classified() -> None:
     """Decide for each new RPC whether a client may retry it."""
     services = ((scheduler_pb2, "Scheduler"), (admin_pb2, "Admin"), (blobs_pb2, "Blobs"))
@@ -96,8 +101,7 @@ def test_every_rpc_is_classified() -> None:
 async def test_mutation_is_not_retried_after_lost_response(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
         for name, send in AT_MOST_ONCE.items():
-            # The harness prefixes the methods of the Blobs service.
-            method = f"Blob{name}" if name in ("Name", "Remove") else name
+            method = get_method(name)
             cluster.fail_rpcs(method, Failure(code="", message="connection reset"))
             with pytest.raises(errors.Unavailable):
                 await send(client)
@@ -123,3 +127,17 @@ async def test_mutation_fails_over_if_connection_is_refused(cluster: ThreadedClu
 
         await client.admin.set_settings({"max_queue": 7})
         assert cluster.rpc_count("SetSettings") == 1
+
+
+@pytest.mark.ci
+@pytest.mark.cluster(2)
+async def test_mutation_uses_the_probed_channel(cluster: ThreadedCluster) -> None:
+    """After a node has lost power, its idle bulk connection still looks open, and would fail the next request."""
+    async with make_client(cluster) as client:
+        for name, send in AT_MOST_ONCE.items():
+            cluster.fail_rpcs(get_method(name), Failure("outcome_unknown"))
+            with pytest.raises(errors.OutcomeUnknown):
+                await send(client)
+            for node in cluster.nodes.values():
+                bulk = client._sender.router.stubs(node.address).bulk
+                assert bulk.get_state() is ChannelConnectivity.IDLE, name
