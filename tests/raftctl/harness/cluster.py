@@ -451,6 +451,9 @@ class ThreadedCluster:
     async def _start(self, task_id: int, on: str = "") -> tuple[Node, RunRequest]:
         await _wait_until(lambda: task_id in self._state.tasks, f"t{task_id} is submitted")
         if self._state.tasks[task_id].current is None:
+            clock = self._leader_node.member.node.loop._cluster_clock
+            start_ms = self._state.tasks[task_id].not_before_ms
+            await _wait_until(lambda: clock.now_ms() >= start_ms, f"the delay of t{task_id} ends")
             names = [on] if on else [node.name for node in self.nodes.values() if node.is_running]
             records = [self._state.nodes[name] for name in names if name in self._state.nodes]
             free = [
