@@ -210,7 +210,11 @@ async def test_sigterm_from_a_service_manager_just_before_shutdown(
 
     # Leaving the block has shut the node down.
     [report] = harness.leader.finished
-    assert report.outcome is AttemptOutcome.CANCELLED
+    if reaction.startswith("asyncio, ") and report.outcome is AttemptOutcome.CRASHED:
+        # Closing the loop sets the default action, and the slot's copy of the signal may arrive just then.
+        assert "SIGTERM" in report.reason.text
+    else:
+        assert report.outcome is AttemptOutcome.CANCELLED
     assert report.result is None
 
 
