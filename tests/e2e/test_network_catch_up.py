@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.check("network"), pytest.mark.hosts]
 MEMBERS = ("m1", "m2", "m3")
 TIMEOUT_S = 120.0
 SNAPSHOT_BYTES = 12_000_000
-NODE_OPTIONS = "--slots 0 --snapshot-entries 50 --snapshot-catchup-entries 0 --metrics 127.0.0.1:7413"
+NODE_OPTIONS = "--slots 0 --snapshot-catchup-entries 0 --metrics 127.0.0.1:7413"
 
 FILL = f"""
 import os, raftctl
@@ -61,6 +61,11 @@ def test_member_catches_up_from_one_snapshot(tmp_path: Path, shape: Shape, is_bu
         link.shape = shape
 
         lagging = start("m3")
+        if is_busy:
+            # Compact only during the transfer. Later, no entries would be kept for a member that lags even slightly.
+            client.start(
+                f"until grep -q 'installed snapshot' '{lagging.output}'; do raftctl raft snapshot leader; done"
+            )
         probe = hosts["m3"].start(f"until python -c '{read_readiness_probe()}'; do sleep 0.5; done")
         waiter = client.start("exec raftctl cluster wait --for healthy --timeout 100s")
 
