@@ -79,6 +79,7 @@ MATCHING_CASES = {
         def fill(i):
             out[i] = i + 1
 
+        warnings.filterwarnings("ignore", "your program changed or newly bound out")  # as it does below
         for _ in range(3):
             out = make_memmap()
             parallel_map(fill, range(4))
