@@ -501,7 +501,8 @@ class CallDriver:
         """Wait up to `FLUSH_TIMEOUT_S` for the cluster to confirm all local cancellations."""
         with contextlib.suppress(TimeoutError):  # the cluster is unreachable
             async with asyncio.timeout(FLUSH_TIMEOUT_S if self.waits_for_cancels else 0):
-                while any(call.future.done() for call in self._core.calls):
+                # A call that was never sent has no task to cancel, and may remain here until the client has closed.
+                while any(call.request_id and call.future.done() for call in self._core.calls):
                     self.changed.clear()
                     await self.changed.wait()
                 if self._cancel_task is not None:

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from raftctl.client.calls.futures import Future
+from raftctl.client.calls.futures import Future, add_inline_callback
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.serialization import pickling
 from raftctl.client.submission import Submission
@@ -220,6 +220,24 @@ def test_future_argument_is_replaced_by_its_result(cluster: ThreadedCluster, cli
 def test_thread_pool_future_is_accepted_as_argument(client: Client) -> None:
     with concurrent.futures.ThreadPoolExecutor() as threads:
         assert client.call(untyped_add, threads.submit(add, 1, 2), 3).result(TIMEOUT_S) == 6
+
+
+def test_close_does_not_wait_for_a_call_whose_argument_failed(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftctl.client.calls.driver.FLUSH_TIMEOUT_S", 2 * TIMEOUT_S)
+    argument = concurrent.futures.Future[int]()
+    dependent = client.call(untyped_add, argument, 1)
+    driver = client._connection.driver
+    # Hold the thread that fails the call, so that the client closes before it has removed the call.
+    add_inline_callback(
+        dependent, lambda _: wait_until(lambda: driver._closed, TIMEOUT_S, "the client closes")
+    )
+    argument.set_exception(ValueError())
+    assert type(dependent.exception(TIMEOUT_S)) is ValueError
+
+    with concurrent.futures.ThreadPoolExecutor() as threads:
+        threads.submit(client.close).result(TIMEOUT_S)
 
 
 def test_failure_propagates_to_dependent_calls(client: Client) -> None:
