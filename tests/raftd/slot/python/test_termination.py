@@ -212,6 +212,7 @@ async def test_sigterm_from_a_service_manager_just_before_shutdown(
     [report] = harness.leader.finished
     if reaction.startswith("asyncio, ") and report.outcome is AttemptOutcome.CRASHED:
         # Closing the loop sets the default action, and the slot's copy of the signal may arrive just then.
+        assert report.reason is not None
         assert "SIGTERM" in report.reason.text
     else:
         assert report.outcome is AttemptOutcome.CANCELLED
