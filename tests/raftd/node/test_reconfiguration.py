@@ -124,7 +124,6 @@ async def test_leader_is_replaced_in_one_step() -> None:
         assert has_tasks(new, ids)
 
 
-@pytest.mark.ci
 async def test_member_with_sole_blob_replica_is_not_replaced() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()

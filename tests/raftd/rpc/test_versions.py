@@ -41,7 +41,6 @@ async def expect_version_error(
     return str(await call.details())
 
 
-@pytest.mark.ci
 async def test_unknown_rpc_or_field_error_names_both_versions(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address) as channel:

@@ -106,7 +106,6 @@ async def test_watch_fails_if_no_node_responds(cluster: ThreadedCluster) -> None
             await anext(diagnostics.watch_raft(client))
 
 
-@pytest.mark.ci
 async def test_reader_exception_fails_watch(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -379,7 +379,6 @@ def test_interrupt_releases_results_that_wait_for_output(
     assert "raftctl logs t1" in capsys.readouterr().err
 
 
-@pytest.mark.ci
 def test_interrupt_reports_output_that_a_blocked_stdout_has_not_accepted(
     cluster: ThreadedCluster,
     client: Client,
