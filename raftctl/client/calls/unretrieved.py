@@ -19,6 +19,12 @@ from raftd.errors.futures import ClusterLost
 _TAG = "_raftctl_tracker"
 """The attribute by which an error names its tracker. It is a string, because errors get pickled."""
 
+_RETRIEVED_S = "_raftctl_retrieved_s"
+"""The attribute that holds when the program last received an error.
+
+An accepted call can deliver a shared error before the first unacknowledged call is recorded with it.
+"""
+
 _trackers = weakref.WeakValueDictionary[str, "UnretrievedErrors"]()
 _pending: set[UnretrievedErrors] = set()  # strong references, because the client may be garbage collected
 os.register_at_fork(after_in_child=_trackers.clear)
@@ -43,7 +49,7 @@ class UnretrievedErrors:
         """Record the failure of calls that were submitted at this monotonic time, before their futures complete."""
         vars(error)[_TAG] = self._tag
         with self._lock:
-            if submitted_s > self._retrieved_s:
+            if submitted_s > max(self._retrieved_s, vars(error).get(_RETRIEVED_S, -math.inf)):
                 self._first = self._first if self._count else error
                 self._count += count
                 _pending.add(self)
@@ -89,6 +95,8 @@ def is_tracked(error: BaseException) -> bool:
 
 def mark_retrieved(error: BaseException) -> None:
     """Record that the program has received a future's error."""
+    if isinstance(error, errors.RaftdError):  # leave the program's own exceptions unchanged
+        vars(error)[_RETRIEVED_S] = time.monotonic()  # before reading the tag, which `record` sets first
     if tracker := _trackers.get(vars(error).get(_TAG, "")):
         tracker.take()
 

@@ -11,9 +11,14 @@ from typing import Any
 import pytest
 
 from raftctl import AsyncClient, Client, RaftExecutor
+from raftctl.client.calls import unread_failures
+from raftctl.client.calls.futures import add_inline_callback
+from raftctl.client.connection import fail_calls_on
 from raftd import errors
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.errors.futures import ClusterLost
+from tests.raftctl.client.calls.sample_calls import wait_until_accepted
+from tests.raftctl.harness.clients import shorten_timeouts
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import FunctionRunner
@@ -135,3 +140,71 @@ class TestUnreachableCluster:
         _unread = executor.map(abs, range(200))
         with pytest.raises(ClusterLost, match="201 calls"):
             executor.shutdown()
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("_short_timeouts")
+class TestLossWithAcceptedCalls:
+    """One error fails an accepted call, and then an unacknowledged one.
+
+    An inline callback stands in for a thread that wakes between the two.
+    """
+
+    def test_close_does_not_repeat_error_of_accepted_call(self, cluster: ThreadedCluster) -> None:
+        with Client(cluster.endpoints) as client:
+            wait_until_accepted(accepted := client.call(abs, 1))
+            add_inline_callback(accepted, lambda future: future.exception())
+            unacknowledged = client.call(print, concurrent.futures.Future[int]())
+            shorten_timeouts(client, unreachable_timeout_s=0.3)
+            cluster.stop("n1")
+            wait_until(unacknowledged.done, TIMEOUT_S, "the client gives up")
+
+    def test_close_does_not_repeat_that_cluster_was_deleted(self, cluster: ThreadedCluster) -> None:
+        with Client(cluster.endpoints) as client:
+            wait_until_accepted(accepted := client.call(abs, 1))
+            add_inline_callback(accepted, lambda future: future.exception())
+            unacknowledged = client.call(print, concurrent.futures.Future[int]())
+            fail_calls_on(cluster.endpoints.cluster)
+            wait_until(unacknowledged.done, TIMEOUT_S, "the calls fail")
+
+    def test_shutdown_does_not_repeat_error_that_submit_raised(self, cluster: ThreadedCluster) -> None:
+        def submit_again(_: object) -> None:
+            with contextlib.suppress(ClusterLost):
+                executor.submit(abs, 2)
+
+        with RaftExecutor(cluster=cluster.endpoints) as executor:
+            wait_until_accepted(accepted := executor.submit(abs, 1))
+            add_inline_callback(accepted, submit_again)
+            executor.submit(print, concurrent.futures.Future[int]())
+            shorten_timeouts(executor._pool._client, unreachable_timeout_s=0.3)
+            cluster.stop("n1")
+
+    def test_close_raises_if_no_error_was_read(self, cluster: ThreadedCluster) -> None:
+        client = Client(cluster.endpoints)
+        wait_until_accepted(client.call(abs, 1))
+        client.call(print, concurrent.futures.Future[int]())
+        shorten_timeouts(client, unreachable_timeout_s=0.3)
+        cluster.stop("n1")
+        with pytest.raises(ClusterLost, match="1 call "):
+            client.close()
+
+    def test_executor_warns_if_only_accepted_calls_were_lost(
+        self, cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        with RaftExecutor(cluster=cluster.endpoints) as executor:
+            wait_until_accepted(executor.submit(abs, 1))
+            shorten_timeouts(executor._pool._client, unreachable_timeout_s=0.3)
+            cluster.stop("n1")
+        unread_failures.warn_all()
+        assert "never read the error" in caplog.text
+
+    def test_close_raises_for_call_submitted_after_loss(self, cluster: ThreadedCluster) -> None:
+        client = Client(cluster.endpoints)
+        wait_until_accepted(accepted := client.call(abs, 1))
+        shorten_timeouts(client, unreachable_timeout_s=0.3)
+        cluster.stop("n1")
+        wait_until(accepted.done, TIMEOUT_S, "the client gives up")
+        client.call(abs, 2)
+        assert isinstance(accepted.exception(), ClusterLost)
+        with pytest.raises(ClusterLost, match="1 call "):
+            client.close()
