@@ -29,6 +29,7 @@ from raftctl.client.calls.futures import (
     Future,
     add_inline_callback,
     count_calls,
+    peek_error,
     remove_inline_callback,
     running_task_id,
 )
@@ -152,7 +153,7 @@ class CallProgress:
         remove_inline_callback(self._futures, self._on_done)
 
     def _on_done(self, future: concurrent.futures.Future[Any]) -> None:
-        error = None if future.cancelled() else future.exception()
+        error = peek_error(future)  # the program has not seen it
         if isinstance(error, ClusterLost) and not isinstance(error.__cause__, RemoteTraceback):
             self._lost.append(None)
             self._line.is_disconnected = True

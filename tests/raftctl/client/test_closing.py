@@ -141,6 +141,12 @@ class TestUnreachableCluster:
         with pytest.raises(ClusterLost, match="201 calls"):
             executor.shutdown()
 
+    def test_progress_bar_does_not_hide_dropped_calls(self, cluster: ThreadedCluster) -> None:
+        executor = RaftExecutor(cluster=cluster.endpoints, unreachable_timeout=1)
+        _unread = executor.map(abs, [1], chunksize=1, progress=True)
+        with pytest.raises(ClusterLost, match="1 call "):
+            executor.shutdown()
+
 
 @pytest.mark.ci
 @pytest.mark.usefixtures("_short_timeouts")
