@@ -1,4 +1,4 @@
-"""Checkpoints: a long task saves its state in the cluster, and its next attempt continues from there. New in 1.3.
+"""Checkpoints: a long task saves its state in the cluster, and its next attempt continues from there.
 
 Example::
 
@@ -33,7 +33,7 @@ __all__ = ["restore", "restore_files", "save", "save_files"]
 
 
 def restore(default: Any = None) -> Any:
-    """Return the object that this task saved last, or `default` if it has no checkpoint. New in 1.3.
+    """Return the object that this task saved last, or `default` if it has no checkpoint.
 
     Raises:
         Rejected: this attempt has already restored or saved, in any of its processes; the checkpoint holds files; or
@@ -48,7 +48,7 @@ def restore(default: Any = None) -> Any:
 
 
 def save(state: object) -> None:
-    """Replace this task's checkpoint with an object, and return once a majority of the members has it. New in 1.3.
+    """Replace this task's checkpoint with an object, and return once a majority of the members has it.
 
     Args:
         state: anything that the standard `pickle` module accepts. No other thread may change it meanwhile.
@@ -57,7 +57,7 @@ def save(state: object) -> None:
         Rejected: this attempt has not restored the existing checkpoint, or has restored files; or a save that began
             later has finished first.
         Unavailable: disks have been full for 90 s. The previous checkpoint stays.
-        RaftdError: another attempt has replaced this one, or a node is older than 1.3.
+        RaftdError: another attempt has replaced this one.
     """
     if _check_in_task():
         AttemptCheckpoint(is_object=True).save(partial(pickle.dump, state, protocol=5))
@@ -66,7 +66,7 @@ def save(state: object) -> None:
 def restore_files() -> bool:
     """Write the files that this task saved last to its private directory. Return whether it has a checkpoint.
 
-    They overwrite input files of the same names, except those that a retry has replaced since. New in 1.3.
+    They overwrite input files of the same names, except those that a retry has replaced since.
 
     Raises:
         Rejected: the task has no private directory, the checkpoint holds an object, or one of its files is also in a
@@ -86,7 +86,7 @@ def restore_files() -> bool:
 
 
 def save_files(*paths: str | os.PathLike[str]) -> None:
-    """Replace this task's checkpoint with files, and return once a majority of the members has it. New in 1.3.
+    """Replace this task's checkpoint with files, and return once a majority of the members has it.
 
     A relative symlink stays a link if its target is saved too. Any other link to a file is saved as that file.
 

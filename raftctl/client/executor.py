@@ -76,8 +76,8 @@ class ExecutorOptions(CallOptions, total=False):
     """Keyword options of `RaftExecutor`, for type checkers: those of ``with_options``, and the project's.
 
     Attributes:
-        project_extras: see `Client.upload_files`. New in 1.3.
-        project_groups: likewise. New in 1.3.
+        project_extras: see `Client.upload_files`.
+        project_groups: likewise.
     """
 
     project: str | os.PathLike[str] | None
@@ -142,7 +142,7 @@ class RaftExecutor(concurrent.futures.Executor):
                 cluster detects a dead client after ``client_timeout_ms``, one minute by default.
             **options: `Submission` fields for every call, such as ``priority`` and ``retries``. In addition,
                 ``project`` names a Python project's directory or script: calls run in a copy of it, with its
-                dependencies. ``project_extras`` and ``project_groups``, which are new in 1.3, add optional ones (see
+                dependencies. ``project_extras`` and ``project_groups`` add optional ones (see
                 `Client.upload_files`). ``forward_output=False`` leaves the calls' output only in ``raftctl logs``.
 
         Raises:
@@ -275,7 +275,7 @@ class RaftExecutor(concurrent.futures.Executor):
             chunksize: group this many calls into one, which fails as a whole. By default, calls shorter than 20 ms are
                 chunked automatically, unless a per-call option such as ``retries`` is set.
             buffersize: read only this many items, or explicit chunks, ahead of the results, so that the input can be
-                endless. By default, all are read before `map` returns. New in 1.3. Before, it needed Python 3.14.
+                endless. By default, all are read before `map` returns.
             progress: show a progress bar during iteration, in a terminal or notebook.
             **kwargs: rejected, with a hint if the name resembles an option.
 

@@ -71,8 +71,8 @@ class NodeInfo(Record):
         process_limit: its user's limit on processes and threads; 0 if unlimited or unknown.
         pipe_page_limit: its user's pipe quota, in pages; 0 if unlimited or unknown.
         has_noexec_work_dir: whether its work directory is on a file system that is mounted with `noexec`.
-        disk_free_bytes: the free space on a member's data disk. New in 1.3.
-        disk_total_bytes: that disk's size; 0 if unknown, and for workers. New in 1.3.
+        disk_free_bytes: the free space on a member's data disk.
+        disk_total_bytes: that disk's size; 0 if unknown, and for workers.
     """
 
     name: str

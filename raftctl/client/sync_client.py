@@ -154,7 +154,7 @@ class Client(BlockingCaller, _SyncWrapper[AsyncClient]):
         Args:
             cluster: a local cluster's name. Without `cluster` and `address`, the client falls back to
                 RAFTCTL_ADDRESS, RAFTCTL_JOIN_FILE, RAFTCTL_CLUSTER, the ``raftctl cluster use`` selection, and finally
-                ``default``, or the only local cluster (since 1.3).
+                ``default``, or the only local cluster.
             address: ``@FILE`` for a join file. ``host:port,...``, alone or before the ``@``, selects the nodes to
                 contact. Addresses alone do not identify a cluster, so they also require `cluster`, RAFTCTL_JOIN_FILE,
                 or a default cluster that contains these nodes.

@@ -363,7 +363,7 @@ def _describe_cluster(view: ClusterView) -> Iterator[Finding]:
 
 
 def _describe_conditions(view: ClusterView) -> Iterator[Finding]:
-    """Report the measurements that reveal a bad network or an overloaded machine. Nodes before 1.2 have none."""
+    """Report the measurements that reveal a bad network or an overloaded machine."""
     infos = view.infos.values()
     round_trips_ms = {
         peer.name: peer.max_round_trip_ms

@@ -459,7 +459,7 @@ class RecordBlobResponse(_message.Message):
     NEXT_VOTERS_FIELD_NUMBER: _builtins.int
     RETENTION_MS_FIELD_NUMBER: _builtins.int
     retention_ms: _builtins.int
-    """`blob_retention_ms`, or 0 before format 10. If it is lowered, the new period starts at that time."""
+    """`blob_retention_ms`. If it is lowered, the new period starts at that time."""
     @_builtins.property
     def locations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """all recorded locations"""

@@ -386,7 +386,7 @@ class SchedulerServicer(object):
 
     def SetCheckpoint(self, request, context):
         """Makes a stored blob the checkpoint of the calling attempt's task. Idempotent. Fails with `rejected` if the attempt
-        has set one with a higher number. Needs format 11.
+        has set one with a higher number.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

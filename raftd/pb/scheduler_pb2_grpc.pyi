@@ -86,7 +86,7 @@ class SchedulerStub:
     """
     SetCheckpoint: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.SetCheckpointRequest, _scheduler_pb2.SetCheckpointResponse]
     """Makes a stored blob the checkpoint of the calling attempt's task. Idempotent. Fails with `rejected` if the attempt
-    has set one with a higher number. Needs format 11.
+    has set one with a higher number.
     """
     Attach: _aio.StreamStreamMultiCallable[_scheduler_pb2.AttachUp, _scheduler_pb2.AttachDown]
     """The stream between an executor and the leader; see docs/internals/attach.md. Nodes only."""
@@ -325,7 +325,7 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_scheduler_pb2.SetCheckpointRequest, _abc.Awaitable[_scheduler_pb2.SetCheckpointResponse]],
     ) -> _abc.Awaitable[_scheduler_pb2.SetCheckpointResponse]:
         """Makes a stored blob the checkpoint of the calling attempt's task. Idempotent. Fails with `rejected` if the attempt
-        has set one with a higher number. Needs format 11.
+        has set one with a higher number.
         """
 
     @_abc_1.abstractmethod

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 ATTEMPT_ID_VARIABLE = "RAFTD_ATTEMPT_ID"
-"""Names the cluster, task and attempt. It is empty before format 9, when the cluster would reject a parent."""
+"""Names the cluster, task and attempt."""
 
 
 def format_attempt_id(cluster_id: int, task_id: int, attempt: int) -> str:

@@ -34,9 +34,9 @@ class AttemptStats(Struct, frozen=True, gc=False, array_like=True):
         undeclared_files_deleted: whether the program succeeded and created files in its temporary directory, but
             returned none. For a call, see ``raftd.slot.python.undeclared_files``.
         staging_ms: how long it took to fetch, unpack and finally delete a program's inputs, and to install its
-            project. Since format 10.
-        storing_ms: how long it took to pack and store its output files. Since format 10.
-        partial_files_error: why some or all of a failed attempt's output files were not stored. Since format 11.
+            project.
+        storing_ms: how long it took to pack and store its output files.
+        partial_files_error: why some or all of a failed attempt's output files were not stored.
     """
 
     exit_status: int | None = None

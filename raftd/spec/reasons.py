@@ -91,15 +91,9 @@ class ReasonCode(StrEnum):
     ALL_CALLS_FAILED = auto()
     LEFTOVERS_KILLED = auto()
     UNEXPLAINED_OOM_KILL = auto()
-
-    # Since format 9
     PARENT_FAILED = auto()
-
-    # Since format 10
     LEASE_EXPIRY_LIMIT = auto()
     INPUT_IN_ARCHIVE = auto()
-
-    # Since format 11
     OUTPUTS_NOT_STORED = auto()
     NO_DISK_SPACE = auto()
     WORKER_TIME_LIMIT = auto()

@@ -21,13 +21,13 @@ RELOADS_VARIABLE = "RAFTD_RELOADS"
 """Changes whenever the submitter's calls need new processes, as after reloading a module. Later values sort higher."""
 
 GLOBALS_VARIABLE = "RAFTD_GLOBALS"
-"""Changes whenever the submitter's calls need new copies of its globals. Nodes before 1.2 ignore it."""
+"""Changes whenever the submitter's calls need new copies of its globals."""
 
 SINGLE_CALL_VARIABLE = "RAFTD_SINGLE_CALL"
-"""Marks a task whose result is one function call's, not a chunk's. Unlike a new field, it works in every format."""
+"""Marks a task whose result is one function call's, not a chunk's."""
 
 BACKGROUND_JOB = "job"
-"""The value of ``SINGLE_CALL_VARIABLE`` for an enqueued call. Version 1.1 ignores the value."""
+"""The value of ``SINGLE_CALL_VARIABLE`` for an enqueued call."""
 
 NOT_IN_BACKUP = "not-in-backup"
 """The value of ``RUNTIME_ENV_VARIABLE`` if the runtime environment was omitted from a backup."""

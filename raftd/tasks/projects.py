@@ -11,7 +11,7 @@ from typing import Any
 from msgspec import Struct, convert, json
 
 OPTIONS_FILE = ".raft-project.json"
-"""The entry of a project archive that holds its `ProjectOptions`, unless they are the defaults. Since format 11.
+"""The entry of a project archive that holds its `ProjectOptions`, unless they are the defaults.
 
 The archive's digest thus covers them wherever tasks are compared, as for request ids and interpreter reuse.
 """

@@ -38,6 +38,7 @@ class Release:
 
 
 RELEASES = sorted(map(Release, FIXTURES.glob("*.*.*")), key=lambda release: version_key(str(release)))
+LATEST = RELEASES[-1]
 
 
 def load_histories(release: Release, *groups: str) -> Iterator[History]:

@@ -7,7 +7,6 @@ they carry a digest of each state table, as the release computed it. Some carry 
 from __future__ import annotations
 
 import ast
-import inspect
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -24,7 +23,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.spec.reasons import ReasonCode
 from tests.compatibility.generate.logs import write_logs
 from tests.compatibility.log_corpus import History, LogEntry, StateHasher, state_tables
-from tests.compatibility.releases import Release, load_histories, newest_format, release_fixture
+from tests.compatibility.releases import LATEST, Release, load_histories, newest_format, release_fixture
 from tests.raftd.codec.formats import schema_of
 
 pytestmark = pytest.mark.timeout(1800)  # includes generating the corpus
@@ -189,19 +188,17 @@ def find_stored_codes(node: ast.AST) -> Iterator[str]:
                 yield from find_stored_codes(child)
 
 
-def test_corpus_covers_every_reason_code(release: Release) -> None:
+@pytest.mark.ci
+def test_corpus_covers_every_reason_code() -> None:
     """Each released code that a rule stores must occur in the state of some history."""
-    unreleased_marker = f"# Since format {newest_format(release) + 1}"
-    released_enum_source, _, _ = inspect.getsource(ReasonCode).partition(unreleased_marker)
+    released_codes = set(LATEST.load("enums")["raftd.spec.reasons:ReasonCode"])
     rules_source = "".join(path.read_text() for path in Path(rules.__file__).parent.glob("*.py"))
-    expected_codes = {
-        ReasonCode[name].value
-        for name in find_stored_codes(ast.parse(rules_source))
-        if f" {name} =" in released_enum_source
+    expected_codes = released_codes & {
+        ReasonCode[name].value for name in find_stored_codes(ast.parse(rules_source))
     }
     assert expected_codes
 
     corpus_strings = {
-        text for history in load_histories(release, *FAST_GROUPS, SLOW_GROUP) for text in history.strings
+        text for history in load_histories(LATEST, *FAST_GROUPS, SLOW_GROUP) for text in history.strings
     }
     assert not expected_codes - corpus_strings

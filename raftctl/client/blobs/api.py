@@ -38,7 +38,7 @@ class Blobs:
 
         Raises:
             Rejected: the name refers to different contents.
-            InvalidRequest: the file is special, such as a named pipe, or exceeds 4 GiB while a node is older than 1.3.
+            InvalidRequest: the file is special, such as a named pipe.
             OSError: the file cannot be read.
         """
         if isinstance(source, bytes):

@@ -91,12 +91,12 @@ class FileTransfers(ABC):
             paths: files, directories (uploaded recursively) and glob patterns such as ``*.csv``.
             project: the root of a Python project. The task runs in a copy, with the dependencies from ``uv.lock`` or
                 ``requirements.txt``, which each node installs once with uv. In a git repository, ignored files are
-                excluded; otherwise only ``.git``, ``.venv`` and ``__pycache__`` are. From 1.3, it can also be a
+                excluded; otherwise only ``.git``, ``.venv`` and ``__pycache__`` are. It can also be a
                 script with inline metadata (PEP 723), which is sent with the modules and packages next to it.
             array, each: the same options as in the `Submission`. Placeholders in paths are then expanded, and each task
                 receives only its own file.
-            project_extras: the extras to install from the project's ``uv.lock``. New in 1.3.
-            project_groups: likewise for dependency groups, such as ``dev``. New in 1.3.
+            project_extras: the extras to install from the project's ``uv.lock``.
+            project_groups: likewise for dependency groups, such as ``dev``.
 
         Returns:
             Digests by file name, for `Submission.files`.
@@ -104,7 +104,6 @@ class FileTransfers(ABC):
         Raises:
             InvalidRequest: two files have the same name, there are too many files, or the project has no lock file,
                 or no such extra or group.
-            IncompatibleVersion: a script, extra or group needs nodes that run 1.3 or later.
             OSError: a file does not exist or cannot be read.
 
         Example:
@@ -137,7 +136,7 @@ class FileTransfers(ABC):
             task: a successful task, as a `Selector`. A name must be one of yours.
             directory: the target directory, created if necessary. Each file appears atomically. Do not build this path
                 from `Task.values`, which the task's submitter controls.
-            partial: if the task failed, download its `Task.partial_files`, which may be incomplete. New in 1.3.
+            partial: if the task failed, download its `Task.partial_files`, which may be incomplete.
 
         Raises:
             InvalidRequest: a file name is absolute, contains ``..``, or leaves its output directory through a symlink.

@@ -121,7 +121,7 @@ class Caller:
             **options: `Submission` fields such as ``retries``. In addition, ``send_modules=False`` skips uploading this
                 program's modules to remote nodes that already have them installed, and ``forward_output=False``
                 keeps the calls' stdout, stderr and log records out of this program's. ``request_id``, ``cron``,
-                ``timezone`` and ``replace`` apply only to ``enqueue``, and are new in 1.1.
+                ``timezone`` and ``replace`` apply only to ``enqueue``.
 
         Raises:
             TypeError: an option is unknown, or is a field that `call` sets itself, such as ``args``.
@@ -144,12 +144,12 @@ class Caller:
 
 
 class BlockingCaller(Caller):
-    """A `Caller` that can also enqueue background jobs, as returned by `Client.with_options`. New in 1.1."""
+    """A `Caller` that can also enqueue background jobs, as returned by `Client.with_options`."""
 
     _thread: LoopThread
 
     def enqueue(self, fn: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Accepted:
-        """Submit ``fn(*args, **kwargs)`` as a background job, and return its id once the task is durable. New in 1.1.
+        """Submit ``fn(*args, **kwargs)`` as a background job, and return its id once the task is durable.
 
         The function is pickled and run as in `call`, at least once. The task outlives this program: neither Ctrl-C nor
         `close` cancels it. Its output stays on the node, where `logs` reads it.
@@ -163,7 +163,6 @@ class BlockingCaller(Caller):
                 cannot be compared by value, such as a lambda.
             InvalidRequest: ``request_id`` is combined with ``cron``, or ``replace`` has no ``name``.
             RequestIdConflict: the ``request_id`` was used with another function or other arguments.
-            IncompatibleVersion: there is a ``request_id``, and the cluster has not finished upgrading from 1.0.
             Unavailable: the request timed out, but may still be accepted. Repeat it with the same ``request_id``.
             Exception: whatever pickling raised.
 
@@ -188,7 +187,7 @@ class BlockingCaller(Caller):
 
 
 class AsyncCaller(Caller):
-    """A `Caller` that can also enqueue background jobs, as returned by `AsyncClient.with_options`. New in 1.1."""
+    """A `Caller` that can also enqueue background jobs, as returned by `AsyncClient.with_options`."""
 
     async def enqueue(self, fn: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Accepted:
         """See `BlockingCaller.enqueue`."""

@@ -67,7 +67,7 @@ class _PoolExecutor(RaftExecutor):
 
 
 class Pool(cpython.BasePool):
-    """A replacement for ``multiprocessing.Pool`` that runs its calls on the cluster. New in 1.3.
+    """A replacement for ``multiprocessing.Pool`` that runs its calls on the cluster.
 
     Example::
 

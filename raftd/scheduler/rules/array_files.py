@@ -1,4 +1,4 @@
-"""Per-task uploads in job arrays. Since format 10, each task's spec lists only the shared files and its own."""
+"""Per-task uploads in job arrays. Each task's spec lists only the shared files and its own."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ from raftd.spec.settings import Settings
 
 OUT_OF_MEMORY_WINDOW_MS = 60_000
 """A node loss within this window after an out-of-memory report from its host is attributed to that event. The window
-covers the default lease plus the time the host spends thrashing. From format 10, a longer lease extends it."""
+covers the default lease plus the time the host spends thrashing. A longer lease extends it."""
 
 LOST_WORKER_TTL_MS = 3_600_000
 """How long a lost temporary worker stays listed. It may only be partitioned, and reconnect."""

@@ -3,8 +3,6 @@
 An attempt can have more calls than one log entry may update. The rules therefore only add it to
 ``State.failed_parents``, which turns its unfinished calls into *orphans*. An orphan cannot start, and the planner
 cancels it. The attempt leaves the set when its last call finishes.
-
-No task has a parent before format 9, so these rules need no gate of their own.
 """
 
 from __future__ import annotations

@@ -207,10 +207,10 @@ class Retry(Record, tag=11):
         request_id, digest, created_ms: as in ``Submit``; the digest is ``request_ids.retry_digest``.
         job_id: None when retrying a task.
         memory_mib: overrides the target's memory request unless 0. Requeued dependents keep their own.
-        files: (name, digest) pairs that replace the target's uploads of the same names. Since format 9.
-        run_timeout_ms: overrides the target's run timeout unless None; 0 removes it. Since format 10.
-        fresh: drop the target's checkpoints. Since format 11.
-        resume: keep them even though ``files`` replaces an input, which requires one of the two. Since format 11.
+        files: (name, digest) pairs that replace the target's uploads of the same names.
+        run_timeout_ms: overrides the target's run timeout unless None; 0 removes it.
+        fresh: drop the target's checkpoints.
+        resume: keep them even though ``files`` replaces an input, which requires one of the two.
     """
 
     task_id: int | None
@@ -415,7 +415,7 @@ class RecordBlob(Record, tag=8):
 class SetCheckpoint(Record, tag=42):
     """Make a stored blob a task's checkpoint, if ``token`` is current and no higher ``number`` came first.
 
-    See ``Checkpoint`` for the other fields. Since format 11.
+    See ``Checkpoint`` for the other fields.
     """
 
     task_id: int

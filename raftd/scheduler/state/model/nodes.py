@@ -62,8 +62,7 @@ class Node(Record):
         evict_at_ms: when to evict a lost temporary worker; 0 for all other nodes.
         down_at_ms: when it became lost or unreachable, if it is not up.
         machine_id: an opaque id that is equal for nodes that share memory; empty if unknown.
-        lifetime_ms: the time from this incarnation's registration to ``expires_at_ms``; 0 without a time limit, or if
-            it registered before format 11.
+        lifetime_ms: the time from this incarnation's registration to ``expires_at_ms``; 0 without a time limit.
     """
 
     name: str

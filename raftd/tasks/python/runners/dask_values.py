@@ -1,6 +1,6 @@
 """Stores a Dask graph's large intermediate values as blobs, so that only references pass through the client.
 
-Nodes have this module since format 9. The client side is ``raftctl.client.calls.dask.dask_references``.
+The client side is ``raftctl.client.calls.dask.dask_references``.
 """
 
 from __future__ import annotations

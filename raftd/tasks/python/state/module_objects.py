@@ -2,10 +2,10 @@
 
 A process pool never pickles a function's globals, so they are the module's own objects. Calls do carry copies, along
 with a *table* of each copy's home (``module_index``). The interpreter gives its own object the client's state,
-and then uses that object in place of the copy. Nodes that predate the table ignore it, and use the copies.
+and then uses that object in place of the copy.
 
-This happens once per process: if the client changes the object, it starts new processes. Only nested calls and clients
-before 1.2 routinely send a second state.
+This happens once per process: if the client changes the object, it starts new processes. Only nested calls
+routinely send a second state.
 """
 
 from __future__ import annotations
