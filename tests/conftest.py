@@ -15,7 +15,7 @@ from raftctl.cluster.backend import STREAM_BLOBS_VARIABLE
 from tests.support import EFFORT
 from tests.support.steady_loop import SteadyLoop
 
-pytest_plugins = ["tests.support.selection"]
+pytest_plugins = ["tests.support.durations", "tests.support.selection"]
 
 # By default, pytest shows the operands of a failed assertion only in test modules and conftests.
 pytest.register_assert_rewrite(
@@ -64,27 +64,11 @@ gc.set_threshold(50_000)
 E2E_DIRECTORIES = {Path(__file__).parent / name for name in ("e2e", "external")}
 E2E_TIMEOUT_S = 400
 """Timeout per test, including cluster startup. Some tests run twenty commands that can take seconds each."""
-SLOWEST_FILES = (
-    "test_sdk",
-    "test_runtime_env",
-    "test_cluster_lifecycle",
-    "test_workers",
-    "test_tasks",
-    "test_membership",
-    "test_leases",
-    "test_quorum",
-    "test_tls",
-    "test_dashboard",
-    "test_dashboard_faults",
-    "test_workload",
-    "test_other_users",
-)
-"""The slowest e2e files, in descending order. They start first so that none becomes a straggler."""
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, None, None]:
-    """Add the implied `e2e` and `ci` markers before tests are selected, and schedule the slowest files first."""
+    """Add the implied `e2e` and `ci` markers before tests are selected."""
     for item in items:
         if E2E_DIRECTORIES.intersection(item.path.parents):
             item.add_marker(pytest.mark.e2e)
@@ -95,8 +79,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, N
         if "e2e" in marks and not marks & {"main_path", "nightly"}:
             item.add_marker(pytest.mark.ci)
     yield  # pytest applies -k and -m
-    order = {name: rank for rank, name in enumerate(SLOWEST_FILES)}
-    items.sort(key=lambda item: order.get(item.path.stem, len(order)))
 
 
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:

@@ -17,7 +17,7 @@ defaults:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 240
+    timeout-minutes: 90
     container:
       image: debian:12
       # The tests create namespaces, rely on PID 1 to reap orphans, and keep their files in /dev/shm.
@@ -33,11 +33,13 @@ jobs:
           fetch-depth: 0 # the bytecode budget needs earlier commits
           persist-credentials: false
       - run: .ci/run 2>&1 | tee test.log
-      - if: failure()
+      - if: always() # the durations of a green run are useful too
         uses: actions/upload-artifact@v4
         with:
           name: test
-          path: test.log
+          path: |
+            test.log
+            build/ci
 
   newest-python:
     runs-on: ubuntu-latest

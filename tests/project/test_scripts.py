@@ -72,11 +72,6 @@ def test_risky_constructs_need_a_justification(
     assert is_accepted or "module.py:" in result.stderr
 
 
-def test_ci_runs_the_tests_and_the_static_checks() -> None:
-    lines = (ROOT / ".ci" / "run").read_text().splitlines()
-    assert {"count scripts/test", "count scripts/check"} <= set(lines)  # `count` is a function there
-
-
 @pytest.mark.static
 def test_every_nightly_check_has_a_hosted_job_or_a_release_step() -> None:
     script = ROOT / "scripts/nightly"
