@@ -66,6 +66,7 @@ from raftctl.client.requeue import requeue, requeued_ids
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.channels import UnaryRpc, attempt_token
 from raftctl.client.routing.latency import limit_extensions
+from raftctl.client.routing.upgrade import send_after_upgrade
 from raftctl.client.submission import Graph, Submission
 from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
@@ -268,10 +269,14 @@ class AsyncClient(AsyncCaller, FileTransfers):
             await self._connection.blobs.store(blobs)
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
-        response = await self._sender.call(
-            lambda s: s.scheduler.SubmitGraph, request, None, lambda r: set_request_age(r.graph)
-        )
-        accepted = wire.unwrap_reply(response.reply)
+
+        async def send() -> Accepted:
+            response = await self._sender.call(
+                lambda s: s.scheduler.SubmitGraph, request, None, lambda r: set_request_age(r.graph)
+            )
+            return wire.unwrap_reply(response.reply)
+
+        accepted = await send_after_upgrade(self._sender, send)
         for submission in submissions:
             self._connection.keepalive.mark_submitted(submission.files.values())
         return self._connection.record_last(accepted)

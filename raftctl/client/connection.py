@@ -68,7 +68,6 @@ from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
 from raftd.errors.futures import ClusterLost
 from raftd.pb import scheduler_pb2 as pb
-from raftd.pb.admin_pb2 import NodeInfoRequest
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
@@ -99,7 +98,7 @@ class Connection:
         self.runtime_env = RuntimeEnvPacker(endpoints.state, endpoints.cluster)
         self.keepalive = BlobKeepalive(sender)
         self.blobs = CallBlobStore(sender, self._on_transfer_progress, self.keepalive)
-        self.uploader = Uploader(sender, self.blobs, self.keepalive)
+        self.uploader = Uploader(self.blobs, self.keepalive)
         self.driver = CallDriver(
             sender, self.blobs, self._record_call, endpoints, max_in_flight, unreachable_timeout_s
         )
@@ -152,11 +151,6 @@ class Connection:
         request = pb.KeepAliveRequest(client=client_id)
         response = await self.sender.call(lambda s: s.scheduler.KeepAlive, request)
         return response.timeout_ms / 4000  # four per timeout, since some may be lost
-
-    async def active_format(self) -> int:
-        """Return the cluster's format, which all its nodes support. A lagging member may report an older one."""
-        response = await self.sender.call(lambda s: s.admin.NodeInfo, NodeInfoRequest())
-        return response.format
 
     def record_last(self, accepted: Accepted) -> Accepted:
         """Record and return the latest submission."""

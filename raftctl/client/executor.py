@@ -622,16 +622,12 @@ class _Pool:
         nodes = () if self._is_shut_down else self._connection.thread.run(brief_status(self._client)).nodes
         return sum(node.slots for node in nodes if node.health == "up")
 
-    def create_references(self, output_keys: set[object]) -> GraphReferences | None:
-        """Return a tracker for one Dask graph's stored values, or None unless all nodes are known to load them."""
+    def create_references(self, output_keys: set[object]) -> GraphReferences:
+        """Return a tracker for one Dask graph's stored values."""
         # Lazy: most programs do not need it.
         from raftctl.client.calls.dask.dask_references import GraphReferences
 
-        connection = self._connection
-        with contextlib.suppress(Unavailable, ClientClosed):  # the calls wait through an outage, or report it
-            if self._error is None and connection.thread.run(connection.active_format()) >= 9:
-                return GraphReferences(connection.keepalive, connection.thread, output_keys)
-        return None
+        return GraphReferences(self._connection.keepalive, self._connection.thread, output_keys)
 
     @property
     def allows_chunking(self) -> bool:

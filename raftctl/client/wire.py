@@ -26,6 +26,7 @@ from raftctl.client.options.placeholders import (
     validate_separators,
     validate_templates,
 )
+from raftctl.client.process.edition import current_edition
 from raftctl.client.submission import OPTIONS, Graph, Submission, get_array
 from raftd.base import cron
 from raftd.errors import InvalidRequest, PermissionDenied, RaftdError, from_code
@@ -82,6 +83,7 @@ _SUBMISSION = ProtoMapper(
         "fingerprint",
         "parent_id",
         "parent_attempt",
+        "edition",
         *(f"{name}_ms" for name in _DURATIONS),
     ],
 )
@@ -195,6 +197,7 @@ def validate_name(name: str, array: ArrayRange | None = None) -> None:
 
 def _to_message(submission: Submission) -> pb.Submission:
     message = _SUBMISSION.to_message(submission)
+    message.edition = pb.Edition.ValueType(current_edition())
     if submission.run_timeout or submission.queue_timeout or submission.delay or submission.grace:
         for name in _DURATIONS:
             if duration := getattr(submission, name):

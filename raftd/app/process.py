@@ -45,7 +45,7 @@ from raftd.errors import (
 from raftd.monitoring.json_log import JsonFormatter
 from raftd.security.join_file import WORKER, JoinFile
 from raftd.slot.system.syscalls import boottime_ms, exclude_suspend
-from raftd.spec.resources import PYTHON_LABEL, check_labels
+from raftd.spec.resources import MAJOR_VERSION, PYTHON_LABEL, VERSION_LABEL, check_labels
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.storage.errors import EntryFailed
 from raftd.tasks.builtin import PYTHON_VERSION
@@ -141,14 +141,14 @@ async def _wait_or_cancel(step: asyncio.Future[Any], stop_requested: asyncio.Fut
 
 
 def _with_default_labels(config: NodeConfig, *, is_worker: bool) -> NodeConfig:
-    """Add the memory, GPU and Python version labels. Raises ``ConfigError`` if a configured label is invalid."""
+    """Add the memory, GPU and version labels. Raises ``ConfigError`` if a configured label is invalid."""
     overhead_mib = capacity.overhead_mib(config.slots, is_worker=is_worker)
     labels = capacity.with_resource_labels(config.labels, overhead_mib)
     try:
         check_labels(labels.items())
     except InvalidRequest as error:
         raise ConfigError(error.message, hint=error.hint) from None
-    return replace(config, labels={PYTHON_LABEL: PYTHON_VERSION} | labels)
+    return replace(config, labels={PYTHON_LABEL: PYTHON_VERSION, VERSION_LABEL: MAJOR_VERSION} | labels)
 
 
 def _warn_about_cgroups() -> None:

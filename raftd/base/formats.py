@@ -12,12 +12,15 @@ from raftd import __version__
 from raftd.errors import IncompatibleVersion
 
 BASE_FORMAT = 8
-"""The oldest readable format. Every compatible node supports it, so it is used for new clusters, data directories,
+"""The oldest readable format. Every compatible node supports it, so it is used for bootstrap entries, data directories,
 backups and join files. It does not change when ``FORMAT`` is bumped.
 """
 
-FORMAT = 11
-"""The newest readable format. The cluster switches to it once all nodes support it."""
+MIN_FORMAT = 11
+"""The oldest format that a cluster runs in. Older ones only replay, because their rules can give wrong results."""
+
+FORMAT = 12
+"""The format of new clusters. An existing cluster switches to it once all nodes support it."""
 
 _VERSION_PATTERN = r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})(?:(\.dev|a|b|rc)(\d{1,9}))?"
 _RELEASE_STAGES = (".dev", "a", "b", "rc", "")

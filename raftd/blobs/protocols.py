@@ -42,9 +42,6 @@ class BlobDirectory(Protocol):
     async def latest_record(self, digest: str) -> BlobRecord | None:
         """Fetch a blob's record from the leader. Raises a retryable ``RaftdError`` if it is unreachable."""
 
-    async def latest_format(self) -> int:
-        """Fetch the cluster's active format. Raises like ``latest_record``."""
-
     def voters(self) -> Sequence[str]:
         """Return the names of the voters."""
 

@@ -47,7 +47,7 @@ from raftd.blobs.ref import (
     find_full_nodes,
 )
 from raftd.blobs.repairer import ReplicaRepairer
-from raftd.errors import CHECK_DISK, BlobNotFound, DiskFull, PayloadTooLarge, RaftdError, StorageError
+from raftd.errors import CHECK_DISK, BlobNotFound, DiskFull, RaftdError, StorageError
 from raftd.scheduler.reads.blob_replication import quorum_size
 from raftd.scheduler.state.model import BlobRecord
 from raftd.spec.records import BlobRef
@@ -61,12 +61,6 @@ FULL_RETRY_S = 10.0
 
 MAX_CONCURRENT_BATCHES = 2
 """The pipeline depth: one batch can be in transit while another is written to disk."""
-
-LEGACY_MAX_BLOB_BYTES = 4 * 1024**3
-"""The size limit before format 11, because an older member can neither store nor repair a larger blob."""
-
-FORMAT_WAIT_S = 5.0
-"""How long a larger blob waits for format 11. A new cluster switches to it once all members have connected."""
 
 
 @dataclass(slots=True)
@@ -130,22 +124,6 @@ class BlobWriter:
         self._batch_permits = asyncio.Semaphore(MAX_CONCURRENT_BATCHES)
         self._write_count = 0
 
-    async def check_size(self, size_bytes: int) -> None:
-        """Raise ``PayloadTooLarge`` if the cluster's format does not allow a blob of this size."""
-        if size_bytes <= LEGACY_MAX_BLOB_BYTES:
-            return
-        now_s = asyncio.get_running_loop().time
-        deadline_s = now_s() + FORMAT_WAIT_S
-        while (version := await self._directory.latest_format()) < 11:
-            if now_s() >= deadline_s:
-                raise PayloadTooLarge(
-                    f"{size_bytes} bytes exceed the limit of 4 GiB, which applies until all nodes are up and run "
-                    f"raftd 1.3 or later: the cluster still uses format {version}",
-                    hint="finish the upgrade; to list the versions: raftctl version",
-                )
-            record_progress()
-            await asyncio.sleep(FORMAT_WAIT_S / 10)
-
     async def store(self, contents: Iterable[bytes]) -> tuple[list[BlobRef], tuple[str, ...]]:
         """Store blobs. Return their references, in order, and their locations. Raises like ``replicate``."""
         blobs = [await self._local.ingest(data) for data in contents]
@@ -175,7 +153,6 @@ class BlobWriter:
             raise OSError(errno.EINVAL, f"not a regular file (mode {mode:o})", str(path))
         with await asyncio.to_thread(path.open, "rb") as file:
             size_bytes = os.fstat(file.fileno()).st_size
-            await self.check_size(size_bytes)  # before the copy, which may take minutes
             frames = _read_frames(file, size_bytes)
             # This node's copy of a partial file becomes a replica only if it is admitted like any other.
             ingestion = self._local.receive(frames, None, size_bytes, pinned=not is_partial)
@@ -268,10 +245,8 @@ class BlobWriter:
         Raises:
             NotEnoughReplicas: no quorum stored them. It is safe to retry.
             DiskFull: too many voters are out of disk space.
-            PayloadTooLarge: see ``check_size``.
         """
         if is_partial or not all(is_small(blob.ref) for blob in blobs):
-            await self.check_size(max(blob.ref.size_bytes for blob in blobs))
             # A batched large blob would delay the small ones and could not be cancelled.
             return await self._push_quorum(
                 blobs,

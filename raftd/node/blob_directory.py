@@ -60,11 +60,6 @@ class AppliedDirectory:
         await self._node.read_barrier(timeout=REQUEST_TIMEOUT_S)
         return self.record(digest)
 
-    async def latest_format(self) -> int:
-        """Return the active format, using a linearizable read. Raises like ``latest_record``."""
-        await self._node.read_barrier(timeout=REQUEST_TIMEOUT_S)
-        return self._machine.state.format
-
     def voters(self) -> Sequence[str]:
         """Return the voter names in membership order."""
         return [member.name for member in self._members.all() if member.voter]
@@ -105,10 +100,6 @@ class RemoteDirectory:
             return await self._try_voters(lambda name: self._client.stat(name, digest, REQUEST_TIMEOUT_S))
         except BlobNotFound:
             return None
-
-    async def latest_format(self) -> int:
-        """Fetch the active format from the leader or another voter. Raises like ``latest_record``."""
-        return await self._try_voters(lambda name: self._client.active_format(name, REQUEST_TIMEOUT_S))
 
     async def enter(self, ref: BlobRef, locations: Sequence[str], task_id: int) -> None:
         """See ``raftd.blobs.protocols.RecordLocations``."""

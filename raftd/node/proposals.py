@@ -270,7 +270,8 @@ class ProposalTracker:
         if entry.term != term:
             fail(entry.proposals, NotLeader("the command had no effect: another leader overwrote its entry"))
             return
-        start = 0
+        # The entry may begin with a UseFormat that belongs to no proposal.
+        start = len(replies) - sum([len(proposal.commands) for proposal in entry.proposals])
         for proposal in entry.proposals:
             stop = start + len(proposal.commands)
             if not proposal.done.done():
@@ -460,11 +461,14 @@ class Proposer:
             self._append([proposal], data)
 
     def _encode(self, batch: Sequence[Proposal]) -> bytes:
+        state = self._machine.state
         commands = tuple(command for proposal in batch for command in proposal.commands)
+        if state.next_format > state.format:  # in every entry, because any one of them may be dropped
+            commands = (UseFormat(state.next_format), *commands)
         self._timestamp_ms = self._cluster_clock.now_ms()
         wall_ms = max(0, self._cluster_clock.wall_ms())
         formats = [command.format for command in commands if isinstance(command, UseFormat)]
-        version = max([self._machine.state.format, *formats])
+        version = max([state.format, *formats])
         header = Header(self._timestamp_ms, self._random_u64(), version, wall_ms=wall_ms)
         return encode_batch(Batch(header, commands))
 

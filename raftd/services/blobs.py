@@ -146,7 +146,6 @@ class BlobsService(MemberService, BlobsServicer):
     async def _check_upload(self, ref: BlobRef) -> None:
         """Reject a blob that will not fit before the client uploads it."""
         if not is_small(ref):
-            await self._member.blobs.writer.check_size(ref.size_bytes)
             disk = self._member.blobs.local.disk
             await asyncio.to_thread(disk.check_upload, ref.digest or None, ref.size_bytes)
 
@@ -214,11 +213,10 @@ class BlobsService(MemberService, BlobsServicer):
         assert isinstance(reply, Recorded), f"unexpected reply to RecordBlob: {reply!r}"
         if request.locations and not reply.locations:
             raise Unavailable(f"all nodes that stored blob {ref.digest[:12]} have left the cluster")
-        state = self._member.state
         return pb.RecordBlobResponse(
             locations=reply.locations,
             next_voters=self._member.blobs.directory.next_voters(),
-            retention_ms=state.settings.blob_retention_ms if state.format >= 10 else 0,
+            retention_ms=self._member.state.settings.blob_retention_ms,
         )
 
     async def _check_worker(self, request: pb.RecordBlobRequest) -> None:

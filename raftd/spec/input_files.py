@@ -6,8 +6,7 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import TypeAlias
 
-from raftd.base.formats import FORMAT
-from raftd.errors import IncompatibleVersion, InvalidRequest
+from raftd.errors import InvalidRequest
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import INDEX_SEPARATOR, PROJECT, RUNTIME_ENV, STDIN
 from raftd.spec.limits import MAX_ARRAY_FILES, MAX_ARRAY_NAME_BYTES, MAX_FILES, MAX_SHARED_FILE_USES
@@ -32,13 +31,8 @@ def group_files(files: tuple[File, ...]) -> tuple[Sequence[File], Mapping[str, S
     return shared, by_index
 
 
-def check_file_limits(files: tuple[File, ...], array: ArrayRange | None, version: int = FORMAT) -> None:
-    """Check the number of input files of a task or job array. Up to ``MAX_FILES`` are always valid.
-
-    Raises:
-        InvalidRequest: there are too many.
-        IncompatibleVersion: there are too many for the cluster's format, ``version``.
-    """
+def check_file_limits(files: tuple[File, ...], array: ArrayRange | None) -> None:
+    """Raise ``InvalidRequest`` if a task or job array has too many input files. ``MAX_FILES`` are always valid."""
     if len(files) <= MAX_FILES:
         return
     shared, by_index = (files, {}) if array is None else group_files(files)
@@ -60,10 +54,4 @@ def check_file_limits(files: tuple[File, ...], array: ArrayRange | None, version
         raise InvalidRequest(
             f"{len(by_index)} tasks with their own files can share {limit} more, not {shared_count}",
             "put the shared files in one directory, or submit the array in batches",
-        )
-    if version < 10:
-        raise IncompatibleVersion(
-            f"until all nodes are upgraded, a task or array is limited to {MAX_FILES} input files; "
-            f"this one has {len(files)}, including its environment",
-            "submit it in batches, or finish the upgrade; to list the versions: raftctl version",
         )

@@ -22,6 +22,12 @@ GPUS_LABEL = "gpus"
 PYTHON_LABEL = "python"
 """Advertises the Python version that runs calls on a node, such as ``3.12``."""
 
+VERSION_LABEL, MAJOR_VERSION = "raftd", "2"
+"""Advertises a node's major version. Unlike a new field, a label restricts placement under a 1.x leader too."""
+
+AUTOMATIC_LABELS = frozenset((MEMORY_LABEL, GPUS_LABEL, PYTHON_LABEL, VERSION_LABEL))
+"""The labels that a node sets itself."""
+
 WHOLE_GPU = 1_000
 """Milli-GPUs per GPU."""
 

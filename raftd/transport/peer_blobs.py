@@ -10,13 +10,12 @@ import grpc
 
 from raftd.base.stall_detection import SharedProgress, record_progress
 from raftd.errors import PeerUnreachable, RaftdError
-from raftd.pb import admin_pb2, scheduler_pb2
 from raftd.pb import blobs_pb2 as pb
+from raftd.pb import scheduler_pb2
 from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.scheduler.state.model import BlobRecord
 from raftd.spec.records import BlobRef
 from raftd.transport.channels import RemoteNode
-from raftd.transport.member_client import NODE_INFO
 from raftd.transport.peer_client import CONNECT_TIMEOUT_S, PeerClient, Purpose, RpcFailed, wrap_rpc_error
 from raftd.wire.stream import upload
 
@@ -149,12 +148,6 @@ class GrpcPeerBlobs:
         data = await self._unary(node, STAT, pb.StatBlobRequest(digest=digest).SerializeToString(), timeout_s)
         response = pb.StatBlobResponse.FromString(data)
         return BlobRecord(decode_ref(response.blob), tuple(response.locations))
-
-    async def active_format(self, node: str, timeout_s: float) -> int:
-        """Return the cluster's format, as far as a member has applied the log."""
-        return admin_pb2.NodeInfoResponse.FromString(
-            await self._unary(node, NODE_INFO, b"", timeout_s)
-        ).format
 
     async def record_locations(
         self, node: str, ref: BlobRef, locations: Sequence[str], task_id: int, timeout_s: float

@@ -98,7 +98,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED | Step.API: ["client"],
         Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED: ["payload", "delay_ms", "complete_output"],
         Step.LOG | Step.STORAGE | Step.PACKED | Step.CLIENT: ["schedule_id", "scheduled_wall_ms", "paused"],
-        Step.LOG | Step.STORAGE | Step.PACKED: ["submitter_id", "shell", "payload_ref", "received"],
+        Step.LOG | Step.STORAGE | Step.PACKED: ["submitter_id", "shell", "payload_ref", "received", "edition"],
     },
     Task: {
         Step.STORAGE | Step.PACKED | Step.CLIENT: [

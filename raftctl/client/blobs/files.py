@@ -17,7 +17,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftctl.base.arguments import validate_methods
-from raftctl.base.hints import prog
 from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.client import wire
 from raftctl.client.blobs.destination import Destination
@@ -27,21 +26,16 @@ from raftctl.client.blobs.projects import list_project_files, options_entry, sel
 from raftctl.client.blobs.read_ahead import ReadAhead, write_order
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import BlobRef, Selector, Task
-from raftctl.client.routing.sender import Sender
 from raftctl.client.submission import Submission, get_array
 from raftd import errors
 from raftd.base.cancellation import task_group
 from raftd.base.digests import digest_of_file
 from raftd.base.durability import sync_file_systems
-from raftd.base.formats import FORMAT
 from raftd.base.paths import exists, is_dir, is_file
 from raftd.base.replacing import replacing
-from raftd.pb.admin_pb2 import NodeInfoRequest
-from raftd.pb.scheduler_pb2 import StatusRequest
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import PROJECT, RUNTIME_ENV, name_for_index, without_index
 from raftd.spec.input_files import check_file_limits
-from raftd.spec.limits import MAX_FILES
 from raftd.spec.placeholders import fill, has_placeholder
 from raftd.tasks.files import (
     TASK_DIR,
@@ -122,7 +116,7 @@ class FileTransfers(ABC):
         options = await asyncio.to_thread(resolve_project, project, project_extras, project_groups)
         if project is not None:
             files = {PROJECT: Path(project), **files}
-        await self._uploader.check_limits(files, job_array)
+        check_input_limits(files, job_array)
         return await self._uploader.upload(files, options)
 
     async def download_files(
@@ -152,38 +146,22 @@ class FileTransfers(ABC):
             return await download_outputs(downloads, task, Destination(task.task_id, Path(directory)))
 
 
+def check_input_limits(names: Iterable[str], array: ArrayRange | None) -> None:
+    """Raise `InvalidRequest` if the cluster would reject so many input files."""
+    check_file_limits(tuple((name, "") for name in (*names, RUNTIME_ENV)), array)
+
+
 class Uploader:
     """Uploads input files concurrently, and keeps them alive until they are submitted."""
 
-    def __init__(self, sender: Sender, store: BlobStore, keepalive: BlobKeepalive) -> None:
-        self._sender = sender
+    def __init__(self, store: BlobStore, keepalive: BlobKeepalive) -> None:
         self._store = store
         self._keepalive = keepalive
-
-    async def check_limits(self, names: Iterable[str], array: ArrayRange | None) -> None:
-        """Raise if the cluster would reject so many input files."""
-        files = tuple((name, "") for name in (*names, RUNTIME_ENV))
-        if len(files) > MAX_FILES:
-            info = await self._sender.call(lambda s: s.admin.NodeInfo, NodeInfoRequest())
-            check_file_limits(files, array, info.format or FORMAT)  # a worker does not know the format
-
-    async def _check_project_support(self) -> None:
-        """Raise if a node may ignore `ProjectOptions`. The leader cannot check, since they are inside an archive."""
-        # A worker does not know the format, and redirects this request to a member.
-        await self._sender.call(lambda s: s.scheduler.Status, StatusRequest(max_executing=0))
-        info = await self._sender.call(lambda s: s.admin.NodeInfo, NodeInfoRequest())
-        if info.format < 11:
-            raise errors.IncompatibleVersion(
-                "a project cannot be a script, or have extras or groups, until all nodes run 1.3 or later",
-                f"finish the upgrade, or use a requirements.txt; to list the versions: {prog()} version",
-            )
 
     async def upload(
         self, files: Mapping[str, Path], options: ProjectOptions = _DEFAULT_OPTIONS
     ) -> dict[str, str]:
         """Return the digests by name. `options` apply to the file `PROJECT`."""
-        if options != _DEFAULT_OPTIONS:
-            await self._check_project_support()
         # In a sweep, many tasks have the same file.
         sources = dict.fromkeys((without_index(name), path) for name, path in files.items())
         digests: dict[tuple[str, Path], str] = {}

@@ -185,10 +185,8 @@ def _size_errors(action: str, ref: BlobRef) -> Iterator[None]:
     try:
         yield
     except (errors.DiskFull, errors.PayloadTooLarge) as error:
-        # A node older than 1.3 reports its size limit without a hint.
-        hint = error.hint or ("upgrade all nodes" if isinstance(error, errors.PayloadTooLarge) else "")
         raise type(error)(
-            f"cannot {action} ({format_size(ref.size_bytes)}): {error.message}", hint
+            f"cannot {action} ({format_size(ref.size_bytes)}): {error.message}", error.hint
         ) from error
 
 

@@ -134,8 +134,7 @@ def validate_collectable(task: Task, owner: str) -> None:
         )
     if task.job_id:
         raise errors.InvalidRequest(f"{task_id} is part of a map", f"futures({task.name!r})")
-    # A 1.0 node lists the mark like any other variable.
-    if not task._single_call and SINGLE_CALL_VARIABLE not in task.env_names:  # noqa: SLF001  # not in the public API
+    if not task._single_call:  # noqa: SLF001  # not in the public API
         raise errors.InvalidRequest(
             f"{task_id} is a chunk of calls, or was submitted by a client older than 1.1",
             "enqueue each call, or use a named map and futures(name)",

@@ -87,7 +87,7 @@ class CallDriver:
         self._on_finished = on_finished
         self._title = endpoints.title
         self._core = CallCore(max_in_flight, self.blobs.are_stored, lambda: random.uniform(0.5, 1.5))
-        self._stream = RunStream(sender.router, self)
+        self._stream = RunStream(sender, self)
         self.notifier = WaitNotifier(sender.router, self.on_fatal_error)
         self.current_attempt = sender.router.current_attempt
         self._unreachable_timeout_s = unreachable_timeout_s

@@ -27,19 +27,13 @@ async def stop_interpreters(router: Router, submitter_id: str, nodes: set[str], 
     send_times_s: list[float] = []
 
     async def poll() -> pb.StopInterpretersResponse:
-        try:
-            return await router.call(
-                lambda s: s.scheduler.StopInterpreters,
-                request,
-                timeouts.STOP_INTERPRETERS_S,
-                lambda _: send_times_s.append(time.monotonic()),
-                work_s=timeouts.STOP_INTERPRETERS_S,  # probes first, to skip a frozen member quickly
-            )
-        except errors.IncompatibleVersion:
-            if not request.nodes:
-                raise
-            request.ClearField("nodes")  # a 1.1 member can only ask all nodes
-            return await poll()
+        return await router.call(
+            lambda s: s.scheduler.StopInterpreters,
+            request,
+            timeouts.STOP_INTERPRETERS_S,
+            lambda _: send_times_s.append(time.monotonic()),
+            work_s=timeouts.STOP_INTERPRETERS_S,  # probes first, to skip a frozen member quickly
+        )
 
     response = await poll()
     start_s, unanswered_count = send_times_s[-1], 0

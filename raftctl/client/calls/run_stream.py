@@ -12,7 +12,8 @@ from typing import Protocol
 
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.leader_watch import wait_for_new_leader
-from raftctl.client.routing.router import Router
+from raftctl.client.routing.sender import Sender
+from raftctl.client.routing.upgrade import UpgradeWait
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 from raftd.wire.stream import Stream
@@ -52,8 +53,9 @@ class StreamObserver(Protocol):
 class RunStream:
     """Maintains a stream to the leader, and closes it after an idle timeout."""
 
-    def __init__(self, router: Router, observer: StreamObserver) -> None:
-        self._router = router
+    def __init__(self, sender: Sender, observer: StreamObserver) -> None:
+        self._sender = sender
+        self._router = sender.router
         self._observer = observer
         self._received_at_s = 0.0
         self._metadata: tuple[tuple[str, str], ...] = ()  # the metadata that the stream was opened with
@@ -104,6 +106,7 @@ class RunStream:
     async def _run(self) -> None:
         self._observer.on_contact()  # idle time must not count towards the unreachable timeout
         failover = Failover(self._router, prefer="leader")
+        upgrade = UpgradeWait(self._sender)
         try:
             while self._task is asyncio.current_task() and not self._observer.is_idle:
                 try:
@@ -112,6 +115,10 @@ class RunStream:
                 except errors.Unavailable as error:
                     self._observer.on_unavailable(error)
                     await failover.on_failure(error)
+                except errors.IncompatibleVersion as error:
+                    # A request with a short timeout reports this when it expires.
+                    self._observer.on_unavailable(errors.Unavailable(error.message, error.hint))
+                    await upgrade.on_rejected(error)
         except Exception as error:  # any error must reach the futures, or they would hang
             self._observer.on_fatal_error(error)
         finally:

@@ -38,6 +38,7 @@ from raftctl.client.submission import OPTIONS, CallOptions, EnqueueOptions, Subm
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import PROJECT
+from raftd.spec.resources import MAJOR_VERSION, VERSION_LABEL
 from raftd.spec.task_variables import SINGLE_CALL_VARIABLE
 from raftd.tasks.python.reporting.call_warnings import issue_once
 from raftd.tasks.python.runners.chunks import EachItem, EachRow
@@ -311,6 +312,8 @@ class CallSubmitter:
             message.submitter_id = self.runtime_env.shared_submitter_id(owner)
         if not is_chunk:
             message.env[SINGLE_CALL_VARIABLE] = ""
+        if not message.edition:  # an old node may remain, and cannot be trusted with this version's pickles
+            message.require[VERSION_LABEL] = MAJOR_VERSION
         message.require_same_python = self.runtime_env.is_local
         return message
 

@@ -64,7 +64,7 @@ def upload(file: BinaryIO, number: int, *, is_object: bool) -> None:
 
     Raises:
         Rejected: a save with a higher `number` has finished first.
-        DiskFull, IncompatibleVersion: that problem has lasted for `GIVE_UP_S`.
+        DiskFull: that problem has lasted for `GIVE_UP_S`.
         Unauthenticated, StaleToken: the attempt is no longer current.
     """
     request = pb.SetCheckpointRequest(number=number, is_object=is_object)
@@ -91,7 +91,7 @@ def _run(operation: Callable[[Sender, BlobStore], Awaitable[None]]) -> None:
     def should_retry(error: errors.RaftdError) -> bool:
         nonlocal timeout_s, deadline_s
         timeout_s = endpoints.timeout_s(None)
-        if isinstance(error, errors.DiskFull | errors.IncompatibleVersion):
+        if isinstance(error, errors.DiskFull):
             deadline_s = min(deadline_s, time.monotonic() + GIVE_UP_S)
             if time.monotonic() >= deadline_s:
                 return False

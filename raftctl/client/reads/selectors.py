@@ -294,14 +294,11 @@ async def _find_name(
     """Look up a name, or return None if it is unknown. Only thousands of unfinished submissions need a second page."""
     read = client._read_name  # noqa: SLF001  # in the protocol above, but not in the public API
     request = pb.ResolveNameRequest(
-        name=name, with_unfinished=with_unfinished, options=pb.ReadOptions(stale=stale)
+        name=name, owner=owner, with_unfinished=with_unfinished, options=pb.ReadOptions(stale=stale)
     )
     found = page = await read(request)
-    if owner and found.newest_id and found.owner != owner:
-        request.owner = owner  # only when it matters, because 1.0 nodes reject this field
-        found = page = await read(request)
-        if found.owner != owner:
-            return None
+    if owner and found.owner != owner:
+        return None
     if "," in name and not (owner or found.owned_by_caller):
         return None  # otherwise anyone could redirect a list such as "t1,t2"
     while page.next_page_token:

@@ -216,13 +216,8 @@ class ClusterProbe:
 async def fetch_status(
     call: Callable[..., Awaitable[pb.StatusResponse]], request: pb.StatusRequest
 ) -> Status:
-    """Send a status request with `call`, such as `Sender.call`. An old node returns more rows than requested."""
-    try:
-        response = await call(lambda s: s.scheduler.Status, request)
-    except errors.IncompatibleVersion:  # before 1.2, nodes reject the fields that select rows
-        request = pb.StatusRequest(options=request.options, recent_count=request.recent_count)
-        response = await call(lambda s: s.scheduler.Status, request)
-    return wire.decode_status(response)
+    """Send a status request with `call`, such as `Sender.call`."""
+    return wire.decode_status(await call(lambda s: s.scheduler.Status, request))
 
 
 async def probe_all(router: Router, timeout_s: float) -> ClusterProbe:

@@ -25,7 +25,7 @@ from raftctl.views.occupancy import list_task_ids
 from raftd import errors
 from raftd.base.durability import remove_file
 from raftd.base.paths import exists
-from raftd.spec.resources import GPUS_LABEL, MEMORY_LABEL, PYTHON_LABEL, parse_gpus
+from raftd.spec.resources import AUTOMATIC_LABELS, GPUS_LABEL, parse_gpus
 
 DRAIN_POLL_S = 0.25
 """Longer than the default poll interval, because a drain can take hours and every poll hits the leader."""
@@ -172,7 +172,7 @@ async def label(
             )
     name = await resolve_node(client, node)
     updated = await client.admin.set_labels(name, labels=set_, remove=remove)
-    hidden = {MEMORY_LABEL, GPUS_LABEL, PYTHON_LABEL} - {*set_, *remove}  # present on every node
+    hidden = AUTOMATIC_LABELS - {*set_, *remove}
     text = " ".join(f"{key}={updated[key]}" for key in sorted(updated.keys() - hidden)) or "no labels"
     if GPUS_LABEL in set_:  # gpus=2 looks like a count but is a GPU id
         text += f"; it offers {pluralize(len(parse_gpus(set_[GPUS_LABEL])), 'GPU')}"

@@ -23,7 +23,7 @@ from raftctl.commands.pool.engines import CommandFailed, EngineClient, WorkerSpe
 from raftctl.errors import CliError, UsageError
 from raftctl.views.occupancy import find_busy_nodes
 from raftd.errors import RaftdError, Unavailable
-from raftd.spec.resources import GPUS_LABEL
+from raftd.spec.resources import GPUS_LABEL, MAJOR_VERSION, VERSION_LABEL
 
 MAX_BACKOFF_S = 900.0
 
@@ -126,7 +126,12 @@ class PoolLoop:
         demand = await diagnostics.demand(
             self._client,
             slots=spec.slots,
-            labels={GPUS_LABEL: ",".join(map(str, range(spec.gpus))), **self._pool.labels, **spec.labels},
+            labels={
+                VERSION_LABEL: MAJOR_VERSION,
+                GPUS_LABEL: ",".join(map(str, range(spec.gpus))),
+                **self._pool.labels,
+                **spec.labels,
+            },
             kinds=self._pool.kinds,
             time_limit=spec.time_limit_ms / 1000,
         )

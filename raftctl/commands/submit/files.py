@@ -30,7 +30,7 @@ from raftctl.cli.output import notify
 from raftctl.cli.selectors import create_resolver
 from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.files import resolve_inputs, resolve_project
+from raftctl.client.blobs.files import check_input_limits, resolve_inputs, resolve_project
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Condition
 from raftctl.client.options.placeholders import find_placeholders, reject_path_traversal
@@ -77,8 +77,7 @@ async def attach_files(
     submission = await resolver.resolve(replace(submission, inputs=tuple(upstream)))
     names = resolve_inputs(local_paths, get_array(submission))
     uploads = dict.fromkeys(names if local.project is None else [*names, PROJECT], "")
-    if uploads:
-        await get_connection(client).uploader.check_limits(uploads, get_array(submission))
+    check_input_limits(uploads, get_array(submission))
     submission = replace(UserDefaults(options, client).apply(replace(submission, files=uploads)), files={})
     if submission.kind == "shell":
         directory = get_connection(client).runtime_env.resolve_cwd(replace(submission, files=uploads))

@@ -70,10 +70,10 @@ class AdmissionControl:
 
     def _check_against_state(self, hello: Hello) -> None:
         """Reject an executor whose version, name or incarnation conflicts with the replicated state."""
-        if hello.format < self._member.state.format:
+        if hello.format < self._member.state.next_format:
             raise VersionTooOld(
                 f"{hello.name} runs raftd {hello.version}, which supports formats up to {hello.format}; the "
-                f"cluster uses format {self._member.state.format} of raftd {__version__}",
+                f"cluster uses format {self._member.state.next_format} of raftd {__version__}",
                 hint=f"install raftd {__version__} on {hello.name}",
             )
         if hello.store_id in self._member.state.removed_stores:
@@ -185,7 +185,7 @@ class AdmissionControl:
             invitation=session.invitation,
             expires_at_ms=session.expires_at_ms,
         )
-        commands: tuple[Command, ...] = (reset_newer_fields(command, self._member.state.format),)
+        commands: tuple[Command, ...] = (reset_newer_fields(command, self._member.state.next_format),)
         previous = self._member.state.nodes.get(session.hello.name)
         if previous is not None and previous.store_id != session.hello.store_id and not command.temporary:
             # Take over a lost node's name. If that node has since returned, both commands are rejected.

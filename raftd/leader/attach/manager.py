@@ -336,11 +336,11 @@ class SessionManager:
 
     def _assignment(self, session: Session, task: Task) -> Assignment:
         state, assignment = self._member.state, session.assignment(task)
-        if state.format >= 9:
-            attempt_id = format_attempt_id(state.cluster_id, task.id, assignment.attempt)
-            assignment = replace(assignment, attempt_id=attempt_id)
-        if assignment.outputs and assignment.is_last_attempt and state.format >= 11:
-            assignment = replace(assignment, keeps_partial_files=True)
+        assignment = replace(
+            assignment,
+            attempt_id=format_attempt_id(state.cluster_id, task.id, assignment.attempt),
+            keeps_partial_files=bool(assignment.outputs) and assignment.is_last_attempt,
+        )
         if assignment.grace_ms and (node := state.nodes.get(session.hello.name)):
             assignment = replace(assignment, early_stop_ms=early_stop_ms(node, classify(task.spec)))
         if assignment.memory_bytes and (node := state.nodes.get(session.hello.name)):

@@ -65,7 +65,7 @@ class ResultRecorder:
         self.disks.observe(state, finished, now_ms)
         finished = [self.exclusions.observe(state, report, now_ms) for report in finished]
         finished = await self._store_results(session, finished)
-        vacates = reset_newer_fields(tuple(map(vacate_command, finished)), state.format)
+        vacates = reset_newer_fields(tuple(map(vacate_command, finished)), state.next_format)
         # Each batch fits in one log entry, and its acknowledgements fit in one message.
         for batch, size in split_batches(vacates, vacate_bytes):
             replies = await self._member.node.propose(

@@ -25,6 +25,7 @@ from raftd.scheduler.state.released_formats import canonical
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Accepted, Rejection
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.editions import Edition
 from raftd.spec.encoding import encode
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.settings import Settings
@@ -66,11 +67,11 @@ def created_ms(age_ms: int, now_ms: int, settings: Settings) -> int:
 def normalize_spec(spec: TaskSpec) -> TaskSpec:
     """Strip the fields that may differ between duplicates of a submission.
 
-    These are the submitter's environment, working directory and process. Shell variables may change before a user
-    reruns a command, and each process encrypts the environment with a fresh key.
+    These are the submitter's environment, working directory, process and edition. A user may change shell variables or
+    upgrade before rerunning a command, and each process encrypts the environment with a fresh key.
     """
-    if spec.submitter_id or spec.shell:
-        spec = replace(spec, submitter_id="", shell="")
+    if spec.submitter_id or spec.shell or spec.edition:
+        spec = replace(spec, submitter_id="", shell="", edition=Edition.V1)
     if RUNTIME_ENV_VARIABLE not in dict(spec.env):
         return spec
     env = tuple([item for item in spec.env if item[0] != RUNTIME_ENV_VARIABLE])

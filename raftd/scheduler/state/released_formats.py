@@ -152,15 +152,10 @@ def reset_newer_fields(value: T, version: int) -> T:
 def check_compatible(commands: Sequence[object], version: int) -> None:
     """Raise ``IncompatibleVersion`` if a command uses a feature newer than format ``version``."""
     if version < FORMAT and (feature := next(newer_features(commands, version), None)):
-        raise upgrade_required(feature, version)
-
-
-def upgrade_required(feature: str, version: int) -> IncompatibleVersion:
-    """Return the error for a feature that the active format, ``version``, lacks."""
-    return IncompatibleVersion(
-        f"{feature} is not available until all nodes are upgraded: the cluster still uses format {version}",
-        hint="omit the option, or finish the upgrade; to list the versions: raftctl version",
-    )
+        raise IncompatibleVersion(
+            f"{feature} is not available until all nodes are upgraded: the cluster still uses format {version}",
+            hint="finish the upgrade; to list the versions: raftctl version",
+        )
 
 
 def newer_features(value: object, version: int) -> Iterator[str]:

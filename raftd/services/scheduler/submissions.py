@@ -47,7 +47,7 @@ from raftd.scheduler.rules.submission import accepts_all, validate_request
 from raftd.scheduler.rules.submit_batching import merge_submits, split_replies, submission_count
 from raftd.scheduler.state import commands
 from raftd.scheduler.state.model import RetryResult, Schedule, TaskSpec
-from raftd.scheduler.state.released_formats import check_compatible, upgrade_required
+from raftd.scheduler.state.released_formats import check_compatible
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection, Reply
 from raftd.scheduler.state.task_class import classify
@@ -169,7 +169,6 @@ class SubmissionHandler(MemberService):
         graph = request.graph
         command = decode_graph(graph, self._created_ms(graph, self._member.cluster_clock.now_ms()))
         for task in command.tasks:
-            check_file_limits(task.spec.files, None, self._member.state.format)
             await self._check_spec(task.spec)
         size = request.ByteSize() + 64 * len(graph.tasks)
         rejected = await self._check_state((command,))
@@ -191,8 +190,6 @@ class SubmissionHandler(MemberService):
     async def _retry(self, request: pb.RetryRequest, context: Context) -> pb.RetryResponse:
         now_ms = self._member.cluster_clock.now_ms()
         requests = [decode_retry(item, self._created_ms(item, now_ms)) for item in request.items]
-        if (version := self._member.state.format) < 9 and any(retry.files for retry in requests):
-            raise upgrade_required("replacing files in a retry", version)
         # Upstream work goes first, because a task cannot be requeued while its dependency is still failed.
         ordered = sorted(dict.fromkeys(requests), key=lambda retry: _first_task_id(self._member.state, retry))
         check_retries(self._member.state, ordered)
@@ -279,12 +276,12 @@ class SubmissionHandler(MemberService):
         searched, now_ms = 0, self._member.cluster_clock.now_ms()
         for submission in request.submissions:
             try:
-                if submission.fingerprint:
-                    self._prepare_fingerprinted(submission)
+                if submission.fingerprint:  # a service with the cluster token and its tasks share their ids
+                    submission.request_id = ownership.prefix_owner(submission.owner, submission.request_id)
                 command = decode_submission(submission, self._created_ms(submission, now_ms))
                 # The log encoder checks this too, but would reject the whole batch.
-                check_compatible((command,), self._member.state.format)
-                check_file_limits(command.spec.files, command.array, self._member.state.format)
+                check_compatible((command,), self._member.state.next_format)
+                check_file_limits(command.spec.files, command.array)
                 if command.array is None:
                     await self._check_spec(command.spec)
                 elif is_within_limits(self._member.state, command.spec, command.array):
@@ -300,16 +297,6 @@ class SubmissionHandler(MemberService):
                 early_replies.append(None)
                 submits.append(command)
         return submits, early_replies
-
-    def _prepare_fingerprinted(self, submission: pb.Submission) -> None:
-        """Scope the request id to the owner, so that a service with the cluster token and its tasks share their ids.
-
-        Raises:
-            IncompatibleVersion: a 1.0 node may remain, which would reject the resend of an accepted request.
-        """
-        if (version := self._member.state.format) < 9:
-            raise upgrade_required("a function's request_id", version)
-        submission.request_id = ownership.prefix_owner(submission.owner, submission.request_id)
 
     async def _new_schedule(self, spec: TaskSpec) -> Schedule:
         """Create a schedule that starts now. Raises ``InvalidRequest`` or ``PermissionDenied``."""

@@ -14,6 +14,7 @@ from raftd.slot.system.syscalls import ProcessId
 from raftd.spec.arrays import SLURM_TASK_ID
 from raftd.spec.attempt_stats import NO_STATS, AttemptStats
 from raftd.spec.checkpoints import ResumePoint
+from raftd.spec.editions import EDITION_VARIABLE, Edition
 from raftd.spec.reasons import Reason
 from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE, SINGLE_CALL_VARIABLE
 from raftd.tasks.projects import ImportHints
@@ -52,7 +53,7 @@ class RunRequest(Frame, tag=1):
         exit_grace_ms: the grace period for an idle interpreter's shutdown.
         kept_dir: where to move ``outputs`` if they cannot be stored.
         resume_from: the task's checkpoint, if any.
-        keeps_partial_files: as in ``Assignment``.
+        keeps_partial_files, edition: as in ``Assignment``.
     """
 
     task_id: int
@@ -88,6 +89,7 @@ class RunRequest(Frame, tag=1):
     kept_dir: bytes = b""
     resume_from: ResumePoint | None = None
     keeps_partial_files: bool = False
+    edition: Edition = Edition.V1
 
     def environment(self, submitter_env: Mapping[bytes, bytes]) -> dict[str, str]:
         """Return the variables to add to the attempt's runtime environment.
@@ -105,6 +107,8 @@ class RunRequest(Frame, tag=1):
         env["RAFTD_TASK_ID"] = f"t{self.task_id}"
         env["RAFTD_ATTEMPT"] = str(self.attempt)
         env["RAFTD_FENCING_TOKEN"] = self.token
+        if self.edition:
+            env[EDITION_VARIABLE] = self.edition.name
         if self.array_index is not None:
             env["RAFTD_ARRAY_INDEX"] = str(self.array_index)
             if self.kind == "shell" and SLURM_TASK_ID not in self.env:  # keep a value set with --env

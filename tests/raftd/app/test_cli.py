@@ -138,9 +138,9 @@ def test_capacity_is_detected_unless_configured(
     detected, configured = configs
     assert detected.slots == 128
     # "mem" is the 8000 MiB minus the node's own overhead.
-    assert detected.labels == {"mem": "6492M", "gpus": "2,3", "python": PYTHON_VERSION}
+    assert detected.labels == {"mem": "6492M", "gpus": "2,3", "python": PYTHON_VERSION, "raftd": "2"}
     assert configured.slots == 0
-    assert configured.labels == {"mem": "2G", "gpus": "0,1", "python": PYTHON_VERSION}
+    assert configured.labels == {"mem": "2G", "gpus": "0,1", "python": PYTHON_VERSION, "raftd": "2"}
 
 
 @pytest.mark.usefixtures("opened_directories")

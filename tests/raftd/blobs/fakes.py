@@ -245,9 +245,6 @@ class FakeDirectory:
         self.stale_records.clear()
         return self.record(digest)
 
-    async def latest_format(self) -> int:
-        return self.world.state.format
-
     def voters(self) -> list[str]:
         return blob_replication.remaining_voters(self.world.state)
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftd.base.formats import BASE_FORMAT, FORMAT
+from raftd.base.formats import FORMAT
 from raftd.leader.attach.admission import register_command
 from raftd.node.member_directory import MemberDirectory
 from raftd.scheduler.state.model import Node
@@ -34,12 +34,13 @@ class CountingNodes(dict[str, Node]):
         return super().__getattribute__(name)
 
 
-@pytest.mark.parametrize("member_format", [BASE_FORMAT, FORMAT])
+@pytest.mark.parametrize("member_format", [FORMAT - 1, FORMAT])
 async def test_routine_work_does_not_scan_all_nodes(member_format: int) -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
         member = FakeExecutor("n1", store_id=1, slots=0)
         member.hello = replace(member.hello, format=member_format)
+        leader.state.format, leader.state.cluster_time_ms = member_format, 1  # an existing cluster
         member.attach(leader)
         await eventually(
             lambda: member.renewals and leader.state.format == member_format, WAIT_S, "the format"

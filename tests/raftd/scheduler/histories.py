@@ -81,6 +81,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.validation.membership import validate_changes
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.attempt_stats import AttemptStats
+from raftd.spec.editions import Edition
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import Resources
@@ -360,6 +361,8 @@ class HistoryGenerator:
             resources=rng.choice(_RESOURCES) if self._is_multi_tenant and rng.random() < 0.7 else None,
             owner=rng.choice(("anna", "ben")) if self._is_multi_tenant else "",
         )
+        if state.format >= 12 and state.next_task_id % 2:
+            spec = replace(spec, edition=Edition.V2)
         if state.format >= 9 and rng.random() < 0.4:
             parent_id, attempt, _ = self._attempt(state)
             spec = replace(spec, parent_id=parent_id, parent_attempt=attempt)

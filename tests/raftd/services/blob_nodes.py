@@ -16,7 +16,6 @@ import grpc
 from raftctl.cluster.backend import STREAM_BLOBS_VARIABLE
 from raftd import errors
 from raftd.base.digests import digest_of
-from raftd.base.formats import FORMAT
 from raftd.base.frame_size import MAX_FRAME_BYTES
 from raftd.blobs.cluster import ClusterBlobs
 from raftd.blobs.local import LocalBlobs
@@ -58,14 +57,12 @@ class FakeLog:
         applied: the version that this node has applied.
         lags: whether `record` may return a stale version.
         error: the error that `propose` raises, if any.
-        formats: the active format at each query. The last one stays.
     """
 
     committed: dict[str, BlobRecord]
     applied: dict[str, BlobRecord] = field(default_factory=dict)
     lags: bool = False
     error: errors.RaftdError | None = None
-    formats: list[int] = field(default_factory=lambda: [FORMAT])
 
     def catch_up(self) -> None:
         """Apply all committed commands."""
@@ -96,9 +93,6 @@ class FakeLog:
     async def latest_record(self, digest: str) -> BlobRecord | None:
         self.catch_up()
         return self.applied.get(digest)
-
-    async def latest_format(self) -> int:
-        return self.formats.pop(0) if len(self.formats) > 1 else self.formats[0]
 
     def voters(self) -> Sequence[str]:
         return NAMES

@@ -21,7 +21,6 @@ import pytest
 
 from raftd import errors
 from raftd.base.digests import digest_of
-from raftd.base.formats import BASE_FORMAT
 from raftd.base.frame_size import MAX_FRAME_BYTES
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.pb import blobs_pb2 as pb
@@ -92,44 +91,6 @@ async def test_put_outlasts_a_leader_change(
         await eventually(lambda: "retrying" in caplog.text, 30, "a failed try")
         nodes[0].log.error = None
         assert (await put).size_bytes == len(DATA)
-
-
-@pytest.fixture
-def low_legacy_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make ``DATA`` too large for the formats before 11."""
-    monkeypatch.setattr("raftd.blobs.writer.LEGACY_MAX_BLOB_BYTES", len(DATA) - 1)
-    monkeypatch.setattr("raftd.blobs.writer.FORMAT_WAIT_S", 0.1)
-
-
-@pytest.mark.usefixtures("low_legacy_limit")
-async def test_size_limit_ends_with_format_11(tmp_path: Path) -> None:
-    (file := tmp_path / "output").write_bytes(DATA)
-    async with blob_cluster(tmp_path) as (n1, n2, n3):
-        n2.log.formats = [10]
-        with pytest.raises(errors.PayloadTooLarge, match=str(len(DATA))) as exc_info:
-            await n2.cluster.writer.put_file(file, task_id=1)
-        assert not exc_info.value.retryable
-        assert await rpc_status(put(n2, make_put_requests())) == Code.INVALID_ARGUMENT
-        assert not n2.files()  # both were rejected before the copy
-
-        unknown_size = make_put_requests(digest=DIGEST)
-        assert await rpc_status(put(n2, unknown_size)) == Code.INVALID_ARGUMENT
-        assert n1.files() == n3.files() == []
-        assert not n1.log.committed
-        await put(n2, make_put_requests(DATA[1:]))
-
-        n2.log.formats = [11]
-        assert (await n2.cluster.writer.put_file(file, task_id=1)).digest == DIGEST
-
-
-@pytest.mark.usefixtures("low_legacy_limit")
-async def test_large_blob_waits_for_format_of_new_cluster(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raftd.blobs.writer.FORMAT_WAIT_S", 5.0)
-    async with blob_cluster(tmp_path) as (n1, *_):
-        n1.log.formats = [BASE_FORMAT, 11]
-        assert (await put(n1, make_put_requests())).blob.digest == DIGEST
 
 
 async def test_put_file_requires_regular_file(tmp_path: Path) -> None:

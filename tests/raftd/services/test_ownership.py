@@ -456,19 +456,3 @@ async def test_queued_submission_is_rejected_after_revocation(cluster: ThreadedC
             revoked.set()
             assert await rpc_error_code(submitting) == "unauthenticated"
         assert not cluster.tasks
-
-
-async def test_checkpoints_are_rejected_before_format_switch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.leader.leadership.FORMAT", 8)
-    monkeypatch.setattr("tests.raftctl.harness.cluster.FORMAT", 8)
-    with ThreadedCluster() as cluster:
-        async with connections_to(cluster) as connect:
-            cluster.submit(owner="anna")
-            request = pb.SetCheckpointRequest(digest=cluster.put_blob(b"state"), number=1)
-            attempt = connect(attempt_token(cluster, "t1"))
-            assert await rpc_error_code(attempt.SetCheckpoint(request)) == "incompatible_version"
-
-            cluster.finish_task("t1", pb.TASK_STATE_FAILED)
-            anna = connect("anna")
-            assert await rpc_error_code(retry(anna, task_id="t1", fresh=True)) == "incompatible_version"
-            assert (await retry(anna, task_id="t1")).result.requeued_count == 1

@@ -693,13 +693,6 @@ PARENTS = (
         tests=PARENT_TESTS,
     ),
     Mutant(
-        "assign attempt ids under format 8",
-        "no task has a parent before format 9",
-        (Edit("raftd/leader/attach/manager.py", "if state.format >= 9:", "if True:"),),
-        checks=(TESTS,),
-        tests=("tests/raftctl/client/calls/test_parents.py",),
-    ),
-    Mutant(
         "cancel the calls of a successful parent",
         "a successful attempt may leave calls running",
         (Edit("raftd/scheduler/rules/parents.py", "(None, AttemptOutcome.SUCCEEDED)", "(None,)"),),
@@ -713,19 +706,6 @@ BACKGROUND_JOBS = (
         "compare a job's pickle instead of its fingerprint",
         "a repeat from any process is a duplicate",
         (Edit("raftd/codec/api.py", "if submission.fingerprint:", "if False:"),),
-        checks=(TESTS,),
-        tests=BACKGROUND_TESTS,
-    ),
-    Mutant(
-        "accept a job's key under format 8",
-        "any leader recognizes the repeat of an accepted job",
-        (
-            Edit(
-                "raftd/services/scheduler/submissions.py",
-                "if (version := self._member.state.format) < 9:",
-                "if False:",
-            ),
-        ),
         checks=(TESTS,),
         tests=BACKGROUND_TESTS,
     ),

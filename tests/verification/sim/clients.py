@@ -32,6 +32,7 @@ from raftd.scheduler.state.commands import (
 from raftd.scheduler.state.model import Condition, Dependency, Schedule, TaskSpec, TaskState
 from raftd.scheduler.state.replies import Accepted, Rejection, Reply
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.editions import Edition
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 from raftd.spec.reasons import Reason
 from raftd.spec.records import Backoff
@@ -291,6 +292,9 @@ class Client:
             run_timeout_ms=rng.choice((0, 0, 0, 500)),
             outputs=() if kind == "noop" else ("out",),
         )
+        host = self._world.machines[self._target - 1].host
+        if self._client_id % 2 and host is not None and host.state.format >= 12:
+            spec = replace(spec, edition=Edition.V2)
         if self._world.plan.shared_resources:
             resources = rng.choice(RESOURCE_REQUESTS) if rng.random() < 0.5 else None
             spec = replace(spec, resources=resources, owner=f"c{self._client_id}")

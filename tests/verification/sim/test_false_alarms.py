@@ -26,6 +26,7 @@ EVENTS_BY_SEED = {
 def test_checker_accepts_valid_history(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     # Stay in the format in which the seeds were found. The switch and newer features would change their runs.
     monkeypatch.setattr("raftd.leader.leadership.FORMAT", 8)
+    monkeypatch.setattr("raftd.scheduler.state.replicated.State.next_format", 8)
     outcome = run(generate_plan(seed))
     outcome.check()
     for event in EVENTS_BY_SEED[seed]:

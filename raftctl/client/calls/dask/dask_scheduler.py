@@ -42,8 +42,8 @@ class Pool(Protocol):
     def cancel_uncollected(self, futures: Collection[Future[Any]]) -> None:
         """Cancel unnamed calls, including running ones."""
 
-    def create_references(self, output_keys: set[object]) -> GraphReferences | None:
-        """Return a tracker for one graph's stored values, or None if the cluster does not support them."""
+    def create_references(self, output_keys: set[object]) -> GraphReferences:
+        """Return a tracker for one graph's stored values."""
 
 
 def has_chunksize(options: dict[str, Any]) -> bool:
@@ -129,12 +129,10 @@ def _use_references(
     from dask.core import flatten
 
     with local_callbacks(options.get("callbacks")) as callbacks:
-        references = None
-        if not _exposes_values(options, callbacks):
-            references = pool.create_references(set(flatten([keys])))
-        if references is None:
+        if _exposes_values(options, callbacks):
             yield None, callbacks
         else:
+            references = pool.create_references(set(flatten([keys])))
             with references:
                 yield references, [*callbacks, (None, None, None, references.on_task_finished, None)]
 

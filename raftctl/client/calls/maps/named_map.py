@@ -32,6 +32,7 @@ from raftctl.client.reads.pagination import list_tasks, paginate
 from raftctl.client.reads.watch import Watcher, WatchFilter
 from raftctl.client.routing.retry import retry
 from raftctl.client.routing.sender import Sender
+from raftctl.client.routing.upgrade import send_after_upgrade
 from raftctl.client.serialization.map_input import MapInput
 from raftctl.client.submission import Submission
 from raftd import errors
@@ -121,13 +122,17 @@ class MapRegistry:
             futures.mark_cancel_requested(future)
 
     async def submit_alone(self, message: pb.Submission) -> Accepted:
-        """Submit in a separate RPC. On the shared stream, a field that the node lacks would fail all other calls."""
-        response = await self.sender.call(
-            lambda s: s.scheduler.Submit,
-            pb.SubmitRequest(submissions=[message]),
-            before_send=lambda request: set_request_age(request.submissions[0]),
-        )
-        return wire.unwrap_reply(response.replies[0])
+        """Submit in a separate RPC, for what the shared stream does not support."""
+
+        async def send() -> Accepted:
+            response = await self.sender.call(
+                lambda s: s.scheduler.Submit,
+                pb.SubmitRequest(submissions=[message]),
+                before_send=lambda request: set_request_age(request.submissions[0]),
+            )
+            return wire.unwrap_reply(response.replies[0])
+
+        return await send_after_upgrade(self.sender, send)
 
     async def find(self, name: str, owner: str) -> list[Future[Any]]:
         """See `AsyncClient.futures`."""

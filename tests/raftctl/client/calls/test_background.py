@@ -136,15 +136,6 @@ def test_transient_failure_creates_one_task(
     assert cluster.rpc_count("Submit") == 2
 
 
-def test_format_8_rejects_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.leader.leadership.FORMAT", 8)
-    monkeypatch.setattr("tests.raftctl.harness.cluster.FORMAT", 8)
-    with ThreadedCluster() as cluster, Client(cluster.endpoints) as client:
-        with pytest.raises(errors.IncompatibleVersion):
-            client.with_options(request_id="key").enqueue(abs, 1)
-        assert not cluster.tasks
-
-
 @pytest.mark.ci
 def test_owners_have_separate_keys_and_names(cluster: ThreadedCluster, client: Client) -> None:
     keyed = client.with_options(name="report", request_id="key")

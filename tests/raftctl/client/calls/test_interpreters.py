@@ -9,7 +9,6 @@ import pytest
 from raftctl import RaftExecutor
 from raftctl.client.calls.interpreters import MAX_UNANSWERED_POLLS
 from raftctl.client.routing import timeouts
-from raftd import errors
 from tests.raftctl.harness.cluster import ThreadedCluster
 
 METHOD = "StopInterpreters"
@@ -81,15 +80,3 @@ def test_outage_after_last_call_is_not_reported(
     cluster.nodes["n1"].hangs.add(METHOD)
     run_one_call(cluster, "n1")
     assert count_warnings(caplog) == 0
-
-
-def test_older_member_gets_request_without_nodes(
-    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def reject_nodes(request: Any, _: str) -> None:
-        if type(request).__name__.startswith(METHOD) and request.nodes:
-            raise errors.IncompatibleVersion("unknown field")
-
-    monkeypatch.setattr("raftd.rpc.grpc_status.check_unknown_fields", reject_nodes)
-    run_one_call(cluster, "n1")
-    assert [list(request.nodes) for request in cluster.requests(METHOD)] == [["n1"], []]

@@ -1,7 +1,6 @@
 """An unnamed call inside a task names the attempt during which it was made."""
 
 import concurrent.futures
-import os
 import threading
 from typing import Any, cast
 
@@ -99,17 +98,6 @@ def test_task_of_another_cluster_is_no_parent(
     monkeypatch.setenv(ATTEMPT_ID_VARIABLE, format_attempt_id(cluster_id=0, task_id=1, attempt=1))
     with Client(cluster.endpoints) as client:
         assert parent_of(client, client.call(abs, 1)) == (None, None)
-
-
-@pytest.mark.ci
-def test_call_has_no_parent_under_format_8(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.leader.leadership.FORMAT", 8)
-    monkeypatch.setattr("tests.raftctl.harness.cluster.FORMAT", 8)
-    with ThreadedCluster() as cluster:
-        enter_task(cluster, monkeypatch)
-        assert not os.environ[ATTEMPT_ID_VARIABLE]
-        with Client() as client:
-            assert parent_of(client, client.call(abs, 1)) == (None, None)
 
 
 @pytest.mark.ci

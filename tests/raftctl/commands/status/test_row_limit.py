@@ -2,7 +2,6 @@
 
 import re
 
-import grpc
 import pytest
 
 from raftctl.client import diagnostics
@@ -13,12 +12,10 @@ from raftctl.views.occupancy import classify_nodes, find_busy_nodes
 from raftctl.views.panels import Frame
 from raftctl.views.screen import render_screen
 from raftctl.views.status import Details
-from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import TIMEOUT_S, ThreadedCluster
-from tests.raftctl.harness.faults import Failure
 
 pytestmark = pytest.mark.ci
 
@@ -73,14 +70,3 @@ async def test_waiting_reads_only_its_tasks(
         await progress._make_poller(client, ["t2", "t3", "t99"], {})()
     assert [row.task_id for row in responses[-1].executing] == ["t2", "t3"]
     assert not responses[-1].nodes
-
-
-def test_old_node_is_asked_for_all_rows(cluster: ThreadedCluster, cli: CliRunner) -> None:
-    rejection = Failure("incompatible_version", status=grpc.StatusCode.FAILED_PRECONDITION)
-    for args in (("status",), ("task", "info", "t4")):
-        cluster.nodes["n1"].failures["Status"].append(rejection)
-        result = cli(*args)
-        assert result.code == ExitCode.OK
-        assert "t4" in result.out
-        request = cluster.nodes["n1"].requests["Status"][-1]
-        assert {field.name for field, _ in request.ListFields()} <= {"options", "recent_count"}

@@ -24,7 +24,6 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.connection import get_connection
 from raftctl.commands.waiting.downloads import Downloader
-from raftd.base.formats import BASE_FORMAT, FORMAT
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.tasks.files import is_output, list_files, pack
@@ -110,17 +109,12 @@ def test_partial_files_are_downloaded_only_on_request(cli: CliRunner, cluster: T
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("version", [BASE_FORMAT, FORMAT])
-def test_only_a_last_attempt_under_format_11_keeps_partial_files(
-    monkeypatch: pytest.MonkeyPatch, version: int
-) -> None:
-    monkeypatch.setattr("raftd.leader.leadership.FORMAT", version)
-    monkeypatch.setattr("tests.raftctl.harness.cluster.FORMAT", version)
-    with ThreadedCluster() as cluster, Client(cluster.endpoints) as client:
+def test_only_a_last_attempt_keeps_partial_files(cluster: ThreadedCluster) -> None:
+    with Client(cluster.endpoints) as client:
         client.submit(Submission("noop", outputs="log", retries=1))
         client.submit(Submission("noop", outputs="log"))
         requests = [cluster.run(cluster._start(task_id))[1] for task_id in (1, 2)]
-    assert [request.keeps_partial_files for request in requests] == [False, version >= 11]
+    assert [request.keeps_partial_files for request in requests] == [False, True]
 
 
 def test_task_without_output_files_is_reported(cli: CliRunner, cluster: ThreadedCluster) -> None:

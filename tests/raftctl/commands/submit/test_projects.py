@@ -10,7 +10,7 @@ import pytest
 from msgspec import json
 
 from raftctl import Client, RaftExecutor
-from raftd.errors import ExitCode, IncompatibleVersion, InvalidRequest
+from raftd.errors import ExitCode, InvalidRequest
 from raftd.spec.file_names import PROJECT
 from raftd.tasks.projects import OPTIONS_FILE, ProjectOptions
 from tests.raftctl.harness.cli_runner import CliRunner
@@ -122,16 +122,6 @@ def test_executor_validates_its_selection(cluster: ThreadedCluster) -> None:
         )
     with pytest.raises(InvalidRequest, match="needs a project"):
         RaftExecutor(cluster=cluster.endpoints, project_extras="plot")
-
-
-def test_only_plain_projects_are_accepted_before_format_11(cluster: ThreadedCluster) -> None:
-    cluster.nodes["n1"].override_response("NodeInfo", format=10)
-    with Client(cluster.endpoints) as client:
-        with pytest.raises(IncompatibleVersion):
-            client.upload_files(project="locked", project_groups="dev")
-        with pytest.raises(IncompatibleVersion):
-            client.upload_files(project="my scripts/train.py")
-        assert client.upload_files(project="locked")
 
 
 @pytest.mark.parametrize(

@@ -8,42 +8,76 @@ acknowledged reports in ``recorded``, and why its stream closed in ``error``.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
 
 import pytest
 from msgspec.structs import replace
 
 from raftd import __version__
-from raftd.base.formats import FORMAT
-from raftd.errors import (
-    VersionTooOld,
-)
+from raftd.base.formats import BASE_FORMAT, FORMAT, MIN_FORMAT
+from raftd.errors import IncompatibleVersion, VersionTooOld
 from raftd.scheduler.state.attach import AttachUp, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.scheduler.state.replies import Accepted
 from raftd.spec.attempt_stats import AttemptStats
+from raftd.spec.editions import Edition
 from tests.raftd.codec.formats import previous_format
-from tests.raftd.leader.attach.attaching import WAIT_S, attach_executor, start_tasks, try_hello
+from tests.raftd.leader.attach.attaching import HELLO, WAIT_S, attach_executor, start_tasks, try_hello
 from tests.raftd.node.cluster import MemberCluster
 from tests.raftd.node.executors import FakeExecutor
-from tests.raftd.node.proposals import make_submit
+from tests.raftd.node.proposals import make_register, make_submit
 from tests.support.waiting import eventually
 
 UNKNOWN_FORMAT = 0  # the result of ``newest_format`` while a node is disconnected
+NEW_SUBMIT = make_submit("a", edition=Edition.V2)
 
 
-@pytest.fixture
-def previous_format_supported() -> Iterator[None]:
-    """Pretend that this version also supports ``FORMAT - 1``."""
-    with previous_format():
-        yield
+async def rewind_format(cluster: MemberCluster, version: int) -> None:
+    """Make the cluster look as if an older version had created it."""
+    leader = await cluster.leader()
+    await leader.node.propose([make_register()], timeout=WAIT_S)
+    await wait_for_format(cluster, FORMAT)
+    for member in cluster.members:
+        member.state.format = version
 
 
-@pytest.mark.usefixtures("previous_format_supported")
+async def wait_for_format(cluster: MemberCluster, version: int) -> None:
+    await eventually(
+        lambda: all(member.state.format == version for member in cluster.members), WAIT_S, f"format {version}"
+    )
+
+
+async def test_first_command_of_a_new_cluster_has_the_newest_format() -> None:
+    async with MemberCluster(3) as cluster:
+        leader = await cluster.leader()  # no executor attaches, so the leader does not know their versions
+        _, reply = await leader.node.propose([make_register(), NEW_SUBMIT], timeout=WAIT_S)
+        assert isinstance(reply, Accepted)
+        await wait_for_format(cluster, FORMAT)
+
+
+@pytest.mark.parametrize("version", range(BASE_FORMAT, MIN_FORMAT))
+async def test_no_command_is_applied_below_the_minimum_format(version: int) -> None:
+    async with MemberCluster(3) as cluster:
+        await rewind_format(cluster, version)
+        leader = await cluster.leader()
+        assert isinstance(await try_hello(leader, replace(HELLO, format=MIN_FORMAT - 1)), VersionTooOld)
+
+        # The unencodable proposal splits the batch into several entries.
+        newer, first, second = await asyncio.gather(
+            leader.node.propose([NEW_SUBMIT], timeout=WAIT_S),
+            leader.node.propose([make_submit("b")], timeout=WAIT_S),
+            leader.node.propose([make_submit("c")], timeout=WAIT_S),
+            return_exceptions=True,
+        )
+        assert isinstance(newer, IncompatibleVersion)
+        assert (first, second) == ((Accepted(1, 1, None),), (Accepted(2, 1, None),))
+        await wait_for_format(cluster, MIN_FORMAT)
+
+
 async def test_format_is_upgraded_once_all_members_support_it() -> None:
     async with MemberCluster(3) as cluster:
         leader = await cluster.leader()
-        for member in cluster.members:
-            member.state.format = FORMAT - 1
+        await rewind_format(cluster, FORMAT - 1)
 
         # n3 still runs the old version.
         upgraded = [FakeExecutor("n1", store_id=1), FakeExecutor("n2", store_id=2)]
@@ -67,11 +101,7 @@ async def test_format_is_upgraded_once_all_members_support_it() -> None:
         )
         new = FakeExecutor("n3", store_id=3, incarnation=2)
         new.attach(leader)
-        await eventually(
-            lambda: all(member.state.format == FORMAT for member in cluster.members),
-            WAIT_S,
-            "the format upgrade",
-        )
+        await wait_for_format(cluster, FORMAT)
 
         # After the upgrade, the old version is rejected.
         await new.detach()
@@ -83,7 +113,6 @@ async def test_format_is_upgraded_once_all_members_support_it() -> None:
             await executor.detach()
 
 
-@pytest.mark.usefixtures("previous_format_supported")
 async def test_format_upgrade_waits_for_disconnected_worker() -> None:
     async with MemberCluster(1) as cluster:
         leader = await cluster.leader()
@@ -108,10 +137,10 @@ async def test_format_upgrade_waits_for_disconnected_worker() -> None:
 
 
 async def test_newer_fields_in_reports_are_reset_until_the_format_allows_them() -> None:
-    with previous_format("AttemptStats.stdout_bytes", "RegisterNode.machine_id"):
-        async with MemberCluster(1) as cluster:
+    async with MemberCluster(1) as cluster:
+        await rewind_format(cluster, FORMAT - 1)
+        with previous_format("AttemptStats.stdout_bytes", "RegisterNode.machine_id"):
             leader = await cluster.leader()
-            leader.state.format = FORMAT - 1
             # n1 never attaches, so the cluster keeps the old format.
             worker = FakeExecutor("w1", store_id=101)
             worker.hello = replace(worker.hello, role="worker", machine_id="m1")

@@ -2,14 +2,13 @@
 
 import pytest
 
-from raftd.errors import IncompatibleVersion
 from raftd.scheduler.rules.submission import validate_request
 from raftd.scheduler.state.commands import RecordBlob
 from raftd.scheduler.state.model import Condition, Dependency, TaskSpec
 from raftd.scheduler.validation.commands import validate_command
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import PROJECT, RUNTIME_ENV, STDIN
-from raftd.spec.input_files import File, check_file_limits
+from raftd.spec.input_files import File
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld, job_retry, submission
@@ -87,5 +86,3 @@ def test_limits_exclude_reserved_names(own: str, own_count: int, shared_count: i
     assert (validate_command(command) is None) == is_valid
     if is_valid:
         assert validate_request(make_world().state, command) is None
-        with pytest.raises(IncompatibleVersion):
-            check_file_limits(files, command.array, 9)

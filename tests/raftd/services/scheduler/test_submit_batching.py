@@ -12,9 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
-from raftd.base.formats import FORMAT
 from raftd.codec.api import decode_submission
 from raftd.codec.entries import decode_batch
 from raftd.pb import scheduler_pb2 as pb
@@ -28,12 +26,10 @@ from raftd.services.scheduler.submissions import SubmissionHandler
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES, MAX_PAYLOAD_BYTES
 from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
-from tests.raftd.codec.formats import previous_format
-from tests.raftd.node.executors import FakeExecutor
+from tests.raftd.node.proposals import make_register
 from tests.raftd.services.members import GrpcMember, grpc_cluster
 from tests.raftd.services.scheduler.pending import KEEP_PENDING_MS
 from tests.raftd.services.scheduler.requests import attach_executor, submit
-from tests.support.waiting import eventually
 
 OVERLONG_ID = "x" * (MAX_REQUEST_ID_CHARS + 1)
 
@@ -249,22 +245,15 @@ async def test_invalid_submission_does_not_fail_its_batch(tmp_path: Path, positi
 
 
 async def test_submission_that_needs_a_newer_format_does_not_fail_its_batch(tmp_path: Path) -> None:
-    with previous_format("TaskSpec.stderr"):
-        async with grpc_cluster(tmp_path, size=1) as cluster:
-            leader = await cluster.leader()
-            leader.member.state.format = FORMAT - 1
-            # n1 never attaches, so the cluster keeps the old format.
-            worker = FakeExecutor("w1", store_id=101)
-            worker.hello = replace(worker.hello, role="worker")
-            worker.attach(leader.member)
-            await eventually(lambda: worker.renewals, 10, "a renewal")
+    async with grpc_cluster(tmp_path, size=1) as cluster:
+        leader = await cluster.leader()
+        await leader.member.node.propose([make_register()], timeout=10)
+        leader.member.state.format = 11  # n1 never attaches, so the cluster keeps it
 
-            newer = pb.Submission(kind="noop", request_id="b", stderr="errors.log")
-            replies = await submit(leader, make_delayed_task("a"), newer, make_delayed_task("c"))
-            assert outcomes(replies) == ["t1", "incompatible_version", "t2"]
-            assert replies[1].error.message.startswith("TaskSpec.stderr is not available until all nodes")
-            assert "raftctl version" in replies[1].error.hint
-            await worker.detach()
+        newer = make_delayed_task("b")
+        newer.edition = pb.EDITION_V2
+        replies = await submit(leader, make_delayed_task("a"), newer, make_delayed_task("c"))
+        assert outcomes(replies) == ["t1", "incompatible_version", "t2"]
 
 
 async def test_payload_of_an_invalid_submission_is_not_stored(

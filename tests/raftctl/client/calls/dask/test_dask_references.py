@@ -28,15 +28,8 @@ def executor(cluster: ThreadedCluster) -> Iterator[RaftExecutor]:
 def references(executor: RaftExecutor) -> GraphReferences:
     """A graph whose key ``a`` holds `STORED`."""
     references = executor._pool.create_references(set())
-    assert references is not None
     finish(references, "a", STORED)
     return references
-
-
-@pytest.fixture
-def _format_8(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.leader.leadership.FORMAT", 8)
-    monkeypatch.setattr("tests.raftctl.harness.cluster.FORMAT", 8)
 
 
 def finish(references: GraphReferences, key: str, value: object, *released: str) -> None:
@@ -49,17 +42,11 @@ def is_retained(executor: RaftExecutor) -> bool:
     return bool(connection.keepalive._retained)
 
 
-@pytest.mark.usefixtures("_format_8")
-def test_format_8_gets_no_references(executor: RaftExecutor) -> None:
-    assert executor._pool.create_references(set()) is None
-
-
 def test_blob_is_renewed_until_its_last_key_is_released(
     cluster: ThreadedCluster, executor: RaftExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
     references = executor._pool.create_references(set())
-    assert references is not None
     finish(references, "a", STORED)
     finish(references, "b", STORED, "a")
     assert is_retained(executor)

@@ -1,0 +1,95 @@
+"""A client's submissions before the format switch. ``tests/e2e/test_upgrade.py`` has real old nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from raftctl import Client, Graph, Submission
+from raftd.errors import IncompatibleVersion
+from raftd.scheduler.state.model import TaskSpec
+from raftd.spec.editions import EDITION_VARIABLE, Edition
+from raftd.spec.resources import MAJOR_VERSION, VERSION_LABEL
+from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster(3), pytest.mark.ci]
+
+SUBMITTERS: dict[str, Callable[[Client], object]] = {
+    "task": lambda client: client.submit(Submission("noop")),
+    "graph": lambda client: client.submit(Graph({"a": Submission("noop")})),
+    "background job": lambda client: client.enqueue(abs, 1),
+    "call": lambda client: client.call(abs, 1).result(),
+    "named map": lambda client: client.with_options(name="m").map(abs, [1])[0].result(),
+}
+
+
+def delay_switch(cluster: ThreadedCluster) -> None:
+    """Return the cluster to format 11, where it stays until n3 is started."""
+    cluster.stop("n3")
+    for name in ("n1", "n2"):
+        cluster.nodes[name].member.state.format = 11
+
+
+def list_specs(cluster: ThreadedCluster) -> list[TaskSpec]:
+    return [task.spec for task in cluster.nodes["n1"].member.state.tasks.values()]
+
+
+@pytest.fixture
+def _brief_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftctl.client.routing.upgrade.MAX_WAIT_S", 0.01)
+
+
+@pytest.mark.usefixtures("_brief_wait")
+def test_submissions_fail_and_name_the_absent_node(cluster: ThreadedCluster) -> None:
+    cluster.submit()
+    delay_switch(cluster)
+    with Client(cluster.endpoints) as client:
+        for name, submit in SUBMITTERS.items():
+            with pytest.raises(IncompatibleVersion, match="n3") as caught:
+                submit(client)
+            assert "n2" not in caught.value.message, name
+            assert "node remove" in caught.value.hint
+        client.cancel("t1")
+        assert [task.state for task in client.tasks()] == ["cancelled"]
+
+
+@pytest.mark.parametrize("name", ["task", "graph"])
+def test_submission_outlasts_a_late_node(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr("raftctl.client.routing.upgrade.MAX_WAIT_S", 60)
+    delay_switch(cluster)
+    with Client(cluster.endpoints, timeout=120) as client, ThreadPoolExecutor() as threads:
+        submission = threads.submit(SUBMITTERS[name], client)
+        wait_until(lambda: cluster.rpc_count("Run") + cluster.rpc_count("SubmitGraph") > 1, 30, "a resend")
+        cluster.start_node("n3")
+        submission.result()
+    assert [spec.edition for spec in list_specs(cluster)] == [Edition.V2]
+
+
+def test_old_task_submits_in_its_own_edition(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delay_switch(cluster)
+    monkeypatch.setenv("RAFTD_FENCING_TOKEN", "1.1")
+    with Client(cluster.endpoints) as client:
+        client.submit(Submission("noop"))
+        client.enqueue(abs, 1)
+    program, call = list_specs(cluster)
+    assert program.edition is call.edition is Edition.V1
+    assert (program.require, call.require) == ((), ((VERSION_LABEL, MAJOR_VERSION),))
+
+
+def test_request_of_the_old_edition_stays_a_duplicate(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTD_FENCING_TOKEN", "1.1")
+    with Client(cluster.endpoints) as client:
+        client.submit(Submission("noop", request_id="key"))
+        monkeypatch.setenv(EDITION_VARIABLE, Edition.V2.name)
+        assert client.submit(Submission("noop", request_id="key")).duplicate
+        client.submit(Submission("noop"))
+    assert [spec.edition for spec in list_specs(cluster)] == [Edition.V1, Edition.V2]
