@@ -8,7 +8,6 @@ from tests.support.cluster_fixtures import (
     shared_cluster,
     shared_small_cluster,
     small_cluster,
-    stable_leader,
     start_member,
 )
 
@@ -20,6 +19,5 @@ __all__ = [
     "shared_cluster",
     "shared_small_cluster",
     "small_cluster",
-    "stable_leader",
     "start_member",
 ]

@@ -80,7 +80,7 @@ def record() -> list[list[Text]]:
     """Capture every distinct preview. The last line of each shows the most recent command."""
     with new_home() as home:
         cluster = ProcessCluster("default", home)
-        cluster.up(5)
+        cluster.up(5, default_timers=True)
         with start_render(cluster, COLUMNS, ROWS, "--samples", SAMPLES) as (process, terminal):
             wait_until(lambda: re.search(r" \d\d/64", terminal.text()), 300, "the first tiles")
             killed_at = terminal.text().count("/64")

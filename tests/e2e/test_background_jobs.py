@@ -76,4 +76,4 @@ def test_guide_examples_repeats_and_progress(home: Path, tmp_path: Path) -> None
 
 
 def test_service_survives_kills_of_leader_and_server(make_cluster: ClusterFactory, tmp_path: Path) -> None:
-    audit_service(make_cluster(3), tmp_path, "uvicorn", 100)
+    audit_service(make_cluster(3, default_timers=True), tmp_path, "uvicorn", 100)

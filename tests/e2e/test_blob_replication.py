@@ -53,10 +53,8 @@ def background_uploads(cluster: ProcessCluster) -> Iterator[list[str]]:
         uploader.result()
 
 
-def test_membership_changes_under_load_keep_blobs_replicated(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
-) -> None:
-    cluster = make_cluster(3, *stable_leader)
+def test_membership_changes_under_load_keep_blobs_replicated(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(3)
     digests = []
     for command in ("remove n1", "replace n2 n4", "remove n3", "replace n4 n5"):
         with background_uploads(cluster) as uploaded:
@@ -102,10 +100,8 @@ def test_large_values_survive_corruption_partition_and_leader_crash(
     assert ("adopted spool-" in logs) == ("copied the file" in logs) == passes_files
 
 
-def test_member_with_only_intact_replica_cannot_be_removed(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
-) -> None:
-    cluster = make_cluster(3, *stable_leader)
+def test_member_with_only_intact_replica_cannot_be_removed(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(3)
 
     def store_with_single_intact_replica() -> tuple[str, str]:
         """Store a blob and corrupt all replicas except a stopped follower's. Return the digest and that follower."""

@@ -51,7 +51,7 @@ def test_each_line_arrives_once_despite_leader_failures(
         return [int(line) for line in stdout.getvalue().splitlines()]
 
     monkeypatch.setattr(forwarding, "READ_TIMEOUT_S", DEADLINE_S)  # a slow failover must not drop lines
-    cluster = make_cluster(3, "--slots", "3")
+    cluster = make_cluster(3, "--slots", "3", default_timers=True)
     cluster.run("node", "drain", "n1")  # n1 runs no calls, so its failures cause no reruns
     line_numbers = iter(range(TOTAL_LINES))
     # plans[call][round] lists the numbers that a long call prints in that round.

@@ -23,14 +23,14 @@ import pytest
 
 from raftctl.discovery.process import ProcessIdentity, identify, is_alive
 from raftd.errors import ExitCode
-from tests.support.process_cluster import ClusterFactory, ProcessCluster, stable_cluster
+from tests.support.process_cluster import STABLE_LEADER, ClusterFactory, ProcessCluster, plain_cluster
 from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[ProcessCluster]:
     """Three nodes with a long election timeout, so that a busy machine causes no elections."""
-    with stable_cluster(size=3) as cluster:
+    with plain_cluster(size=3) as cluster:
         yield cluster
 
 
@@ -60,11 +60,9 @@ def read_processes(cluster: ProcessCluster) -> dict[str, ProcessIdentity]:
     return processes
 
 
-def test_up_creates_ready_cluster_and_down_deletes_it(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
-) -> None:
+def test_up_creates_ready_cluster_and_down_deletes_it(make_cluster: ClusterFactory) -> None:
     cluster = make_cluster(size=0)  # not started yet
-    result = cluster.json("cluster", "up", "-n", "3", "--slots", "1", *stable_leader)
+    result = cluster.json("cluster", "up", "-n", "3", "--slots", "1", *STABLE_LEADER)
     assert result["created"]
     assert result["leader"] in {"n1", "n2", "n3"}
     assert [node["state"] for node in result["nodes"]] == ["running"] * 3
@@ -163,7 +161,7 @@ def test_killed_node_stays_down_until_started(cluster: ProcessCluster) -> None:
 
 
 def test_slow_mode_delays_elections_without_interrupting_tasks(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(3, "--slow")
+    cluster = make_cluster(3, "--slow", default_timers=True)
     task_id = cluster.submit("sleep", "30")  # outlasts the election
     cluster.wait_running(task_id)
 

@@ -74,11 +74,9 @@ def test_flipped_bit_stops_only_affected_node(make_cluster: ClusterFactory) -> N
     assert segment.name in result.stderr, "the corrupt log must be left unchanged"
 
 
-def test_torn_final_record_is_truncated_on_start(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
-) -> None:
+def test_torn_final_record_is_truncated_on_start(make_cluster: ClusterFactory) -> None:
     """An isolated leader wrote the record and never acknowledged it, so truncation is safe."""
-    cluster = make_cluster(3, *stable_leader)
+    cluster = make_cluster(3)
     cluster.run("submit", "noop", "--array", "0-49", "--wait")
     victim = cluster.leader()
     payload = bytes(range(1, 251)) * 10  # spans several sectors, and cannot be mistaken for zero padding

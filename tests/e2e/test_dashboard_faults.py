@@ -159,7 +159,7 @@ def start_scenario(size: int) -> Iterator[Scenario]:
     assert program is not None
     with new_home() as home, browser(program) as page:
         cluster = ProcessCluster("test", home)
-        cluster.up(size)
+        cluster.up(size, default_timers=True)
         yield Scenario(cluster, page)
 
 

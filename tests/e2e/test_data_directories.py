@@ -102,11 +102,9 @@ def test_stale_data_directory_is_rejected(make_cluster: ClusterFactory) -> None:
     cluster.run("cluster", "wait", "--for", "healthy", "--timeout", "60s")
 
 
-def test_stale_data_directory_is_rejected_by_restarted_peer(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
-) -> None:
+def test_stale_data_directory_is_rejected_by_restarted_peer(make_cluster: ClusterFactory) -> None:
     """A rolled-back node must not vote: it could elect a leader that is missing an acknowledged task."""
-    cluster = make_cluster(3, *stable_leader)
+    cluster = make_cluster(3)
     leader = cluster.leader()
     victim, lagging = (name for name in ("n1", "n2", "n3") if name != leader)
     data = data_dir(cluster, victim)

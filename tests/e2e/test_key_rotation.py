@@ -24,7 +24,7 @@ with raftctl.Client(timeout=120) as client:
 
 
 def test_rotation_survives_leader_failure_at_each_step(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(4, "--workers", "1", "--slots", "2")
+    cluster = make_cluster(4, "--workers", "1", "--slots", "2", default_timers=True)
 
     # Keep a removed member's join file, which the rotation must invalidate.
     shutil.copy(cluster.directory / "n4.join", cluster.home / "removed.join")

@@ -23,15 +23,13 @@ def press_and_confirm(screen: LiveScreen, key: str, target: str) -> None:
     screen.press("y", r"\A(?!(?s:.*)y/n)")  # until the question has disappeared
 
 
-def test_keys_inspect_and_control_tasks_and_jobs(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
-) -> None:
+def test_keys_inspect_and_control_tasks_and_jobs(make_cluster: ClusterFactory) -> None:
     def wait_forever() -> None:
         # This escape sequence would set the terminal's title.
         print("\x1b]0;title\x07waiting", flush=True)
         threading.Event().wait()
 
-    cluster = make_cluster(1, "--slots", "2", *stable_leader)
+    cluster = make_cluster(1, "--slots", "2")
     with (
         Client(cluster.endpoints()) as client,
         watch_status(cluster, columns=80, rows=24, LC_ALL="C", NO_COLOR="1") as screen,
@@ -63,10 +61,8 @@ def test_keys_inspect_and_control_tasks_and_jobs(
     assert "\x1b]" not in screen.terminal.text()
 
 
-def test_keys_open_and_retry_an_earlier_failure(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
-) -> None:
-    cluster = make_cluster(1, "--slots", "1", *stable_leader)
+def test_keys_open_and_retry_an_earlier_failure(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(1, "--slots", "1")
     cluster.run("run", "-d", "--each", "x=1,2", "sh", "-c", "echo checked; test {x} = 1 || test -e fixed")
     cluster.submit("noop", "--require", "a=b")
     with Client(cluster.endpoints()) as client:
@@ -94,7 +90,7 @@ def test_keys_open_and_retry_an_earlier_failure(
 
 
 def test_keys_kill_restart_partition_and_heal_node(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(3, "--slots", "1")
+    cluster = make_cluster(3, "--slots", "1", default_timers=True)
     with watch_status(cluster, columns=80, rows=24) as screen:
         leader = screen.expect(r"(n\d) is the leader")[1]
         leader_row = int(leader.removeprefix("n")) - 1
@@ -110,10 +106,8 @@ def test_keys_kill_restart_partition_and_heal_node(make_cluster: ClusterFactory)
         screen.press("h", "All 3 nodes are up")
 
 
-def test_output_pane_follows_next_attempt(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
-) -> None:
-    cluster = make_cluster(1, "--slots", "1", *stable_leader)
+def test_output_pane_follows_next_attempt(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(1, "--slots", "1")
     flag = cluster.home / "flag"
     # The first attempt prints "first", and fails once the flag exists. The retry prints "second".
     script = (
@@ -129,10 +123,8 @@ def test_output_pane_follows_next_attempt(
         screen.expect(r"(?s)│ first .*attempt 1 failed.*│ second .*t1 succeeded")
 
 
-def test_restart_completes_after_quitting(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
-) -> None:
-    cluster = make_cluster(1, "--slots", "1", *stable_leader)
+def test_restart_completes_after_quitting(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(1, "--slots", "1")
     flag = cluster.home / "flag"
     # The task delays the node's shutdown.
     script = f"trap '' TERM; echo ready; until test -e {flag}; do sleep 0.2; done"

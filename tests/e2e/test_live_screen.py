@@ -98,7 +98,7 @@ def assert_frames_since(
 
 @pytest.mark.timeout(600)
 def test_readme_fault_injection_steps_are_visible(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(size=5)
+    cluster = make_cluster(size=5, default_timers=True)
     readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("**Fault injection.**")[2]
 
     def step(command: str) -> None:
@@ -137,11 +137,9 @@ def test_readme_fault_injection_steps_are_visible(make_cluster: ClusterFactory) 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(1200)
-def test_lost_workers_are_listed_or_summarized(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
-) -> None:
+def test_lost_workers_are_listed_or_summarized(make_cluster: ClusterFactory) -> None:
     # Enough workers to overflow the largest screen. With 60, two slow cores saturate and healthy nodes lose leases.
-    cluster = make_cluster(5, "--workers", "24", "--timeout", "170s", *stable_leader)
+    cluster = make_cluster(5, "--workers", "24", "--timeout", "170s")
     with checked_screens(cluster, nodes=29) as screens:
         cluster.submit("sleep", "1000", "--array", "1-20")
         cluster.run("kill", "w24")
@@ -156,10 +154,8 @@ def test_lost_workers_are_listed_or_summarized(
 
 
 @pytest.mark.requires(modules=["mitsuba"])
-def test_task_finished_before_watch_is_shown(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
-) -> None:
-    cluster = make_cluster(5, *stable_leader)
+def test_task_finished_before_watch_is_shown(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(5)
     cluster.run("submit", "render-tile", "42")
     cluster.run("wait", "t1")
     # The task is listed under Jobs, and the log shows its Vacate above its Occupy on the same node.

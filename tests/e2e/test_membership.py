@@ -119,9 +119,9 @@ def run_task_on(cluster: ProcessCluster, node: str) -> str:
 
 
 def test_killed_node_is_replaced_and_old_store_is_rejected(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str], start_member: MemberStarter, tmp_path: Path
+    make_cluster: ClusterFactory, start_member: MemberStarter, tmp_path: Path
 ) -> None:
-    cluster = make_cluster(3, *stable_leader)
+    cluster = make_cluster(3)
     with background_writer(cluster) as writer:
         writer.wait_for_acks(5)
         leader, _ = wait_for_leader(cluster)

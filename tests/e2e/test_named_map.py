@@ -13,7 +13,7 @@ from tests.support.sdk_programs import run_python
 
 
 def test_new_client_collects_results_after_failover(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(size=3)
+    cluster = make_cluster(size=3, default_timers=True)
     with subprocess.Popen(
         [sys.executable, "-c", SUBMIT_PROGRAM], cwd=cluster.home, env=cluster.environment
     ) as program:

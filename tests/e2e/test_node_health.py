@@ -101,10 +101,8 @@ def test_cleaned_worker_directory_fails_no_tasks(make_cluster: ClusterFactory, t
 @pytest.mark.nightly
 @pytest.mark.root
 @pytest.mark.requires("fsfreeze", "mkfs.ext4", files=("/dev/loop-control",))
-def test_drain_moves_task_off_leader_with_hung_disk(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str], tmp_path: Path
-) -> None:
-    cluster = make_cluster(3, "--slots", "1", *stable_leader)
+def test_drain_moves_task_off_leader_with_hung_disk(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster = make_cluster(3, "--slots", "1")
 
     # Move n1 to its own file system, which can be frozen.
     cluster.run("node", "stop", "n1")

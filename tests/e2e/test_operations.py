@@ -13,10 +13,8 @@ def run_runbook_entry(cluster: ProcessCluster, anchor: str, node: str) -> None:
         cluster.run(*argv)
 
 
-def test_slow_node_runbook_lets_running_tasks_finish(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
-) -> None:
-    cluster = make_cluster(3, *stable_leader)
+def test_slow_node_runbook_lets_running_tasks_finish(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(3)
     slow_node = next(name for name in ("n1", "n2", "n3") if name != cluster.leader())
 
     def is_reported() -> bool:

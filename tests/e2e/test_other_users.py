@@ -79,7 +79,7 @@ def forge_tls_context(cluster: ProcessCluster, node: str, directory: Path) -> ss
 
 
 def test_token_is_not_sent_to_impostor_on_leader_port(make_cluster: ClusterFactory, tmp_path: Path) -> None:
-    cluster = make_cluster(3, "--workers", "1")
+    cluster = make_cluster(3, "--workers", "1", default_timers=True)
     cluster.run("node", "label", "w1", "at=w1")
     leader = cluster.leader()
     address = cluster.nodes()[leader]["address"]

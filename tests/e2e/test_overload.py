@@ -59,7 +59,7 @@ signal.pause()
 @pytest.fixture
 def members(make_cluster: ClusterFactory, lease_ms: int) -> ProcessCluster:
     """Three members without slots."""
-    cluster = make_cluster(len(MEMBERS), "--slots=0")
+    cluster = make_cluster(len(MEMBERS), "--slots=0", default_timers=True)
     cluster.run("settings", f"lease_ms={lease_ms}")
     return cluster
 

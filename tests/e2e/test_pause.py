@@ -6,7 +6,7 @@ from tests.support.process_cluster import ClusterFactory
 
 
 def test_job_stays_paused_across_failover(make_cluster: ClusterFactory, tmp_path: Path) -> None:
-    cluster = make_cluster(size=3)
+    cluster = make_cluster(size=3, default_timers=True)
     gate = tmp_path / "gate"
     program = f"until [ -e {gate} ]; do sleep 0.1; done"
     cluster.run("run", "-d", "--name", "conv", "--array", "1-6", "--max-running", "1", "sh", "-c", program)

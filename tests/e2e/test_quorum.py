@@ -7,14 +7,14 @@ import pytest
 
 from raftd.errors import ExitCode
 from tests.e2e.writes import isolate_during_writes
-from tests.support.process_cluster import ProcessCluster, stable_cluster
+from tests.support.process_cluster import ProcessCluster, plain_cluster
 from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[ProcessCluster]:
     """Five nodes whose leader is stable on a busy machine."""
-    with stable_cluster(size=5) as cluster:
+    with plain_cluster(size=5) as cluster:
         yield cluster
 
 

@@ -19,7 +19,7 @@ import pytest
 from raftctl import Client, Submission, Task
 from tests.support import ROOT
 from tests.support.doc_examples import Command, parse_steps, recipe, replay_steps
-from tests.support.process_cluster import ClusterFactory, ProcessCluster
+from tests.support.process_cluster import ClusterFactory
 from tests.support.waiting import wait_until
 
 
@@ -80,7 +80,8 @@ def test_cron_recipe_prevents_overlap_and_duplicate_manual_runs(
     assert not (tmp_path / "overlap").exists()
 
 
-def test_notification_recipe_mails_the_owner(cluster: ProcessCluster, tmp_path: Path) -> None:
+def test_notification_recipe_mails_the_owner(make_cluster: ClusterFactory, tmp_path: Path) -> None:
+    cluster = make_cluster(size=1)
     script, command = recipe("A notification for every failure")
     assert isinstance(command, Command)
     replay_steps([script], cluster.home, tmp_path)

@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 
 
 def test_pipeline_retry_survives_failover(make_cluster: ClusterFactory, tmp_path: Path) -> None:
-    cluster = make_cluster(size=3)
+    cluster = make_cluster(size=3, default_timers=True)
     fixed = tmp_path / "fixed"
     size = 40
 

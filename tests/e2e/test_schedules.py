@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 
 @pytest.mark.timeout(600)
 def test_limit_and_schedule_hold_across_failovers(make_cluster: ClusterFactory, tmp_path: Path) -> None:
-    cluster = make_cluster(3, "--slots", "2")
+    cluster = make_cluster(3, "--slots", "2", default_timers=True)
     run_log = tmp_path / "dates"
     lock_log = tmp_path / "locks"
     run_log.touch()

@@ -269,7 +269,7 @@ def test_first_crash_warns_once_with_its_item_and_line(
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_large_map_survives_repeated_failovers(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(size=3)
+    cluster = make_cluster(size=3, default_timers=True)
     count = 100_000
 
     def numbers() -> Iterator[int]:
@@ -363,7 +363,7 @@ def test_slow_reader_receives_all_output_across_failover(
 
 
 def test_sweep_example_survives_failover(make_cluster: ClusterFactory) -> None:
-    cluster = make_cluster(size=3)
+    cluster = make_cluster(size=3, default_timers=True)
     program = subprocess.Popen(
         [sys.executable, str(EXAMPLES / "sweep.py"), "--size", "6", "--steps", "100000"],
         stdout=subprocess.PIPE,

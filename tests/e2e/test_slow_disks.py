@@ -13,10 +13,8 @@ SLOW_FSYNC = (Path(__file__).with_name("slow_fsync"),)
 """On PYTHONPATH, this delays each fsync below a directory by the seconds in that directory's ``fsync-delay`` file."""
 
 
-def test_leader_steps_down_only_when_its_disk_alone_is_slow(
-    make_cluster: ClusterFactory, stable_leader: tuple[str, str]
-) -> None:
-    cluster = make_cluster(3, *stable_leader, extra_path=SLOW_FSYNC)
+def test_leader_steps_down_only_when_its_disk_alone_is_slow(make_cluster: ClusterFactory) -> None:
+    cluster = make_cluster(3, extra_path=SLOW_FSYNC)
     running_task = cluster.submit(*shell(f"while [ ! -e '{cluster.home}/go' ]; do sleep 0.1; done"))
     cluster.wait_running(running_task)
     leader = cluster.leader()

@@ -18,7 +18,7 @@ def shared_cluster() -> Iterator[ProcessCluster]:
     """The members n1 to n3 and the workers w1 and w2, with one slot each. `cluster` resets them after a test."""
     with new_home() as home:
         cluster = ProcessCluster("test", home)
-        cluster.up(3, "--workers", "2")
+        cluster.up(3, "--workers", "2", default_timers=True)
         yield cluster
 
 

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.check("jobs"), pytest.mark.timeout(900)]
 def test_service_loses_and_duplicates_no_task(
     make_cluster: ClusterFactory, tmp_path: Path, server: str
 ) -> None:
-    audit_service(make_cluster(3), tmp_path, server, 1000)
+    audit_service(make_cluster(3, default_timers=True), tmp_path, server, 1000)
 
 
 def test_batch_inference(make_cluster: ClusterFactory, tmp_path: Path) -> None:

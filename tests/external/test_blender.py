@@ -77,7 +77,7 @@ def test_distributed_animation_matches_local_render(make_cluster: ClusterFactory
     page = list(parse_steps(ROOT / "docs/guide/rendering.md"))
     [script] = [step for step in page if isinstance(step, File) and step.name == "check.py"]
     render, encode = (step for step in page[page.index(script) :] if isinstance(step, Command))
-    cluster = make_cluster(3, "--slots", "1", name="default")
+    cluster = make_cluster(3, "--slots", "1", name="default", default_timers=True)
 
     def render_up_to(last: int) -> None:
         """Run the guide's command for frames 1 to `last` instead of 1 to 250."""

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.check("jupyter"), pytest.mark.requires(modules=["ipyke
 
 def test_new_kernel_collects_results_after_failover(make_cluster: ClusterFactory) -> None:
     """The first kernel exits halfway through a named map of 20 calls. The second unblocks and gathers the rest."""
-    cluster = make_cluster(size=3)
+    cluster = make_cluster(size=3, default_timers=True)
     with kernel(cluster) as first:
         first.execute(SUBMIT_PROGRAM)
         wait_for_gate(cluster)

@@ -15,7 +15,6 @@ import pytest
 from raftd.security import join_file
 from tests.support.process_cluster import (
     COMMAND_TIMEOUT_S,
-    STABLE_LEADER_CONFIG,
     ClusterFactory,
     MemberStarter,
     ProcessCluster,
@@ -36,14 +35,18 @@ def home() -> Iterator[Path]:
 
 @pytest.fixture
 def make_cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[ClusterFactory]:
-    """A factory that takes a node count and ``cluster up`` options. With a count of 0, it starts nothing."""
+    """A factory that takes the arguments of `ProcessCluster.up`. With a size of 0, it starts nothing."""
 
     def make(
-        size: int = 3, *options: str, name: str = "test", extra_path: tuple[Path, ...] = ()
+        size: int = 3,
+        *options: str,
+        name: str = "test",
+        extra_path: tuple[Path, ...] = (),
+        default_timers: bool = False,
     ) -> ProcessCluster:
         cluster = ProcessCluster(name, home, extra_path)
         if size:
-            cluster.up(size, *options)
+            cluster.up(size, *options, default_timers=default_timers)
         return cluster
 
     yield make
@@ -51,18 +54,10 @@ def make_cluster(request: pytest.FixtureRequest, home: Path) -> Iterator[Cluster
         show_logs(home)
 
 
-@pytest.fixture
-def stable_leader(tmp_path: Path) -> tuple[str, str]:
-    """The ``cluster up`` arguments that apply `STABLE_LEADER_CONFIG`."""
-    file = tmp_path / "stable_leader.toml"
-    file.write_text(STABLE_LEADER_CONFIG)
-    return "--config", str(file)
-
-
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[ProcessCluster]:
-    """The nodes behind `cluster`: five, unless the test module overrides this fixture."""
-    with plain_cluster(5) as cluster:
+    """The nodes behind `cluster`: five for failover tests, unless the test module overrides this fixture."""
+    with plain_cluster(5, default_timers=True) as cluster:
         yield cluster
 
 

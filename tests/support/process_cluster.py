@@ -24,11 +24,13 @@ from tests.support.waiting import wait_until
 COMMAND_TIMEOUT_S = 180.0
 LOG_LINES = 25
 
-STABLE_LEADER_CONFIG = "election_ticks = 40\nheartbeat_ticks = 8\n"
-"""Settings for tests that need a stable leader, or that use an isolated leader before it steps down.
+_STABLE_LEADER_FILE = Path(__file__).with_name("stable_leader.toml")
 
-A busy machine can delay a process for a second, which causes an election if the election timeout is shorter.
-"""
+STABLE_LEADER = ("--config", str(_STABLE_LEADER_FILE))
+"""The ``cluster up`` arguments for a long election timeout, which `ProcessCluster.up` adds by default."""
+
+STABLE_LEADER_CONFIG = _STABLE_LEADER_FILE.read_text()
+"""The same settings, for tests that write their own config file."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -120,10 +122,16 @@ class ProcessCluster:
         assert "Traceback" not in result.stderr, result
         return result
 
-    def up(self, size: int, *options: str) -> None:
-        """Create the cluster. Unless `options` sets ``--slots``, each node has one slot, or a sole node two."""
+    def up(self, size: int, *options: str, default_timers: bool = False) -> None:
+        """Create the cluster. Unless `options` sets ``--slots``, each node has one slot, or a sole node two.
+
+        Args:
+            default_timers: for tests of failover, keep the election timeout that users get. Otherwise the cluster has
+                `STABLE_LEADER`, unless `options` sets ``--config``.
+        """
         slots = 2 if size == 1 and "--workers" not in options else 1
-        self.run("cluster", "up", "-n", str(size), f"--slots={slots}", *options)
+        timers = () if default_timers else STABLE_LEADER
+        self.run("cluster", "up", "-n", str(size), f"--slots={slots}", *timers, *options)
 
     def start(self, *arguments: str) -> "subprocess.Popen[str]":
         """Start a command in a subprocess, which the caller must clean up."""
@@ -223,25 +231,18 @@ def new_home() -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def stable_cluster(size: int) -> Iterator[ProcessCluster]:
-    """Run a cluster with a long election timeout (``STABLE_LEADER_CONFIG``) for one test module."""
-    with new_home() as home:
-        (home / "stable_leader.toml").write_text(STABLE_LEADER_CONFIG)
-        cluster = ProcessCluster("test", home)
-        cluster.up(size, "--config", str(home / "stable_leader.toml"))
-        yield cluster
-
-
-@contextlib.contextmanager
-def plain_cluster(size: int) -> Iterator[ProcessCluster]:
-    """Run a cluster with default settings for one test module.
+def plain_cluster(size: int, *, default_timers: bool = False) -> Iterator[ProcessCluster]:
+    """Run a cluster for one test module; see `ProcessCluster.up`.
 
     Starting nodes per module costs less CPU time than keeping an idle cluster for the whole session.
     """
     with new_home() as home:
         cluster = ProcessCluster("test", home)
-        cluster.up(size)
+        cluster.up(size, default_timers=default_timers)
         yield cluster
+
+
+stable_cluster = plain_cluster
 
 
 def tear_down(home: Path) -> None:

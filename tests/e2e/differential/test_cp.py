@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.e2e.differential.compare import SHELL, ReferenceTool
-from tests.support.process_cluster import ProcessCluster, stable_cluster
+from tests.support.process_cluster import ProcessCluster, plain_cluster
 
 # `copy_out NAME COMMAND` runs COMMAND in another directory, then copies NAME back.
 # `copy_in NAME COMMAND` copies NAME to another directory, then runs COMMAND there.
@@ -100,7 +100,7 @@ REJECTED_CASES = {
 def cluster() -> Iterator[ProcessCluster]:
     old_umask = os.umask(0o022)  # the node's umask applies to input files
     try:
-        with stable_cluster(size=1) as cluster:
+        with plain_cluster(size=1) as cluster:
             yield cluster
     finally:
         os.umask(old_umask)

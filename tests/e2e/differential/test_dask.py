@@ -480,7 +480,7 @@ def test_stored_values_survive_leader_failure() -> None:
     """
     with new_home() as home:
         cluster = ProcessCluster("test", home)
-        cluster.up(3, "--slots", "1")
+        cluster.up(3, "--slots", "1", default_timers=True)
         # Values pass through the client if it asks a follower that has not applied the switch yet.
         wait_until(
             lambda: cluster.json("version")["format"] == FORMAT, timeout_s=60, what="the format switch"

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.e2e.differential.compare import SHELL, ReferenceTool
-from tests.support.process_cluster import ProcessCluster, stable_cluster
+from tests.support.process_cluster import ProcessCluster, plain_cluster
 
 pytestmark = pytest.mark.requires("parallel")
 
@@ -39,7 +39,7 @@ MATCHING_CASES = {
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ProcessCluster]:
-    with stable_cluster(size=2) as cluster:
+    with plain_cluster(size=2) as cluster:
         yield cluster
 
 
