@@ -1,8 +1,8 @@
-"""The releases that the current code must be compatible with: one per directory in ``fixtures``."""
+"""The fixtures of each release: samples of its stored data and, for the latest, inventories of its names."""
 
 import json
 import lzma
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -39,6 +39,7 @@ class Release:
 
 RELEASES = sorted(map(Release, FIXTURES.glob("*.*.*")), key=lambda release: version_key(str(release)))
 LATEST = RELEASES[-1]
+"""The only release whose nodes and clients work with this checkout."""
 
 
 def load_histories(release: Release, *groups: str) -> Iterator[History]:
@@ -54,7 +55,11 @@ def newest_format(release: Release) -> int:
     return decode_snapshot([history.entries[-1].snapshot]).format
 
 
-def release_fixture(*generators: Callable[[Release], None], level: pytest.MarkDecorator) -> object:
+def release_fixture(
+    *generators: Callable[[Release], None],
+    level: pytest.MarkDecorator,
+    releases: Sequence[Release] = RELEASES,
+) -> object:
     """Return a fixture that yields each release, and then this checkout as if it had been released.
 
     The latter keeps the generators and the checks working between releases.
@@ -62,8 +67,9 @@ def release_fixture(*generators: Callable[[Release], None], level: pytest.MarkDe
     Args:
         generators: write the files that the module's tests read.
         level: the test level at which they run.
+        releases: those that have these files.
     """
-    released = [pytest.param(release, marks=pytest.mark.ci) for release in RELEASES]
+    released = [pytest.param(release, marks=pytest.mark.ci) for release in releases]
 
     @pytest.fixture(scope="module", params=[*released, pytest.param("checkout", marks=level)], ids=str)
     def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:

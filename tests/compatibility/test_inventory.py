@@ -1,4 +1,4 @@
-"""Every externally visible name and value of a release is still declared, with the same meaning.
+"""The documented, stored and exchanged names of the latest release are still declared, with the same meaning.
 
 If one of these tests fails, restore the old name or value. Do not change the fixture.
 
@@ -6,24 +6,45 @@ An inventory maps each declaration to its facts: ``{"A": ["x", "requires x"]}`` 
 With ``may_move``, a declaration may be renamed or moved in Python as long as its facts still hold.
 """
 
+import re
+
 import pytest
 from typer.main import get_command
 
 from raftctl.cli.root import get_root
 from raftd import __version__
 from raftd.app.cli import app
-from tests.compatibility import inventory
-from tests.compatibility.generate.inventories import write_inventories
+from tests.compatibility import inventory, surface
+from tests.compatibility.generate.inventories import public_api, write_inventories
 from tests.compatibility.inventory import Inventory, find_violations
-from tests.compatibility.releases import RELEASES, Release, release_fixture
+from tests.compatibility.releases import LATEST, RELEASES, Release, release_fixture
 
 pytestmark = pytest.mark.timeout(900)  # includes generating the inventories
-release = release_fixture(write_inventories, level=pytest.mark.ci)
+release = release_fixture(write_inventories, level=pytest.mark.ci, releases=[LATEST])
+
+INTERNAL = re.compile(r"""(?x)
+      raftctl\.dashboard\..*                                                  # the page comes with its server
+    | raftctl\.commands\.(status\.(controller|keyboard)|task\.bulk):.*         # key bindings and messages
+    | raftctl\.commands\..*:(ignore_unknown_options|\{\})
+    | raftctl\ text\ [a-z_]+                                                  # words that the dashboard compares
+    | \w+\ path\ (\.?pip/pip\.conf|(uv/)?uv\.toml|pipx_metadata\.json|loadavg)  # other programs' files
+    | \S+\ pickled\ as\ raftctl\..*                                           # calls pickle these by public name
+    | raftd\.errors:LegacyCluster                                             # was never raised on a node
+    """)
+"""Matches the entries (``NAME``) and facts (``NAME FACT``) of a release's inventories that may change freely."""
 
 
-def assert_compatible(release: Release, fixture: str, current: Inventory, *, may_move: bool = False) -> None:
-    violations = find_violations(release.load(fixture), current, may_move=may_move)
-    header = f"incompatible with {release} (docs/internals/formats.md):"
+def load_frozen(release: Release, fixture: str) -> Inventory:
+    return {
+        name: [fact for fact in facts if not INTERNAL.fullmatch(f"{name} {fact}")]
+        for name, facts in release.load(fixture).items()
+        if not INTERNAL.fullmatch(name)
+    }
+
+
+def assert_compatible(released: Inventory, current: Inventory, *, may_move: bool = False) -> None:
+    violations = find_violations(released, current, may_move=may_move)
+    header = "incompatible with the latest release (docs/internals/formats.md):"
     if any("lost `#" in violation for violation in violations):
         violations.append(
             "#N is a position: add new fields, parameters and enum values after the released ones"
@@ -38,29 +59,33 @@ def test_release_version_has_fixtures() -> None:
 
 
 def test_protobuf_descriptors_are_compatible(release: Release) -> None:
-    assert_compatible(release, "wire", inventory.wire())
+    assert_compatible(load_frozen(release, "wire"), inventory.wire())
 
 
 def test_serialized_structs_are_compatible(release: Release) -> None:
-    assert_compatible(release, "structs", inventory.structs(), may_move=True)
+    assert_compatible(load_frozen(release, "structs"), inventory.structs(), may_move=True)
 
 
 def test_enum_values_are_compatible(release: Release) -> None:
-    assert_compatible(release, "enums", inventory.enums(), may_move=True)
+    assert_compatible(load_frozen(release, "enums"), inventory.enums(), may_move=True)
 
 
 @pytest.mark.parametrize("fixture", ["constants", "keys", "strings"])
 def test_literals_are_compatible(release: Release, fixture: str) -> None:
-    assert_compatible(release, fixture, inventory.literals()[fixture], may_move=True)
+    assert_compatible(load_frozen(release, fixture), inventory.literals()[fixture], may_move=True)
 
 
 def test_public_api_is_compatible(release: Release) -> None:
-    assert_compatible(release, "api", inventory.interfaces(release.load("api")))
+    released, current = load_frozen(release, "api"), public_api()
+    documented = {name for name in released if name.partition(":")[0] in (*surface.MODULES, "raftd.errors")}
+    assert_compatible({name: released[name] for name in documented}, current)
+    # Users reach the other classes only through attributes such as `Client.admin`.
+    assert_compatible({name: released[name] for name in released.keys() - documented}, current, may_move=True)
 
 
 def test_commands_and_options_are_compatible(release: Release) -> None:
     commands = [*inventory.commands("raftctl", get_root()), *inventory.commands("raftd", get_command(app))]
-    assert_compatible(release, "cli", dict(commands))
+    assert_compatible(load_frozen(release, "cli"), dict(commands))
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The pickles and messages that clients and nodes of different versions exchange.
+"""The pickles and messages that queued tasks store, and that different versions exchange during an upgrade.
 
 The expected values are those that ``generate/samples.py`` recorded for each release.
 """
@@ -12,7 +12,7 @@ import pytest
 
 import raftctl
 from raftctl.client.serialization import pickling
-from raftd import __version__, errors
+from raftd import errors
 from raftd.base.formats import version_key
 from raftd.security import attempt_tokens
 from raftd.spec.attempt_ids import format_attempt_id, parse_attempt_id
@@ -21,17 +21,12 @@ from raftd.tasks.python.pickling.pickles import dump_result
 from raftd.tasks.python.reporting import call_output, call_warnings
 from tests.compatibility.calls import compute_fingerprints, run_call, run_submitter
 from tests.compatibility.generate.samples import write_samples
-from tests.compatibility.releases import RELEASES, Release, release_fixture
+from tests.compatibility.releases import LATEST, RELEASES, Release, release_fixture
 
 release = release_fixture(write_samples, level=pytest.mark.ci)
 
-ADDED_NAMES = {
-    "raftd.tasks.main_program:set_max_tasks_per_child": "1.0.0",
-    "raftd.tasks.dask_values:StoredValue": "1.1.0",
-    "raftd.tasks.dask_values:dask_tasks": "1.1.0",
-    "raftd.tasks.failure:InputError": "1.1.0",
-}
-"""The version that added each pickled name. Older nodes cannot load it, so only a new feature may send it."""
+ADDED_NAMES: set[str] = set()
+"""The pickled names that the latest release lacks. Its nodes cannot load them, so only a new edition may send them."""
 
 
 def test_released_calls_return_same_results(
@@ -57,12 +52,11 @@ def test_released_failure_decodes_with_exception_and_warnings(
     assert error.hint == "retry"
 
 
-def test_current_pickles_use_released_names(release: Release) -> None:
+@pytest.mark.ci
+def test_current_pickles_use_released_names() -> None:
     # `run_submitter` pickles sample calls with the current SDK. "names" has each `module:name` of ours in them.
-    version = str(release) if release in RELEASES else __version__
-    newer = {name for name, added in ADDED_NAMES.items() if version_key(added) > version_key(version)}
-    names = {name: facts for name, facts in run_submitter()["names"].items() if name not in newer}
-    assert names == release.load("pickles")["names"]
+    names = {name: facts for name, facts in run_submitter()["names"].items() if name not in ADDED_NAMES}
+    assert names == LATEST.load("pickles")["names"]
 
 
 @pytest.mark.ci

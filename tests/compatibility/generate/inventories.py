@@ -21,7 +21,6 @@ Node = TypeVar("Node", bound=ast.AST)
 STRUCTS = r"""
     cluster_record:\w+ call_output:(Diagnostic|Record) :Forwarding
     cluster.resource_split:(ResourceSplit|Share) cluster.up_options:ConfigFile
-    dashboard.elections:(Election|Step) dashboard.logs:LogTail
     discovery.cluster_files:(HostFile|NodeProcess|_StoreIdentity)
     discovery.defaults:TaskDefaults backup_archive:(BackupReport|Manifest|_VersionInfo) backup.recover:Recovery
     base.config:NodeConfig base.filesystem:Inode base.last_error:LastError
@@ -39,7 +38,7 @@ CONSTANTS = r"""
     storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL) (?<!channel):_?MAGIC :MARK
     :PACKED_BLOB_BYTES :QUIET_TAG locations:([A-Z_]+|encode_item)
     :SCENE_PIN :UNWRAPPED runners.map_input:SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
-    render.image:HEADER render.scenes:ROOT_NAME dashboard.attempts:COLUMNS
+    render.image:HEADER render.scenes:ROOT_NAME
     discovery.cluster_files:(DATA|ERROR|LOG|STDERR) discovery.last:_LEADER_FILE
     backup_archive:(MANIFEST|BLOBS|CHECKSUM|MISSING|SINGLE_HOST|STATE) base.config:(ALLOW_ALL|ENVIRONMENT_PREFIX)
     blobs.packs:(_HEADER|_INDEX_ENTRY|_INDEX_HEADER|_NAME) codec.entry_summary:NO_OP raftd.errors:INTERNAL_CODE
@@ -64,7 +63,7 @@ CONSTANTS = r"""
 """
 KEYS = r"""
     raftd.(storage|backup|monitoring|services.audit|wire.backup_archive).*
-    views.(data|nodes|raft_events):[a-z].* dashboard.(feed|state|task_lists):.*
+    views.(data|nodes|raft_events):[a-z].*
     raftctl.commands.(?!submit|pool.engines|dashboard.command|render.scenes).*
 """
 STRINGS = r"""
@@ -120,10 +119,8 @@ def shared_strings() -> Inventory:
         for node in ast.walk(comparison)
         if isinstance(node, ast.Constant) and re.fullmatch("[a-z][a-z_ -]+", str(node.value))
     }
-    script = "".join(path.read_text() for path in (sources.ROOT / "raftctl/dashboard/page").glob("*.js"))
     facts = select(strings["raftd"] | strings["raftctl"], STRINGS)
     facts |= {f"text {word}" for word in compared} & strings["raftd"]
-    facts |= {f"text {word}" for word in re.findall(r"[!=]== '([a-z_-]{2,})'", script)}
     # These occur in raftd only by coincidence.
     strings["raftd"] -= {"text everything", "text attempts", "text logs"}
     writers = {name.partition(":")[0] for name in select(inventory.literals()["keys"], KEYS)}
