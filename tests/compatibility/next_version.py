@@ -20,13 +20,14 @@ from tests.raftd.codec.formats import SCHEMA_DIR, describe
 from tests.support import ROOT
 from tests.verification.mutants.mutant import Edit, Mutant, apply
 
-NEXT_VERSION = "1.99.0.dev0"
+NEXT_VERSION = "2.99.0.dev0"
 NEXT_FORMAT = FORMAT + 1
 
 _TASKS = "raftd/scheduler/state/model/tasks.py"
 _COMMANDS = "raftd/scheduler/state/commands.py"
 _STATE_MACHINE = "raftd/scheduler/rules/state_machine.py"
 _CONSISTENCY_CHECK = "raftd/node/consistency_check.py"
+_RULE_FORMATS = "raftd/scheduler/state/rule_formats.py"
 _PROTO = "raftd/pb/scheduler.proto"
 
 _LABEL_NODES_RULE = """
@@ -38,8 +39,8 @@ def _label_nodes(ctx, command):
     return Affected(len(ctx.state.nodes), None)
 
 """
-_GATED_RULE = f"""\
-    if state.format >= {NEXT_FORMAT}:
+_GATED_RULE = """\
+    if state.follows(Rule.TASK_RECORDS_SLOT_PID):
         settled = replace(settled, last_slot_pid=stats.slot_pid)
 """
 _GATED_COMMAND = f"(CheckConsistency(), *[LabelNodes()] * (self._member.state.format >= {NEXT_FORMAT}))"
@@ -71,6 +72,8 @@ _FIELD_EDITS = (
     _insert_before(_TASKS, "    @property\n    def attempts_since_retry", "    last_slot_pid: int = 0\n"),
     _insert_after("raftd/codec/api.py", '{"id": "task_id"},\n    only_record=[', '"last_slot_pid",'),
     _insert_before("raftd/scheduler/rules/occupy_vacate.py", "    if output_files:\n", _GATED_RULE),
+    _insert_before(_RULE_FORMATS, "\n\nFIRST_FORMAT = {", "    TASK_RECORDS_SLOT_PID = auto()\n"),
+    _insert_after(_RULE_FORMATS, "FIRST_FORMAT = {", f"Rule.TASK_RECORDS_SLOT_PID: {NEXT_FORMAT},"),
     _insert_before(_TASKS, "class Attempt(Record):", '    note: str = ""\n'),
 )
 _COMMAND_EDITS = (

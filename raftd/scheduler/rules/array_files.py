@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.rule_formats import Rule
 from raftd.spec.encoding import encoded_bytes
 from raftd.spec.input_files import File, group_files
 
@@ -20,7 +21,8 @@ class ArraySpecs:
     """
 
     def __init__(self, state: State, spec: TaskSpec) -> None:
-        shared, self.own_files = group_files(spec.files) if state.format >= 10 else (spec.files, {})
+        is_grouped = state.follows(Rule.ARRAY_TASKS_LIST_ONLY_THEIR_FILES)
+        shared, self.own_files = group_files(spec.files) if is_grouped else (spec.files, {})
         self._shared = replace(spec, files=tuple(shared)) if self.own_files else spec
 
     def at(self, index: int) -> TaskSpec:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.model import OomLimit, Task
 from raftd.scheduler.state.replicated import ApplyContext, State
+from raftd.scheduler.state.rule_formats import Rule
 from raftd.scheduler.state.task_class import classify
 from raftd.spec.attempt_stats import AttemptStats
 from raftd.spec.reasons import Reason, ReasonCode, code_of
@@ -52,7 +53,7 @@ def has_no_disk_for_outputs(state: State, task: Task, reason: Reason) -> bool:
     A rerun on the same disk would redo the work, and fill the space until the kept outputs are deleted. Other disk
     errors do not come from the outputs and may pass, so they are ordinary crashes.
     """
-    if state.format < 11 or not _outputs_did_not_fit(reason):
+    if not (_outputs_did_not_fit(reason) and state.follows(Rule.FULL_DISKS_FAIL_THE_TASK)):
         return False
     *earlier, current = task.attempts_since_retry
     names = {current.node, *(attempt.node for attempt in earlier if _outputs_did_not_fit(attempt.reason))}

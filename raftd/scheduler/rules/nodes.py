@@ -37,6 +37,7 @@ from raftd.scheduler.state.replies import (
     Reply,
     WaitingChanged,
 )
+from raftd.scheduler.state.rule_formats import Rule
 from raftd.spec.attempt_stats import AttemptStats
 from raftd.spec.limits import MAX_LABELS, MAX_TIME_MS
 from raftd.spec.reasons import Reason, ReasonCode
@@ -79,7 +80,10 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
             ctx.change_node(NodeChange.UPDATED if old.health is Health.UP else NodeChange.UP, updated)
         return Registered(command.name, command.incarnation, repeated=True)
     # Include the slots that nested waits may add again, or their recorded times could overlap the old incarnation's.
-    old_slot_count = len(old.finished_at_ms) if old is not None and state.format >= 10 else 0
+    old_slot_count = 0
+    if old is not None and state.follows(Rule.NEW_INCARNATION_INHERITS_SLOT_TIMES):
+        old_slot_count = len(old.finished_at_ms)
+    lifetime_ms = max(0, command.expires_at_ms - ctx.now_ms)
     node = Node(
         name=command.name,
         store_id=command.store_id,
@@ -99,7 +103,7 @@ def register_node(ctx: ApplyContext, command: RegisterNode) -> Reply:
         temporary=command.temporary and member is None,
         expires_at_ms=command.expires_at_ms,
         machine_id=command.machine_id,
-        lifetime_ms=max(0, command.expires_at_ms - ctx.now_ms) if state.format >= 11 else 0,
+        lifetime_ms=lifetime_ms if state.follows(Rule.NODE_RECORDS_ITS_LIFETIME) else 0,
     )
     ctx.change_node(NodeChange.UP, node)
     if old is not None:
@@ -313,7 +317,7 @@ def _finish_attempts(
     task_ids = [task_id for task_id in node.task_ids if task_id not in exclude]
     oom_at_ms = node.out_of_memory_at_ms
     window_ms = OUT_OF_MEMORY_WINDOW_MS
-    if ctx.state.format >= 10:
+    if ctx.state.follows(Rule.LONG_LEASE_EXTENDS_OOM_WINDOW):
         window_ms += max(0, ctx.state.settings.lease_ms - Settings().lease_ms)
     recent_oom = oom_at_ms > 0 and ctx.now_ms - oom_at_ms < window_ms
     for task_id in task_ids:

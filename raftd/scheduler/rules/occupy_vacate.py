@@ -58,6 +58,7 @@ from raftd.scheduler.state.replies import (
     Vacated,
     task_not_found,
 )
+from raftd.scheduler.state.rule_formats import Rule
 from raftd.spec.attempt_stats import NO_STATS, AttemptStats, Usage
 from raftd.spec.limits import (
     MAX_ATTEMPT_HISTORY,
@@ -204,7 +205,8 @@ def settle(
         return Settlement(TaskState.PENDING, charge, 0)
     if charge is Charge.FAILURE:
         failures = task.failures + 1
-        if failures > task.spec.retries or (_is_permanent(reason) and ctx.state.format >= 11):
+        is_final = _is_permanent(reason) and ctx.state.follows(Rule.PERMANENT_FAILURE_SKIPS_RETRIES)
+        if is_final or failures > task.spec.retries:
             code = ReasonCode.RUN_TIMEOUT if outcome is AttemptOutcome.TIMED_OUT else ReasonCode.TASK_ERROR
             return Settlement(TaskState.FAILED, charge, 0, reason or Reason.of(code))
         backoff = task.spec.backoff or Backoff()
@@ -212,7 +214,7 @@ def settle(
         return Settlement(TaskState.PENDING, charge, delay_ms)
     if charge is Charge.CRASH:
         is_expiry = outcome is AttemptOutcome.LOST and code_of(reason) == ReasonCode.LEASE_EXPIRED
-        if is_expiry and ctx.state.format >= 10:
+        if is_expiry and ctx.state.follows(Rule.LEASE_EXPIRY_IS_NOT_A_CRASH):
             return _settle_expiry(task)
         return _settle_crash(ctx.state, task, outcome, reason or Reason.of(ReasonCode.PROCESS_DIED))
     if code_of(reason) in (ReasonCode.NODE_SHUTTING_DOWN, ReasonCode.NODE_STOPPED):
@@ -235,7 +237,7 @@ def _is_permanent(reason: Reason | None) -> bool:
 def _lacks_space(ctx: ApplyContext, outcome: AttemptOutcome, reason: Reason | None) -> bool:
     """Return whether a node refused an attempt because its inputs did not fit."""
     is_refusal = outcome is AttemptOutcome.NOT_STARTED and code_of(reason) == ReasonCode.NO_DISK_SPACE
-    return is_refusal and ctx.state.format >= 11
+    return is_refusal and ctx.state.follows(Rule.LACK_OF_SPACE_IS_NOT_AN_ATTEMPT)
 
 
 def _settle_expiry(task: Task) -> Settlement:
@@ -543,7 +545,7 @@ def finish_attempt(
     if output_files:
         if settled.state is TaskState.SUCCEEDED:
             settled = replace(settled, output_files=output_files)
-        elif settled.state is TaskState.FAILED and state.format >= 11:
+        elif settled.state is TaskState.FAILED and state.follows(Rule.FAILED_TASK_KEEPS_PARTIAL_FILES):
             settled = replace(settled, partial_files=output_files)
     state.replace_task(task, settled)
     if state.indexes.children:
@@ -570,7 +572,7 @@ def is_exempt_requeue(state: State, reason: Reason | None) -> bool:
     """Return whether a requeue counts in ``Task.input_waits``. A long task may outlive any number of workers."""
     code = code_of(reason)
     if code in (ReasonCode.NODE_SHUTTING_DOWN, ReasonCode.NODE_STOPPED, ReasonCode.WORKER_TIME_LIMIT):
-        return state.format >= 11
+        return state.follows(Rule.ORDERLY_EXIT_COUNTS_TOWARD_NO_LIMIT)
     return code == ReasonCode.INPUT_UNREADABLE
 
 

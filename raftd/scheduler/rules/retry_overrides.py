@@ -16,6 +16,7 @@ from raftd.scheduler.state.commands import Retry
 from raftd.scheduler.state.model import Job, RetryResult, Task, TaskSpec, TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
+from raftd.scheduler.state.rule_formats import Rule
 from raftd.scheduler.state.tables import TaskSummary
 from raftd.spec.file_names import files_for, is_upload, without_index
 from raftd.spec.input_files import group_files
@@ -85,7 +86,7 @@ class _Group:
 
 def check_overrides(state: State, command: Retry, target: Task | Job) -> RetryResult | Rejection:
     """Reject overrides that cannot take effect. Otherwise, count the target's tasks that they do not reach."""
-    if not command.has_overrides or (state.format < 9 and not command.files):
+    if not command.has_overrides or not (command.files or state.follows(Rule.OVERRIDES_MUST_TAKE_EFFECT)):
         return RetryResult()
     if not 0 <= (command.run_timeout_ms or 0) <= MAX_DURATION_MS:
         return Rejection("invalid_request", "the run timeout must be 0 to ten years", parameter="run_timeout")

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from raftd.scheduler.state.commands import SetSettings, UseFormat
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import ClusterChange, Rejection, Reply, SettingsUpdated
+from raftd.scheduler.state.rule_formats import Rule
 from raftd.spec.settings import Placement, Settings
 
 _DAY_MS = 24 * 3_600_000
@@ -74,7 +75,8 @@ def set_settings(ctx: ApplyContext, command: SetSettings) -> Reply:
             return rejection
         values[name] = Placement(value) if name == "placement" else value
     updated = replace(current, **values)
-    if state.format >= 10 and updated.blob_retention_ms < current.blob_retention_ms:
+    is_lowered = updated.blob_retention_ms < current.blob_retention_ms
+    if is_lowered and state.follows(Rule.LOWERED_RETENTION_STARTS_ANEW):
         state.blob_retention_lowered_at_ms = ctx.now_ms
     if updated != current:
         state.change_settings(updated)
