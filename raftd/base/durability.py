@@ -18,6 +18,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from raftd.base.paths import exists
+
 _UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY)
 
 
@@ -82,8 +84,9 @@ def remove_file(path: Path) -> None:
 def sync_file_systems(directories: Iterable[Path]) -> None:
     """Sync each file system that holds one of the directories, once. For many files, this beats an fsync each."""
     by_device = {}
-    for directory in map(Path.resolve, directories):
-        for path in (directory, *directory.parents):
+    for directory in directories:
+        # Resolving each directory of a deep tree would take quadratic time.
+        for path in [directory] if exists(directory) else directory.resolve().parents:
             with suppress(FileNotFoundError, NotADirectoryError):  # moved since, or never created
                 by_device[path.stat().st_dev] = path
                 break

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from raftctl.base.identifiers import parse_id
 from raftctl.client.models import Task, Value
@@ -20,6 +21,14 @@ from raftd.spec.placeholders import fill, placeholder_regex, placeholders
 from raftd.tasks.files import TASK_DIR, is_output
 
 _SYMLINK_HINT = "another directory, or remove the symlink"
+
+
+class _Directory(NamedTuple):
+    """A directory's path without symlinks, the directory that those must stay in, and the last one on the way."""
+
+    path: Path
+    boundary: Path
+    link: Path | None
 
 
 class Destination:
@@ -55,6 +64,7 @@ class Destination:
         self.defer_sync = False
         self.written_dirs: set[Path] = set()
         self._names_by_path: dict[Path, str] = {}
+        self._directories = dict.fromkeys(("", os.curdir), _Directory(Path(), Path(), None))
 
     @classmethod
     def from_record(cls, into: str, task: Task) -> Destination:
@@ -122,10 +132,22 @@ class Destination:
         for part in (subdir, *subdir.parents)[:-1]:
             if is_symlink(self._root / part):
                 raise self._symlink_error(name, self._root / part)
-        parts = Path(name).parts
-        resolved = boundary = Path()
-        link = None
-        for depth, component in enumerate(parts if name.endswith("/") else parts[:-1]):
+        normalized = os.path.normpath(name)
+        parent, base = (normalized, "") if name.endswith("/") else os.path.split(normalized)
+        resolved, _, link = self._resolve_directory(parent, name)
+        resolved /= base
+        if link is not None and self._outputs is not None and not is_output(str(resolved), self._outputs):
+            raise self._symlink_error(name, link)
+        return resolved
+
+    def _resolve_directory(self, directory: str, name: str) -> _Directory:
+        """Resolve one of the parents of `name`. Each is examined once, or a deep tree would take quadratic time."""
+        components = []
+        while directory not in self._directories:
+            directory, _, component = directory.rpartition("/")
+            components.append(component)
+        resolved, boundary, link = self._directories[directory]
+        for component in reversed(components):
             resolved /= component
             if any(Path(pattern).is_relative_to(resolved) for pattern in self._outputs or ()):
                 boundary = resolved
@@ -135,13 +157,11 @@ class Destination:
                 if target is None:
                     raise self._symlink_error(name, link)
                 resolved = boundary / target
-            elif depth == 0:
+            elif not directory:
                 boundary = resolved
-        if not name.endswith("/"):
-            resolved /= parts[-1]
-        if link is not None and self._outputs is not None and not is_output(str(resolved), self._outputs):
-            raise self._symlink_error(name, link)
-        return resolved
+            directory = os.path.join(directory, component)
+            self._directories[directory] = _Directory(resolved, boundary, link)
+        return _Directory(resolved, boundary, link)
 
     def _symlink_error(self, name: str, link: Path) -> UnsafePath:
         message = f"{self._task_id} would write {name[:200]!r} through symlink {str(link)!r}"
