@@ -18,7 +18,7 @@ import os
 import re
 import shlex
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any, Final, NoReturn
 
@@ -59,6 +59,7 @@ from raftd.base.durability import make_directories, remove_file, sync_directory
 from raftd.base.formats import BASE_FORMAT
 from raftd.base.paths import LOST_AND_FOUND, exists, is_dir, is_symlink, list_names
 from raftd.base.replacing import replacing
+from raftd.base.tree_removal import remove_tree
 from raftd.errors import (
     ConfigError,
     CorruptState,
@@ -353,8 +354,8 @@ class ClusterDirectory:
             if not node:
                 remove_file(self._record_file)
             # NFS cannot remove a directory that contains an open file, so delete the lock files after closing them.
-            remove_tree(self.path / node, locks.values())
-        mount_points = remove_tree(self.path / node)
+            _delete(self.path / node, keep_name="lock")
+        mount_points = _delete(self.path / node)
         for directory in (*mount_points, (self.path / node).parent):
             sync_directory(directory)
         return mount_points
@@ -578,36 +579,24 @@ class ClusterDirectory:
 
 def _has_files(path: Path) -> bool:
     """Return whether a tree contains anything but directories."""
-    children = [path / name for name in list_names(path) if name != LOST_AND_FOUND]
-    return not all(map(is_dir, children)) or any(
-        _has_files(child) for child in children if not is_symlink(child)
-    )
+    directories = [path]
+    for directory in directories:  # the list grows during iteration
+        children = [directory / name for name in list_names(directory) if name != LOST_AND_FOUND]
+        if not all(map(is_dir, children)):
+            return True
+        directories += [child for child in children if not is_symlink(child)]
+    return False
 
 
-def remove_tree(path: Path, exclude: Collection[Path] = ()) -> tuple[Path, ...]:
-    """Recursively delete a directory, except for the files in `exclude` and their parents.
-
-    Return the paths that remain: excluded files, and mount points, which can only be emptied.
-    """
-    if path in exclude:
-        return (path,)
-    if is_symlink(path) or not is_dir(path):
-        path.unlink(missing_ok=True)
-        return ()
-    # A task may have made its directory read-only. If another user owns it, chmod fails, but the deletion below then
-    # raises a more useful error.
-    with contextlib.suppress(PermissionError):
-        path.chmod(0o700)
-    remaining = tuple(entry for child in list(path.iterdir()) for entry in remove_tree(child, exclude))
-    if remaining:
-        return remaining
-    try:
-        path.rmdir()
-    except OSError as error:
-        if error.errno != errno.EBUSY:
-            raise
-        return (path,)
-    return ()
+def _delete(path: Path, keep_name: str = "") -> tuple[Path, ...]:
+    """Call `remove_tree`, and return the mount points, which can only be emptied. Raises OSError."""
+    mount_points = []
+    for error in remove_tree(path, keep_name=keep_name):
+        if error.errno == errno.EBUSY and is_dir(error.filename):
+            mount_points.append(Path(error.filename))
+        elif error.errno != errno.ENOTEMPTY or not (mount_points or keep_name):
+            raise error
+    return tuple(mount_points)
 
 
 def load_endpoints(cluster_name: str) -> Endpoints:

@@ -22,8 +22,8 @@ from msgspec.structs import replace
 from raftd.base.addresses import node_port, split_address
 from raftd.base.config import NodeConfig
 from raftd.base.filesystem import LockHeld, LocksUnsupported, RealFileSystem, lock_file
+from raftd.base.tree_removal import remove_tree
 from raftd.errors import StorageError
-from raftd.slot.attempt.work_dirs import remove_tree
 from raftd.slot.system.syscalls import boottime_ms
 from raftd.storage.directory import LOCK_FILE, acquire_lock
 

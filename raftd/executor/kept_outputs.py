@@ -13,8 +13,8 @@ from pathlib import Path
 
 from raftd.base.expendable import skip_on_error
 from raftd.base.paths import list_names
+from raftd.base.tree_removal import remove_tree
 from raftd.executor.config import ExecutorConfig
-from raftd.slot.attempt.work_dirs import remove_tree
 from raftd.spec.reasons import Reason, ReasonCode
 
 log = logging.getLogger(__name__)
@@ -53,8 +53,8 @@ def probe_with_eviction(directory: Path, probe: Callable[[], None], has_headroom
             log.warning("deleting the outputs in %s early: the disk is full", path)
         else:
             return
-        with skip_on_error(path):
-            remove_tree(path)
+        for error in remove_tree(path)[:1]:
+            log.warning("cannot delete %s: %s", error.filename, error.strerror)
     probe()
 
 

@@ -14,9 +14,9 @@ import pytest
 
 from raftd.base.digests import digest_of
 from raftd.base.filesystem import RealFileSystem
+from raftd.base.tree_removal import remove_tree
 from raftd.blobs.packs import PackStore
 from raftd.errors import StorageError
-from raftd.slot.attempt.work_dirs import remove_tree
 from raftd.storage.identity import IDENTITY_FILE
 from raftd.tasks.files import archive_entries, expand_pattern, find_outputs, list_files
 from tests.raftd.app.members import bootstrap_config, running_member
@@ -98,12 +98,18 @@ def test_pattern_does_not_skip_a_directory_that_cannot_be_listed(
 
 
 def test_tree_removal_skips_an_unreadable_directory(tree: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    real_open = os.open
+
+    def failing_open(path: str, flags: int, *, dir_fd: int | None = None) -> int:
+        if path == "bad":
+            raise io_error()
+        return real_open(path, flags, dir_fd=dir_fd)
+
     with monkeypatch.context() as patch:
-        fail_stat(patch, "bad")
-        # With directories left over, remove_tree makes a second pass, which inspects their permissions.
-        patch.setattr(os, "rmdir", raise_io_error)
-        remove_tree(tree)
-    assert not os.listdir(tree / "good")
+        patch.setattr(os, "open", failing_open)
+        errors = remove_tree(tree)
+    assert os.listdir(tree) == ["bad"]
+    assert [error.filename for error in errors] == [str(tree / "bad"), str(tree)]
 
 
 @pytest.mark.parametrize("function", ["statvfs", "unlink"])

@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from raftd.slot.attempt.work_dirs import WorkDir, remove_tree
+from raftd.base.tree_removal import remove_tree
+from raftd.slot.attempt.work_dirs import WorkDir
 from raftd.slot.patches import debugging
 from raftd.slot.patches.sigterm import RecordingHandler
 from raftd.slot.protocol.channel import Channel

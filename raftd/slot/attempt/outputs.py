@@ -18,7 +18,7 @@ def keep_outputs(files: TaskFiles, patterns: Sequence[str], workdir: Path, desti
 
     One rename needs no free space, preserves relative symlinks, and never moves a file that is outside the directory.
     """
-    with suppress(OSError, AttemptFailed):  # if the outputs cannot be listed, keep everything
+    with suppress(OSError, AttemptFailed, RecursionError):  # if they cannot be listed, keep everything
         _prune(workdir.resolve(), find_outputs(patterns, workdir, files._baseline))
     workdir.chmod(0o700)
     os.utime(workdir)  # the start of the retention period

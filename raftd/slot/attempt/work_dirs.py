@@ -17,10 +17,14 @@ from __future__ import annotations
 import os
 from _thread import allocate_lock
 from collections.abc import Iterator
+from itertools import filterfalse, islice
 from pathlib import Path
 
-from raftd.base.paths import exists, is_dir, is_symlink
+from raftd.base.paths import is_dir, is_symlink
+from raftd.base.tree_removal import remove_tree
 from raftd.slot.patches import shared_memory
+
+_HIDDEN = (".", "__pycache__")
 
 
 def make_run_dir(work_dir: Path, supervisor_pid: int, serial: int) -> Path:
@@ -37,32 +41,12 @@ def visible_files(directory: Path) -> Iterator[str]:
 
 def walk_visible(directory: Path) -> Iterator[tuple[str, list[str]]]:
     """Like `visible_files`, but yield each directory with its files."""
-    for parent, directories, files in os.walk(directory):
-        directories[:] = [name for name in directories if not name.startswith((".", "__pycache__"))]
-        yield parent, [os.path.join(parent, name) for name in files if not name.startswith(".")]
-
-
-def remove_tree(path: Path) -> None:
-    """Remove a tree, including read-only parts such as Go's module cache. Other users' files may remain."""
-    import shutil  # lazy: slow to import, and rarely needed
-
-    shutil.rmtree(path, ignore_errors=True)
-    if is_symlink(path):
-        path.unlink()
-    elif exists(path):
-        _make_writable(str(path))
-        for parent, names, _ in os.walk(path):
-            for name in names:  # before os.walk descends into them
-                _make_writable(os.path.join(parent, name))
-        shutil.rmtree(path, ignore_errors=True)
-
-
-def _make_writable(directory: str) -> None:
-    try:
-        if not is_symlink(directory):
-            os.chmod(directory, 0o700)
-    except OSError:  # unreadable, or owned by another user
-        return
+    pending = [os.fspath(directory)]
+    while pending:  # a full `os.walk` would exceed the recursion limit in a deep tree, before Python 3.12
+        for parent, directories, files in islice(os.walk(pending.pop()), 1):
+            paths = (os.path.join(parent, name) for name in directories if not name.startswith(_HIDDEN))
+            pending += filterfalse(os.path.islink, paths)  # Lenient: like `os.walk`, skip what is unreadable.
+            yield parent, [os.path.join(parent, name) for name in files if not name.startswith(".")]
 
 
 def remove_run_dir(run_dir: Path) -> None:

@@ -35,7 +35,7 @@ import msgspec
 from raftd import __version__
 from raftd.base.durability import remove_file, sync_file_systems
 from raftd.base.paths import exists, is_dir, is_file
-from raftd.slot.attempt.work_dirs import remove_tree
+from raftd.base.tree_removal import remove_tree
 from raftd.slot.program import uv_cache
 from raftd.tasks.context import AttemptFailed
 from raftd.tasks.files import check_name

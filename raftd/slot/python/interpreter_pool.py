@@ -19,8 +19,8 @@ from pathlib import Path
 
 from raftd.base import installation
 from raftd.base.paths import is_file
+from raftd.base.tree_removal import remove_tree
 from raftd.slot.attempt.launch import Environment, Launch, with_gpus
-from raftd.slot.attempt.work_dirs import remove_tree
 from raftd.slot.patches import shared_memory
 from raftd.slot.patches.own_packages import pin_sdk
 from raftd.slot.program.programs import ProgramRunner, hangup_pipe

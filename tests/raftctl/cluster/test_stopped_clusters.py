@@ -16,6 +16,7 @@ from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cli_runner import Raftctl
+from tests.support.deep_trees import make_deep_tree
 from tests.support.read_errors import fail_stat
 
 
@@ -86,7 +87,7 @@ def test_member_without_data_directory_is_not_started(raftctl: Raftctl, director
 def test_interrupted_deletion_can_be_resumed(
     raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def remove_partially(path: Path, _: object) -> None:
+    def remove_partially(path: Path, **_: object) -> None:
         shutil.rmtree(path / "n1")
         raise KeyboardInterrupt
 
@@ -96,6 +97,14 @@ def test_interrupted_deletion_can_be_resumed(
     assert result.err == "interrupted; to continue: raftctl cluster down\n"
 
     assert raftctl("cluster down").out == "deleted c\n"
+    assert not directory.path.exists()
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("stopped_cluster")
+def test_deep_tree_is_deleted(raftctl: Raftctl, directory: ClusterDirectory) -> None:
+    make_deep_tree(directory.data("n1"))
+    raftctl("cluster down --purge")
     assert not directory.path.exists()
 
 

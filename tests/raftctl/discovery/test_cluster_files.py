@@ -244,7 +244,7 @@ def test_mount_point_is_emptied_but_not_deleted(
     real_rmdir = os.rmdir
 
     def rmdir(path: Path, **options: int) -> None:
-        if Path(path) == mounted:
+        if Path(path).name == mounted.name:
             raise OSError(errno.EBUSY, "Device or resource busy", str(path))
         real_rmdir(path, **options)
 

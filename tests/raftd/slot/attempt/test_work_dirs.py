@@ -5,16 +5,19 @@ tokens such as "1.1". ``make_harness`` runs a real executor with one slot.
 """
 
 import os
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from raftd.base.tree_removal import remove_tree
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.attempt.work_dirs import WorkDir, remove_tree
+from raftd.slot.attempt.work_dirs import WorkDir
 from raftd.tasks.context import current_context
-from tests.raftd.executor.fakes import WAIT_S
+from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import make_harness, python_task
+from tests.support.deep_trees import MAKE_DEEP_TREE, make_deep_tree
 from tests.support.waiting import eventually
 
 NOBODY = 65_534  # user and group id
@@ -55,6 +58,19 @@ async def test_stale_workdirs_are_removed_despite_pid_reuse(tmp_path: Path) -> N
     create_stale_workdirs(tmp_path / "work")
     async with make_harness(tmp_path):
         assert not list((tmp_path / "work").rglob("1.1"))
+
+
+@pytest.mark.ci
+async def test_deep_tree_stops_neither_node_nor_task(tmp_path: Path) -> None:
+    work = tmp_path / "work"
+    (work / "1-1").mkdir(parents=True)
+    make_deep_tree(work / "1-1")
+
+    async with ExecutorHarness(tmp_path) as harness:
+        assert not (work / "1-1").exists()
+        report = await harness.run(make_assignment(1, "shell", sys.executable, "-c", MAKE_DEEP_TREE))
+        assert report.outcome is AttemptOutcome.SUCCEEDED
+        assert not list(work.glob("*/*/d"))
 
 
 def test_read_only_directory_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
