@@ -28,7 +28,12 @@ from raftctl.client.models import Accepted, Task, TaskState
 from raftctl.client.options.option_parsers import split_pair
 from raftctl.client.submission import Submission
 from raftctl.commands.render import image
-from raftctl.commands.render.differences import find_differences, suggest_mitsuba
+from raftctl.commands.render.differences import (
+    DEFAULT_FILM,
+    find_differences,
+    find_unsupported,
+    suggest_mitsuba,
+)
 from raftctl.commands.render.image import Tile, TileError
 from raftctl.commands.render.live import show_preview
 from raftctl.commands.render.scenes import BundleError, make_bundle, read_bundle, read_frame_settings
@@ -132,10 +137,10 @@ async def render(
         size, mitsuba_hint, is_altered = _inspect_scene(options, scene, parameters, bundle, size)
         name = name or _default_name(scene)
     if assemble is not None:
-        assembled = _assemble(assemble, file, width, height)
         *_, samples = size
         scene_id = None if bundle is None else f"blob:{digest_of(bundle)}"
-        _warn_if_different(assembled, tiles, _format_args(samples=samples, seed=seed, scene=scene_id))
+        frame_args = _format_args(samples=samples, seed=seed, scene=scene_id)
+        image.write_image(_assemble(assemble, width, height, tiles, frame_args), file)
         output.emit(options, {"output": str(file)}, [str(file)], lambda: str(file))
         return
     width, height, samples = size
@@ -182,11 +187,17 @@ def _inspect_scene(
     except BundleError as error:
         hint = error.hint or suggest_mitsuba(scene, parameters, error.elements)
         raise UsageError(f"{scene}: {error}", hint) from None
-    size = _resolve_size(read_frame_settings(elements), size)
-    differences, hint = find_differences(elements), suggest_mitsuba(scene, parameters, elements)
+    hint = suggest_mitsuba(scene, parameters, elements)
+    if unsupported := find_unsupported(elements):
+        raise UsageError(
+            f"{scene}: tiles make an uncropped RGB image, but the film has {', '.join(unsupported)}",
+            f"remove that from the film, or {hint}",
+        )
+    size = _resolve_size(DEFAULT_FILM | read_frame_settings(elements), size)
+    differences = find_differences(elements)
     notes = [difference.message for difference in differences]
-    if unset := [name for name, value in zip(("width", "height", "samples"), size, strict=True) if not value]:
-        notes.append(f"using raftctl's defaults instead of Mitsuba's for: {', '.join(unset)}")
+    if size[-1] is None:
+        notes.append("the scene has no sample count, so raftctl's default applies instead of Mitsuba's")
     if is_altered := not all(difference.is_minor for difference in differences):
         notes.append(hint)
     for note in notes:
@@ -200,10 +211,10 @@ def _resolve_size(settings: Mapping[str, int], size: Size) -> Size:
     If only one dimension is given, the other preserves the scene's aspect ratio.
     """
     width, height, samples = size
-    scene_width, scene_height = settings.get("width"), settings.get("height")
-    if scene_width and scene_height and width and not height:
+    scene_width, scene_height = settings["width"], settings["height"]
+    if width and not height:
         height = max(1, round(width * scene_height / scene_width))
-    elif scene_width and scene_height and height and not width:
+    elif height and not width:
         width = max(1, round(height * scene_width / scene_height))
     return width or scene_width, height or scene_height, samples or settings.get("samples")
 
@@ -216,8 +227,10 @@ def _reject_job_options(**values: object) -> None:
         )
 
 
-def _assemble(tile_file: Path, image_file: Path, width: int | None, height: int | None) -> list[Tile]:
-    """Convert a tile file to an image, and return its tiles. Raises UsageError if it has another size."""
+def _assemble(
+    tile_file: Path, width: int | None, height: int | None, grid: str | None, args: list[str]
+) -> image.Image:
+    """Return a tile file's image. Raises UsageError if it was rendered with other frame options."""
     try:
         tiles = list(image.read_tiles(read_file(tile_file)))
         assembled = image.assemble(tiles)
@@ -228,23 +241,21 @@ def _assemble(tile_file: Path, image_file: Path, width: int | None, height: int 
             f"{tile_file} has {assembled.width}x{assembled.height} pixels, and --assemble cannot resize it",
             "omit --width and --height",
         )
-    image.write_image(assembled, image_file)
-    return tiles
+    _check_frame(tiles, grid, args)
+    return assembled
 
 
-def _warn_if_different(tiles: Sequence[Tile], grid: str | None, args: list[str]) -> None:
-    """Warn if the tiles do not match the given frame options.
-
-    This is not an error: tiles hold one digest of all options, so the difference may be in an omitted one.
-    """
+def _check_frame(tiles: Sequence[Tile], grid: str | None, args: list[str]) -> None:
+    """Raise UsageError unless the tiles match these options. Tiles hold only one digest of all of `args`."""
     actual, columns = tiles[0].frame, len({tile.rect.x for tile in tiles})
     actual_grid = f"{columns}x{len(tiles) // columns}"
     if grid is not None and grid.lower() != actual_grid:
-        output.print_error(f"warning: --assemble ignores --tiles {grid}: the file has {actual_grid} tiles")
+        raise UsageError(f"the file has {actual_grid} tiles, not --tiles {grid}", "omit --tiles")
     layout = _format_args(width=actual.width, height=actual.height, tiles=actual_grid)
     if args and parse_frame_args(layout + args).digest() != actual.digest:
-        output.print_error(
-            f"warning: --assemble ignores {' '.join(args)}: the tiles have another scene, seed or sample count"
+        raise UsageError(
+            f"the tiles were not rendered with exactly {' '.join(args)}, and --assemble cannot change them",
+            "the scene, --samples and --seed that rendered them, or none of these",
         )
 
 

@@ -1,7 +1,8 @@
 """Detection of scene features that tiled rendering changes or ignores.
 
 Tiles use Mitsuba's ``scalar_rgb`` variant, and ``raftd.tasks.render.bundle`` overrides the film and sampler. Every film
-or sampler setting is therefore reported unless it is known to be harmless.
+or sampler setting is therefore reported unless it is known to be harmless. One that changes the image's size or
+channels is an error.
 """
 
 import shlex
@@ -13,13 +14,16 @@ from typing import NamedTuple
 from xml.etree.ElementTree import Element
 
 from raftctl.base.hints import prog
-from raftctl.commands.render.scenes import UNWRAPPED
+from raftctl.commands.render.scenes import read_frame_settings
 
 _POLARIZING_TYPES = frozenset({"circular", "measured_polarized", "polarizer", "pplastic", "retarder"})
 _POLARIZED_VARIANT = "scalar_spectral_polarized"
 _SPECTRUM_TYPES = frozenset({"blackbody", "irregular", "regular"})
 _HANDLED_SETTINGS = frozenset({"width", "height", "sample_count", "file_format", "component_format"})
 """Settings that become frame options, or are determined by the output file's suffix."""
+
+DEFAULT_FILM = {"width": 768, "height": 576}
+"""The size that Mitsuba gives a film without one."""
 
 
 class Difference(NamedTuple):
@@ -29,10 +33,30 @@ class Difference(NamedTuple):
     is_minor: bool = False
 
 
+def find_unsupported(elements: Sequence[Element]) -> list[str]:
+    """Return the film settings that would give the image another size or other channels than tiles have."""
+    sensor = next(element for element in elements if element.tag == "sensor")
+    if (film := sensor.find("film")) is None:
+        return []
+    supported = _list_supported_values(elements)
+    settings = {"type": film.get("type", ""), **{item.get("name"): item.get("value", "") for item in film}}
+    return [
+        f"{name}={settings[name]}"
+        for name, value in supported.items()
+        if settings.get(name, value).strip().lower() != value
+    ]
+
+
+def _list_supported_values(elements: Sequence[Element]) -> dict[str, str]:
+    """Return the film settings that determine the size and channels, with their values for a whole RGB image."""
+    size = DEFAULT_FILM | read_frame_settings(elements)
+    crop = {f"crop_{name}": str(size[name]) for name in DEFAULT_FILM}
+    return {"type": "hdrfilm", "pixel_format": "rgb", "crop_offset_x": "0", "crop_offset_y": "0", **crop}
+
+
 def find_differences(elements: Sequence[Element]) -> list[Difference]:
-    """Return the scene features that are changed or ignored."""
-    wrappers = (element.get("value") for element in elements if element.get("name") == UNWRAPPED)
-    notes = [f"only the integrator inside {kind} is rendered, without extra channels" for kind in wrappers]
+    """Return the scene features that are changed or ignored, other than those of `find_unsupported`."""
+    notes = []
     if polarizing := _find_types(elements, _POLARIZING_TYPES):
         notes.append(f"tiles have no polarization, so these materials look wrong: {', '.join(polarizing)}")
     if _has_spectra(elements):
@@ -52,17 +76,16 @@ def _describe_overrides(sensor: Element, elements: Sequence[Element]) -> Iterato
     reference = sensor.find("film/ref")
     rfilter = sensor.find("film/rfilter") if reference is None else filters.get(reference.get("id"))
     for element, label, default, override in (
-        (sensor.find("film"), "film", "hdrfilm", "hdrfilm"),
         (rfilter, "pixel filter", "gaussian", "box"),
         (sensor.find("sampler"), "sampler", "independent", "independent"),
     ):
         if (kind := default if element is None else element.get("type")) != override:
-            yield Difference(f"the {label} is {override} instead of {kind}", is_minor=label != "film")
+            yield Difference(f"the {label} is {override} instead of {kind}", is_minor=True)
+    handled = _HANDLED_SETTINGS.union(_list_supported_values(elements))
     for tag in ("film", "sampler"):
         for setting in sensor.findall(f"{tag}/*"):
             name, value = setting.get("name", setting.tag), setting.get("value", "")
-            is_handled = setting.tag in ("rfilter", "ref") or name in _HANDLED_SETTINGS
-            if not is_handled and (name, value) != ("pixel_format", "rgb"):
+            if setting.tag not in ("rfilter", "ref") and name not in handled:
                 yield Difference(
                     f"the {tag}'s {name}{value and '='}{value} is ignored", is_minor=tag != "film"
                 )

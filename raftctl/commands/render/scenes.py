@@ -3,7 +3,7 @@
 References are rewritten to archive names (``files/<digest>-<name>``), so local paths are neither needed nor disclosed.
 Archives are reproducible (sorted, uncompressed, with fixed timestamps), so the same scene always yields the same blob.
 
-Nodes accept no search paths, wrapper integrators, or references to films and samplers, so these are resolved here.
+Nodes accept no search paths or references to films and samplers, so these are resolved here.
 """
 
 from __future__ import annotations
@@ -27,10 +27,6 @@ from raftd.tasks.render.bundle import DATA_SUFFIXES, MAX_UNPACKED_BYTES, MAX_XML
 
 ROOT_NAME: Final = "scene.xml"
 MAX_SEARCH_PATHS: Final = 100
-UNWRAPPED: Final = "raftctl_unwrapped"
-"""The name of an otherwise unused ``<default>`` that records the type of a removed wrapper integrator."""
-_WRAPPERS: Final = frozenset({"aov", "moment"})
-"""Integrators that only add channels to a nested integrator's image. ``stokes`` also needs a polarized variant."""
 _EPOCH: Final = (1980, 1, 1, 0, 0, 0)
 _UNSAFE_CHARS = re.compile(r"[^A-Za-z0-9._-]+")
 _SearchPath = tuple[Path, ...]
@@ -215,21 +211,13 @@ class _Packer:
 
     def _rewrite(self, tree: ET.Element) -> bytes:
         """Serialize a document without the constructs that nodes reject."""
-        tree[:] = [self._unwrap(element) for element in tree if element.tag != "path"]
+        tree[:] = [element for element in tree if element.tag != "path"]
         for sensor in tree.findall("sensor"):
             for index, child in enumerate(sensor):
                 if child.tag == "ref":
                     # The duplicate id is harmless, because nodes replace inline films and samplers.
                     sensor[index] = self._objects.get(self._get(child, "id"), child)
         return bytes(ET.tostring(tree, encoding="utf-8", xml_declaration=True))
-
-    def _unwrap(self, element: ET.Element) -> ET.Element:
-        nested = element.findall("integrator")
-        if len(nested) != 1 or (kind := self._get(element, "type")) not in _WRAPPERS:
-            return element
-        integrator = self._unwrap(nested[0])
-        ET.SubElement(integrator, "default", name=UNWRAPPED, value=kind)
-        return integrator
 
 
 def _parse(document: Path) -> ET.Element:

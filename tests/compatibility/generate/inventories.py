@@ -37,7 +37,7 @@ ENUMS = r"""
 CONSTANTS = r"""
     storage.*_(FILE|DIRECTORY) :[A-Z]\w*_(KEY|VARIABLE|LABEL) (?<!channel):_?MAGIC :MARK
     :PACKED_BLOB_BYTES :QUIET_TAG locations:([A-Z_]+|encode_item)
-    :SCENE_PIN :UNWRAPPED runners.map_input:SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
+    :SCENE_PIN runners.map_input:SPAN cluster.join_files:INVITATION pool.engines:JOB_PREFIX
     render.image:HEADER render.scenes:ROOT_NAME
     discovery.cluster_files:(DATA|ERROR|LOG|STDERR) discovery.last:_LEADER_FILE
     backup_archive:(MANIFEST|BLOBS|CHECKSUM|MISSING|SINGLE_HOST|STATE) base.config:(ALLOW_ALL|ENVIRONMENT_PREFIX)

@@ -1,4 +1,4 @@
-"""``raftctl render`` warnings about scenes that tiles cannot reproduce exactly.
+"""``raftctl render`` errors and notes about scenes that tiles cannot reproduce exactly.
 
 Most cases replace the text `old` with `new` in the fully supported `SCENE`. A suggested Mitsuba command is recognized
 by its variant option, `` -m scalar_...``.
@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftctl.commands.render.differences import find_differences, suggest_mitsuba
+from raftctl.commands.render.image import load_mitsuba
 from raftctl.commands.render.scenes import make_bundle, read_bundle
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
@@ -50,9 +51,6 @@ def test_fully_supported_scene_has_no_differences(tmp_path: Path) -> None:
     [
         ('"diffuse"', '"retarder"', "polarization"),
         ('"0.5"', '"400:1, 700:0"', "spectra"),
-        ('"rgb"', '"rgba"', "pixel_format=rgba"),
-        ("</film>", '<integer name="crop_width" value="4"/></film>', "crop_width=4"),
-        ('"hdrfilm"', '"specfilm"', "specfilm"),
         ('"box"', '"lanczos"', "lanczos"),
         ('<rfilter type="box"/>', "", "gaussian"),
         ('"independent"', '"multijitter"', "multijitter"),
@@ -80,8 +78,8 @@ def test_included_paths_resolve_relative_to_main_scene(tmp_path: Path) -> None:
 def test_render_prints_differences_and_mitsuba_command(
     cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
-    """The scene has two differences: no height and a polarizing material. A failure repeats the suggestion."""
-    scene = write_scene(tmp_path, '<integer name="height" value="8"/>', "")
+    """The scene has a polarizing material. A failure repeats the suggestion."""
+    scene = write_scene(tmp_path)
     options = ("-D", "material=polarizer", "--tiles", "2x1", "-o", str(tmp_path / "a.png"))
 
     command = BackgroundCommand(cli, "render", str(scene), *options)
@@ -90,7 +88,7 @@ def test_render_prints_differences_and_mitsuba_command(
     notes, _, error = command.result().err.partition("error:")
 
     mitsuba_args = f" -m scalar_spectral_polarized -Dmaterial=polarizer '{scene}'"
-    assert all(word in notes for word in ("polarization", "height", mitsuba_args))
+    assert all(word in notes for word in ("polarization", mitsuba_args))
     assert mitsuba_args in error
 
 
@@ -98,6 +96,10 @@ def test_render_prints_differences_and_mitsuba_command(
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
+        ('"rgb"', '"rgba"', "pixel_format=rgba"),
+        ("</film>", '<integer name="crop_width" value="4"/></film>', "crop_width=4"),
+        ("</film>", '<integer name="crop_offset_y" value="1"/></film>', "crop_offset_y=1"),
+        ('"hdrfilm"', '"specfilm"', "specfilm"),
         ('"path"', '"aov"', "'aov'"),
         ('"path"', '"stokes"', " -m scalar_spectral_polarized"),
         ('value="1"', 'value="100000"', "samples 100000"),
@@ -214,8 +216,9 @@ def test_suggested_command_renders_scene(
         pytest.param('"independent"', '"multijitter"', False, id="sampler"),
         pytest.param("</sampler>", '<integer name="seed" value="3"/></sampler>', False, id="seed"),
         pytest.param('<integer name="height" value="8"/>', "", False, id="default height"),
-        pytest.param('"rgb"', '"rgba"', True, id="alpha channel"),
-        pytest.param('"hdrfilm"', '"specfilm"', True, id="spectral film"),
+        pytest.param('"rgb"', '"RGB"', False, id="upper case"),
+        pytest.param("</film>", '<integer name="crop_width" value="8"/></film>', False, id="full crop"),
+        pytest.param('"0.5"', '"400:1, 700:0"', True, id="spectrum"),
     ],
 )
 def test_mitsuba_is_suggested_only_if_the_image_may_look_wrong(
@@ -224,3 +227,13 @@ def test_mitsuba_is_suggested_only_if_the_image_may_look_wrong(
     result = cli("render", "-d", str(write_scene(tmp_path, old, new)))
     assert result.code == 0
     assert (" -m scalar_" in result.err) == suggests_mitsuba
+
+
+@pytest.mark.ci
+def test_scene_without_size_gets_mitsubas_default(cli: CliRunner, tmp_path: Path) -> None:
+    size = '<integer name="width" value="8"/><integer name="height" value="8"/>'
+    assert cli("render", "-d", "--tiles", "1x1", str(write_scene(tmp_path, size, ""))).code == 0
+
+    film = load_mitsuba().load_dict({"type": "hdrfilm"})
+    args = shlex.join(cli("task", "info", "t1", "-o", "json").json()["args"])
+    assert "--width {} --height {}".format(*film.size()) in args

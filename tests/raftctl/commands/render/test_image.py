@@ -201,7 +201,7 @@ def test_assemble_rejects_a_size_that_the_tiles_do_not_have(
 @pytest.mark.parametrize(
     ("flag", "actual", "other"), [("--samples", "256", "4"), ("--seed", "1", "0"), ("--tiles", "3x2", "2x3")]
 )
-def test_assemble_warns_about_settings_that_the_tiles_do_not_have(
+def test_assemble_rejects_settings_that_the_tiles_do_not_have(
     cli: CliRunner, tmp_path: Path, flag: str, actual: str, other: str
 ) -> None:
     tiles = tmp_path / "reference.tiles"
@@ -209,7 +209,8 @@ def test_assemble_warns_about_settings_that_the_tiles_do_not_have(
     command = ("render", "--assemble", str(tiles), "-o", str(tmp_path / "out.png"), flag)
 
     assert f"{flag} {other}" in cli(*command, other).err
-    assert not cli(*command, actual).err
+    assert not (tmp_path / "out.png").exists()
+    assert cli(*command, actual).code == 0
 
 
 @pytest.mark.parametrize(

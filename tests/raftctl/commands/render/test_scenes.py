@@ -87,18 +87,6 @@ def test_search_path_precedence(
 @pytest.mark.parametrize(
     ("body", "part", "notes"),
     [
-        pytest.param(
-            SENSOR + PART,
-            f'<integrator type="moment">{INTEGRATOR}</integrator>',
-            ["moment"],
-            id="wrapped integrator",
-        ),
-        pytest.param(
-            SENSOR + '<default name="outer" value="aov"/>' + PART,
-            f'<integrator type="$outer"><integrator type="moment">{INTEGRATOR}</integrator></integrator>',
-            ["moment", "aov"],
-            id="nested wrappers",
-        ),
         pytest.param(INTEGRATOR + FILM + PART + SAMPLER, REFERRING_SENSOR, [], id="references from include"),
         pytest.param(INTEGRATOR + SENSOR + REFERRING_SENSOR, "", ["2 sensors"], id="second sensor"),
         pytest.param(
@@ -116,7 +104,7 @@ def test_search_path_precedence(
     ],
 )
 @pytest.mark.requires(modules=["mitsuba"])
-def test_wrapped_and_referenced_objects_keep_their_settings(
+def test_referenced_objects_keep_their_settings(
     tmp_path: Path, body: str, part: str, notes: list[str]
 ) -> None:
     data = make_bundle(write_scene(tmp_path, body + '<emitter type="constant"/>', part))
@@ -138,11 +126,12 @@ def test_wrapped_and_referenced_objects_keep_their_settings(
     ("kind", "inner"),
     [
         pytest.param("aov", "", id="no image"),
-        pytest.param("moment", INTEGRATOR * 2, id="two images"),
+        pytest.param("aov", INTEGRATOR, id="extra channels"),
+        pytest.param("moment", INTEGRATOR, id="moments"),
         pytest.param("stokes", INTEGRATOR, id="polarized image"),
     ],
 )
-def test_wrappers_without_exactly_one_rgb_image_are_rejected(tmp_path: Path, kind: str, inner: str) -> None:
+def test_integrators_with_other_channels_are_rejected(tmp_path: Path, kind: str, inner: str) -> None:
     scene = write_scene(tmp_path, f'{SENSOR}<integrator type="{kind}">{inner}</integrator>')
     with pytest.raises(BundleError, match=kind):
         read_bundle(make_bundle(scene))
