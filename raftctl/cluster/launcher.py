@@ -28,7 +28,7 @@ from raftctl.cluster.join_files import Backup
 from raftctl.cluster.membership import LEADER, AddRejected
 from raftctl.cluster.start_errors import RETRY_HINT, HostsFailed, NodesFailed, NotReady, StartFailed
 from raftctl.cluster.startup import Stage, StartResult, Startup
-from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions, read_config
+from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions
 from raftctl.discovery import partitions, slow_elections
 from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
@@ -137,8 +137,6 @@ class Launcher:
         make_directories(directory.path, 0o700)
         if overrides.config is not None:
             replace_file(directory.config_file, read_small(overrides.config).decode())
-            if not overrides.hosts and read_config(overrides.config).data_dir:
-                self.notify("warning: a local cluster ignores data_dir; to move it, set XDG_STATE_HOME")
         if overrides.bundle:
             overrides.bundle.write(directory.bundle_file(options.bundle_key))
         if backup is not None:

@@ -92,6 +92,11 @@ class UpOptions:
         allow = _normalize_kinds(settings.allow) if self.allow is None else ()
         if self.hosts:
             return self.apply_to(ClusterOptions(settings.slots, allow, False, digest, raftd="raftd"))
+        if settings.data_dir:
+            raise InvalidRequest(
+                f"{self.config} sets data_dir, but a local cluster keeps its data in the state directory",
+                "remove it, and export XDG_STATE_HOME to move that directory",
+            )
         return self.apply_to(ClusterOptions(settings.slots, allow, config=digest, slow=self.slow))
 
     def apply_to(self, options: ClusterOptions) -> ClusterOptions:

@@ -90,3 +90,10 @@ def test_up_rejects_mismatched_cluster(options: UpOptions, difference: str, hint
         options.check_matches(RECORD)
     assert exc_info.value.exit_code is ExitCode.REJECTED
     assert hint in exc_info.value.hint
+
+
+def test_local_cluster_rejects_data_dir(tmp_path: Path) -> None:
+    (config := tmp_path / "config.toml").write_text('data_dir = "/scratch"')
+    with pytest.raises(InvalidRequest, match="data_dir") as raised:
+        UpOptions(config=config).resolve()
+    assert "XDG_STATE_HOME" in raised.value.hint
