@@ -115,7 +115,7 @@ class Connection:
             max_in_flight,
         )
         self._last = self._saved_last = ("", "")  # the task id and request id for the ``last`` selector
-        self._last_file: Path | None = None
+        self._last_files: Sequence[Path] = ()
         self._is_save_scheduled = False
         self._last_accepted_number = 0  # an earlier call that finishes later must not become ``last``
         _open.add(self)
@@ -185,8 +185,9 @@ class Connection:
         """Save the latest submission for the ``last`` selector, if it has changed."""
         if self._last != self._saved_last:
             self._saved_last = self._last
-            if self._last_file is None or not last.overwrite_submission(self._last_file, *self._last):
-                self._last_file = last.save_submission(self.endpoints.place, *self._last)
+            files = self._last_files
+            if not files or not all(last.overwrite_submission(file, *self._last) for file in files):
+                self._last_files = last.save_submission(self.endpoints.place, *self._last)
 
     def list_unacknowledged(self) -> list[Future[Any]]:
         """Return the calls that closing would drop."""

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from functools import cache, lru_cache
 from pathlib import Path
+from typing import NamedTuple
 
 from raftctl.base.record import Record
 from raftd.base.boot import read_boot_id
@@ -26,6 +27,7 @@ _MACHINE_ID_FILE = Path("/etc/machine-id")
 
 # Zero-based field indexes in /proc/<pid>/stat, after the command name. Add 3 for the numbering in proc(5).
 _STATE_FIELD = 0
+_PARENT_FIELD = 1
 _FLAGS_FIELD = 6
 _THREADS_FIELD = 17
 _START_TIME_FIELD = 19
@@ -54,21 +56,43 @@ class ProcessState(StrEnum):
     UNKNOWN = "unknown"  # the SSH host was not queried or did not respond
 
 
+class _Stat(NamedTuple):
+    """A process's state code (as in ``ps``, or `_EXITING_STATE`), start time and parent."""
+
+    code: str
+    started: str
+    parent_pid: int
+
+
 def identify(pid: int) -> ProcessIdentity | None:
     """Return the identity of the process that currently has this pid, if any."""
     stat = _read_state(pid)
-    return None if stat is None else ProcessIdentity(pid, stat[1])
+    return None if stat is None else ProcessIdentity(pid, stat.started)
+
+
+def list_ancestry() -> list[ProcessIdentity]:
+    """Return this process and its ancestors in the same session, nearest first, and finally the session leader.
+
+    The leader is included even if this process was orphaned, and has no start time if it has exited.
+    """
+    pid, session, ancestry = os.getpid(), os.getsid(0), []
+    with contextlib.suppress(ProcessLookupError, PermissionError):  # an ancestor exited, or is hidden
+        while pid not in (0, session) and os.getsid(pid) == session and (stat := _read_state(pid)):
+            ancestry.append(ProcessIdentity(pid, stat.started))
+            pid = stat.parent_pid
+    if session:  # 0 if the leader is outside this container
+        ancestry.append(identify(session) or ProcessIdentity(session, ""))
+    return ancestry
 
 
 def get_state(identity: ProcessIdentity) -> ProcessState:
     """Return a process's state, which is GONE if its pid has been reused."""
     stat = _read_state(identity.pid)
-    if stat is None or stat[1] != identity.started:
+    if stat is None or stat.started != identity.started:
         return ProcessState.GONE
-    letter = stat[0]
-    if letter in "ZX":
+    if stat.code in "ZX":
         return ProcessState.GONE
-    return ProcessState.FROZEN if letter == "T" else ProcessState.RUNNING
+    return ProcessState.FROZEN if stat.code == "T" else ProcessState.RUNNING
 
 
 def is_alive(identity: ProcessIdentity) -> bool:
@@ -99,7 +123,8 @@ def is_exiting(identity: ProcessIdentity) -> bool:
 
     Teardown takes time, especially on a busy machine or for a process with a large memory footprint.
     """
-    return _read_state(identity.pid) == (_EXITING_STATE, identity.started)
+    stat = _read_state(identity.pid)
+    return stat is not None and (stat.code, stat.started) == (_EXITING_STATE, identity.started)
 
 
 def send_signal(identity: ProcessIdentity, signum: int) -> bool:
@@ -163,12 +188,12 @@ def read_environment(pid: int) -> dict[str, str]:
 _EXITING_STATE = "E"
 
 
-def _read_state(pid: int) -> tuple[str, str] | None:
-    """Return a pid's state code (as in ``ps``, or `_EXITING_STATE`) and start time, or None if it is unused."""
+def _read_state(pid: int) -> _Stat | None:
+    """Return a pid's status, or None if it is unused."""
     return _read_procfs(pid) if LINUX else _read_ps(pid, time.monotonic() // _PS_CACHE_S)
 
 
-def _read_procfs(pid: int) -> tuple[str, str] | None:
+def _read_procfs(pid: int) -> _Stat | None:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -181,26 +206,27 @@ def _read_procfs(pid: int) -> tuple[str, str] | None:
     elif int(fields[_FLAGS_FIELD]) & _EXIT_FLAGS or int(fields[_PENDING_FIELD]) & _KILL_PENDING:
         state = _EXITING_STATE
     # The start time is relative to boot, so include the boot id, if known, to keep it unique across reboots.
-    return state, f"{_boot_id()}:{fields[_START_TIME_FIELD]}"
+    return _Stat(state, f"{_boot_id()}:{fields[_START_TIME_FIELD]}", int(fields[_PARENT_FIELD]))
 
 
 @lru_cache
-def _read_ps(pid: int, _period: float) -> tuple[str, str] | None:
+def _read_ps(pid: int, _period: float) -> _Stat | None:
     """Query ``ps`` on macOS and the BSDs, using the C locale and UTC for a stable start time format.
 
     One ``raftctl status`` reads each node's state nine times, so the result is cached until `_period` changes.
     """
     fields = subprocess.run(
-        ["ps", "-o", "state=,lstart=", "-p", str(pid)],
+        ["ps", "-o", "state=,ppid=,lstart=", "-p", str(pid)],
         capture_output=True,
         text=True,
         check=False,
         env={**os.environ, "LC_ALL": "C", "TZ": "UTC"},
-    ).stdout.split(None, 1)
-    if len(fields) != 2:
+    ).stdout.split(None, 2)
+    if len(fields) != 3:
         return None
-    letters, started = fields
-    return _EXITING_STATE if _EXITING_STATE in letters else letters[0], " ".join(started.split())
+    letters, parent, started = fields
+    code = _EXITING_STATE if _EXITING_STATE in letters else letters[0]
+    return _Stat(code, " ".join(started.split()), int(parent))
 
 
 def _open_pidfd(pid: int, stack: contextlib.ExitStack) -> int | None:

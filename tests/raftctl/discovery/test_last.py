@@ -1,12 +1,10 @@
-"""The ``last`` selector is tracked per terminal session.
-
-``save_submission(cluster, task_id, request_id)`` writes one file per session and cluster under ``_last``.
-"""
+"""The ``last`` selector belongs to a terminal, a script or a task."""
 
 from __future__ import annotations
 
 import os
 import pty
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -100,10 +98,30 @@ def test_last_submission_is_per_terminal_and_cluster() -> None:
 def test_files_of_closed_terminals_are_removed() -> None:
     with open_terminals(1) as (terminal,):
         terminal.evaluate("last.save_submission('default', 't1', 'a')")
-    assert len(list((state_home() / "_last").iterdir())) == 1
-    last.save_submission("default", "t2", "b")
-    [remaining] = (state_home() / "_last").iterdir()
-    assert remaining.read_text() == "t2 b"
+    directory = state_home() / "_last"
+    [stale] = directory.iterdir()
+    on_other_host = stale.with_name(f"{stale.name}-2")
+    on_other_host.touch()
+
+    files = last.save_submission("default", "t2", "b")
+    assert set(directory.iterdir()) == {*files, on_other_host}
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("script", ["bash -c {}", "( {} )"], ids=["scripts", "subshells"])
+def test_concurrent_scripts_have_their_own_last_submission(tmp_path: Path, script: str) -> None:
+    """Both scripts submit before either reads. Their shell then sees the later submission."""
+    python = f"{shlex.quote(sys.executable)} -c"
+    load = f"{python} {shlex.quote(PRINT_LAST_SUBMISSION)}"
+    save = f'{python} \'from raftctl.discovery import last; last.save_submission("default", "ID", "r")\''
+    first = f"id=$({save.replace('ID', 't1')}); echo >turn; read <done; {load} >first"
+    second = f"read <turn; {save.replace('ID', 't2')}; echo >done; {load} >second"
+    jobs = [script.format(shlex.quote(line) if "-c" in script else line) for line in (first, second)]
+    line = f"mkfifo turn done; {' & '.join(jobs)} & wait; {load} >shell"
+    subprocess.run(["bash", "-c", line], cwd=tmp_path, check=True, timeout=60)
+
+    seen = [(tmp_path / name).read_text().strip() for name in ("first", "second", "shell")]
+    assert seen == ["('t1', 'r')", "('t2', 'r')", "('t2', 'r')"]
 
 
 def test_unwritable_state_directory_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,14 +131,16 @@ def test_unwritable_state_directory_is_ignored(tmp_path: Path, monkeypatch: pyte
     assert last.load_submission("default") == NO_SUBMISSION
 
 
-def test_nothing_is_saved_without_session(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_submission_is_saved_without_session(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "getsid", lambda _: 0)  # as in a container with an outside session leader
     last.save_submission("default", "t1", "a")
-    assert last.load_submission("default") == NO_SUBMISSION
+    assert last.load_submission("default") == ("t1", "a")
 
 
-def test_nothing_is_saved_inside_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAFTD_PRIORITY", "0")  # identifies a task's environment
-    last.save_submission("default", "t1", "a")
+def test_task_does_not_see_submission_of_previous_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTD_ATTEMPT_ID", "first")
+    last.save_submission("default", "t1", "a b")
+    assert last.load_submission("default") == ("t1", "a b")
+
+    monkeypatch.setenv("RAFTD_ATTEMPT_ID", "second")
     assert last.load_submission("default") == NO_SUBMISSION
-    assert not (state_home() / "_last").exists()
