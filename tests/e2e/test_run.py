@@ -37,18 +37,18 @@ STEPS = [
         """,
         " = 0\n",
     ),
-    # A program that takes the rest of a loop's input gets a note. One that takes a whole file, or nothing, does not.
+    # Taking the rest of a loop's input is an error, which ends the loop. A whole file, or nothing, is accepted.
     (
         r"""
         printf 'a\nb\n' >list
         while read f; do run echo $f; done <list 2>err
-        show "$(grep -c '</dev/null' err)"
-        while read f; do run --array 1 echo $f; done <list 2>err
-        show "$(grep -c '</dev/null' err)"
-        { run cat <list; { read f; read f; run echo $f; } <list; } 2>err
-        show "$(grep -c '</dev/null' err)"
+        show "$? $(grep -c '</dev/null' err)"
+        cat list | while read f; do run -dq echo $f; done 2>err
+        show "$? $(grep -c '</dev/null' err)"
+        run cat <list; { read f; read f; run echo $f; } <list; { read f; run --stdin - cat; } <list
+        show $?
         """,
-        "a\n = 1\na\n = 1\na\nb\nb\n = 0\n",
+        " = 125 1\n = 2 1\na\nb\nb\nb\n = 0\n",
     ),
     # stdout, stderr and the exit status are forwarded separately.
     (
@@ -101,7 +101,7 @@ STEPS = [
     # A detached run prints its task id. Its stdin reaches its output file and its log.
     (
         """
-        echo piped | run -q -d --name later --out copy 'cat | tee copy' >id
+        echo piped | run -q -d --stdin - --name later --out copy 'cat | tee copy' >id
         show "$? $(grep -c '^t[0-9]*$' id)"
         """,
         " = 0 1\n",
@@ -174,10 +174,11 @@ def test_streams_and_exit_status_match_local_execution(cluster: ProcessCluster) 
     )
 
 
-def test_four_tasks_share_two_gpus(cluster: ProcessCluster) -> None:
+def test_four_tasks_share_two_gpus(cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.run("node", "label", "n1", "gpus=4,6")  # two GPUs, with the device ids 4 and 6
     # The assigned GPU must override the submitter's value 7.
-    argv = ("--array", "1-4", "--gpus", "1", "--env", "CUDA_VISIBLE_DEVICES=7")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "7")
+    argv = ("--array", "1-4", "--gpus", "1")
     # mkdir fails if two tasks have the same GPU at the same time.
     result = cluster.run("run", *argv, "gpu=$CUDA_VISIBLE_DEVICES; mkdir $gpu && echo $gpu && rmdir $gpu")
     gpus = result.stdout.split()

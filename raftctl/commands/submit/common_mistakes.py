@@ -2,11 +2,8 @@
 
 import os
 import re
-import stat
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
-from typing import TextIO
 
 from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
@@ -14,11 +11,10 @@ from raftctl.cli.output import notify
 from raftctl.cli.programs import is_assignment, is_command_line, is_script
 from raftctl.cli.suggestions import suggest_run
 from raftctl.client.submission import Submission, get_array
+from raftctl.commands.submit.stdin import is_regular_file
 from raftctl.discovery.cluster_files import cluster_names
 from raftctl.errors import UsageError
 from raftd.base.capacity import GPU_ORDER, GPU_VARIABLES
-from raftd.spec.file_names import STDIN
-from raftd.spec.shells import SHELLS
 
 _PLACEHOLDER_PROGRAMS = ("find", "fd", "xargs", "parallel")
 """Programs that expand ``{}`` themselves."""
@@ -31,8 +27,6 @@ _FD_PATH_PATTERN = r"(?:^|=)(/(?:dev|proc/self)/fd/[1-9][0-9]+)$"
 
 _ACTIVATE_PATTERN = r"(?:^|[;&|(\n])\s*(conda|mamba|micromamba) +activate\b"
 _SHELL_SETUP_PATTERN = r"(?:^|[;&|(\s])(?:source|eval|\.) "
-
-_SCRIPT_HEADER_BYTES = 16 * 1024
 
 
 def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]) -> None:
@@ -59,18 +53,6 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
             )
 
 
-def warn_batch_directives(options: GlobalOptions, submission: Submission) -> None:
-    """Warn that other schedulers' directives in a script, such as ``#SBATCH``, have no effect."""
-    operands = (arg for arg in submission.args if not arg.startswith("-"))
-    script = next((arg for arg in operands if os.path.basename(arg) not in SHELLS), "")
-    # Lenient: only decides whether to print a note.
-    if submission.kind != "shell" or not os.path.isfile(script):
-        return
-    with suppress(OSError), open(script, encoding="latin-1") as file:  # the node reports unreadable scripts
-        if match := re.search(r"(?m)^(#(?:SBATCH|HQ|PBS|BSUB|\$))[ \t]+-", file.read(_SCRIPT_HEADER_BYTES)):
-            notify(options, f"note: {match[1]} directives in {script} are ignored; use raftctl's options")
-
-
 def warn_conda_activate(options: GlobalOptions, line: str) -> None:
     """Warn that ``conda activate`` in a command line needs a shell function that only rc files define."""
     match = re.search(_ACTIVATE_PATTERN, line)
@@ -84,17 +66,20 @@ def warn_conda_activate(options: GlobalOptions, line: str) -> None:
 
 def warn_detached(options: GlobalOptions, submission: Submission, ident: str) -> None:
     """Warn about likely surprises when a program runs in the background."""
-    if not options.for_scripts and _is_file(sys.stdout):
+    if not options.for_scripts and is_regular_file(sys.stdout):
         notify(options, f"note: only the id is printed; for the task's output: {prog()} logs -f {ident}")
     if get_array(submission) is None:
         warn_literal_placeholder(options, submission.args)
 
 
-def warn_gpu_variables(options: GlobalOptions, submission: Submission) -> None:
-    """Warn about environment variables that the node overrides for GPU tasks."""
+def check_gpu_variables(submission: Submission) -> None:
+    """Reject a choice of GPUs that the node would override."""
     for name in GPU_VARIABLES if submission.gpus else ():
-        if name in submission.env or (name == GPU_ORDER and name in os.environ):
-            notify(options, f"note: {name} is ignored: with --gpus, the node assigns the GPUs")
+        if name in submission.env and name != GPU_ORDER:
+            raise UsageError(
+                f"--env {name} cannot be used with --gpus, which lets the node choose the GPUs",
+                "omit one of them",
+            )
 
 
 def warn_literal_placeholder(options: GlobalOptions, argv: Sequence[str]) -> None:
@@ -108,21 +93,3 @@ def warn_interactive(options: GlobalOptions, argv: Sequence[str]) -> None:
     """Warn that an interactive program has no terminal, which makes it exit immediately."""
     if len(argv) == 1 and os.path.basename(argv[0]) in _INTERACTIVE_PROGRAMS:
         notify(options, f"note: {argv[0]} gets no input, because tasks have no terminal")
-
-
-def is_stdin_partly_read() -> bool:
-    """Return whether stdin is a file that another command has started to read. A pipe does not reveal that."""
-    return _is_file(sys.stdin) and os.lseek(sys.stdin.fileno(), 0, os.SEEK_CUR) > 0
-
-
-def warn_consumed_stdin(options: GlobalOptions, submission: Submission, subject: str) -> None:
-    """Warn that a task took input from stdin. Otherwise a ``while read`` loop would silently stop after one task."""
-    if submission.stdin or STDIN in submission.files:
-        notify(options, f"note: {subject} consumed all of standard input; if it needs none: </dev/null")
-
-
-def _is_file(stream: TextIO) -> bool:
-    try:
-        return stat.S_ISREG(os.fstat(stream.fileno()).st_mode)
-    except OSError:  # closed, or an in-memory stream
-        return False

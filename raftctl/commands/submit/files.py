@@ -4,27 +4,17 @@ import glob
 import os
 import re
 import shlex
-import shutil
-import stat
-import sys
 import tempfile
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from itertools import chain, islice
 from pathlib import Path
-from threading import Timer
-from typing import IO
 
 from msgspec.structs import replace
 
-from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
-from raftctl.base.temp_files import temp_dir_errors
 from raftctl.base.text import sanitize
-from raftctl.cli import interrupts
-from raftctl.cli.input_files import MAX_STREAM_BYTES, MIN_FREE_BYTES, iter_chunks, read_prefix
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.cli.selectors import create_resolver
@@ -38,13 +28,14 @@ from raftctl.client.reads.dependencies import DependencyResolver
 from raftctl.client.reads.selectors import ForeignName
 from raftctl.client.submission import Submission, get_array
 from raftctl.commands.submit.retry_hints import find_retry_target
+from raftctl.commands.submit.stdin import reject_input, spool_stdin
 from raftctl.commands.submit.task_options import LocalFiles
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError
-from raftd.base.paths import exists, is_dir, is_file, lexists
+from raftd.base.paths import exists, is_dir, lexists
 from raftd.errors import NotFound, UnknownName
 from raftd.spec.file_names import PROJECT, STDIN
-from raftd.spec.limits import MAX_FILES, MAX_PAYLOAD_BYTES
+from raftd.spec.limits import MAX_FILES
 from raftd.spec.placeholders import fill
 from raftd.tasks.files import check_pattern, list_special_files
 
@@ -56,7 +47,6 @@ _REDIRECTION = rf"{_QUOTED}|[<>]>|>\|?[ \t]*((?:{_QUOTED}|\{{[^{{}}]*\}}|[^\s;&|
 """Captures the target of a ``>`` redirection. Quoted strings and ``>>`` are matched only to skip them."""
 
 _STREAMS = ("-", "/dev/stdout", "/dev/stderr")
-_STDIN_NOTICE_DELAY_S = 2.0
 _MAX_LISTED_FILES = 5
 _MAX_LISTED_SOURCES = 10
 
@@ -91,8 +81,10 @@ async def attach_files(
     if not local.upload:
         return submission
     files = {}
-    if local.stdin is not None:
-        with _spool_stdin(options, local.stdin) as stdin:
+    if local.stdin_must_be_empty:
+        reject_input(options)
+    elif local.stdin is not None:
+        with spool_stdin(options, local.stdin) as stdin:
             if isinstance(stdin, Path):
                 async with show_transfers(options):
                     ref = await get_connection(client).blobs.put_file(stdin, "standard input")
@@ -250,54 +242,6 @@ async def _split_inputs(resolver: DependencyResolver, inputs: Iterable[str]) -> 
                 raise
             local_paths.append(text)  # a missing file, or a per-task template
     return local_paths, upstream
-
-
-@contextmanager
-def _spool_stdin(options: GlobalOptions, name: str) -> Iterator[bytes | Path]:
-    """Yield the task's stdin as bytes, or as a path if it exceeds `MAX_PAYLOAD_BYTES`.
-
-    `name` is a file, a pipe, or ``-`` for raftctl's own stdin.
-    """
-    path = Path(name)
-    if name != "-" and is_file(path) and path.stat().st_size > MAX_PAYLOAD_BYTES:
-        yield path
-        return
-    label = "standard input" if name == "-" else sanitize(name)
-    # Explain a long wait for EOF: the program may not need any input.
-    text = f"waiting for EOF on {label}; if the program needs no input: </dev/null"
-    notice = Timer(_STDIN_NOTICE_DELAY_S, notify, (options, text))
-    with temp_dir_errors(), ExitStack() as cleanup:
-        try:
-            notice.start()
-            with interrupts.interruptible(), attach_filename(path):
-                stream = sys.stdin.buffer if name == "-" else cleanup.enter_context(path.open("rb"))
-                chunks = iter_chunks(stream, options.explicit_timeout_s)
-                payload, spool = read_prefix(chunks, MAX_PAYLOAD_BYTES), None
-                if len(payload) > MAX_PAYLOAD_BYTES:
-                    spool = cleanup.enter_context(tempfile.NamedTemporaryFile(prefix="raftctl-"))
-                    is_device = stat.S_ISCHR(os.fstat(stream.fileno()).st_mode)
-                    _copy_stream(chain([payload], chunks), spool, label, is_device=is_device)
-        finally:
-            notice.cancel()
-        yield payload if spool is None else Path(spool.name)
-
-
-def _copy_stream(source: Iterable[bytes], target: IO[bytes], label: str, *, is_device: bool) -> None:
-    """Copy a stream without letting an endless one, such as ``/dev/zero`` or ``yes``, fill the disk.
-
-    Raises:
-        UsageError: a device produced more than `MAX_STREAM_BYTES`, or the disk is nearly full.
-    """
-    for data in source:
-        target.write(data)
-        if is_device and target.tell() > MAX_STREAM_BYTES:
-            raise UsageError(f"{label} exceeds {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
-        if shutil.disk_usage(target.name).free < MIN_FREE_BYTES:
-            raise UsageError(
-                f"the disk is nearly full after {target.tell() >> 20} MiB of {label}",
-                "set TMPDIR to a directory on a larger disk",
-            )
-    target.flush()
 
 
 def _warn_special_files(options: GlobalOptions, inputs: Mapping[str, Path]) -> None:

@@ -19,9 +19,7 @@ from raftctl.cli.suggestions import suggest_run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Panel, Submission, get_array
 from raftctl.commands.submit.common_mistakes import (
-    is_stdin_partly_read,
     warn_conda_activate,
-    warn_consumed_stdin,
     warn_detached,
     warn_interactive,
     warn_literal_placeholder,
@@ -29,6 +27,7 @@ from raftctl.commands.submit.common_mistakes import (
 from raftctl.commands.submit.run_program import AttachedProgram
 from raftctl.commands.submit.send import submit_and_wait, submit_detached
 from raftctl.commands.submit.shell_values import build_shell_argv, format_shell_line
+from raftctl.commands.submit.stdin import may_be_shared
 from raftctl.commands.submit.submission import build_submission
 from raftctl.commands.submit.task_options import (
     Detach,
@@ -120,7 +119,8 @@ async def run(
     With -d it runs in the background. Pass its id, its name or `last` to `raftctl logs -f`, `wait` or `cancel`. Its
     node keeps 1 MiB of output, so use --stdout for more.
 
-    Standard input is read until EOF, then sent to the program. In a `while read` loop, add </dev/null.
+    Standard input is read until EOF, then sent to the program. With -d, a pipe needs --stdin -. In a `while read`
+    loop, add </dev/null.
 
     Examples:
       raftctl run python train.py --epochs 3
@@ -140,8 +140,8 @@ async def run(
     stdin_is_free = files.stdin is None and "-" not in files.value_files
     takes_stdin = stdin_is_free and not dry_run and not sys.stdin.isatty()
     stdin = "-" if takes_stdin else files.stdin
-    shares_stdin = takes_stdin and is_stdin_partly_read()
-    files = replace(files, stdin=stdin, into=into, upload=not dry_run)
+    shares_stdin = takes_stdin and may_be_shared(detach=detach)
+    files = replace(files, stdin=stdin, stdin_must_be_empty=shares_stdin, into=into, upload=not dry_run)
     submission = await _build_program_submission(options, client, fields, files, program, args or [])
     if (keep_order or tag) and (detach or get_array(submission) is None):
         problem = "cannot be used with -d" if detach else "requires a job array"
@@ -149,19 +149,15 @@ async def run(
             f"{'--tag' if tag else '--keep-order'} {problem}",
             f"{prog()} run -k --tag --array 1-5 echo {{}}",
         )
-    if shares_stdin and not detach:
-        warn_consumed_stdin(options, submission, "this command")
     downloader = None if detach else Downloader(options, into, submission)
     printer = ArrayPrinter(options, client, downloader, keep_order=keep_order, tag=tag)
     if dry_run:
         _print_commands(options, submission, program if looks_unsplit(program) else "")
     else:
-        await _run(submission, printer, stdin, takes_stdin=takes_stdin)
+        await _run(submission, printer, stdin)
 
 
-async def _run(
-    submission: Submission, printer: ArrayPrinter, stdin: str | None, *, takes_stdin: bool
-) -> None:
+async def _run(submission: Submission, printer: ArrayPrinter, stdin: str | None) -> None:
     """Submit a program. If `printer` has a downloader, also wait for it and download its files."""
     options, client = printer.options, printer.client
     if stdin is None and get_array(submission) is None:
@@ -169,8 +165,6 @@ async def _run(
     if printer.downloader is None:
         [ident], is_cancelled = await submit_detached(options, client, submission)
         warn_detached(options, submission, ident)
-        if takes_stdin:
-            warn_consumed_stdin(options, submission, ident)
         if submission.outputs and not is_cancelled:
             notify(options, f"to download its files when it finishes: {prog()} result {ident} --into DIR")
     elif get_array(submission) is not None:

@@ -10,6 +10,7 @@ from raftctl.client.submission import Submission, get_array
 from raftctl.client.wire import validate_submission
 from raftctl.commands.submit import common_mistakes
 from raftctl.commands.submit.arrays import read_sweep, warn_index_mistakes
+from raftctl.commands.submit.directives import check_directives
 from raftctl.commands.submit.files import attach_files
 from raftctl.commands.submit.task_options import LocalFiles
 from raftctl.errors import UsageError
@@ -41,8 +42,8 @@ async def build_submission(
     submission = Submission(kind, args, **fields)
     validate_submission(submission)  # before uploading, and while `inputs` still has the local paths
     warn_index_mistakes(options, submission, fields.get("array", ""))
-    common_mistakes.warn_batch_directives(options, submission)
-    common_mistakes.warn_gpu_variables(options, submission)
+    check_directives(options, submission)
+    common_mistakes.check_gpu_variables(submission)
     if (array := get_array(submission)) and array.size > _MAX_TASKS:
         raise UsageError(f"the job array is too large: {array.size} tasks", "submit it in parts")
     return await attach_files(options, client, submission, files)

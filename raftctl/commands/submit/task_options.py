@@ -65,6 +65,7 @@ class LocalFiles(Record, kw_only=True):
     """The local files that a command reads and writes for its tasks. ``-`` is stdin.
 
     Attributes:
+        stdin_must_be_empty: reject input on stdin, which may be meant for other commands.
         into: the download directory for ``--out``.
         upload: False to only validate the input files.
     """
@@ -76,6 +77,7 @@ class LocalFiles(Record, kw_only=True):
     project_extras: Sequence[str] = ()
     project_groups: Sequence[str] = ()
     stdin: str | None = None
+    stdin_must_be_empty: bool = False
     into: str = ""
     upload: bool = True
 

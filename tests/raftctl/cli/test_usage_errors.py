@@ -197,7 +197,7 @@ def test_endless_input_hits_size_limit(argv: tuple[str, ...], capsys: pytest.Cap
 def test_endless_input_stops_before_disk_is_full(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.commands.submit.files.MIN_FREE_BYTES", 2**63)  # more than any disk has
+    monkeypatch.setattr("raftctl.commands.submit.stdin.MIN_FREE_BYTES", 2**63)  # more than any disk has
     code, _, err = invoke(capsys, "submit", "noop", "--stdin", "/dev/zero")
     assert code == ExitCode.USAGE
     assert "disk is nearly full" in err

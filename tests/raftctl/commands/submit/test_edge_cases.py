@@ -51,7 +51,7 @@ def test_misleading_options_are_rejected(
 @pytest.mark.parametrize(
     ("content", "args", "expected"),
     [
-        pytest.param("#!/bin/sh\n#SBATCH --array=1-3\n", "{file}", "#SBATCH", id="slurm-directive"),
+        pytest.param("#!/bin/sh\n#SBATCH --mem=1G\n", "{file}", "#SBATCH", id="slurm-directive"),
         pytest.param("#HQ --cpus 2\n", "bash {file}", "#HQ", id="hyperqueue-directive"),
         pytest.param("#SBATCH -n 2\n", "sbatch {file}", "", id="directive-passed-to-sbatch"),
         pytest.param("s,f\na ,a.fq\n", "--each-row {file} echo {s}", "whitespace", id="trailing-space"),

@@ -196,7 +196,7 @@ def test_small_stdin_needs_no_temporary_space(
     cli: CliRunner, cluster: ThreadedCluster, workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Many containers have less temporary space than a large input must leave free."""
-    monkeypatch.setattr("raftctl.commands.submit.files.MIN_FREE_BYTES", 2**63)
+    monkeypatch.setattr("raftctl.commands.submit.stdin.MIN_FREE_BYTES", 2**63)
     (workdir / "small").write_bytes(b"s" * MAX_PAYLOAD_BYTES)
     with (workdir / "small").open("rb") as stdin:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(stdin))

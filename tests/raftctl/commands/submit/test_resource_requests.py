@@ -180,9 +180,13 @@ def test_schedule_must_be_replaced_to_change_its_request(cli: CliRunner) -> None
     assert "replace" in cli("retry", "yearly", "--mem", "1G").err
 
 
-def test_overridden_cuda_variables_trigger_warning(cli: CliRunner, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`--gpus` overrides both variables: the inherited one and the one from `--env`."""
-    monkeypatch.setenv("CUDA_DEVICE_ORDER", "FASTEST_FIRST")
+def test_choosing_gpus_conflicts_with_requesting_them(
+    cli: CliRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "3")  # an exported variable is not a choice for this task
+    assert cli("run", "--dry-run", "--gpus", "1", "true").code == 0
     argv = ("--env", "CUDA_VISIBLE_DEVICES=7", "true")
     assert cli("run", "--dry-run", *argv).err == ""
-    assert cli("run", "--dry-run", "--gpus", "1", *argv).err.count("note: CUDA_") == 2
+    result = cli("run", "--dry-run", "--gpus", "1", *argv)
+    assert result.code != 0
+    assert "CUDA_VISIBLE_DEVICES" in result.err

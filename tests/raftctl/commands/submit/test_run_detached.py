@@ -2,6 +2,7 @@
 
 import io
 import json
+import os
 import sys
 from pathlib import Path
 
@@ -47,14 +48,38 @@ def test_detached_run_prints_id_and_does_not_buffer_output(
     assert not any(submission.complete_output for submission in submissions)
 
 
-def test_detached_run_prints_stdin_and_download_hints(
+def test_detached_run_prints_download_hint(cli: CliRunner) -> None:
+    assert "raftctl result t1 --into DIR" in cli("run", "-d", "--out", "sorted", "sort", "-o", "sorted").err
+
+
+def open_pipe(data: bytes) -> int:
+    """Return a pipe whose writer has sent `data` and exited."""
+    reader, writer = os.pipe()
+    os.write(writer, data)
+    os.close(writer)
+    return reader
+
+
+def test_detached_run_takes_piped_input_only_on_request(
     cli: CliRunner, submissions: list[Submission], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"b\na\n")))
-    stdin_hint, download_hint = cli("run", "-d", "--out", "sorted", "sort", "-o", "sorted").err.splitlines()
-    assert "</dev/null" in stdin_hint
-    assert "raftctl result t1 --into DIR" in download_hint
-    assert submissions[0].stdin == b"b\na\n"
+    def run(source: int | str, *options: str) -> CommandResult:
+        with open(source) as stdin:
+            monkeypatch.setattr(sys, "stdin", stdin)
+            return cli("run", "-dq", *options, "sort")
+
+    result = run(open_pipe(b"b\na\n"))
+    assert result.code == ExitCode.USAGE
+    assert "--stdin -" in result.err
+    assert "</dev/null" in result.err
+    assert not submissions
+
+    Path("list").write_text("c\n")
+    assert run(open_pipe(b"b\na\n"), "--stdin", "-").code == 0
+    assert run("list").code == 0
+    assert run(open_pipe(b"")).code == 0  # as under cron
+    assert run(os.devnull).code == 0
+    assert [submission.stdin for submission in submissions] == [b"b\na\n", b"c\n", b"", b""]
 
 
 def test_usage_error_exit_code_depends_on_detach(cli: CliRunner, submissions: list[Submission]) -> None:

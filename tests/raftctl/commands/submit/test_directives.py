@@ -1,0 +1,58 @@
+"""A script that another scheduler would run as a job array must not run once, without an index."""
+
+import io
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftd.errors import ExitCode
+from tests.raftctl.harness.cli_runner import CliRunner
+from tests.raftctl.harness.cluster import ThreadedCluster
+
+pytestmark = pytest.mark.ci
+
+ARRAY = "#SBATCH --array=1-4"
+
+
+@pytest.fixture(autouse=True)
+def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
+
+
+def test_array_script_without_array_is_rejected(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    Path("sub").mkdir()
+    for header, args, indexes in [
+        (ARRAY, "bash job.sh", "1-4"),
+        (ARRAY, "./job.sh", "1-4"),
+        (ARRAY, "'X=1 bash -e job.sh>log'", "1-4"),
+        (ARRAY, "--cwd sub bash ../job.sh", "1-4"),
+        ("#SBATCH -n 1\r\n\r\n#SBATCH -a 0-99%4  # four at a time\r", "bash job.sh", "0-99%4"),
+        ('#SBATCH --time=5 --array "1,3,5"', "bash job.sh", "1,3,5"),
+        ("#SBATCH -a1-9:2", "bash job.sh", "1-9:2"),
+        ("#PBS -J 1-4", "bash job.sh", "1-4"),
+        ("#$ -t 1-4", "bash job.sh", "1-4"),
+        ('#BSUB -J "fit[1-4]"', "bash job.sh", "1-4"),
+    ]:
+        Path("job.sh").write_text(f"#!/bin/bash\n{header}\ntrue\n")
+        result = cli("run", "-dq", *shlex.split(args))
+        assert result.code == ExitCode.USAGE, (header, args)
+        assert f"--array {indexes}" in result.err
+    assert not cluster.tasks
+
+
+def test_ordinary_scripts_are_accepted(cli: CliRunner) -> None:
+    for header, args in [
+        (ARRAY, "--array 1-2 bash job.sh"),
+        (ARRAY, "--env SLURM_ARRAY_TASK_ID=3 bash job.sh"),
+        (ARRAY, "sbatch job.sh"),
+        (ARRAY, "'wc -l job.sh'"),
+        (f"#{ARRAY}", "bash job.sh"),
+        ("#SBATCH -n 1  # --array=1-4", "bash job.sh"),
+        ("#SBATCH --job-name=run-a1 --account=7", "bash job.sh"),
+        (f"sbatch <<END\n{ARRAY}\nEND", "bash job.sh"),
+    ]:
+        Path("job.sh").write_text(f"#!/bin/bash\n{header}\ntrue\n")
+        assert cli("run", "-dq", *shlex.split(args)).code == 0, (header, args)
