@@ -18,15 +18,20 @@ from raftctl.client.blobs.limiter import TransferLimiter
 from raftctl.client.blobs.progress import track
 from raftctl.client.blobs.transfer import Transfers
 from raftctl.client.models import BlobRef, BlobStat
+from raftctl.client.routing import timeouts
 from raftctl.client.routing.latency import limit_extensions
 from raftctl.client.routing.sender import Sender
 from raftd import errors
 from raftd.base.digests import digest_of, digest_of_file
 from raftd.base.replacing import remove_abandoned
 from raftd.pb import blobs_pb2 as pb
+from raftd.pb.admin_pb2 import Member, MembersRequest, NodeInfoRequest
 from raftd.tasks.files import reject_special_file
 
 DIGEST = re.compile(r"[0-9a-f]{64}")
+
+_UNCHECKED_BYTES = 256 * 1024 * 1024
+"""Hashing a smaller file takes less time than asking all members whether it could fit."""
 
 
 class BlobStore:
@@ -43,6 +48,7 @@ class BlobStore:
         self._transfers = Transfers(sender.router, on_progress)
         self._timeout_s = sender.timeout_s
         self._cleaned_dirs: set[Path] = set()
+        self._checked_bytes = 0
 
     async def read(self, digest: str, size_bytes: int = 0, timeout_s: float | None = None) -> bytes:
         """Return a blob's verified contents. If its size is known, a large one is read directly from a replica."""
@@ -102,6 +108,7 @@ class BlobStore:
     async def send(self, file: BinaryIO, name: str) -> BlobRef:
         """Like `put_file`, for a file that is open at its start."""
         status = os.fstat(file.fileno())
+        await self.check_capacity(status.st_size, name)
         with track(f"hashing {name}", status.st_size, file.tell):
             digest = await asyncio.to_thread(digest_of_file, file)
         ref = BlobRef(digest, file.tell())
@@ -121,6 +128,38 @@ class BlobStore:
                 "wait until nothing writes to the file, or upload a copy",
             ) from error
         return ref
+
+    async def check_capacity(self, size_bytes: int, name: str) -> None:
+        """Raise DiskFull if even empty disks could not hold the file `name`, which may take hours to pack and hash.
+
+        Free space proves nothing, because nodes can evict cached blobs, or may already have this one.
+        """
+        if size_bytes <= max(_UNCHECKED_BYTES, self._checked_bytes):
+            return
+        response = await self._router.call(lambda s: s.admin.Members, MembersRequest(), self._timeout_s)
+        self._router.nodes.update_members(response.members)
+        sizes = await asyncio.gather(
+            *(self._read_disk_size(member) for member in response.members if member.voter)
+        )
+        too_small = [size for size in sizes if 0 < size < size_bytes]
+        if too_small and 2 * len(too_small) >= len(sizes):  # a majority must store it
+            raise errors.DiskFull(
+                f"cannot upload {name} ({format_size(size_bytes)}): "
+                f"the members' disks hold at most {format_size(max(too_small))}",
+                "put it on shared storage, or give the members larger disks",
+            )
+        self._checked_bytes = size_bytes
+
+    async def _read_disk_size(self, member: Member) -> int:
+        """Return the size of a member's data disk, or 0 if it is unknown."""
+        address = self._router.nodes.address_of(member.name) or member.address
+        try:
+            info = await self._router.call_node(
+                address, lambda s: s.admin.NodeInfo, NodeInfoRequest(), timeouts.CLUSTER_PROBE_S
+            )
+        except errors.Unavailable:
+            return 0
+        return info.disk_total_bytes
 
     async def stat(self, blob: str) -> BlobStat:
         """Return a blob's size, names and replica locations.
