@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import glob
 import io
 import os
 import stat
@@ -20,6 +19,7 @@ from raftctl.base.arguments import validate_methods
 from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.client import wire
 from raftctl.client.blobs.destination import Destination
+from raftctl.client.blobs.inputs import input_name, resolve_inputs
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.progress import track, track_batch
 from raftctl.client.blobs.projects import list_project_files, options_entry, select_optional
@@ -31,24 +31,19 @@ from raftd import errors
 from raftd.base.cancellation import task_group
 from raftd.base.digests import digest_of_file
 from raftd.base.durability import sync_file_systems
-from raftd.base.paths import exists, is_dir, is_file
+from raftd.base.paths import exists, is_file
 from raftd.base.replacing import replacing
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.file_names import PROJECT, RUNTIME_ENV, name_for_index, without_index
+from raftd.spec.file_names import PROJECT, RUNTIME_ENV, without_index
 from raftd.spec.input_files import check_file_limits
-from raftd.spec.placeholders import fill, has_placeholder
 from raftd.tasks.files import (
     TASK_DIR,
     archive_entries,
-    check_name,
     expand_pattern,
     pack,
-    reject_special_file,
     unpack_to,
 )
 from raftd.tasks.projects import ProjectOptions
-
-_Paths = Iterable[str | os.PathLike[str]]
 
 _DEFAULT_OPTIONS = ProjectOptions()
 
@@ -77,7 +72,8 @@ class FileTransfers(ABC):
         """Upload input files and directories for a task.
 
         The task receives copies in its working directory. Files under the current directory keep their relative path,
-        such as ``data/a.csv``. Others keep only their base name: ``/tmp/b.csv`` becomes ``b.csv``.
+        such as ``data/a.csv``. Others keep only their base name: ``/tmp/b.csv`` becomes ``b.csv``, which the
+        command must then use.
 
         The cluster retains the files at least until this client submits a task that uses them, or is closed.
 
@@ -185,6 +181,8 @@ class Uploader:
 
         with track("listing the input files"):
             scans = [await asyncio.to_thread(_scan_input, name, path, options) for name, path in sources]
+        for (_, path), (_, size_bytes) in zip(sources, scans, strict=True):
+            await self._store.check_capacity(size_bytes, str(path))
         with track_batch("uploading", [size_bytes for _, size_bytes in scans], done_sizes):
             async with task_group() as group:
                 for (name, path), (entries, size_bytes) in zip(sources, scans, strict=True):
@@ -334,65 +332,12 @@ def resolve_project(
     path = None if project is None else Path(project)
     if path is not None and not exists(path):
         raise errors.InvalidRequest(f"project {path} does not exist", "a directory or a script")
-    script = _input_name(path) if path is not None and is_file(path) else ""
+    script = input_name(path) if path is not None and is_file(path) else ""
     return ProjectOptions(
         script, select_optional(path, "extra", extras), select_optional(path, "group", groups)
     )
 
 
-def resolve_inputs(paths: _Paths, array: ArrayRange | None = None) -> dict[str, Path]:
-    """Return the local input paths, keyed by their names in the task. Directory names end with ``/``.
-
-    In a job array, a path may contain ``{}`` for the array index. Such a file goes only to the task with that index,
-    and its key comes from `name_for_index`.
-
-    Raises:
-        InvalidRequest: names collide, or a path is a special file such as a named pipe.
-        FileNotFoundError: a file does not exist.
-    """
-    inputs: dict[str, Path] = {}
-    for index, pattern in _expand_paths(paths, array):
-        for path in _expand_glob(pattern):
-            reject_special_file(path)
-            name = _input_name(path) if index is None else name_for_index(index, _input_name(path))
-            existing = inputs.setdefault(name, path)
-            if not existing.samefile(path):
-                raise errors.InvalidRequest(
-                    f"duplicate input file name {name}: {existing} and {path}",
-                    "send a directory that contains both",
-                )
-    return inputs
-
-
-def _expand_paths(paths: _Paths, array: ArrayRange | None) -> Iterator[tuple[int | None, str]]:
-    """Expand placeholders, yielding ``(index, path)`` per array task, or ``(None, path)`` for a shared path."""
-    for path_like in paths:
-        path = os.fspath(path_like)
-        if array is None or not has_placeholder(path, array):
-            yield None, path
-        else:
-            yield from ((index, fill(path, index, array.values_at(index))) for index in array.indexes)
-
-
 def glob_paths(pattern: str) -> list[str]:
     """Return the sorted local paths that match a glob pattern, which may contain ``**``."""
     return expand_pattern(pattern, Path())
-
-
-def _expand_glob(text: str) -> list[Path]:
-    """Return the matches of a glob pattern such as ``*.csv``, or the path itself if it is literal."""
-    if exists(text) or not glob.has_magic(text):
-        return [Path(text)]
-    names = glob_paths(text)
-    if not names:
-        raise FileNotFoundError(2, "no file matches this pattern", text)
-    return [Path(name) for name in names]
-
-
-def _input_name(path: Path) -> str:
-    name = os.path.normpath(path)
-    if os.path.isabs(name) or name.startswith(".."):
-        name = Path(name).resolve().name or "root"
-    if not is_dir(path):
-        return check_name(name)
-    return TASK_DIR if name == "." else check_name(f"{name}/")

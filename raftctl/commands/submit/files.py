@@ -5,8 +5,8 @@ import os
 import re
 import shlex
 import tempfile
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from fnmatch import fnmatchcase
+from collections.abc import Container, Iterable, Mapping
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 
@@ -20,13 +20,18 @@ from raftctl.cli.output import notify
 from raftctl.cli.selectors import create_resolver
 from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.files import check_input_limits, resolve_inputs, resolve_project
+from raftctl.client.blobs.files import check_input_limits, resolve_project
+from raftctl.client.blobs.inputs import resolve_inputs
+from raftctl.client.blobs.projects import list_project_files
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Condition
 from raftctl.client.options.placeholders import find_placeholders, reject_path_traversal
 from raftctl.client.reads.dependencies import DependencyResolver
 from raftctl.client.reads.selectors import ForeignName
 from raftctl.client.submission import Submission, get_array
+from raftctl.commands.submit.command_words import QUOTED
+from raftctl.commands.submit.named_files import MAX_CHECKED_TASKS, find_named_files, iter_commands
+from raftctl.commands.submit.renamed_inputs import check_renamed_inputs, use_staged_names
 from raftctl.commands.submit.retry_hints import find_retry_target
 from raftctl.commands.submit.stdin import reject_input, spool_stdin
 from raftctl.commands.submit.task_options import LocalFiles
@@ -34,16 +39,17 @@ from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError
 from raftd.base.paths import exists, is_dir, lexists
 from raftd.errors import NotFound, UnknownName
-from raftd.spec.file_names import PROJECT, STDIN
+from raftd.spec.file_names import PRIVATE_CWD, PROJECT, STDIN
+from raftd.spec.input_files import group_files
 from raftd.spec.limits import MAX_FILES
 from raftd.spec.placeholders import fill
 from raftd.tasks.files import check_pattern, list_special_files
+from raftd.tasks.projects import ProjectOptions
 
 _PATH_LIKE = re.compile(r"[^:]*[/*?\[{].*|[\d,-]+", re.DOTALL)
 """``--in`` values treated as paths even if they do not exist: ``data/a``, ``*.csv``, ``{}.png``, ``2024-01``."""
 
-_QUOTED = r"""'[^']*'|"(?:\\.|[^"\\])*"|\\."""
-_REDIRECTION = rf"{_QUOTED}|[<>]>|>\|?[ \t]*((?:{_QUOTED}|\{{[^{{}}]*\}}|[^\s;&|<>()])+)"
+_REDIRECTION = rf"{QUOTED}|[<>]>|>\|?[ \t]*((?:{QUOTED}|\{{[^{{}}]*\}}|[^\s;&|<>()])+)"
 """Captures the target of a ``>`` redirection. Quoted strings and ``>>`` are matched only to skip them."""
 
 _STREAMS = ("-", "/dev/stdout", "/dev/stderr")
@@ -57,15 +63,19 @@ async def attach_files(
     """Return the submission with its dependencies resolved, and ``--in``, ``--stdin`` and ``--project`` uploaded.
 
     Raises:
-        UsageError: a file is missing, or the task runs a local program that is not among its inputs.
+        UsageError: a file is missing, or the task would not find one that its command names.
         InvalidRequest: the task cannot run in the requested working directory.
     """
+    if submission.kind == "shell":
+        submission = use_staged_names(submission)
     _check_file_options(submission, local)
     project_options = resolve_project(local.project, local.project_extras, local.project_groups)
     resolver = create_resolver(options, client)
     local_paths, upstream = await _split_inputs(resolver, submission.inputs)
     submission = await resolver.resolve(replace(submission, inputs=tuple(upstream)))
     names = resolve_inputs(local_paths, get_array(submission))
+    if submission.kind == "shell" and local_paths and _has_task_without_files(submission, names):
+        submission = replace(submission, cwd=submission.cwd or PRIVATE_CWD)  # like the tasks that have some
     uploads = dict.fromkeys(names if local.project is None else [*names, PROJECT], "")
     check_input_limits(uploads, get_array(submission))
     submission = replace(UserDefaults(options, client).apply(replace(submission, files=uploads)), files={})
@@ -73,9 +83,13 @@ async def attach_files(
         directory = get_connection(client).runtime_env.resolve_cwd(replace(submission, files=uploads))
         _check_log_files(submission, directory, is_local=get_connection(client).runtime_env.is_local)
         _warn_shared_redirect(options, submission, directory)
-        if not directory and local.project is None:
-            patterns = [text.partition(":")[2] or "*" for text in upstream]
-            _check_program(options, submission.args, [*names, *patterns])
+        if not directory:
+            list_project = partial(_list_project, local.project, project_options)
+            names |= find_named_files(options, submission, names, list_project)
+            check_input_limits({*uploads, *names}, get_array(submission))
+            check_renamed_inputs(
+                names, (word for command in iter_commands(submission) for word in command.words)
+            )
     _warn_special_files(options, names)
     await _warn_failed_sources(options, client, submission)
     if not local.upload:
@@ -98,6 +112,16 @@ async def attach_files(
         async with show_transfers(options):
             files |= await get_connection(client).uploader.upload(names, project_options)
     return replace(submission, files=files)
+
+
+def _has_task_without_files(submission: Submission, names: Iterable[str]) -> bool:
+    """Return whether all of some task's ``--in`` options have expanded to nothing."""
+    array, (shared, by_index) = get_array(submission), group_files(tuple((name, "") for name in names))
+    return not shared and len(by_index) < (array.size if array else 1)
+
+
+def _list_project(project: str | None, options: ProjectOptions) -> Container[str]:
+    return () if project is None else list_project_files(Path(project), options)
 
 
 async def _warn_failed_sources(options: GlobalOptions, client: AsyncClient, submission: Submission) -> None:
@@ -196,10 +220,10 @@ def _warn_shared_redirect(options: GlobalOptions, submission: Submission, direct
 
 
 def _expand_template(template: str, submission: Submission) -> list[str]:
-    """Expand a template for each task, up to 100,000 of them to keep validation fast."""
+    """Expand a template for each task, up to `MAX_CHECKED_TASKS`."""
     if (array := get_array(submission)) is None:
         return [template]
-    indexes = map(array.index_at, range(min(array.size, 100_000)))
+    indexes = map(array.index_at, range(min(array.size, MAX_CHECKED_TASKS)))
     return [fill(template, index, array.values_at(index)) for index in indexes]
 
 
@@ -252,29 +276,3 @@ def _warn_special_files(options: GlobalOptions, inputs: Mapping[str, Path]) -> N
             notify(options, f"note: {sanitize(str(path / name))} was skipped: it is {label}")
         if (omitted := len(skipped) - _MAX_LISTED_FILES) > 0:
             notify(options, f"note: {omitted} more were skipped in {sanitize(str(path))}")
-
-
-def _check_program(options: GlobalOptions, args: Sequence[str], files: Collection[str]) -> None:
-    """Check that local files on the command line are among the task's inputs.
-
-    A missing program raises UsageError; any other missing file is only a warning. `files` holds the input file names
-    and the patterns for upstream outputs.
-    """
-    if list(args[:2]) == ["sh", "-c"]:  # `run 'python train.py'`
-        args = ["sh", *" ".join(args[2:]).split()]
-    for position, arg in enumerate(args):
-        name = os.path.normpath(arg)
-        # Lenient: the argument need not be a file.
-        if os.path.isabs(name) or name.startswith("..") or not os.path.isfile(name):
-            continue
-        if name in files or any(
-            entry == "./" or fnmatchcase(name, entry) or (entry.endswith("/") and name.startswith(entry))
-            for entry in files
-        ):
-            continue
-        if position == 0 and "/" not in arg:
-            continue  # a bare name such as `python` is looked up on PATH, even if a local file matches
-        hint = f"--in {shlex.quote(name)}"
-        if position == 0:
-            raise UsageError(f"{arg} is not an input file, and the task runs in a private directory", hint)
-        notify(options, f"note: the task directory will not contain {sanitize(name)}; to upload it: {hint}")

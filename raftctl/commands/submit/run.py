@@ -142,7 +142,7 @@ async def run(
     stdin = "-" if takes_stdin else files.stdin
     shares_stdin = takes_stdin and may_be_shared(detach=detach)
     files = replace(files, stdin=stdin, stdin_must_be_empty=shares_stdin, into=into, upload=not dry_run)
-    submission = await _build_program_submission(options, client, fields, files, program, args or [])
+    submission, line = await _build_program_submission(options, client, fields, files, program, args or [])
     if (keep_order or tag) and (detach or get_array(submission) is None):
         problem = "cannot be used with -d" if detach else "requires a job array"
         raise UsageError(
@@ -152,7 +152,7 @@ async def run(
     downloader = None if detach else Downloader(options, into, submission)
     printer = ArrayPrinter(options, client, downloader, keep_order=keep_order, tag=tag)
     if dry_run:
-        _print_commands(options, submission, program if looks_unsplit(program) else "")
+        _print_commands(options, submission, line)
     else:
         await _run(submission, printer, stdin)
 
@@ -193,14 +193,15 @@ async def _build_program_submission(
     files: LocalFiles,
     program: str,
     args: list[str],
-) -> Submission:
-    """Build the submission for a program. A quoted command line runs in a shell, as with ssh."""
+) -> tuple[Submission, str]:
+    """Return the submission for a program, and its quoted command line, if any. That runs in a shell, as with ssh."""
     if not looks_unsplit(program):
-        return await build_submission(options, client, fields, files, "shell", [program, *args])
+        return await build_submission(options, client, fields, files, "shell", [program, *args]), ""
     if args:
         hint = suggest_run(options.argv) if guess_argv([program]) else "quote the whole command line"
         raise UsageError(f"program {program!r} not found", hint)
     submission = await build_submission(options, client, fields, files, "shell", ["sh", "-c", program])
     warn_conda_activate(options, program)
     env = {SHELL_VARIABLE: os.environ.get("SHELL", "sh"), **submission.env}
-    return replace(submission, args=build_shell_argv(program, get_array(submission)), env=env)
+    line = submission.args[-1]  # its placeholders may now refer to staged files
+    return replace(submission, args=build_shell_argv(line, get_array(submission)), env=env), line

@@ -224,7 +224,7 @@ class RaftScheduler(ExecutorSystem, TransferSystem, ProgramSystem, StoreSystem, 
             raise RuntimeError(f"only {job.succeeded} of {count} programs succeeded")
 
     def send_file(self, path: Path) -> int:
-        return int(run_raftctl("run", "--in", str(path), "wc", "-c", str(path)).split()[0])
+        return int(run_raftctl("run", "--in", str(path), "wc", "-c", path.name).split()[0])
 
     async def store(self) -> None:
         # The one-hour delay keeps the task from running.

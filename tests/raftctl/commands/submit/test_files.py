@@ -113,7 +113,6 @@ def test_input_placeholder_selects_one_file_per_task(
             "duplicate input file",
         ),
         (("--in", "a 1.csv", "b.csv", "shell", "--", "true"), "b.csv is a file, not a task kind"),
-        (("--in", "b.csv", "shell", "--", "./train.py"), "./train.py is not an input file"),
         (("--in", "b.csv", "--cwd", "/tmp", "shell", "--", "true"), "private directory"),
         (("--out", "../x", "noop"), "invalid output pattern '../x'"),
     ],
@@ -156,20 +155,6 @@ def test_special_files_in_directory_are_skipped(cli: CliRunner, workdir: Path) -
     for number in range(4):
         os.mkfifo(f"data/pipe {number}")
     assert "2 more" in cli("submit", "--in", "data", "noop").err
-
-
-@pytest.mark.ci
-def test_local_file_argument_suggests_in_option(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    result = cli("submit", "shell", "--", "python", "train.py")
-    assert "--in train.py" in result.err
-    assert cli("submit", "--in", "b.csv", "shell", "--", "python", "train.py", "b.csv").err == result.err
-    assert cli("submit", "shell", "--", "sh", "-c", "python train.py | wc").err == result.err
-
-    # If the program itself is missing, the warning becomes an error.
-    result = cli("submit", "shell", "--", "./train.py")
-    assert result.code != 0
-    assert "try: --in train.py" in result.err
-    assert cli("submit", "--cwd", ".", "shell", "--", "./train.py").err == ""
 
 
 @pytest.mark.ci

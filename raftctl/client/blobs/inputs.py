@@ -1,0 +1,83 @@
+"""Maps the paths that a user names as inputs to their names in the task's directory."""
+
+from __future__ import annotations
+
+import glob
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from raftd import errors
+from raftd.base.paths import exists, is_dir
+from raftd.spec.arrays import ArrayRange
+from raftd.spec.file_names import name_for_index
+from raftd.spec.placeholders import fill, has_placeholder
+from raftd.tasks.files import TASK_DIR, check_name, expand_pattern, reject_special_file
+
+_Path = str | os.PathLike[str]
+
+
+def resolve_inputs(paths: Iterable[_Path], array: ArrayRange | None = None) -> dict[str, Path]:
+    """Return the local input paths, keyed by their names in the task. Directory names end with ``/``.
+
+    In a job array, a path may contain ``{}`` for the array index. Such a file goes only to the task with that index,
+    and its key comes from `name_for_index`. A path that expands to nothing names no file.
+
+    Raises:
+        InvalidRequest: names collide, or a path is a special file such as a named pipe.
+        FileNotFoundError: a file does not exist.
+    """
+    inputs: dict[str, Path] = {}
+    for index, pattern in _expand_paths(paths, array):
+        for path in _expand_glob(pattern):
+            reject_special_file(path)
+            name = input_name(path) if index is None else name_for_index(index, input_name(path))
+            existing = inputs.setdefault(name, path)
+            if not existing.samefile(path):
+                raise errors.InvalidRequest(
+                    f"duplicate input file name {name}: {existing} and {path}",
+                    "send a directory that contains both",
+                )
+    return inputs
+
+
+def _expand_paths(paths: Iterable[_Path], array: ArrayRange | None) -> Iterator[tuple[int | None, str]]:
+    """Expand placeholders, yielding ``(index, path)`` per array task, or ``(None, path)`` for a shared path."""
+    for path in filter(None, map(os.fspath, paths)):
+        if array is None or not has_placeholder(path, array):
+            yield None, path
+            continue
+        for index in array.indexes:
+            values = array.values_at(index)
+            text = fill(path, index, values)
+            # The directory of an empty value is `.`, which would upload everything.
+            if text and (text != os.curdir or fill(path.replace("//}", "}"), index, values)):
+                yield index, text
+
+
+def _expand_glob(text: str) -> list[Path]:
+    """Return the matches of a glob pattern such as ``*.csv``, or the path itself if it is literal."""
+    if exists(text) or not glob.has_magic(text):
+        return [Path(text)]
+    names = expand_pattern(text, Path())
+    if not names:
+        raise FileNotFoundError(2, "no file matches this pattern", text)
+    return [Path(name) for name in names]
+
+
+def is_renamed(path: _Path) -> bool:
+    """Return whether an input arrives under its `base_name`, because its path starts with ``/`` or ``..``."""
+    return os.path.normpath(path).partition("/")[0] in ("", os.pardir)
+
+
+def base_name(path: _Path) -> str:
+    """Return the last component as it was typed, even if that is a symlink."""
+    return os.path.basename(os.path.abspath(path)) or "root"
+
+
+def input_name(path: Path) -> str:
+    """Return the name of a file or directory in the task. Raises InvalidArguments if it is not valid there."""
+    name = base_name(path) if is_renamed(path) else os.path.normpath(path)
+    if not is_dir(path):
+        return check_name(name)
+    return TASK_DIR if name == "." else check_name(f"{name}/")

@@ -1,0 +1,71 @@
+"""Splits a program's arguments into the words that could name files, including those in a quoted command line."""
+
+import glob
+import os
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from raftd.spec.shells import SHELLS
+
+QUOTED = r"""'[^']*'|"(?:\\.|[^"\\])*"|\\."""
+
+_TOKEN = rf"(?s)#[^\n]*|(?P<word>(?:{QUOTED}|\{{[^\s{{}}][^{{}};]*\}}|[^\s;&|<>()`])+)|>[>|&]|<>|[\S\n]"
+"""Matches a comment, a word or an operator. A placeholder may contain spaces."""
+
+_SEPARATORS = ";&|(`\n"
+
+_FILE_PATTERN = r"[^-].*(\w/.*|\.\w+)"
+"""A quoted glob that a program probably expands itself: ``*.csv`` or ``data/*``, but not the regex ``.*``."""
+
+
+class Word(NamedTuple):
+    """A word without its quotes.
+
+    Attributes:
+        is_glob: whether it stands for the files that it matches.
+        is_program: whether it is the first word of a command.
+    """
+
+    text: str
+    is_glob: bool = False
+    is_program: bool = False
+
+
+def split_command(args: Sequence[str]) -> list[Word]:
+    """Return a command's words, without the files that it overwrites with ``>`` before it reads them."""
+    words = (_make_word(arg, "", is_program=position == 0) for position, arg in enumerate(args))
+    return list(dict.fromkeys(_split_scripts(words)))
+
+
+def _make_word(text: str, unquoted: str, *, is_program: bool) -> Word:
+    is_glob = glob.has_magic(unquoted) or (glob.has_magic(text) and bool(re.fullmatch(_FILE_PATTERN, text)))
+    return Word(text, is_glob, is_program)
+
+
+def _split_scripts(words: Iterable[Word]) -> Iterator[Word]:
+    """Replace the operand of ``sh -c`` with its words."""
+    has_shell, previous = False, ""
+    for word in words:
+        if has_shell and re.fullmatch(r"-[a-z]*c", previous):
+            yield from _split_scripts(_split_line(word.text))
+        else:
+            yield word
+        has_shell, previous = has_shell or os.path.basename(word.text) in SHELLS, word.text
+
+
+def _split_line(line: str) -> Iterator[Word]:
+    overwritten: set[str] = set()
+    operator = ";"
+    for token in re.finditer(_TOKEN, line):
+        if token["word"] is None:
+            operator = token[0]
+            continue
+        text = re.sub(QUOTED, lambda match: match[0][1:-1] if match[0][0] != "\\" else match[0][1], token[0])
+        if operator in (">", ">|", ">&"):
+            overwritten.add(text)
+        elif '"' in token[0] and re.search(r"\$\(|`", text):  # "$(cat a.txt)"
+            yield from _split_line(text)
+        elif text not in overwritten:
+            yield _make_word(text, re.sub(QUOTED, "", token[0]), is_program=operator in _SEPARATORS)
+        operator = " "
