@@ -13,6 +13,7 @@ from raftctl.base.failures import attach_filename
 from raftctl.cli import interrupts
 from raftctl.errors import CliError, UsageError
 from raftd.base.paths import is_file
+from raftd.base.text_files import SAVE_AS_UTF8, decode_text
 from raftd.errors import ExitCode
 
 MAX_STREAM_BYTES = 64 * 1024 * 1024
@@ -24,26 +25,26 @@ MIN_FREE_BYTES = 1 << 30
 _CHUNK_BYTES = 1024 * 1024
 
 
+class InputTooLarge(UsageError):
+    """An input exceeds the caller's limit."""
+
+
 def read_file(path: Path, timeout_s: float | None = None, *, max_bytes: int | None = None) -> bytes:
     """Read a regular file, pipe or device.
 
     Raises:
-        UsageError: a regular file exceeds `max_bytes`, or a stream exceeds `MAX_STREAM_BYTES`.
+        InputTooLarge: it exceeds `max_bytes`.
+        UsageError: a stream exceeds `MAX_STREAM_BYTES`.
         CliError: a stream did not reach EOF within `timeout_s`.
         OSError: the read failed. The error includes the file name.
     """
     with attach_filename(path), interrupts.interruptible():  # opening a named pipe blocks
         if is_file(path):
             if max_bytes is not None and path.stat().st_size > max_bytes:
-                raise UsageError(f"{path} exceeds {max_bytes >> 20} MiB")
+                raise InputTooLarge(f"{path} exceeds {max_bytes >> 20} MiB")
             return path.read_bytes()
         with path.open("rb") as stream:
-            return _read_bounded(stream, str(path), timeout_s)
-
-
-def read_stdin(timeout_s: float | None = None) -> bytes:
-    """Read stdin to EOF. Raises like `read_file`."""
-    return _read_bounded(sys.stdin.buffer, "standard input", timeout_s)
+            return _read_bounded(stream, str(path), timeout_s, max_bytes)
 
 
 def iter_chunks(stream: BinaryIO, timeout_s: float | None = None) -> Iterator[bytes]:
@@ -82,13 +83,30 @@ def read_prefix(chunks: Iterator[bytes], size_bytes: int) -> bytes:
     return bytes(data)
 
 
-def _read_bounded(stream: BinaryIO, name: str, timeout_s: float | None) -> bytes:
-    data = read_prefix(iter_chunks(stream, timeout_s), MAX_STREAM_BYTES)
+def _read_bounded(stream: BinaryIO, name: str, timeout_s: float | None, max_bytes: int | None) -> bytes:
+    data = read_prefix(iter_chunks(stream, timeout_s), min(max_bytes or MAX_STREAM_BYTES, MAX_STREAM_BYTES))
+    if max_bytes is not None and len(data) > max_bytes:
+        raise InputTooLarge(f"{name} exceeds {max_bytes >> 20} MiB")
     if len(data) > MAX_STREAM_BYTES:
         raise UsageError(f"{name} exceeds {MAX_STREAM_BYTES >> 20} MiB", "write it to a file first")
     return data
 
 
 def read_input(path: str, timeout_s: float | None = None, *, max_bytes: int | None = None) -> bytes:
-    """Return the contents of a file, or of standard input for ``-``."""
-    return read_stdin(timeout_s) if path == "-" else read_file(Path(path), timeout_s, max_bytes=max_bytes)
+    """Return the contents of a file, or of standard input for ``-``. Raises like `read_file`."""
+    if path == "-":
+        return _read_bounded(sys.stdin.buffer, name_input(path), timeout_s, max_bytes)
+    return read_file(Path(path), timeout_s, max_bytes=max_bytes)
+
+
+def name_input(path: str) -> str:
+    """Return what messages call the argument of `read_input`."""
+    return "standard input" if path == "-" else path
+
+
+def decode_input(data: bytes, name: str) -> str:
+    """Call `decode_text`. Raises UsageError if the input is corrupt."""
+    try:
+        return decode_text(data)
+    except ValueError as error:
+        raise UsageError(f"{name} is corrupt: {error}", SAVE_AS_UTF8) from None

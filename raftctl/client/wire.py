@@ -26,6 +26,7 @@ from raftctl.client.options.placeholders import (
     validate_separators,
     validate_templates,
 )
+from raftctl.client.options.value_checks import reject_empty_paths, validate_size
 from raftctl.client.process.edition import current_edition
 from raftctl.client.submission import OPTIONS, Graph, Submission, get_array
 from raftd.base import cron
@@ -149,6 +150,9 @@ def encode_submission(submission: Submission, *, is_local: bool = True) -> pb.Su
 def validate_submission(submission: Submission, *, is_local: bool = True) -> None:
     """Raise InvalidRequest for a name or placeholder that the cluster would accept, but that is probably a mistake."""
     array, name = get_array(submission), submission.name
+    if submission.each:
+        validate_size(submission.each)
+        reject_empty_paths((*submission.args, *path_templates(submission)), submission.each)
     if name:
         validate_name(name, array)
     if not submission.literal_braces:

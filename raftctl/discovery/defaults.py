@@ -25,6 +25,7 @@ from raftd.base.bounded_read import decode, read_small
 from raftd.base.durability import make_directories
 from raftd.base.paths import exists
 from raftd.base.replacing import replacing
+from raftd.base.text_files import decode_text
 from raftd.errors import InvalidRequest
 
 SETTING_NAMES = ("cluster", "output", "timeout")
@@ -101,7 +102,7 @@ def read_file() -> Mapping[str, Any]:
 def write_setting(name: str, value: str) -> None:
     """Update a setting in the file, preserving comments and other lines. An empty value removes it."""
     path = Path(os.path.realpath(config_file()))  # write through a symlink
-    lines = path.read_text(encoding="utf-8").splitlines() if read_file() or exists(path) else []
+    lines = decode_text(read_small(path)).splitlines() if read_file() or exists(path) else []
     new_lines = [line for line in lines if not re.match(rf"\s*{name}\s*=", line)]
     if value:
         first_table = next(

@@ -21,6 +21,7 @@ from raftctl.discovery.target import (
     validate_cluster_name,
 )
 from raftd.base.bounded_read import read_small
+from raftd.base.text_files import split_list
 from raftd.errors import InvalidRequest, RaftdError
 from raftd.security import join_file
 
@@ -68,8 +69,7 @@ def locate(target: Target) -> Endpoints:
     if target.is_local:
         return load_endpoints(resolve_cluster(target.cluster))
     target = target.resolve()
-    nodes = (target.addresses or "").split(",")
-    addresses = tuple(_validate_address(node.strip()) for node in nodes if node.strip())
+    addresses = tuple(_validate_address(node) for node in split_list(target.addresses or "") if node)
     if not addresses and target.join_file is None:
         raise InvalidRequest("the address is empty", "127.0.0.1:4001,127.0.0.1:4002", parameter="address")
     if target.join_file is not None:

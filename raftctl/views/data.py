@@ -115,6 +115,9 @@ CSV_COLUMNS = (
 )  # fmt: skip
 """The fixed ``-o csv`` columns, followed by sweep values. Only the totals include earlier attempts."""
 
+RESULT_COLUMNS = ("task_id", "state", "result")
+"""The fixed columns of ``result -o csv``. Sweep values follow the first."""
+
 
 def dump_csv_row(task: m.Task) -> Data:
     """Return a task's row for ``task list -o csv``."""

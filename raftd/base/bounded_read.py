@@ -11,6 +11,8 @@ from typing import BinaryIO, TypeVar
 
 import msgspec
 
+from raftd.base.text_files import decode_text, validate_text
+
 T = TypeVar("T")
 
 MAX_BYTES = 16 * 1024 * 1024
@@ -55,7 +57,7 @@ def decode(data: bytes, expected: type[T], *, toml: bool = False, strict: bool =
             return msgspec.json.decode(data, type=expected, strict=strict)
         if len(data) > MAX_TOML_BYTES or data.count(b".") > MAX_TOML_DOTS:
             raise ValueError(f"file exceeds {MAX_TOML_BYTES >> 10} KiB or {MAX_TOML_DOTS} dots")
-        document = tomllib.loads(data.decode())
+        document = tomllib.loads(validate_text(decode_text(data)))
         repr(document)  # fail early: errors quote values, and Python cannot print a 5,000-digit integer
         return msgspec.convert(document, expected, strict=strict)
     except RecursionError:

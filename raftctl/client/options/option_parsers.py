@@ -4,7 +4,6 @@ Each parser accepts the command-line string, the equivalent native values, and i
 without naming the option, because each front end spells that differently.
 """
 
-import csv
 import json
 import os
 import re
@@ -17,6 +16,7 @@ from typing import Any
 
 from raftctl.base.arguments import to_ms
 from raftctl.client.models import Condition, Dependency
+from raftctl.client.options.value_lists import MAX_LISTED_VALUES, GlobExpander, split_values
 from raftd.base.durations import MAX_MS, parse_duration_ms
 from raftd.errors import ConfigError, InvalidRequest, OptionTypeError
 from raftd.spec.arrays import ArrayRange
@@ -25,17 +25,10 @@ from raftd.spec.records import Backoff
 from raftd.spec.resources import new_resources
 
 _MAX_COUNT = (1 << 32) - 1
-_MAX_LISTED_VALUES = 1_000_000
-"""Bounds the client's memory use for index lists and ranges such as ``1..10``. The cluster's own limit is lower."""
 
 _INDEXES_PATTERN = r"(?a)(\d{1,18})(?:-(\d{1,18})(?::0*([1-9]\d{0,17}))?)?"
-_RANGE_PATTERN = r"(?a)(\d{1,18})\.\.(\d{1,18})(?:\.\.(\d{1,18}))?"
-_CSV_FIELD_PATTERN = r'("(?:[^"]|"")*"|[^,]*),'
 _CONDITION_SEPARATOR = "|".join(f"(?<=:{condition})," for condition in Condition)
 _ARRAY_HINT = "0-63, 4,8,15 or 1-9:2"
-
-GlobExpander = Callable[[str], Sequence[str]]
-"""Returns the files that match a sweep value, or nothing if it is not a pattern."""
 
 
 def _type_error(expected: str, value: object, hint: str = "") -> OptionTypeError:
@@ -95,11 +88,23 @@ def _to_number(value: Any, number_type: type, accepted_type: type, expected: str
         raise InvalidRequest(f"invalid value {value!r:.80}: expected {expected}") from None
 
 
+def _as_integer(value: object) -> object:
+    """Convert a whole float, as pandas and spreadsheets write integers to JSON. Return anything else unchanged."""
+    return int(value) if isinstance(value, float) and value.is_integer() else value
+
+
+def _to_integer(value: object) -> int:
+    if isinstance(value := _as_integer(value), float):
+        raise OptionTypeError(f"expected an integer, got {value}")
+    number: int = _to_number(value, int, Integral, "an integer")
+    return number
+
+
 def integer(minimum: int, maximum: int = _MAX_COUNT) -> Callable[[object], int]:
     """Return a parser for integers in an inclusive range."""
 
     def parse(value: object) -> int:
-        number: int = value if type(value) is int else _to_number(value, int, Integral, "an integer")
+        number = value if type(value) is int else _to_integer(value)
         if not minimum <= number <= maximum:
             raise InvalidRequest(f"invalid value {number}: expected {minimum} to {maximum}")
         return number
@@ -237,7 +242,7 @@ def parse_limits(value: object) -> dict[str, int]:
     """Parse concurrency limits such as ``db=2``."""
     limits: dict[str, int] = {}
     for name, item in _parse_pairs(value):
-        count = _to_number(item, int, Integral, "an integer")
+        count = _to_integer(item)
         if limits.setdefault(name, count) != count:
             raise InvalidRequest(f"limit {name!r} has two values", "remove one")
     new_resources("", 0, limits)  # raises InvalidRequest
@@ -284,7 +289,7 @@ def parse_array(value: Any) -> ArrayRange:
     if isinstance(value, range):
         return _join_ranges([value])
     if _is_list(value):
-        return _join_ranges([_parse_indexes(_format_scalar(item)) for item in value])
+        return _join_ranges([_parse_indexes(_format_scalar(_as_integer(item))) for item in value])
     if not isinstance(value, str):  # a number could be an index or a count
         raise _type_error("a range or list of indexes", value, '"0-2" or [0, 1, 2] for three tasks')
     indexes, percent, limit = value.partition("%")
@@ -308,8 +313,8 @@ def _join_ranges(ranges: Sequence[range], max_running: int = 0) -> ArrayRange:
     first, *rest = ranges
     if not rest and first.step == 1:  # takes little memory, so leave the size check to the cluster
         return ArrayRange(first[0], first[-1], max_running=max_running)
-    if sum(map(len, ranges)) > _MAX_LISTED_VALUES:
-        raise InvalidRequest(f"the array has more than {_MAX_LISTED_VALUES} indexes", "submit it in parts")
+    if sum(map(len, ranges)) > MAX_LISTED_VALUES:
+        raise InvalidRequest(f"the array has more than {MAX_LISTED_VALUES} indexes", "submit it in parts")
     return ArrayRange.of(chain.from_iterable(ranges), max_running=max_running)
 
 
@@ -358,7 +363,7 @@ def _transpose(rows: Sequence[Any]) -> dict[str, Sequence[str]]:
 
 def _parse_column(name: str, values: Any) -> Sequence[str]:
     if isinstance(values, str):
-        return _split_values(name, values, _reject_glob)
+        return split_values(name, values, _reject_glob)
     if not _is_list(values):
         raise _type_error(f"a list of values for {{{name}}}", values)
     return [_format_sweep_value(value) for value in values]
@@ -377,43 +382,8 @@ def _reject_glob(pattern: str) -> Sequence[str]:
 
 
 def split_parameter(text: str, expand_glob: GlobExpander = _reject_glob) -> tuple[str, Sequence[str]]:
-    """Split ``lr=0.1,0.01`` into a parameter name and its values.
-
-    ``1..10`` expands to an inclusive range, and ``001..100`` to a zero-padded one. Double quotes, as in CSV, make
-    commas, ranges and globs literal.
-    """
+    """Split ``lr=0.1,0.01`` into a parameter name and its values. See `split_values`."""
     name, equals, values = text.partition("=")
     if not equals or not re.fullmatch(r"\w[\w.-]*", name):
         raise InvalidRequest(f"invalid parameter {text!r}: expected NAME=A,B,C", "lr=0.1,0.01")
-    return name, _split_values(name, values, expand_glob)
-
-
-def _split_values(name: str, text: str, expand_glob: GlobExpander) -> list[str]:
-    if not text:
-        raise InvalidRequest(f"parameter {name} has no values", f"{name}=A,B,C")
-    try:
-        [fields] = csv.reader([text], strict=True)
-    except csv.Error as error:
-        raise InvalidRequest(f"{name}={text}: {error}", f"""quote commas: '{name}="A,B",C'""") from None
-    values = []
-    for field, source in zip(fields, re.findall(_CSV_FIELD_PATTERN, f"{text},"), strict=False):
-        if source.startswith('"'):
-            values.append(field)
-        else:
-            values += expand_glob(field) or _expand_range(field)
-    return values
-
-
-def _expand_range(value: str) -> Sequence[str]:
-    """Expand a range such as ``1..10`` or ``16..64..16``, as Bash does. Any other value expands to itself."""
-    match = re.fullmatch(_RANGE_PATTERN, value)
-    if match is None:
-        return (value,)
-    first, last, step = int(match[1]), int(match[2]), int(match[3] or 1) or 1
-    if not first <= last < first + _MAX_LISTED_VALUES * step:
-        raise InvalidRequest(
-            f"invalid range {value}: expected 1 to {_MAX_LISTED_VALUES} ascending numbers, as in 1..10"
-        )
-    padded = any(len(bound) > 1 and bound.startswith("0") for bound in match.group(1, 2))
-    width = max(len(match[1]), len(match[2])) if padded else 0
-    return [f"{number:0{width}}" for number in range(first, last + 1, step)]
+    return name, split_values(name, values, expand_glob)

@@ -34,6 +34,7 @@ from raftctl.discovery.find import resolve_cluster
 from raftctl.discovery.target import Target, find_override_variable, is_path, selected_cluster
 from raftctl.errors import CliError, UsageError
 from raftd import __version__
+from raftd.base.text_files import split_list
 from raftd.errors import ExitCode
 from raftd.security import join_file
 from raftd.tasks import render
@@ -199,7 +200,7 @@ def _parse_host_options(members: str | None, workers: str | None) -> tuple[NodeR
         return ()
     from raftctl.cluster.hosts import parse_hosts  # slow to import
 
-    return tuple(parse_hosts(members.split(","), workers.split(",") if workers else ()))
+    return tuple(parse_hosts(split_list(members), split_list(workers) if workers else ()))
 
 
 app.command()(join_files.prepare)

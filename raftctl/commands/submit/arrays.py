@@ -2,27 +2,23 @@
 
 import glob
 import os
-import re
 from collections.abc import Iterable, Sequence
 from functools import partial
 
 from raftctl.base.hints import prog
-from raftctl.base.text import pluralize
-from raftctl.cli.input_files import read_input
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.client.blobs.files import glob_paths
 from raftctl.client.options.option_parsers import split_parameter
 from raftctl.client.options.placeholders import reject_placeholders, validate_templates
+from raftctl.client.options.value_checks import reject_empty_paths
 from raftctl.client.submission import Submission, option_errors
 from raftctl.client.wire import path_templates
 from raftctl.commands.submit.csv_rows import read_table
 from raftctl.commands.submit.task_options import LocalFiles
+from raftctl.commands.submit.value_files import read_lines
 from raftctl.errors import UsageError
 from raftd.spec.arrays import ArrayRange
-
-_BYTE_ORDER_MARK = b"\xef\xbb\xbf"
-_RANGE_LIKE_PATTERN = r"-?\d[\d.e-]*\.\.-?\d[\d.e:-]*"
 
 
 def read_sweep(
@@ -39,14 +35,11 @@ def read_sweep(
     args, paths = submission.args, (*path_templates(submission), files.into)
     values: dict[str, Sequence[str]] = {}
     if files.each_line is not None:
-        values[""] = _read_lines(options, files)
+        values[""] = read_lines(options, files.each_line, null=files.null)
     elif files.null:
         raise UsageError("--null requires --each-line", f"find . -print0 | {prog()} run -0 --each-line - ...")
     for text in parameters:
         name, column = parse_each(text)
-        for value in text.partition("=")[2].split(","):  # a quoted value keeps its quotes here
-            if re.fullmatch(_RANGE_LIKE_PATTERN, value) and value in column:
-                notify(options, f"note: {value} is one literal value; a range is like 1..10 or 16..64..16")
         if name in values:
             raise UsageError(f"--each {name} is given twice", f"--each {name}=A,B,C")
         values[name] = column
@@ -61,7 +54,10 @@ def read_sweep(
         if files.into or header:
             names = (*header, *values)
             validate_templates(args, paths, names, env=submission.env, inherit_env=submission.inherit_env)
-    return ArrayRange.each(values, zipped=table) if values else None
+    sweep = ArrayRange.each(values, zipped=table) if values else None
+    if sweep is not None and files.into:
+        reject_empty_paths([files.into], sweep)
+    return sweep
 
 
 def parse_each(text: str) -> tuple[str, Sequence[str]]:
@@ -80,32 +76,6 @@ def _expand_glob(name: str, pattern: str) -> list[str]:
             f"""for a literal value: --each '{name}="{pattern}"'""",
         )
     return [f"./{name}" if name[0] == "-" else name for name in paths]  # must not parse as an option
-
-
-def _read_lines(options: GlobalOptions, files: LocalFiles) -> Sequence[str]:
-    path = files.each_line or ""
-    lines, empty_count = split_lines(read_input(path, options.explicit_timeout_s), null=files.null)
-    if not lines:
-        raise UsageError(f"--each-line: {'standard input' if path == '-' else path} has no lines")
-    if not files.null and any("\r" in line for line in lines):
-        notify(options, "note: --each-line values contain carriage returns; only a newline ends a line")
-    if empty_count:
-        notify(options, f"note: skipped {pluralize(empty_count, 'empty line')}")
-    return lines
-
-
-def split_lines(data: bytes, *, null: bool = False) -> tuple[list[str], int]:
-    """Return the non-empty lines, without terminators, and the number of empty lines skipped.
-
-    With `null`, lines are NUL-terminated, as from ``find -print0``, and may contain any other byte.
-    """
-    parts = data.split(b"\0") if null else data.removeprefix(_BYTE_ORDER_MARK).split(b"\n")
-    if not parts[-1]:
-        parts.pop()  # trailing terminator
-    if not null:
-        parts = [part.removesuffix(b"\r") for part in parts]
-    lines = [os.fsdecode(part) for part in parts if part]
-    return lines, len(parts) - len(lines)
 
 
 def warn_index_mistakes(options: GlobalOptions, submission: Submission, array: str) -> None:

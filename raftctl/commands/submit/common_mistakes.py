@@ -38,6 +38,7 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
             f"cluster {cluster!r} not found (-c means --cluster)", f"{prog()} run --cpus {cluster} PROGRAM"
         )
     program = args[0] if kind == "shell" and args else kind
+    _reject_split_values(options.argv, program)
     if is_assignment(program):
         raise UsageError(f"{program} is a variable assignment, not a program", suggest_run(options.argv))
     if is_command_line(program):
@@ -50,6 +51,18 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
             raise UsageError(
                 f"a task cannot open {match[1]}, a process substitution in your shell",
                 f"quote the whole command line: {prog()} run 'diff <(sort a) <(sort b)'",
+            )
+
+
+def _reject_split_values(argv: Sequence[str], program: str) -> None:
+    """Reject ``--each n={1..3}`` and ``--each n=$(seq 3)``, where the shell has made the second value the program."""
+    for option, parameter, following in zip(argv, argv[1:], argv[2:], strict=False):
+        name = parameter.partition("=")[0]
+        is_value = program.startswith(f"{name}=") or re.fullmatch(r"[\d.]+(e-?\d+)?,?", program)
+        if option == "--each" and following == program and is_value:
+            raise UsageError(
+                f"your shell split the values of --each {name} into several arguments",
+                f"commas without spaces or braces: --each {name}=1,2,3 or --each {name}=1..3",
             )
 
 

@@ -10,11 +10,12 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from raftctl.cli.input_files import read_input
+from raftctl.cli.input_files import decode_input, name_input, read_input
 from raftctl.client.reads.dependencies import DependencyResolver
 from raftctl.client.submission import OPTIONS, Graph, Submission, reject_unknown
 from raftctl.client.wire import validate_submission
 from raftctl.errors import CliError, UsageError
+from raftd.base.text_files import validate_text
 from raftd.errors import InvalidRequest, NotFound
 
 _EXAMPLE = '{"kind": "sleep", "args": ["1"], "retries": 2}'
@@ -41,7 +42,7 @@ async def load_submissions(
         UsageError: the file is not valid JSON, or has an unknown key or an invalid value.
         CliError: it refers to an unknown task or job.
     """
-    name = "standard input" if path == "-" else path
+    name = name_input(path)
     documents = _parse_documents(read_input(path, timeout_s, max_bytes=_MAX_FILE_BYTES), name)
     if len(documents) == 1 and isinstance(documents[0], dict) and "tasks" in documents[0]:
         return await _parse_graph(documents[0], name, resolver)
@@ -58,25 +59,40 @@ async def load_submissions(
 
 def _parse_documents(data: bytes, name: str) -> list[Any]:
     """Parse concatenated JSON documents."""
-    decoder = json.JSONDecoder(parse_float=_JsonFloat, parse_constant=_JsonFloat)
+    decoder = json.JSONDecoder(
+        parse_float=_JsonFloat, parse_constant=_JsonFloat, object_pairs_hook=_build_object
+    )
+    try:
+        text = validate_text(decode_input(data, name))
+    except ValueError as error:
+        raise UsageError(f"{name}: {error}") from None
     documents, end = [], 0
     try:
-        text = data.decode()
         while start := _NON_WHITESPACE.search(text, end):
             document, end = decoder.raw_decode(text, start.start())
             documents.append(document)
-    except UnicodeDecodeError as error:
-        raise UsageError(f"{name} is not UTF-8 text: byte {error.start + 1} is invalid") from None
+    except KeyError as error:
+        raise UsageError(f"{name} repeats the key {error} in one object", "remove or rename one") from None
     except RecursionError:
         raise UsageError(f"{name} is nested too deeply") from None
     except json.JSONDecodeError as error:
         raise UsageError(
-            f"{name} is not valid JSON: {error.msg} in line {error.lineno}",
+            f"{name} is not valid JSON: {error.msg} in line {error.lineno}, at {text[error.pos :][:20]!r}",
             f"one submission like {_EXAMPLE}, a list of them, or one per line",
         ) from None
     except ValueError:
         raise UsageError(f"{name} contains a number with too many digits") from None
     return documents
+
+
+def _build_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Return a JSON object. Raises KeyError for a repeated key, of which ``json`` would keep only the last."""
+    document = {}
+    for key, value in pairs:
+        if key in document:
+            raise KeyError(key)
+        document[key] = value
+    return document
 
 
 @contextmanager
@@ -90,18 +106,19 @@ def _error_context(location: str) -> Iterator[None]:
 
 
 def _validate_object(document: object, valid_keys: Collection[str]) -> dict[str, Any]:
+    """Return an object's options. One that is ``null`` is absent."""
     if not isinstance(document, dict):
         raise UsageError(f"expected object, got {type(document).__name__}", f"a task such as {_EXAMPLE}")
     reject_unknown(document, valid_keys, "key")
     if document.get("request_id") == "":  # usually an unset variable, and it would disable deduplication
         raise UsageError("the value is empty", "omit it, or pass a value", parameter="request_id")
-    return document
+    return {key: value for key, value in document.items() if value is not None}
 
 
 async def _parse_graph(document: dict[str, Any], name: str, resolver: DependencyResolver) -> Graph:
     with _error_context(name):
-        _validate_object(document, Graph.__struct_fields__)
-        documents = _index_tasks(document.pop("tasks"))
+        document = _validate_object(document, Graph.__struct_fields__)
+        documents = _index_tasks(document.pop("tasks", None))
     tasks = {}
     for key, task in documents.items():
         with _error_context(f"{name}, task {key!r}"):

@@ -1,8 +1,7 @@
 """Filtering and output for ``raftctl task list``."""
 
-import csv
-import io
 import re
+import sys
 from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Annotated
@@ -10,6 +9,7 @@ from typing import Annotated
 import typer
 
 from raftctl import views
+from raftctl.base.csv_cells import format_cell
 from raftctl.base.identifiers import is_job, parse_id
 from raftctl.base.text import sanitize, to_json
 from raftctl.cli import output
@@ -107,16 +107,14 @@ async def print_task_data(options: GlobalOptions, tasks: AsyncIterator[Task]) ->
 def print_csv(rows: Sequence[dict[str, object]], columns: Iterable[str]) -> None:
     """Print a header and the rows. `columns` may repeat names, and a row may lack some."""
     names = list(dict.fromkeys(columns))
-    buffer = io.StringIO()
-    writer = csv.writer(buffer, lineterminator="\n")
-    for cells in (names, *(map(row.get, names) for row in rows)):
-        writer.writerow(_escape_cell(cell) if isinstance(cell, str) else cell for cell in cells)
-    output.write_data(buffer.getvalue())
-
-
-def _escape_cell(cell: str) -> str:
-    """Escape terminal control characters, except tabs and newlines, which CSV allows."""
-    return re.sub(r"[^\t\n]+", lambda match: sanitize(match[0]), from_utf8(cell))
+    lines = [
+        ",".join("" if cell is None else format_cell(from_utf8(str(cell))) for cell in cells) + "\n"
+        for cells in (names, *(map(row.get, names) for row in rows))
+    ]
+    if sys.stdout.isatty():  # escape control characters, except tabs and newlines
+        output.write_data(re.sub(r"[^\t\n]+", lambda match: sanitize(match[0]), "".join(lines)))
+    else:
+        output.write_output("".join(lines).encode(errors="surrogateescape"))
 
 
 async def print_task_table(options: GlobalOptions, client: AsyncClient, query: TaskQuery, limit: int) -> None:

@@ -36,7 +36,6 @@ from raftd.base.durability import sync_in_place
 from raftd.errors import DataLost, TaskFailed
 from raftd.tasks.render.frame import TileRect
 
-_FIXED_COLUMNS = ("task_id", "state", "result")
 _NO_RESULT = "no result, because only successful tasks have one"
 _IMAGE_SUFFIX = (
     r"\.(a?png|avif|bmp|exr|gif|hdr|hei[cf]|ico|jfif|jp2|jpe?g|jxl|p[abfgnp]m|psd|rgbe|svg|tga|tiff?|webp)"
@@ -116,7 +115,7 @@ async def print_table(client: AsyncClient, task_ids: Sequence[str], tasks: Seque
     rows: dict[str, dict[str, object]] = {task_id: {"task_id": task_id} for task_id in task_ids}
     parameters: dict[str, object] = {}
     for task in tasks:
-        cells = views.data.dump_value_cells(task, _FIXED_COLUMNS)
+        cells = views.data.dump_value_cells(task, views.data.RESULT_COLUMNS)
         if not cells and task.array_index is not None:
             cells = {"{}": task.array_index}
         parameters |= cells
@@ -133,31 +132,26 @@ async def print_table(client: AsyncClient, task_ids: Sequence[str], tasks: Seque
     async for task, content in read_each([task for task in tasks if task.state is TaskState.SUCCEEDED], read):
         if isinstance(content, DataLost):
             lost[task.task_id] = content
-        elif (text := _decode_text(content)) is None:
+        elif _is_binary(content):
             binary.append(task)
         else:
-            rows[task.task_id]["result"] = text.removesuffix("\n")
+            rows[task.task_id]["result"] = re.sub(rb"\r?\n\Z", b"", content).decode(errors="surrogateescape")
     with interrupts.interruptible():
-        print_csv(list(rows.values()), ["task_id", *parameters, *_FIXED_COLUMNS])
+        print_csv(list(rows.values()), ["task_id", *parameters, *views.data.RESULT_COLUMNS])
         sys.stdout.flush()  # before the warnings
-    if binary:
-        subject = format_subject([task.task_id for task in binary])
-        output.print_error(
-            f"warning: {subject} an empty cell for a binary result\ntry: {_suggest_binary(binary[0])}"
-        )
     if lost:
         output.print_error(f"warning: {format_subject(list(lost))} an empty cell for an incomplete result")
     _raise_if_unfinished(tasks)
     if lost:
         raise next(iter(lost.values()))
+    if binary:
+        subject = format_subject([task.task_id for task in binary])
+        raise CliError(f"{subject} a binary result, which a table cannot hold", _suggest_binary(binary[0]))
     _raise_if_failed(tasks, _NO_RESULT)
 
 
-def _decode_text(content: bytes) -> str | None:
-    try:
-        return None if b"\0" in content else content.decode()
-    except UnicodeDecodeError:
-        return None
+def _is_binary(content: bytes) -> bool:
+    return b"\0" in content or content.startswith(pickle.PROTO)
 
 
 def _suggest_binary(task: Task) -> str:
@@ -165,7 +159,7 @@ def _suggest_binary(task: Task) -> str:
 
 
 def _print_tagged(task: Task, content: bytes) -> None:
-    if b"\0" in content or content.startswith(pickle.PROTO):
+    if _is_binary(content):
         raise CliError(
             f"the result of {task.task_id} is binary, so it has no lines to tag", _suggest_binary(task)
         )

@@ -35,6 +35,7 @@ import msgspec
 from raftd import __version__
 from raftd.base.durability import remove_file, sync_file_systems
 from raftd.base.paths import exists, is_dir, is_file
+from raftd.base.text_files import decode_text
 from raftd.base.tree_removal import remove_tree
 from raftd.slot.program import uv_cache
 from raftd.tasks.context import AttemptFailed
@@ -182,8 +183,7 @@ def _build_inputs(project: _Project) -> set[Path]:
     inputs.add(project.lock)
     manifests = [project.root / "requirements.txt"]
     for file in filter(is_file, manifests):  # the list grows during iteration
-        data = file.read_bytes()
-        text = data.decode(json.detect_encoding(data), "replace")  # PowerShell writes UTF-16
+        text = decode_text(file.read_bytes())  # PowerShell writes UTF-16
         for line in filter(None, map(_FILE_REF.match, re.sub(r"\\\r?\n", "", text).splitlines())):
             path = Path(
                 os.path.normpath((file.parent if line[1] else project.root) / line[2].strip(" \t'\""))
@@ -382,7 +382,7 @@ def _local_path(project: Path, path: str) -> str:
 
 def _read_toml(project: Path, name: str) -> dict[str, Any]:
     try:
-        return tomllib.loads((project / name).read_text("utf-8-sig")) if exists(project / name) else {}
+        return tomllib.loads(decode_text((project / name).read_bytes())) if exists(project / name) else {}
     except ValueError as error:
         raise AttemptFailed(f"the project's {name} is not valid TOML: {error}") from None
 

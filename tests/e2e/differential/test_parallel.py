@@ -32,7 +32,7 @@ MATCHING_CASES = {
     "slow first task": f"n=20 {SLOW_FIRST}",
     "large output": "seq 3 | each -k --tag seq {} 600000 | cksum",
     "no interleaving": "seq 3 | each 'yes {} | head -n 900000' | uniq -c | sort",
-    "tags": r"""printf 'a b\n\377\n' | each -k --tag 'printf "1\n\n2"; echo {} >&2' 2> stderr""",
+    "tags": r"""printf 'a b\n\377.txt\n' | each -k --tag 'printf "1\n\n2"; echo {} >&2' 2> stderr""",
     "several values": "grid",
 }
 

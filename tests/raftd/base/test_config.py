@@ -222,7 +222,7 @@ def test_unreadable_config_file_is_reported(tmp_path: Path) -> None:
     assert "cannot read the settings file" in load_error(file=tmp_path / "none.toml")
     assert "cannot read the settings file" in load_error(file=tmp_path)
     binary = tmp_path / "binary.toml"
-    binary.write_bytes(b"\xff\xfe")
+    binary.write_bytes(b"\x89PNG")
     assert "is not valid TOML" in load_error(file=binary)
 
 

@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftctl.commands.submit.arrays import parse_each, split_lines
+from raftctl.client.options.value_checks import MAX_VALUES_BYTES
+from raftctl.commands.submit.arrays import parse_each
 from raftd.errors import ExitCode, InvalidRequest
 from raftd.spec.file_names import from_utf8, to_utf8
 from tests.raftctl.harness.cli_runner import CliRunner
@@ -45,39 +46,10 @@ def test_ranges_expand_as_in_bash() -> None:
     assert [" ".join(parse_each(f"n={text}")[1]) for text in ranges] == lines.splitlines()
 
 
-@pytest.mark.parametrize(
-    ("text", "has_note"),
-    [("16..64:16", True), ("0.1..0.5", True), ("7,-2..2", True), ('"0.1..0.5"', False), ("1..2,../1", False)],
-)
-def test_value_that_resembles_a_range_gets_a_note(cli: CliRunner, text: str, has_note: bool) -> None:
-    result = cli("submit", "--each", f"x={text}", "shell", "echo", "{x}")
-    assert result.code == 0
-    assert ("literal" in result.err) == has_note
-
-
 @pytest.mark.parametrize("text", ["lr", "=1", "lr=", "a b=1", "{lr}=1", "n=3..1", "n=1..9999999", 't="a,b'])
 def test_parse_each_rejects_invalid_syntax(text: str) -> None:
     with pytest.raises(InvalidRequest):
         parse_each(text)
-
-
-@pytest.mark.parametrize(
-    ("data", "null", "lines", "empty_count"),
-    [
-        pytest.param(
-            b'a b.png\nit\'s,"c".png', False, ["a b.png", 'it\'s,"c".png'], 0, id="spaces-and-quotes"
-        ),
-        pytest.param(b"\xef\xbb\xbfa\r\n\r\nb\r\n\n", False, ["a", "b"], 2, id="bom-crlf-and-empty-lines"),
-        pytest.param(b" a \n\tb", False, [" a ", "\tb"], 0, id="whitespace-is-kept"),
-        pytest.param(b"a\nb\0c\r\0", True, ["a\nb", "c\r"], 0, id="null-separated"),
-        pytest.param(b"caf\xe9\n", False, ["caf\udce9"], 0, id="invalid-utf8"),
-        pytest.param(b"", False, [], 0, id="empty"),
-    ],
-)
-def test_split_lines_handles_separators_and_encodings(
-    data: bytes, null: bool, lines: list[str], empty_count: int
-) -> None:
-    assert split_lines(data, null=null) == (lines, empty_count)
 
 
 @given(st.binary())
@@ -90,21 +62,28 @@ def test_each_line_creates_one_task_per_line(
     cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path
 ) -> None:
     names = tmp_path / "names"
-    names.write_bytes(b"a b.png\n\n{}.png\ncaf\xe9\n")
+    names.write_bytes(b"a b.png\n\n{}.png\ncaf\xe9.png\n")
     options = ("--each-line", str(names), "--max-running", "2")
 
     result = cli("submit", *options, "shell", "echo", "{}", "small/{}", "{print $1}")
     assert result.code == 0
-    assert "skipped 1 empty line" in result.err
     assert [task.args[1:] for task in cluster.tasks.values()] == [
         ["a b.png", "small/a b.png", "{print $1}"],
         ["{}.png", "small/{}.png", "{print $1}"],
         [
-            "caf\0é",
-            "small/caf\0é",
+            "caf\0é.png",
+            "small/caf\0é.png",
             "{print $1}",
         ],  # a non-UTF-8 byte is stored as NUL and its Latin-1 character
     ]
+
+
+def test_largest_list_fits_in_a_log_entry(cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path) -> None:
+    """Values of 32 bytes have the most encoding overhead."""
+    cli("settings", "array_window=1")
+    (tmp_path / "names").write_text(("a" * 32 + "\n") * (MAX_VALUES_BYTES // 33))
+    assert cli("submit", "--each-line", str(tmp_path / "names"), "shell", "{}", "x" * 60_000).code == 0
+    assert cluster.tasks["t1"].args[0] == "a" * 32
 
 
 def test_placeholder_with_modifier_counts_as_used(
@@ -142,6 +121,8 @@ def test_each_creates_one_task_per_combination(cli: CliRunner, cluster: Threaded
         ("--each-row a noop {x} --each-row b", "--each-row can be given only once"),
         ("--stdin a --stdin b noop", "--stdin can be given only once"),
         ("shell gzip ::: a b", "GNU parallel"),
+        ("--each n=1 n=2 noop {n}", "--each n=1..3"),  # from n={1..2}
+        ("--each lr=0.1, 0.2 noop {lr}", "without spaces"),
         ("--each lr=1 --each lr=2 noop {lr}", "--each lr is given twice"),
         ("--each lr=1 --array 1-2 noop {lr}", "--array"),
         ("--each-line /dev/null noop {}", "/dev/null has no lines"),
@@ -182,7 +163,7 @@ def test_csv_column_is_not_a_shell_variable(cli: CliRunner, tmp_path: Path, comm
     """$c19 is probably a mistake for {c19}, unless the task has such a variable or the check is disabled."""
     table = tmp_path / "wide.csv"  # tasks do not store the unused columns of a wide table
     row = ",".join(f"c{number}" for number in range(20))
-    table.write_text(f"{row}\n{row}\n")
+    table.write_text(f"{row}\n{row.upper()}\n")
     args = "--each-row", str(table), "--", "sh", "-c", "mv {c0} $c19"
 
     result = cli(*command, *args)

@@ -69,8 +69,8 @@ def test_job_list_has_no_csv_format(cli: CliRunner) -> None:
 
 
 def test_tsv_rows_are_split_only_at_tabs(cli: CliRunner) -> None:
-    Path("s.tsv").write_text("x\ty\n1,2\t3\n")
-    assert cli("run", "--dry-run", "--each-row", "s.tsv", "echo", "{x}", "{y}").out == "echo 1,2 3\n"
+    Path("s.tsv").write_text("x\ty\na,2\t3\n")
+    assert cli("run", "--dry-run", "--each-row", "s.tsv", "echo", "{x}", "{y}").out == "echo a,2 3\n"
 
 
 def test_each_expands_only_unquoted_star_patterns(cli: CliRunner) -> None:
@@ -107,15 +107,30 @@ def test_first_column_becomes_task_title(cli: CliRunner, cluster: ThreadedCluste
     assert cli("task", "list", "j4", "-o", "json").json()[0]["title"] == "rest liver"
 
 
-def test_spreadsheet_values_are_escaped_in_csv_output(cli: CliRunner, cluster: ThreadedCluster) -> None:
-    """The export is Latin-1, with unusual column names. Column x has control characters and a non-UTF-8 byte."""
+def test_unusual_column_names_and_control_characters_are_listed(
+    cli: CliRunner, cluster: ThreadedCluster
+) -> None:
+    """The export is Latin-1, but only in a column that the command does not use."""
     header = "x;größe;" + "long" * 20
-    Path("s.csv").write_text(f'{header}\n"1\n\t2\x1b";3;4\né;5;6\n', encoding="latin-1")
+    Path("s.csv").write_text(f'{header}\n"1\n\t2\x1b";é;4\n', encoding="latin-1")
     assert cli("run", "-d", "--each-row", "s.csv", "--stdout", "~/{}.log", "echo", "{x}").code == 0
     assert cluster.start_task("t1").stdout == str(Path.home() / "0.log")
 
-    rows = csv.DictReader(io.StringIO(cli("task", "list", "-o", "csv").out))
-    assert [row["x"] for row in rows] == ["1\n\t2\\x1b", "\\udce9"]
+    [row] = csv.DictReader(io.StringIO(cli("task", "list", "-o", "csv").out))
+    assert row["x"] == "1\n\t2\x1b"
+
+
+def test_formulas_are_text_in_csv_output_and_exact_elsewhere(cli: CliRunner) -> None:
+    Path("s.csv").write_text("x\n007\n-1.10\n--aug\n=1+1\n")
+    cli("run", "-d", "--name", "=2+2", "--each-row", "s.csv", "echo", "{x}")
+    assert cli("task", "list", "-o", "json").json()[-1]["name"] == "=2+2"
+    assert ",'=2+2," in cli("task", "list", "-o", "csv").out
+
+    for command in ("task", "list"), ("result",):
+        Path("t.csv").write_text(table := cli(*command, "j1", "-o", "csv").out)
+        assert [row["x"] for row in csv.DictReader(io.StringIO(table))] == ["007", "-1.10", "--aug", "'=1+1"]
+        commands = cli("run", "--dry-run", "--each-row", "t.csv", "echo", "{x}").out
+        assert commands == "echo 007\necho -1.10\necho --aug\necho =1+1\n"
 
 
 @pytest.mark.parametrize("extra_columns", [0, 20], ids=["narrow table", "wide table"])
@@ -123,7 +138,7 @@ def test_misspelled_column_placeholder_is_rejected(cli: CliRunner, extra_columns
     header = "r,Sample ID,read_group,mass (kg)" + "".join(f",c{number}" for number in range(extra_columns))
     Path("s.csv").write_text(f"{header}\n1,2,3,4{',5' * extra_columns}\n")
     argv = ("run", "--dry-run", "--each-row", "s.csv", "echo", "{r}")
-    for text in ("{Sample Id}", "{ Sample ID }", "{sample  id/.}", "{read group}", "{Mass (kg)}"):
+    for text in ("{SampleID}", "{ Sample ID }", "{sample  id/.}", "{read group}", "{mass(kg)}"):
         result = cli(*argv, text)
         assert result.code == ExitCode.NOT_RUN, text
         assert "{Sample ID}" in result.err, text  # the error lists the valid placeholders
@@ -148,7 +163,7 @@ def test_csv_delimiter_is_detected(cli: CliRunner) -> None:
 
 
 def test_error_line_number_counts_delimiter_declaration(cli: CliRunner) -> None:
-    Path("s.csv").write_text("sep=;\na;b\n1\n")
+    Path("s.csv").write_text("sep=;\na;b\n1;2;3\n")
     assert "line 3" in cli("run", "--each-row", "s.csv", "echo {a}").err
 
 

@@ -53,11 +53,9 @@ def test_invalid_table_error_names_line_or_column(local_cli: CliRunner, cluster:
     for table, message in (
         ("1,2\n3,4\n", "line 1"),  # no header
         ("a,c\n1,2\n", "{b}"),  # missing column
-        ("a,b\n1,2\n\n3\n", "line 4"),  # short row
-        ("a,b\n1,\n", "line 2"),  # empty value
+        ("a,b\n1,2\n\n3,4,5\n", "line 4"),  # long row
         ('a,b\n1,"2\n3,4\n', "line 2"),  # unclosed quote
         ("a,b,a\n1,2,3\n", "repeated"),
-        ("a,b\n", "no rows"),
     ):
         Path("t.csv").write_text(table)
         assert_run_rejects(local_cli, "--each-row t.csv echo {a} {b}", message)

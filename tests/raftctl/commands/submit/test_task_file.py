@@ -105,3 +105,37 @@ def test_failed_wait_reports_submitted_ids(cli: CliRunner, cluster: ThreadedClus
     result = cli("submit", "--file", "tasks.json", "--wait", "-o", "json")
     assert result.code != 0
     assert "t1 t2 continue in the cluster" in result.err
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_file_as_other_tools_write_it(cli: CliRunner, cluster: ThreadedCluster, encoding: str) -> None:
+    """A null option is absent, and 2.0 is an integer, except in the arguments."""
+    task = '{"kind": "shell", "args": ["é", 2.0], "name": null, "retries": 2.0, "array": [7.0], "limits": {"a": 1.0}}'
+    Path("task.json").write_text(task + "\r\n", encoding=encoding)
+
+    assert cli("submit", "--file", "task.json").code == 0
+    submitted = cluster.tasks["t1"]
+    assert (submitted.args, submitted.name, submitted.retries, submitted.array_index) == (
+        ["é", "2.0"],
+        "",
+        2,
+        7,
+    )
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (b'{"tasks": {"fit": {"kind": "noop"}, "fit": {"kind": "noop"}}}', "repeats the key 'fit'"),
+        (b'{"kind": "noop", "env": {"A": "1", "A": "2"}}', "repeats the key 'A'"),
+        (b'{"kind": "noop", "retries": 2.5}', "got 2.5"),
+        (b'{"kind": null}', "missing required field kind"),
+        (b'{"kind": "noop",\n"name": "caf\xe9"}', "line 2 is not UTF-8"),
+    ],
+)
+def test_ambiguous_file_is_rejected(
+    cli: CliRunner, cluster: ThreadedCluster, content: bytes, message: str
+) -> None:
+    Path("task.json").write_bytes(content)
+    assert message in cli("submit", "--file", "task.json").err
+    assert not cluster.tasks

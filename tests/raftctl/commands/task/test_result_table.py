@@ -7,6 +7,9 @@ from __future__ import annotations
 
 import csv
 import io
+import pickle
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -58,10 +61,8 @@ def test_evicted_task_keeps_its_row(cli: CliRunner, cluster: ThreadedCluster) ->
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("binary", [b"\0", b"\xff"])
-def test_binary_result_is_omitted_with_a_warning(
-    cli: CliRunner, cluster: ThreadedCluster, binary: bytes
-) -> None:
+@pytest.mark.parametrize("binary", [b"\0", pickle.dumps(1, protocol=2)])
+def test_binary_result_fails_after_the_table(cli: CliRunner, cluster: ThreadedCluster, binary: bytes) -> None:
     cli("submit", "noop", "--array", "1-2")
     cluster.finish_task("t1", blob=b"x" * 100_000)
     cluster.finish_task("t2", inline=binary)
@@ -69,7 +70,31 @@ def test_binary_result_is_omitted_with_a_warning(
     result = cli("result", "j1", "-o", "csv")
 
     assert [row[-1] for row in parse(result.out)[1:]] == ["x" * 100_000, ""]
-    assert (result.code, "t2" in result.err) == (0, True)
+    assert (result.code, "t2" in result.err) == (ExitCode.ERROR, True)
+
+
+@pytest.mark.parametrize(
+    ("is_terminal", "cell"),
+    [(False, b"caf\xe9 \x1b[1m"), (True, rb"caf\udce9 \x1b[1m")],
+    ids=["file", "terminal"],
+)
+def test_only_a_terminal_gets_escaped_bytes(
+    cli: CliRunner,
+    cluster: ThreadedCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    is_terminal: bool,
+    cell: bytes,
+) -> None:
+    cli("submit", "noop")
+    cluster.finish_task("t1", inline=b"caf\xe9 \x1b[1m\r\n")  # csv.writer ends its lines with CRLF
+
+    with (tmp_path / "table").open("w") as stdout, monkeypatch.context() as patch:
+        patch.setattr(stdout, "isatty", lambda: is_terminal)
+        patch.setattr(sys, "stdout", stdout)
+        assert cli("result", "t1", "-o", "csv").code == 0
+
+    assert (tmp_path / "table").read_bytes() == b"task_id,state,result\nt1,succeeded," + cell + b"\n"
 
 
 @pytest.mark.ci

@@ -1,0 +1,197 @@
+"""Tables and lists as people save them: each yields the intended values, or an error that names the line."""
+
+import io
+import random
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftctl.cli.options import GlobalOptions
+from raftctl.client.options.value_checks import MAX_VALUES_BYTES
+from raftctl.commands.submit.csv_rows import read_table
+from raftctl.commands.submit.value_files import NoValues, read_lines
+from raftctl.commands.task.listing import print_csv
+from raftctl.errors import UsageError
+from raftctl.views.data import CSV_COLUMNS
+from tests.support import EFFORT
+
+
+@pytest.fixture(autouse=True)
+def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def save(content: str | bytes) -> str:
+    Path("input").write_bytes(content.encode() if isinstance(content, str) else content)
+    return "input"
+
+
+def read_column(content: str | bytes) -> list[str]:
+    """Return the values of {x}."""
+    return list(read_table(GlobalOptions(), save(content), ["echo", "{x}"], ())[1]["x"])
+
+
+@pytest.mark.parametrize(
+    ("content", "values"),
+    [
+        pytest.param("s,x\na,1\nb,\n", ["1", ""], id="empty cell"),
+        pytest.param("s\tx\ty\na\t1\t2\nb\t3\nc\n", ["1", "3", ""], id="short rows"),
+        pytest.param("s,x\na,1,,\n , \n,\n", ["1"], id="trailing separators and blank rows"),
+        pytest.param('s, x \na,  1 \nb, " 2 " \nc,\xa03\n', ["1", " 2 ", "3"], id="surrounding spaces"),
+        pytest.param("# batch 3\ns\tx\na\t1\n", ["1"], id="comment above the header"),
+        pytest.param("# columns: s, x\n#v2\ns,x\na,1\n", ["1"], id="comment that names the columns"),
+        pytest.param("Run 7, May;;\n;;\nBy;Anna;\ns;x;y\na;1;2\n", ["1"], id="title and metadata"),
+        pytest.param("X,,\nx,batch 3,\ns,x,y\na,1,2\n", ["1"], id="title that names a column"),
+        pytest.param("S,X\na,1\n", ["1"], id="header in capitals"),
+        pytest.param("X,x\na,1\n", ["1"], id="columns that differ in case"),
+        pytest.param("#x\ts\n1\ta\n", ["1"], id="commented header"),
+        pytest.param("#,x\n1,a\n", ["a"], id="column named #"),
+        pytest.param('s,x\na,1\n# b,"2\n"#c",3"\n', ["1", '3"'], id="comment between rows"),
+        pytest.param("x,s\n#ff0000,red\n", ["#ff0000"], id="colour"),
+        pytest.param("```csv\ns,x\na,1\n```\n", ["1"], id="code fence"),
+        pytest.param("s\tx\r\na\t5 µm\r\n".encode("utf-16"), ["5 µm"], id="UTF-16"),
+        pytest.param("\ufeffx\n5 µm\n".encode("utf-16-be"), ["5 µm"], id="UTF-16, big-endian"),
+        pytest.param("größe,x\nµ,1\n".encode("cp1252"), ["1"], id="invalid bytes in an unused column"),
+        pytest.param('s\tx\n1\t"Stop" she said\n2\t"go\n', ['"Stop" she said', '"go'], id="quotes in TSV"),
+        pytest.param('s,x\n1,"Hello,\nworld, ""you"""\n', ['Hello,\nworld, "you"'], id="multi-line prose"),
+        pytest.param('"s","x"\n1,"a\n2,b"\n', ["a\n2,b"], id="multi-line value that resembles a row"),
+        pytest.param('s;x\n0,5;"0,1"\n', ["0,1"], id="quoted or unused decimal comma"),
+        pytest.param("s\tx\na\t0,1\nb\t0,1,2\n", ["0,1", "0,1,2"], id="lists of numbers"),
+        pytest.param("x\n007\n1.10\n1E5\n=1+1\n'=2\n", ["007", "1.10", "1E5", "=1+1", "'=2"], id="text"),
+        pytest.param("s,x\nTotal,1\n", ["1"], id="complete row named Total"),
+        pytest.param("s,x\n" + "a" * 200_000 + ",1\n", ["1"], id="huge unused cell"),
+    ],
+)
+def test_table_yields_the_intended_values(content: str | bytes, values: list[str]) -> None:
+    assert read_column(content) == values
+
+
+@pytest.mark.parametrize(
+    ("content", "line", "advice"),
+    [
+        pytest.param("s\tx\na\t1\n#b\t2\n", 3, '"#b"', id="commented row"),
+        pytest.param("s,x\r\na,5 µm\r\n".encode("cp1252"), 2, "UTF-8", id="Windows-1252"),
+        pytest.param("s,x\na,1\n".encode("utf-16-le"), 1, "UTF-8", id="UTF-16 without a mark"),
+        pytest.param('s\tx\n1\t"Stop\n2\tgo\n3\t12"\n', 2, "quotes", id="stray quotes in TSV"),
+        pytest.param('s,x\n1,"Stop\n2,12"\n', 2, "quotes", id="stray quotes in CSV"),
+        pytest.param('x,s\n"Stop,1\n12",2\n', 2, "quotes", id="stray quotes in the first column"),
+        pytest.param('s, x\n1, "Stop\n2, 12"\n', 2, "quotes", id="stray quotes after spaces"),
+        pytest.param('x\n"Stop\n12"\n', 2, "quotes", id="stray quotes in a single column"),
+        pytest.param('s,x,y\n1,"Stop, she said\n', 2, "quotes", id="unclosed quote"),
+        pytest.param("x   seed\n0.1  1\n", 1, "commas", id="aligned columns"),
+        pytest.param("s\tx\na\t1\nb 2\n", 3, r"'\t'", id="row with another separator"),
+        pytest.param("s;x\na;2\nb;0,01\n", 3, "0.01", id="decimal comma"),
+        pytest.param("s\tx\na\t1.234,5\n", 2, "1234.5", id="thousands point"),
+        pytest.param("x\n0,5\n", 2, "0.5", id="decimal comma in a single column"),
+        pytest.param("a,b\ns,x\n1,2\n", 1, "#", id="complete row above the header"),
+        pytest.param("s,x\na,1\ns,x\nb,2\n", 3, "remove", id="concatenated tables"),
+        pytest.param("s,x,y\na,1,b\nTotal,1,\n", 3, "remove", id="totals row"),
+        pytest.param("task_id,x,state,result\nt1,,,\n", 2, "remove", id="evicted task"),
+    ],
+)
+def test_ambiguous_table_is_rejected(content: str | bytes, line: int, advice: str) -> None:
+    with pytest.raises(UsageError, match=rf"line {line}\b") as error:
+        read_column(content)
+    assert advice in error.value.hint
+
+
+def test_truncated_utf16_is_rejected() -> None:
+    with pytest.raises(UsageError, match="corrupt"):
+        read_column("x\n1\n".encode("utf-16")[:-1])
+
+
+def test_bulky_unused_column_is_not_stored() -> None:
+    """It would exceed the size limit of a task."""
+    _, columns = read_table(GlobalOptions(), save(f"s,note,x\na,{'n' * 100_000},1\n"), ["{x}"], ())
+    assert list(columns) == ["s", "x"]
+
+
+@pytest.mark.parametrize("content", ["", "s,x\n", "s,x\n# a,1\n", ",".join(CSV_COLUMNS)])
+def test_table_without_rows_has_no_values(content: str) -> None:
+    with pytest.raises(NoValues):
+        read_column(content)
+
+
+FRAGMENTS = [
+    *"=+-@'\"#,;| \t\r\n\xa0\ufeff\u200b\x1b\udce9éa1",
+    "0,5",
+    "--aug",
+    "Total",
+    "```",
+    "sep=;",
+    "x",
+    "{x}",
+]
+
+
+@pytest.mark.parametrize("fixed", [CSV_COLUMNS, ("task_id",)], ids=["task list", "result"])
+def test_our_tables_come_back_unchanged(monkeypatch: pytest.MonkeyPatch, fixed: tuple[str, ...]) -> None:
+    for seed in range(60 * EFFORT):
+        rng = random.Random(seed)
+        names = rng.sample(
+            ["x", "{name}", "{state}", "{}", "=sum", "-y", "a;b", "a, b", "größe"], rng.randint(1, 4)
+        )
+        names = ["name" if name == "{name}" and len(fixed) == 1 else name for name in names]
+        columns = [*fixed, *names, "state", "result"] if len(fixed) == 1 else [*fixed, *names]
+        rows: list[dict[str, object]] = [
+            {name: "".join(rng.choices(FRAGMENTS, k=rng.randrange(5))) for name in columns}
+            | {"task_id": f"t{number}", "state": "failed"}
+            for number in range(rng.randint(1, 5))
+        ]
+        with io.TextIOWrapper(Path("input").open("wb")) as stdout, monkeypatch.context() as patch:
+            patch.setattr(sys, "stdout", stdout)
+            print_csv(rows, columns)
+
+        expected = {name.strip("{}"): [row[name] for row in rows] for name in names}
+        _, actual = read_table(GlobalOptions(), "input", [f"{{{name}}}" for name in expected], ())
+        assert actual == expected, seed
+
+
+@pytest.mark.parametrize(
+    ("content", "values"),
+    [
+        pytest.param('a b.png\nit\'s,"c".png', ["a b.png", 'it\'s,"c".png'], id="spaces and quotes"),
+        pytest.param("\ufeffa\r\n\r\nb\rc\n \n", ["a", "b", "c"], id="mark, line ends and blank lines"),
+        pytest.param("a.png\r\nb.png\r\n".encode("utf-16"), ["a.png", "b.png"], id="PowerShell"),
+        pytest.param(" a \n\tb\nc\td\t\n", ["a", "b", "c\td\t"], id="surrounding whitespace"),
+        pytest.param("#!/bin/sh\n# first\na\n  # b\n", ["a"], id="comments"),
+        pytest.param("#ff0000\n#00FF00\n", ["#ff0000", "#00FF00"], id="colours"),
+        pytest.param("1,2\n3,4\n", ["1,2", "3,4"], id="pairs"),
+        pytest.param(b"caf\xe9.png\nin/caf\xe9\n", ["caf\udce9.png", "in/caf\udce9"], id="remote file names"),
+        pytest.param("#a#\n# b\nc \n", ["#a#", "# b", "c "], id="local file names"),
+    ],
+)
+def test_list_yields_the_intended_values(content: str | bytes, values: list[str]) -> None:
+    for name in "#a#", "# b", "c ":
+        Path(name).touch()
+    assert read_lines(GlobalOptions(), save(content), null=False) == values
+
+
+@pytest.mark.parametrize("content", [b"a.fq\n#b.fq\n", b"a\n5 \xb5m\n", b"1\n0,5\n", b"a\nb\0c\0"])
+def test_ambiguous_line_is_rejected(content: bytes) -> None:
+    with pytest.raises(UsageError, match="line 2"):
+        read_lines(GlobalOptions(), save(content), null=False)
+
+
+def test_null_terminated_values_are_literal() -> None:
+    values = read_lines(GlobalOptions(), save(b"\xff\xfe\0#a\nb\0 c\r\0"), null=True)
+    assert values == ["\udcff\udcfe", "#a\nb", " c\r"]
+
+
+def test_values_are_limited_by_their_total_size() -> None:
+    content = ("a" * 9_999 + "\n") * (MAX_VALUES_BYTES // 10_000)
+    assert read_lines(GlobalOptions(), save(content), null=False) == read_column("x\n" + content)
+
+    with pytest.raises(UsageError, match="4 MB") as list_error:
+        read_lines(GlobalOptions(), save(content + "a"), null=False)
+    with pytest.raises(UsageError, match="4 MB") as table_error:
+        read_column(f"x\n{content}a")
+    assert "split" in list_error.value.hint
+    assert "split" in table_error.value.hint
+
+
+@pytest.mark.parametrize("null", [False, True])
+def test_endless_list_is_rejected(null: bool) -> None:
+    with pytest.raises(UsageError, match="4 MB"):
+        read_lines(GlobalOptions(), "/dev/zero", null=null)
