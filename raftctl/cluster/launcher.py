@@ -26,6 +26,7 @@ from raftctl.cluster import join_files, ports, start_errors
 from raftctl.cluster.backend import STATE_BY_SIGNAL, STOP_GRACE_S, Backend, LocalBackend
 from raftctl.cluster.join_files import Backup
 from raftctl.cluster.membership import LEADER, AddRejected
+from raftctl.cluster.old_nodes import reject_old_nodes
 from raftctl.cluster.start_errors import RETRY_HINT, HostsFailed, NodesFailed, NotReady, StartFailed
 from raftctl.cluster.startup import Stage, StartResult, Startup
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions
@@ -203,6 +204,8 @@ class Launcher:
             )
         with self._open_backend(record) as backend:
             host_failures += await backend.refresh(names, preflight=True)
+            if record.complete and self._filter_by_state(names, ProcessState.GONE):
+                await reject_old_nodes(self.directory, record)
             frozen = self._filter_by_state(names, ProcessState.FROZEN)
             if resumed := await backend.signal(frozen, signal.SIGCONT):
                 self.notify(f"resumed {', '.join(resumed)}")
@@ -243,6 +246,13 @@ class Launcher:
         return record
 
     # --- restarting ---------------------------------------------------------------------------------------------------
+
+    async def check_rolling_restart(self, overrides: UpOptions | None = None) -> None:
+        """Raise `Rejected` if a node that restarts with these options could not run beside the others."""
+        record = self.directory.require()
+        if overrides is not None:
+            record = replace(record, options=overrides.apply_to(record.options))
+        await reject_old_nodes(self.directory, record)
 
     async def configure(self, overrides: UpOptions) -> None:
         """Change the options with which nodes start, and install any bundle on all hosts. No node is stopped.
@@ -462,6 +472,7 @@ class Launcher:
         async with self._lock(".add"):
             async with self._lock():
                 before = self.directory.require()
+                await reject_old_nodes(self.directory, before)
                 ssh_node = _parse_new_host(before, name, worker)
                 name = _pick_name(self.directory, before, ssh_node.name if ssh_node else name, worker, old)
                 await self._write_node(before, name, worker, old, ssh_node)

@@ -19,6 +19,9 @@ backups and join files. It does not change when ``FORMAT`` is bumped.
 MIN_FORMAT = 11
 """The oldest format that a cluster runs in. Older ones only replay, because their rules can give wrong results."""
 
+MIN_FORMAT_VERSION = "1.3.0"
+"""The first version that supports ``MIN_FORMAT``."""
+
 FORMAT = 12
 """The format of new clusters. An existing cluster switches to it once all nodes support it."""
 
@@ -48,9 +51,6 @@ def release_name(release: int) -> str:
 
 RELEASE = release_number(__version__)
 
-_LAST_READERS = {6: "0.5.0", 7: "0.5.0"}
-"""The last version that reads each retired format. The version that created a store may no longer open it."""
-
 
 def check_format(subject: str, format_version: int, version: str) -> None:
     """Reject data in an unsupported format.
@@ -64,7 +64,7 @@ def check_format(subject: str, format_version: int, version: str) -> None:
         IncompatibleVersion: the format is too old or too new.
     """
     if format_version < BASE_FORMAT:
-        reader = _LAST_READERS.get(format_version) or version or "0.3.0 or older"
+        reader = version or "0.x"
         raise IncompatibleVersion(
             f"{subject} is too old for raftd {__version__}: it requires raftd {reader}",
             hint=f"finish that work with version {reader}, and start a new cluster with this one",

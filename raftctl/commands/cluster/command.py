@@ -321,6 +321,8 @@ async def restart(
         confirmed=yes,
     )
     with open_launcher(options) as launcher:
+        if rolling:
+            await launcher.check_rolling_restart(overrides)
         await launcher.configure(overrides)
         if install:
             notify(options, f"note: installed {__version__}; from now on, any node that restarts runs it")

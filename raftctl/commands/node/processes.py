@@ -67,6 +67,7 @@ async def restart(
     """
     with open_launcher(options, START_TIMEOUT_S) as launcher:
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
+        await launcher.check_rolling_restart()
         directory = launcher.directory
         async with AsyncExitStack() as drains:
             if drain:

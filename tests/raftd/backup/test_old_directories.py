@@ -37,7 +37,6 @@ def test_old_directory_is_rejected_unchanged(
     (tmp_path / LOCK_FILE).write_text("1")
 
     before = fingerprint_tree(tmp_path)
-    # The error names the last version that can read the old format.
-    with pytest.raises(IncompatibleVersion, match=r"raftd 0\.5\.0"):
+    with pytest.raises(IncompatibleVersion, match=r"raftd 0\.4\.0"):
         open_directory(tmp_path)
     assert fingerprint_tree(tmp_path) == before
