@@ -1,4 +1,4 @@
-"""Upgrades from every 1.x release to this checkout, and rejection of the incompatible 0.5.0.
+"""Upgrades to this checkout: node by node from the last release, and with all nodes stopped from every release.
 
 Every upgrade includes a format switch. While the checkout still has the released format, it therefore poses as a later
 version with new fields, a new command and a gated rule (``tests.compatibility.next_version``).
@@ -10,7 +10,7 @@ n1. Members are named n1, n2, ..., and the worker w1. The *format* is the versio
 The client program, ``upgrade_client``, runs named steps that check their own results. Some work together:
 
 - ``enqueue`` submits tasks that stay queued until a node has the label ``gate=open``. ``collect`` checks their results.
-- ``load`` creates the file ``working-PID`` after its first results, and submits tasks until the file ``stop`` exists.
+- ``load`` creates the file ``working-PID`` after its first results, and submits tasks until ``stop-PID`` exists.
   So do ``nested_load`` and ``retry_load``.
 - ``parents`` runs a call named "parent" on each member. It creates ``parent-N``, waits for the file ``installed``, and
   then makes a nested call.
@@ -18,7 +18,6 @@ The client program, ``upgrade_client``, runs named steps that check their own re
 
 from __future__ import annotations
 
-import json
 import os
 import runpy
 import shutil
@@ -34,9 +33,10 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
+from raftctl.discovery.process import wait_for_exit
 from raftd import __version__
-from raftd.base.formats import FORMAT
-from raftd.errors import ExitCode, IncompatibleVersion
+from raftd.base.formats import FORMAT, MIN_FORMAT
+from raftd.errors import ExitCode
 from raftd.slot.system.syscalls import SLOT_MODULE, descendants, process_table, send_signal
 from tests.compatibility.next_version import NEXT_FORMAT, NEXT_VERSION, build_next_version, copy_checkout
 from tests.compatibility.releases import Release, newest_format
@@ -51,13 +51,13 @@ from tests.support.old_versions import (
     PAST_RELEASES,
     export_source,
     find_release,
-    fingerprint_tree,
 )
 from tests.support.process_cluster import (
     COMMAND_TIMEOUT_S,
     STABLE_LEADER_CONFIG,
     ClusterFactory,
     ProcessCluster,
+    wait_for_log,
 )
 from tests.support.waiting import wait_until
 
@@ -71,23 +71,13 @@ RELEASED_FORMATS = {version: newest_format(Release(FIXTURES / version)) for vers
 HAS_NEW_FORMAT = RELEASED_FORMATS[LAST_RELEASE] < FORMAT
 NEW_VERSION = __version__ if HAS_NEW_FORMAT else NEXT_VERSION
 NEW_FORMAT = FORMAT if HAS_NEW_FORMAT else NEXT_FORMAT
-LEGACY_VERSION = "0.5.0"
 PACKAGES = ("raftd", "raftctl")
 WORKLOAD = ("programs", "calls", "batches", "lazy_imports", "nested", "failed_parent")
-"""The steps of ``upgrade_client`` that any client can run on any node."""
-NEW_FEATURES = (
-    "background_jobs",
-    "keyed_job",
-    "progress",
-    "retry_with_overrides",
-    "retry_with_timeout",
-    "dask_graph",
-    "checkpoints",
-    "partial_files",
-    "unstored_outputs",
-    "pool",
-)
-"""The steps for the new client. Each checks that its feature works, or is rejected if the active format lacks it."""
+"""The steps of ``upgrade_client`` that every release can run."""
+FEATURES = (
+    "background_jobs", "keyed_job", "progress", "retry_with_overrides", "dask_graph", "pool", "nested_programs",
+    "checkpoints", "run_nested_schedule",
+)  # fmt: skip
 MEMBERS = {"n1", "n2", "n3"}
 
 # Enough of uv for a project without dependencies: `uv venv` creates an environment, and other commands do nothing.
@@ -209,21 +199,13 @@ def next_version(tmp_path_factory: pytest.TempPathFactory, release: str) -> Path
     return source
 
 
-@pytest.fixture(scope="module")
-def legacy_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The source code of 0.5.0. Requires a full clone."""
-    source = tmp_path_factory.mktemp("legacy") / "source"
-    return export_source(find_release(LEGACY_VERSION), source, *PACKAGES, "pyproject.toml")
-
-
 @contextmanager
 def under_load(cluster: ProcessCluster, client: Installation, step: str = "load") -> Iterator[None]:
     """Keep a client submitting and checking tasks during the block."""
-    (cluster.home / "stop").unlink(missing_ok=True)
     with client.python(client.client, step) as process:
         wait_until((cluster.home / f"working-{process.pid}").exists, COMMAND_TIMEOUT_S, "the first results")
         yield
-        (cluster.home / "stop").touch()
+        (cluster.home / f"stop-{process.pid}").touch()
         finish(process)
 
 
@@ -239,7 +221,7 @@ def only_on(cluster: ProcessCluster, node: str) -> Iterator[None]:
 def assert_versions(cluster: ProcessCluster, release: str = LAST_RELEASE, *, upgraded: set[str]) -> None:
     """Check each node's version, and that the cluster uses the new format exactly if all nodes are upgraded."""
     cluster.run("cluster", "wait", "--for", "healthy", "--timeout", "120s")
-    cluster.run("submit", "--wait", "noop")  # gives the leader a chance to switch too early
+    cluster.run("node", "label", "n1", "checked=yes")  # gives the leader a chance to switch too early
     nodes = {name: NEW_VERSION if name in upgraded else release for name in cluster.nodes()}
     expected = RELEASED_FORMATS[release] if release in nodes.values() else NEW_FORMAT
     assert cluster.json("version", "--timeout", "60s")["nodes"] == nodes
@@ -310,10 +292,10 @@ def assert_members_agree(cluster: ProcessCluster) -> None:
     wait_until(was_compared, COMMAND_TIMEOUT_S, "a consistency check during a retry")
 
 
-def assert_watch_opens_tasks(cluster: ProcessCluster) -> None:
+def assert_watch_opens_tasks(cluster: ProcessCluster, submitter: Installation) -> None:
     """Open both tasks of j1 (``upgrade_client.watched_job``) in this checkout's ``status --watch``."""
     # Tab would skip *Executing* if it were empty.
-    running = cluster.submit("sleep", "600")
+    running = submitter.raftctl("submit", "-q", "sleep", "600").strip()
     with watch_status(cluster, columns=120, rows=40) as screen:
         screen.expect(rf"(?s)Executing.* {running} .*Jobs.* j1 ")
         screen.press(TAB * 3, ">j1 ")
@@ -333,12 +315,29 @@ def scheduled_times(cluster: ProcessCluster) -> list[str]:
     return [run["scheduled_at"] for run in cluster.tasks("--name=program-schedule", "--state=succeeded")]
 
 
+def use_mixed_cluster(
+    cluster: ProcessCluster, old: Installation, new: Installation, *, leader: str, executor: str
+) -> None:
+    """Before the switch, the old client does everything, and the new one everything but submit."""
+    cluster.run("raft", "transfer-leader", leader)
+    with only_on(cluster, executor):
+        old.run_steps(*WORKLOAD, *FEATURES)
+        new.run_steps("before_switch", "collect_finished_work", "run_nested_schedule")
+    assert_watch_opens_tasks(cluster, old)
+    assert_members_agree(cluster)
+
+
+def collect_queued_work(cluster: ProcessCluster, *clients: Installation) -> None:
+    """Let the tasks of ``upgrade_client.enqueue`` run, and check their results and the earlier ones."""
+    cluster.run("node", "label", "w1", "gate=open")
+    for client in clients:
+        client.run_steps("collect", "collect_finished_work")
+
+
 @pytest.mark.requires(modules=["dask"])
-@pytest.mark.parametrize("release", PAST_RELEASES)
 def test_rolling_upgrade(
     make_cluster: ClusterFactory,
     tmp_path: Path,
-    release: str,
     released_version: Path,
     next_version: Path,
     capfd: pytest.CaptureFixture[str],
@@ -348,65 +347,54 @@ def test_rolling_upgrade(
     old = Installation(cluster, tmp_path / "old", released_version)
     new = Installation(cluster, tmp_path / "new", next_version)
     old.start_cluster(members=3, settings='snapshot_entries = 500\nconsistency_check_interval = "2s"\n')
-    assert_versions(cluster, release, upgraded=set())
-    old.run_steps("watched_job", "enqueue", "fill")
+    assert_versions(cluster, upgraded=set())
+    old.run_steps("watched_job", "enqueue", "enqueue_jobs", "finished_work", "nested_schedule", "fill")
     old.raftctl("run", "-d", "--name=program-schedule", "--cron=* * * * *", "true")
-
-    def use_cluster(*, leader: str, executor: str) -> None:
-        cluster.run("raft", "transfer-leader", leader)
-        with only_on(cluster, executor):
-            old.run_steps(*WORKLOAD)
-            new.run_steps(*WORKLOAD, *NEW_FEATURES)
-        assert_watch_opens_tasks(cluster)
-        assert_members_agree(cluster)
 
     with (
         under_load(cluster, old),
-        under_load(cluster, new),
         under_load(cluster, old, "nested_load"),
         under_load(cluster, old, "retry_load"),
     ):
         # An old leader with a new executor, then the reverse.
         new.raftctl("node", "restart", "n1")
-        assert_versions(cluster, release, upgraded={"n1"})
-        use_cluster(leader="n3", executor="n1")
-        use_cluster(leader="n1", executor="n2")
+        assert_versions(cluster, upgraded={"n1"})
+        use_mixed_cluster(cluster, old, new, leader="n3", executor="n1")
+        use_mixed_cluster(cluster, old, new, leader="n1", executor="n2")
 
         # One old worker is enough to keep the old format.
-        new.raftctl("node", "restart", "n2")
-        new.raftctl("node", "restart", "n3")
-        assert_versions(cluster, release, upgraded=MEMBERS)
-        use_cluster(leader="n2", executor="w1")
+        new.raftctl("node", "restart", "n2", "n3")
+        assert_versions(cluster, upgraded=MEMBERS)
+        use_mixed_cluster(cluster, old, new, leader="n2", executor="w1")
 
-        # After a rollback, the old version loads the new one's snapshots, and runs the jobs that it accepted.
-        new.run_steps("enqueue_jobs")
-        old.raftctl("cluster", "restart", "--rolling")
-        assert_versions(cluster, release, upgraded=set())
-        cluster.run("node", "label", "n1", "jobs=open")
-        new.run_steps("collect_jobs", *NEW_FEATURES)
+        # In a rollback, the old version loads the new one's snapshots.
+        for name in sorted(MEMBERS):
+            old.raftctl("node", "restart", name, "--drain")
+        assert_versions(cluster, upgraded=set())
 
         new.raftctl("cluster", "restart", "--rolling", "--drain")
-        assert_versions(cluster, release, upgraded={*MEMBERS, "w1"})
+        assert_versions(cluster, upgraded={*MEMBERS, "w1"})
         run_count = len(scheduled_times(cluster))
         if not HAS_NEW_FORMAT:
             wait_until(lambda: "format" in cluster.nodes()["n1"]["labels"], 60, "the made-up command")
 
         # n2 recomputes its totals from a snapshot. The others' have been running since before the switch.
         switch_index = cluster.raft_status()["n2"]["commit_index"]
-        use_cluster(leader="n1", executor="w1")
-        wait_until(lambda: cluster.raft_status()["n2"]["snapshot_index"] > switch_index, 60, "a snapshot")
-        new.raftctl("node", "restart", "n2")
-        assert_members_agree(cluster)
+        with under_load(cluster, new):
+            old.run_steps(*WORKLOAD, *FEATURES)
+            new.run_steps(*WORKLOAD, *FEATURES)
+            wait_until(lambda: cluster.raft_status()["n2"]["snapshot_index"] > switch_index, 60, "a snapshot")
+            new.raftctl("node", "restart", "n2")
+            assert_members_agree(cluster)
 
     # The schedule still fires, and no time has run twice.
     wait_until(lambda: len(scheduled_times(cluster)) > run_count, COMMAND_TIMEOUT_S, "a scheduled run")
     times = scheduled_times(cluster)
     assert len(set(times)) == len(times)
 
-    # Tasks that were queued or retried before the upgrade still run.
-    cluster.run("node", "label", "w1", "gate=open")
-    old.run_steps("collect")
-    new.run_steps("collect", "collect_jobs")
+    collect_queued_work(cluster, old, new)
+    cluster.run("node", "label", "n1", "jobs=open")
+    new.run_steps("collect_jobs")
     cluster.run("pause", *(task["task_id"] for task in cluster.tasks("--state=scheduled")))
     cluster.run("cluster", "wait", "--for", "idle", "--timeout", "120s")
     assert_no_task_failed(cluster)
@@ -430,7 +418,8 @@ def test_install_over_busy_cluster(
         install_over(cluster, nodes, next_version, parent_count=3)
 
         # Nodes whose code was replaced accept no new tasks until they restart.
-        assert cluster.json("task", "explain", cluster.submit("noop"))["code"] == "restart_required"
+        task_id = client.raftctl("submit", "-q", "noop").strip()
+        assert cluster.json("task", "explain", task_id)["code"] == "restart_required"
         assert "restart required" in nodes.raftctl("status", "--check", code=ExitCode.DEGRADED)
         assert "restart required" in nodes.raftctl("doctor", code=ExitCode.ERROR)
 
@@ -467,150 +456,75 @@ def test_drain_requeues_parent_with_unschedulable_nested_call(
     assert not cluster.tasks("--state=failed")
 
 
-@pytest.mark.parametrize("release", ["1.2.0"])
-def test_script_project_is_rejected_until_all_nodes_are_upgraded(
+@pytest.mark.parametrize("release", PAST_RELEASES)
+def test_data_directories_and_backup_open_whole(
     make_cluster: ClusterFactory, tmp_path: Path, release: str, released_version: Path, next_version: Path
-) -> None:
-    cluster = make_cluster(size=0)
-    old = Installation(cluster, tmp_path / "old", released_version)
-    new = Installation(cluster, tmp_path / "new", next_version)
-    old.start_cluster(members=1)
-    (cluster.home / "script.py").write_text("# /// script\n# dependencies = []\n# ///\n")
-    submit = ("submit", "--require=gate=open", "--project=script.py", "shell", "true")
-
-    # A client in a task asks its own node, but a worker does not know the format.
-    new.raftctl("node", "restart", "w1")
-    with only_on(cluster, "w1"):
-        new.raftctl("run", "raftctl", *submit, code=IncompatibleVersion.exit_code)
-    new.raftctl(*submit, code=IncompatibleVersion.exit_code)
-
-    new.raftctl("node", "restart", "n1")
-    assert_versions(cluster, release, upgraded={"n1", "w1"})
-    with only_on(cluster, "w1"):
-        new.raftctl("run", "raftctl", *submit)
-
-
-@pytest.mark.parametrize("release", ["1.2.0"])
-def test_checkpoint_waits_for_the_last_old_worker(
-    make_cluster: ClusterFactory, tmp_path: Path, release: str, released_version: Path, next_version: Path
-) -> None:
-    """After the switch, an old client can still read and retry the task, but an old worker cannot return."""
-    cluster = make_cluster(size=0)
-    old = Installation(cluster, tmp_path / "old", released_version)
-    new = Installation(cluster, tmp_path / "new", next_version)
-    old.start_cluster(members=1)
-    new.raftctl("node", "restart", "n1")
-    assert_versions(cluster, release, upgraded={"n1"})
-
-    script = "raftctl checkpoint restore; cat state && exit; echo saved >state; raftctl checkpoint save state; false"
-    with only_on(cluster, "n1"):
-        task_id = new.raftctl("run", "-d", "-q", "--out=state", "sh", "-c", script).strip()
-        wait_until(
-            lambda: "waiting for the cluster" in cluster.run("logs", task_id).stderr,
-            COMMAND_TIMEOUT_S,
-            "the save waits",
-        )
-    new.raftctl("node", "restart", "w1")
-    old.raftctl("wait", task_id, code=ExitCode.TASK_FAILED)
-    assert_versions(cluster, release, upgraded={"n1", "w1"})
-    assert cluster.json("task", "info", task_id)["checkpoint"]
-
-    with only_on(cluster, "w1"):
-        old.raftctl("retry", task_id)
-        old.raftctl("wait", task_id)
-    assert old.raftctl("result", task_id) == "saved\n"
-
-    # The command waits only until the worker serves, which can be before the leader rejects it.
-    with old.python("-m", "raftctl", "node", "restart", "w1") as restart:
-        restart.wait(COMMAND_TIMEOUT_S)
-    stderr = cluster.directory / "w1/stderr.log"
-    wait_until(lambda: f"format {NEW_FORMAT}" in stderr.read_text(), COMMAND_TIMEOUT_S, "the worker exits")
-
-
-def test_restore_old_backup(
-    make_cluster: ClusterFactory, tmp_path: Path, released_version: Path, next_version: Path
 ) -> None:
     cluster = make_cluster(size=0)  # not started yet
     old = Installation(cluster, tmp_path / "old", released_version)
     new = Installation(cluster, tmp_path / "new", next_version)
-    old.start_cluster(members=1)
-    output = old.raftctl("run", "--name=finished", "seq", "100")
-    old.run_steps("enqueue")
+    old.start_cluster(members=3, settings="snapshot_entries = 500\n")
+    old.run_steps("finished_work", "enqueue")
+    old.raftctl("run", "-d", "--name=program-schedule", "--cron=0 0 1 1 *", "echo", "scheduled")
     old.raftctl("backup", "old.backup")
-    old.raftctl("cluster", "down")
 
+    def assert_whole(*nodes: str) -> None:
+        assert_versions(cluster, release, upgraded={*nodes, "w1"})
+        collect_queued_work(cluster, new)
+        new.raftctl("retry", "program-schedule")
+        new.raftctl("wait", "last")
+        assert new.raftctl("result", "last") == "scheduled\n"
+        assert_no_task_failed(cluster)
+
+    new.raftctl("cluster", "restart")
+    assert_whole(*MEMBERS)
+
+    new.raftctl("cluster", "down", "--purge")
     new.start_cluster("--from=old.backup", members=1)
     cluster.run("node", "uncordon", "--all")  # a restored cluster starts cordoned
-    assert_versions(cluster, upgraded={"n1", "w1"})
-    assert new.raftctl("result", "finished") == output
-    cluster.run("node", "label", "w1", "gate=open")
-    new.run_steps("collect")
-    assert_no_task_failed(cluster)
+    assert_whole("n1")
 
 
-def test_legacy_cluster_is_rejected_and_left_untouched(
-    make_cluster: ClusterFactory, tmp_path: Path, legacy_version: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
-    cluster = make_cluster(size=0)  # not started yet
-    old = Installation(cluster, tmp_path / "old", legacy_version)
-    new = Installation(cluster, tmp_path / "new", ROOT)
-    old.start_cluster(members=1)
-    output = old.raftctl("run", "--name=finished", "seq", "100")
-
-    [row] = json.loads(new.raftctl("cluster", "list", "-o", "json"))
-    assert row["state"] == "broken"
-    directory = Path(row["directory"])
-    old.raftctl("backup", f"{directory}/old.backup")
-    old.raftctl("cluster", "stop")
-
-    # Create a valid join file of the new version, so that one command below gets as far as the old data directory.
-    new.raftctl("cluster", "prepare", "next", "127.0.0.1:7411")
-    [new_join_file] = set(cluster.home.rglob("n1.join")) - {directory / "n1.join"}
-
-    # Every command that would use its files fails and names the old version.
-    before = fingerprint_tree(directory)
-    for command in (
-        ("raftctl", "cluster", "up"),
-        ("raftctl", "cluster", "start"),
-        ("raftctl", "cluster", "up", "restored", f"--from={directory}/old.backup"),
-        ("raftctl", f"--join-file={directory}/n1.join", "status"),
-        ("raftd", "run", f"--join-file={directory}/n1.join"),
-        ("raftd", "run", f"--join-file={new_join_file}", f"--data-dir={directory}/n1/data"),
-        ("raftd", "recover", f"{directory}/n1/data", "--into=recovered.backup"),
-    ):
-        with new.python("-m", *command) as process:
-            assert process.wait(COMMAND_TIMEOUT_S) != 0, command
-        assert LEGACY_VERSION in capfd.readouterr().err, command
-    assert fingerprint_tree(directory) == before
-
-    # The old version can still run it.
-    old.raftctl("cluster", "start")
-    assert old.raftctl("result", "finished") == output
-    new.raftctl("cluster", "down", "--purge")
-    assert not directory.exists()
-
-
-@pytest.mark.parametrize("is_node_legacy", [True, False])
-def test_legacy_and_current_versions_reject_each_others_rpcs(
+@pytest.mark.parametrize("release", [name for name in PAST_RELEASES if RELEASED_FORMATS[name] < MIN_FORMAT])
+def test_mixture_with_an_older_release_fails_clearly(
     make_cluster: ClusterFactory,
     tmp_path: Path,
-    legacy_version: Path,
+    release: str,
+    released_version: Path,
+    next_version: Path,
     capfd: pytest.CaptureFixture[str],
-    is_node_legacy: bool,
 ) -> None:
-    """A client inside a task needs no join file, so nothing stops it before it reaches the node."""
     cluster = make_cluster(size=0)  # not started yet
-    node_source, client_source = (legacy_version, ROOT) if is_node_legacy else (ROOT, legacy_version)
-    node = Installation(cluster, tmp_path / "node", node_source)
-    Installation(cluster, tmp_path / "client", client_source)  # provides client/bin/python
-    node.start_cluster(members=1)
+    old = Installation(cluster, tmp_path / "old", released_version)
+    new = Installation(cluster, tmp_path / "new", next_version)
+    old.start_cluster(members=3)
+    old.run_steps("finished_work", "enqueue")
+    old.raftctl("node", "stop", "n1")
 
-    node.raftctl(
-        "run", f"{tmp_path}/client/bin/python", "-m", "raftctl", "submit", "noop", code=ExitCode.ERROR
-    )
+    processes = [cluster.process(name) for name in sorted(MEMBERS)]
+    for command in (
+        "node restart n2",
+        "cluster restart --rolling",
+        "node start n1",
+        "cluster start",
+        "node add",
+    ):
+        new.raftctl(*command.split(), code=ExitCode.REJECTED)
+        assert "cluster restart" in capfd.readouterr().err, command
+    assert [cluster.process(name) for name in sorted(MEMBERS)] == processes
 
-    error = capfd.readouterr().err
-    assert LEGACY_VERSION in error
-    assert __version__ in error
-    assert node.raftctl("task", "list", "-q").split() == ["t1"]  # only the outer task; the noop was rejected
-    node.raftctl("cluster", "down")
+    # The new nodes cannot see frozen ones, which exit once they are resumed.
+    old.raftctl("node", "stop", "n2")
+    old.raftctl("node", "freeze", "n3", "w1")
+    new.raftctl("node", "start", "n1", "n2")
+    wait_until(lambda: cluster.json("version")["format"] == MIN_FORMAT, 60, "the minimum format")
+    old.raftctl("node", "thaw", "n3", "w1")
+    for name in ("n3", "w1"):
+        stderr = cluster.directory / name / "stderr.log"
+        wait_for_log(stderr, f"format {MIN_FORMAT}")
+        assert not wait_for_exit([process for process in [cluster.process(name)] if process], 60)
+
+    new.raftctl("cluster", "start")
+    assert_versions(cluster, release, upgraded={*MEMBERS, "w1"})
+    collect_queued_work(cluster, new)
+    assert_no_task_failed(cluster)

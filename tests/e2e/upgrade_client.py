@@ -13,7 +13,6 @@ import tempfile
 import time
 from collections.abc import Iterator
 from concurrent.futures import wait
-from functools import cache
 from importlib import import_module
 from pathlib import Path
 
@@ -63,7 +62,6 @@ def _wait_until_accepted(*futures: raftctl.Future[int]) -> None:
 
 def _report_progress(directory: Path) -> None:
     current_context().progress(0.5, "half")
-    (directory / "reported").touch()
     _wait_for_file(directory / "seen")
 
 
@@ -83,11 +81,6 @@ def _submit_after_install(directory: Path, number: int) -> int:
 
 def _raftctl(*arguments: str, cwd: str | None = None) -> str:
     return subprocess.check_output([sys.executable, "-m", "raftctl", *arguments], cwd=cwd, text=True)
-
-
-@cache
-def _active_format() -> int:
-    return int(json.loads(_raftctl("version", "-o", "json"))["format"])
 
 
 def programs() -> None:
@@ -149,18 +142,30 @@ def nested() -> None:
 
 
 def failed_parent() -> None:
-    """Check that a nested call ends with its parent from format 9 on, whatever the version of this client."""
+    """Check that a nested call ends with its parent."""
     with Client() as client:
         error = client.with_options(name=EXPECTED_FAILURE).call(_abandon_nested_call).exception()
         assert isinstance(error, LookupError), error
-        child_id = error.args[0]
-        if _active_format() >= 9:
-            [child] = client.wait(child_id)
-            assert child.reason_code == "parent_failed", child
-        else:
-            assert client.task(child_id).state is raftctl.TaskState.PENDING
-            client.cancel(child_id)
-        client.purge(child_id)
+        [child] = client.wait(error.args[0])
+        assert child.reason_code == "parent_failed", child
+        client.purge(child.task_id)
+
+
+def finished_work() -> None:
+    """Finish a program with an output file, and a call with a large result."""
+    _raftctl("run", "-d", "--name=finished-program", "--out=model", "sh", "-c", "seq 9999 >model; echo done")
+    with Client() as client:
+        client.result("finished-program")
+        client.with_options(name="finished-call").call(bytes, LARGE).result()
+
+
+def collect_finished_work() -> None:
+    """Check the results of ``finished_work``."""
+    with tempfile.TemporaryDirectory() as directory, Client() as client:
+        assert client.result("finished-program") == b"done\n"
+        [model] = client.download_files("finished-program", directory)
+        assert model.read_text().split() == [str(number) for number in range(1, 10_000)]
+        assert pickle.loads(client.result("finished-call")) == bytes(LARGE)
 
 
 def parents() -> None:
@@ -212,8 +217,8 @@ def fill() -> None:
 
 
 def _rounds() -> Iterator[None]:
-    """Repeat a loop's body until the file ``stop`` exists, and create ``working-PID`` after each round."""
-    while not Path("stop").exists():
+    """Repeat a loop's body until the file ``stop-PID`` exists, and create ``working-PID`` after each round."""
+    while not Path(f"stop-{os.getpid()}").exists():
         yield
         Path(f"working-{os.getpid()}").touch()
 
@@ -252,11 +257,11 @@ def retry_load() -> None:
             client.result(client.submit(pause).task_id)
 
 
-# --- steps that require a 1.1 client ----------------------------------------------------------------------------------
+# --- steps that require a 1.3 client ----------------------------------------------------------------------------------
 
 
 def background_jobs() -> None:
-    """Enqueue and collect jobs, which works in any format."""
+    """Enqueue and collect jobs."""
     with Client() as client:
         assert client.future(client.enqueue(_square, 3)).result() == 9
         failing = client.with_options(name=EXPECTED_FAILURE).enqueue(divmod, 1, 0)
@@ -281,141 +286,116 @@ def collect_jobs() -> None:
         assert client.future("call-schedule").result() == 9
 
 
-def keyed_job() -> None:
-    """Repeat a job's request id, which is rejected before format 9."""
-    with Client() as client:
-        keyed = client.with_options(request_id="key")
-        try:
-            first = keyed.enqueue(_square, 3)
-        except raftctl.IncompatibleVersion:
-            assert _active_format() < 9
-        else:
-            assert _active_format() >= 9
-            assert keyed.enqueue(_square, 3).task_id == first.task_id
-
-
-def progress() -> None:
-    """Read a running job's progress, which a 1.0 member omits."""
-    versions = json.loads(_raftctl("version", "-o", "json"))["nodes"]
-    with tempfile.TemporaryDirectory() as directory, Client() as client:
-        members = [node for node in client.status().nodes if node.role == "voter"]
-        is_optional = any(versions[node.name].startswith("1.0.") for node in members)
-        job = client.enqueue(_report_progress, Path(directory))
-        future = client.future(job)
-        _wait_for_file(Path(directory, "reported"))
-        while (task := client.task(job)).progress is None and not is_optional:
-            assert not wait([future], timeout=0.05).done
-        assert task.state is raftctl.TaskState.RUNNING
-        assert (task.progress, task.progress_message) in ((0.5, "half"), (None, ""))
-        Path(directory, "seen").touch()
-        future.result()
-
-
-def retry_with_overrides() -> None:
-    """Change a task's memory request, and replace its upload, which is rejected before format 9."""
-    with tempfile.TemporaryDirectory() as directory, Client() as client:
-        path = Path(directory, "input")
-        path.write_text("old")
-        script = 'test "$RAFTD_ATTEMPT" != 1 && cat input'
-        job = client.submit(
-            raftctl.Submission("shell", ("sh", "-c", script), files=client.upload_files(path))
-        )
-        client.wait(job)
-        path.write_text("new")
-        try:
-            client.retry(job, mem="100M", files=client.upload_files(path))
-        except raftctl.IncompatibleVersion:
-            client.retry(job, mem="100M")
-        assert client.result(job) == (b"new" if _active_format() >= 9 else b"old")
-        resources = client.task(job).resources
-        assert resources is not None
-        assert resources.memory_mib == 100
-
-
-def retry_with_timeout() -> None:
-    """Remove a task's run timeout, which is rejected before format 10."""
-    with Client() as client:
-        script = 'test "$RAFTD_ATTEMPT" != 1'
-        task = client.submit(raftctl.Submission("shell", ("sh", "-c", script), run_timeout=600))
-        client.wait(task)
-        try:
-            client.retry(task, run_timeout=0)
-        except raftctl.IncompatibleVersion:
-            client.retry(task)
-        client.result(task)
-        assert client.task(task).run_timeout_ms == (0 if _active_format() >= 10 else 600_000)
-
-
 def dask_graph() -> None:
-    """Pass a large value between two Dask tasks. From format 9 on, it is a blob."""
+    """Pass a large value between two Dask tasks."""
     delayed = import_module("dask").delayed
     with RaftExecutor() as executor:
         assert delayed(len)(delayed(os.urandom)(LARGE)).compute(scheduler=executor) == LARGE
 
 
-# --- steps that require a 1.3 client ----------------------------------------------------------------------------------
-
-
-def _save_or_resume() -> None:
-    """Run as a task: save and fail, or print what was restored. It imports the client's raftctl on any node."""
-    checkpoint = import_module("raftctl.checkpoint")
-    # A save would wait 90 s for the format switch.
-    vars(import_module("raftctl.client.checkpoints.transfer"))["GIVE_UP_S"] = 0
-    try:
-        state = checkpoint.restore()
-        if state is None:
-            checkpoint.save("resumed")
-            sys.exit(1)
-    except raftctl.IncompatibleVersion:
-        state = "rejected"
-    print(state)
-
-
-def checkpoints() -> None:
-    """Save a checkpoint and resume from it, which is rejected before format 11."""
-    with Client() as client:
-        task = client.submit(
-            raftctl.Submission("shell", (sys.executable, __file__, _save_or_resume.__name__), retries=1)
-        )
-        assert client.result(task) == (b"resumed\n" if _active_format() >= 11 else b"rejected\n")
-
-
-def partial_files() -> None:
-    """Keep a failed task's output file from format 11 on. Before, ``fresh`` retries are rejected too."""
-    script = 'echo half >out; test "$RAFTD_ATTEMPT" != 1'
-    with Client() as client:
-        accepted = client.submit(raftctl.Submission("shell", ("sh", "-c", script), outputs=("out",)))
-        [task] = client.wait(accepted)
-        assert not task.output_files, task
-        if _active_format() >= 11:
-            assert client.blobs.get(task.partial_files["out"].digest) == b"half\n"
-        else:
-            assert not task.partial_files, task
-        try:
-            client.retry(accepted, fresh=True)
-        except raftctl.IncompatibleVersion:
-            assert _active_format() < 11
-            client.retry(accepted)
-        else:
-            assert _active_format() >= 11
-        client.result(accepted)
-
-
-def unstored_outputs() -> None:
-    """Fail on an output file with an invalid name, which skips the retries from format 11 on."""
-    command = ("sh", "-c", "touch $(printf 'out\\377')")
-    submission = raftctl.Submission("shell", command, outputs=("out*",), retries=1, name=EXPECTED_FAILURE)
-    with Client() as client:
-        [task] = client.wait(client.submit(submission))
-    failures = [attempt for attempt in task.attempts if attempt.outcome == "failed"]
-    assert len(failures) == (1 if _active_format() >= 11 else 2), task
-
-
 def pool() -> None:
-    """Use a process pool, which works in any format."""
+    """Use a process pool."""
     with raftctl.Pool(2) as processes:
         assert processes.map(_square, range(8)) == SQUARES
         assert processes.starmap(pow, [(2, 3)]) == [8]
+
+
+def keyed_job() -> None:
+    """Repeat a job's request id. Another version may have sent the original."""
+    with Client() as client:
+        keyed = client.with_options(name="keyed-job", request_id="key")
+        assert keyed.enqueue(pow, 3, 2).task_id == keyed.enqueue(pow, 3, 2).task_id
+        program = raftctl.Submission("shell", ("true",), name="keyed-program", request_id="program-key")
+        assert client.submit(program).task_id == client.submit(program).task_id
+        assert [len(list(client.tasks(name=name))) for name in ("keyed-job", "keyed-program")] == [1, 1]
+
+
+def progress() -> None:
+    """Read a running job's progress."""
+    with tempfile.TemporaryDirectory() as directory, Client() as client:
+        job = client.enqueue(_report_progress, Path(directory))
+        future = client.future(job)
+        while (task := client.task(job)).progress is None:
+            assert not wait([future], timeout=0.05).done
+        assert (task.progress, task.progress_message) == (0.5, "half")
+        Path(directory, "seen").touch()
+        future.result()
+
+
+def retry_with_overrides() -> None:
+    """Keep a failed task's output file, then retry it with another upload, memory request and timeout."""
+    with tempfile.TemporaryDirectory() as directory, Client() as client:
+        path = Path(directory, "input")
+        path.write_text("old")
+        command = ("sh", "-c", 'echo half >out; test "$RAFTD_ATTEMPT" != 1 && cat input')
+        files = client.upload_files(path)
+        accepted = client.submit(
+            raftctl.Submission("shell", command, files=files, outputs="out", run_timeout=600)
+        )
+        [task] = client.wait(accepted)
+        assert client.blobs.get(task.partial_files["out"].digest) == b"half\n"
+        path.write_text("new")
+        client.retry(accepted, mem="100M", run_timeout=0, files=client.upload_files(path))
+        assert client.result(accepted) == b"new"
+
+
+def _run_with_each_cli(script: str) -> Iterator[bytes]:
+    """Run a script, with a retry, for each installation's ``$raftctl``. Yield its results."""
+    with Client() as client:
+        for python in sorted(Path(sys.prefix).parent.glob("*/bin/python")):
+            env = {"raftctl": f"{python} -m raftctl"}
+            program = raftctl.Submission("shell", ("sh", "-ec", script), env=env, cwd="private", retries=1)
+            yield client.result(client.submit(program))
+
+
+def nested_programs() -> None:
+    """Run programs that submit programs and files with either version's CLI."""
+    script = "echo sent >in; $raftctl run -q --in in --out out cp in out; cat out"
+    assert list(_run_with_each_cli(script)) == [b"sent\n"] * 2
+
+
+def checkpoints() -> None:
+    """Save a checkpoint, fail and resume, with either version's CLI."""
+    script = """
+        $raftctl -q checkpoint restore
+        if [ "$RAFTD_ATTEMPT" = 1 ]; then echo saved >state; $raftctl -q checkpoint save state; exit 1; fi
+        cat state"""
+    assert list(_run_with_each_cli(script)) == [b"saved\n"] * 2
+
+
+def nested_schedule() -> None:
+    """Register a schedule whose runs make nested calls."""
+    with Client() as client:
+        client.with_options(name="nested-schedule", cron="0 0 1 1 *").enqueue(_submit_from_task)
+
+
+def run_nested_schedule() -> None:
+    """Trigger that schedule, which is no submission."""
+    with Client() as client:
+        client.retry("nested-schedule")
+        assert client.future("nested-schedule").result() == 7
+
+
+def before_switch() -> None:
+    """Check that every kind of submission names the nodes with another version, and creates no task."""
+    import pytest  # slow to import
+
+    versions = json.loads(_raftctl("version", "-o", "json"))["nodes"]
+    task = raftctl.Submission("noop", name="rejected")
+    with Client(timeout=4) as client:
+        caller = client.with_options(name="rejected")
+        for submit in (
+            lambda: client.submit(task),
+            lambda: client.submit(raftctl.Graph({"a": task})),
+            lambda: caller.call(abs, 1).result(),
+            lambda: caller.enqueue(abs, 1),
+        ):
+            with pytest.raises(raftctl.IncompatibleVersion) as caught:
+                submit()
+            named = {name for name in versions if name in caught.value.message}
+            assert named == {name for name in versions if versions[name] != raftctl.__version__}, caught.value
+            assert "node remove" in caught.value.hint
+        assert not list(client.tasks(name="rejected"))
 
 
 if __name__ == "__main__":
