@@ -298,7 +298,7 @@ class ClusterDirectory:
                 raise CorruptState(
                     f"{self._record_file} has format {document['format']!r:.20}, "
                     f"but version {__version__} reads format {BASE_FORMAT}",
-                    "use the version that created the cluster (0.5.0 for format 4). "
+                    "use the version that created the cluster. "
                     f"To delete it and its tasks: raftctl cluster down {self.name} --purge",
                 )
             return decode(text, ClusterRecord, strict=False)

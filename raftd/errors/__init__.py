@@ -68,7 +68,6 @@ the others apart by their ``code``.
     ├── CorruptState                  a local cluster's files are corrupt                    exit 1
     ├── StorageError                  disk failure or corruption                             exit 1
     └── IncompatibleVersion           data or a request from an incompatible version         exit 1
-        ├── LegacyCluster             no longer raised
         └── VersionTooOld             the cluster requires a newer version
 """
 
@@ -578,12 +577,6 @@ class CorruptState(RaftdError):
     """A local cluster's files are corrupt or have an unsupported format."""
 
     code = "corrupt_state"
-
-
-class LegacyCluster(IncompatibleVersion):
-    """A local cluster requires 0.5.0, which 1.2 and earlier reported with this error. No longer raised."""
-
-    code = "legacy_cluster"
 
 
 class LockTimeout(Rejected):

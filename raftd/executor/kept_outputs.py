@@ -24,7 +24,7 @@ RETENTION_S = 24 * 3600
 
 
 def add_location(reason: Reason | None, config: ExecutorConfig, directory: Path) -> Reason:
-    """Add to an attempt's reason where its outputs are kept. The text repeats the fields for older leaders."""
+    """Add to an attempt's reason where its outputs are kept."""
     path = bytes(directory).decode(errors="replace")
     period = "until this temporary worker exits, and at most a day" if config.node.temporary else "for a day"
     note = f"the outputs are kept in {config.name}:{path} {period}, unless that disk fills up"

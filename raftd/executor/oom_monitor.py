@@ -18,10 +18,7 @@ _WARNING = (
     "the OOM killer ended a process on this machine while the program ran, so its output may be truncated; "
     "with `set -o pipefail` (bash or zsh), a kill inside a pipe reruns the task"
 )
-"""Travels as the reason's text, because 1.0.0rc1's members have no message for its code.
-
-Clients find a job's warnings by searching for "OOM killer".
-"""
+"""Clients find a job's warnings by searching for "OOM killer"."""
 
 
 class OomMonitor:

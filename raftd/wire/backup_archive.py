@@ -216,9 +216,6 @@ def read_backup(path: Path) -> Generator[ArchiveMember, None, None]:
     with open_input(path) as file:
         members = _Reader(path, file).members()
         manifest = next(members, None)
-        if manifest is not None and manifest.section == "about.json":
-            # Written before 1.0: raise the error that names the version to use.
-            decode_manifest(path, manifest)
         if manifest is None or manifest.section != MANIFEST:
             raise corrupt_error(path, f"it does not begin with {MANIFEST}")
         yield manifest

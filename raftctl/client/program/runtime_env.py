@@ -36,7 +36,7 @@ from raftd.base.cron import UTC_NAMES, local_timezone
 from raftd.base.digests import digest_of
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.arrays import SLURM_RANGE_VARIABLES, SLURM_TASK_ID
+from raftd.spec.arrays import SLURM_RANGE_VARIABLES
 from raftd.spec.file_names import PINNED_PREFIX, PRIVATE_CWD, PROJECT, RUNTIME_ENV, input_files
 from raftd.spec.shells import USER_SHELLS
 from raftd.spec.submitter_ids import with_variant
@@ -59,12 +59,6 @@ FORWARDED_VARIABLES = ("LANG", "LANGUAGE", "LC_*", "TZ", "*_NUM_THREADS", "PYTHO
 
 PROGRAM_KINDS = ("shell", "python")
 """The task kinds that inherit this process's working directory and environment."""
-
-_MISSING_TASK_ID = b"unavailable/upgrade-raftd"
-"""The value of `SLURM_TASK_ID` until the node replaces it, which a 1.0.0rc1 node does not.
-
-Without it, programs there would fall back to a default index. It is invalid as a number and, usually, in a file name.
-"""
 
 _CACHE_SIZE = 16  # distinct `_Options` whose packed environment a client caches
 
@@ -207,7 +201,7 @@ def _array_variables(submission: Submission) -> _Variables:
     if array is None or submission.kind != "shell":
         return ()
     values = (b"%d" % value for value in (array.size, array.first_index, array.index_at(array.size - 1)))
-    return (SLURM_TASK_ID, _MISSING_TASK_ID), *zip(SLURM_RANGE_VARIABLES, values, strict=True)
+    return tuple(zip(SLURM_RANGE_VARIABLES, values, strict=True))
 
 
 def _needs_runtime_env(submission: Submission) -> bool:

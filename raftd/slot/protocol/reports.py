@@ -103,7 +103,7 @@ def not_started_reason(error: NotStarted) -> Reason:
     if not isinstance(error, NoDiskSpace):
         return Reason.of(ReasonCode.NOT_STARTED, shorten(str(error)))
     size_bytes, available_bytes = error.size_bytes, error.available_bytes
-    text = describe_disk_shortage(size_bytes, available_bytes)  # older versions show only this
+    text = describe_disk_shortage(size_bytes, available_bytes)
     return Reason.of(ReasonCode.NO_DISK_SPACE, text, size_bytes=size_bytes, available_bytes=available_bytes)
 
 

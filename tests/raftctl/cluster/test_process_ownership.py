@@ -87,14 +87,13 @@ def test_stop_kills_hung_nodes_and_orphans(
     assert is_alive(bystander)
 
 
-def test_legacy_cluster_is_untouched_until_purged(
+def test_cluster_of_another_format_is_untouched_until_purged(
     raftctl: Raftctl,
     directory: ClusterDirectory,
     stopped_cluster: ClusterRecord,
     start_process: StartProcess,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Commands name 0.5.0, the release that it requires, and leave the cluster untouched."""
     monkeypatch.setattr(backend, "STOP_GRACE_S", 0.1)
     directory.write(replace(stopped_cluster, format=4))
     for path in directory.path.glob("*.join"):
@@ -104,9 +103,9 @@ def test_legacy_cluster_is_untouched_until_purged(
     before = fingerprint_tree(directory.path)
 
     for arguments in ("up", "start", "stop", "down", "restart", "info", "recover --force --into old.backup"):
-        assert "0.5.0" in raftctl(f"cluster {arguments}", ExitCode.ERROR).err
+        assert "format 4" in raftctl(f"cluster {arguments}", ExitCode.ERROR).err
     for arguments in ("status", "node start n2", "node add", "kill n1"):
-        assert "0.5.0" in raftctl(arguments, ExitCode.ERROR).err
+        assert "format 4" in raftctl(arguments, ExitCode.ERROR).err
     assert [row["state"] for row in raftctl("cluster list -o json").json()] == ["broken"]
     assert fingerprint_tree(directory.path) == before
     assert is_alive(node)

@@ -18,7 +18,6 @@ from raftd.app.credentials import accept_invitation
 from raftd.app.member_server import MemberServer
 from raftd.base.config import NodeConfig
 from raftd.base.filesystem import RealFileSystem
-from raftd.base.formats import FORMAT
 from raftd.errors import NameTaken, Unauthenticated, Unavailable
 from raftd.pb import admin_pb2, blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
@@ -201,10 +200,6 @@ async def test_worker_fetches_and_stores_blobs_on_members(tmp_path: Path) -> Non
         *_, put = [response async for response in BlobsStub(channel).Put(frames(), timeout=20)]
         path = await worker.blobs.fetcher.fetch(put.blob.digest)
         assert path.read_bytes() == content
-
-        await eventually(lambda: server.member.state.format == FORMAT, timeout_s=30, what="the format switch")
-        for node in (worker, server.member):
-            await node.blobs.writer.check_size(50 * 1024**3)
 
         # The blobs that the task stores are cached on the worker, but only members hold replicas.
         output_file = tmp_path / "output"

@@ -75,11 +75,10 @@ def test_trailing_data_is_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [BASE_FORMAT - 1, FORMAT + 1])
-@pytest.mark.parametrize("name", [pytest.param("about.json", id="pre-1.0 manifest"), "manifest.json"])
-def test_incompatible_format_error_reports_both_versions(number: int, name: str, tmp_path: Path) -> None:
+def test_incompatible_format_error_reports_both_versions(number: int, tmp_path: Path) -> None:
     path = tmp_path / "a.backup"
     manifest = {"format": number, "version": "0.5.0", "something": "new"}
-    path.write_bytes(build_archive(encode_member(name, json.dumps(manifest).encode())))
+    path.write_bytes(build_archive(encode_member("manifest.json", json.dumps(manifest).encode())))
     with pytest.raises(IncompatibleVersion) as exc_info:
         check_backup(path)
     assert "raftd 0.5.0" in str(exc_info.value)
