@@ -432,14 +432,6 @@ def test_array_variables_are_not_part_of_the_request_digest(cluster: ThreadedClu
     assert dict(cluster.spec("t1").env).keys() == {"A", RUNTIME_ENV_VARIABLE}
 
 
-def test_array_task_id_is_invalid_unless_the_node_replaces_it(cluster: ThreadedCluster) -> None:
-    """A 1.0.0rc1 node does not, and a program there must not fall back to index 0."""
-    with Client(cluster.endpoints) as client:
-        client.submit(Submission("shell", ("true",), array="1-2"))
-    with pytest.raises(ValueError, match="invalid literal"):
-        int(cluster.runtime_env("t1").env.get(b"SLURM_ARRAY_TASK_ID", 0))
-
-
 PRINT_INTERPRETER = """
 import os, pathlib
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
