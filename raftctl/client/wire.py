@@ -124,11 +124,10 @@ _ENCODING_ERRORS = (AttributeError, KeyError, TypeError, ValueError)
 _BLOB_ARGUMENT = r"blob:([0-9a-f]{64})"
 
 
-def encode_submission(submission: Submission, *, is_local: bool = True) -> pb.Submission:
+def encode_submission(submission: Submission) -> pb.Submission:
     """Validate and encode a submission, without its runtime environment (see `runtime_env`).
 
-    ``blob:DIGEST`` arguments are added to its files, so that the cluster retains those blobs. For `is_local`, see
-    `validate_templates`.
+    ``blob:DIGEST`` arguments are added to its files, so that the cluster retains those blobs.
 
     Raises:
         InvalidRequest: a field is invalid.
@@ -143,11 +142,11 @@ def encode_submission(submission: Submission, *, is_local: bool = True) -> pb.Su
     for argument in submission.args:
         if argument.startswith("blob:") and (match := re.fullmatch(_BLOB_ARGUMENT, argument)):
             message.files[argument] = match[1]
-    validate_submission(submission, is_local=is_local)
+    validate_submission(submission)
     return message
 
 
-def validate_submission(submission: Submission, *, is_local: bool = True) -> None:
+def validate_submission(submission: Submission) -> None:
     """Raise InvalidRequest for a name or placeholder that the cluster would accept, but that is probably a mistake."""
     array, name = get_array(submission), submission.name
     if submission.each:
@@ -164,7 +163,6 @@ def validate_submission(submission: Submission, *, is_local: bool = True) -> Non
                 array.names,
                 env=submission.env,
                 inherit_env=submission.inherit_env,
-                is_local=is_local,
             )
             reject_placeholders("env", list(submission.env.values()), array.names)
             reject_placeholders("cwd", [submission.cwd], array.names)

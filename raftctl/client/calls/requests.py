@@ -73,14 +73,14 @@ def is_generated_id(request_id: str) -> bool:
     return match is not None and int(match.group(1), 16) >= _IMPORTED_MS
 
 
-def encode_submission(submission: Submission, *, is_local: bool = True) -> pb.Submission:
+def encode_submission(submission: Submission) -> pb.Submission:
     """Encode a submission, assigning a request id if it has none.
 
     Raises:
         InvalidRequest: the submission is invalid.
         PayloadTooLarge: it exceeds the message size limit, which would make the node close the stream.
     """
-    message = wire.encode_submission(submission, is_local=is_local)
+    message = wire.encode_submission(submission)
     message.request_id = message.request_id or new_request_id()
     if message.ByteSize() > MAX_SUBMISSION_BYTES:
         raise PayloadTooLarge(
@@ -102,7 +102,7 @@ def encode_submissions(
     invalid: dict[int, InvalidRequest] = {}
     for position, submission in enumerate(submissions):
         try:
-            messages[position] = encode_submission(submission, is_local=runtime_env.is_local)
+            messages[position] = encode_submission(submission)
         except InvalidRequest as error:
             invalid[position] = error
     blobs, failures = runtime_env.add_to_all(messages, submissions)

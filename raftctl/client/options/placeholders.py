@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise, product
 
 from raftctl.base.hints import prog
-from raftctl.client.options.shell_variables import VariableScanner
+from raftctl.client.options.shell_variables import find_unset_variables
 from raftd.errors import InvalidRequest
-from raftd.spec.arrays import ArrayRange
+from raftd.spec.arrays import SLURM_TASK_ID, ArrayRange
 from raftd.spec.placeholders import MODIFIERS, placeholder_regex, placeholders
 
 _PREFIXED_SYNTAX = (
@@ -82,7 +82,6 @@ def validate_templates(
     *,
     env: Collection[str],
     inherit_env: Collection[str],
-    is_local: bool = True,
 ) -> None:
     """Raise InvalidRequest for text that looks as if it varies between an array's tasks, but does not.
 
@@ -92,34 +91,21 @@ def validate_templates(
         names: the parameter names of the array.
         env: the names of the variables that the submission sets.
         inherit_env: see `Submission`.
-        is_local: whether tasks may inherit all of this process's variables, as on a local cluster.
     """
     _validate_braces((*args, *paths), names)
     explicit = {*env, *(name for pattern in inherit_env for name in fnmatch.filter(os.environ, pattern))}
-    scanner = VariableScanner(names, os.environ.keys() if is_local else frozenset())
-    pattern = placeholder_regex(tuple(placeholders(names)))
-    for name, is_expanded in scanner.scan_command([pattern.sub("?", arg) for arg in args]):
-        if name not in explicit:
-            raise _variable_error(name, names, is_expanded=is_expanded)
-    for path in paths:  # no shell expands these, so the environment does not help
-        for name in scanner.scan_text(path):
-            raise _variable_error(name, names, is_expanded=False)
-
-
-def _variable_error(name: str, names: tuple[str, ...], *, is_expanded: bool) -> InvalidRequest:
-    placeholder = f"{{{name if name in names else next(iter(names), '')}}}"
-    if not is_expanded:
-        problem, hint = "is not expanded here", f"a placeholder such as {placeholder}"
-    elif name in names:
-        problem, hint = "is not set", f"{placeholder}, or start the shell code with `{name}={placeholder};`"
-    else:
-        problem = "is not set"
-        hint = f"a placeholder such as {placeholder}, ${{{name}:-DEFAULT}}, or set {name} in the task's environment"
-    return InvalidRequest(
-        f"${name} {problem}, so it would be the same in all tasks",
-        f"{hint}; {_LITERAL_HINT}",
-        parameter="literal_braces",
-    )
+    unset = [name for name in find_unset_variables(args) if name in names and name not in explicit]
+    # No shell expands a path, so the environment does not help there.
+    unset += [
+        name for path in paths for name in find_unset_variables([path]) if name in (*names, SLURM_TASK_ID)
+    ]
+    for name in unset:
+        placeholder = f"{{{name}}}" if name in names else "{}"
+        raise InvalidRequest(
+            f"${name} is not set, so it would be the same in all tasks",
+            f"the placeholder {placeholder}; {_LITERAL_HINT}",
+            parameter="literal_braces",
+        )
 
 
 def _validate_braces(texts: Sequence[str], names: tuple[str, ...]) -> None:
