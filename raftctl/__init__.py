@@ -187,11 +187,7 @@ else:
                 raise ImportError(f"cannot import {module}: {error}", name=module) from error
             if name in found:
                 return globals().setdefault(name, found[name])
-
-        from raftctl.base.dask_names import DASK_EQUIVALENTS
-
-        hint = DASK_EQUIVALENTS.get(name, "Client().call(fn, *args)")
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}; try: {hint}")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}; try: Client().call(fn, *args)")
 
 
 def __dir__() -> list[str]:

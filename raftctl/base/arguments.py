@@ -30,7 +30,6 @@ from typing import (
 
 from msgspec.structs import force_setattr
 
-from raftctl.base.dask_names import DASK_EQUIVALENTS, reject_dask_keywords
 from raftctl.base.record import Record
 
 T = TypeVar("T")
@@ -90,7 +89,6 @@ def attribute_error(owner: object, name: str, default_hint: str) -> AttributeErr
     related = [other for other in names if other in name.split("_") or other.endswith(f"_{name}")]
     closest = get_close_matches(name, names, n=1, cutoff=0.8)
     hint = ", or ".join(dict.fromkeys(closest + related)) or default_hint
-    hint = DASK_EQUIVALENTS.get(name, hint)
     return AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}; try: {hint}")
 
 
@@ -207,8 +205,6 @@ def validate_call(method: Method) -> Method:
 
     def wrapper(self: object, /, *args: Any, **kwargs: Any) -> Any:
         types = _get_type_hints(method)
-        if kwargs and not code.co_flags & inspect.CO_VARKEYWORDS:
-            reject_dask_keywords(kwargs.keys() - types.keys())
         positional = [
             coerce_argument(label, name, value, types[name]) for name, value in zip(names, args, strict=False)
         ]

@@ -66,7 +66,8 @@ def _report_error(error: Exception, options: GlobalOptions) -> int:
     """Print an error to stderr, with a traceback if ``-v`` is set, and return its exit code."""
     if isinstance(error, ParseError | typer.TyperException):
         failure = error if isinstance(error, ParseError) else from_typer(error)
-        message, hint, code = failure.message, _find_hint(failure, options), int(failure.exit_code)
+        hint = suggestions.suggest_correction(failure, options.argv)
+        message, code = failure.message, int(failure.exit_code)
     elif isinstance(error, RaftdError):
         message, hint, code = format_error(error), error.hint, int(error.exit_code)
     elif isinstance(error, OSError):
@@ -82,9 +83,3 @@ def _report_error(error: Exception, options: GlobalOptions) -> int:
     if hint:
         output.print_error(f"try: {hint}")
     return code
-
-
-def _find_hint(error: ParseError, options: GlobalOptions) -> str:
-    if error.context is None:
-        return "raftctl --help"
-    return suggestions.suggest_correction(error, options.argv) or f"{error.context.command_path} --help"

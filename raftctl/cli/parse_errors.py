@@ -1,7 +1,7 @@
 """Errors from parsing the command line, with the facts from which `suggestions` derives a correction.
 
-Typer's wording changes between releases, so nothing reads it. For an unknown command or an extra argument, typer's
-errors have no attributes, and `parsing` raises its own. For the others, `from_typer` reads the attributes.
+Typer's wording changes between releases, so nothing reads it. For an unknown command, typer's error has no attributes,
+and `parsing` raises its own. For the others, `from_typer` reads the attributes.
 """
 
 from enum import Enum, auto
@@ -17,17 +17,15 @@ class Mistake(Enum):
 
     UNKNOWN_COMMAND = auto()
     UNKNOWN_OPTION = auto()
-    EXTRA_ARGUMENT = auto()
-    MISSING_ARGUMENT = auto()
     OTHER = auto()
 
 
 class ParseError(UsageError):
-    """The parser rejected the command line. It has no hint yet, because finding one runs the parser again.
+    """The parser rejected the command line. `suggestions` finds its hint.
 
     Attributes:
         context: the typer context in which parsing failed, or None if unknown.
-        argument: the offending argument, or the metavar of the missing one.
+        argument: the unknown command or option, if any.
     """
 
     def __init__(
@@ -42,15 +40,13 @@ class ParseError(UsageError):
 def from_typer(error: typer.TyperException) -> ParseError:
     """Convert one of typer's usage errors. If it lacks the expected attributes, keep typer's own message.
 
-    Typer does not export the classes for an unknown option or a missing argument, so attributes identify them.
+    Typer does not export the class for an unknown option, so its attributes identify it.
     """
     context: Any = getattr(error, "ctx", None)
     parameter: Any = getattr(error, "param", None)
     if hasattr(error, "possibilities") and (option := getattr(error, "option_name", "")):
         # Omit typer's possibilities, which are too loose.
         return ParseError(f"no such option: {option}", context, Mistake.UNKNOWN_OPTION, option)
-    if hasattr(error, "param_type") and getattr(parameter, "param_type_name", "") == "argument":
-        return ParseError(_to_clause(error), context, Mistake.MISSING_ARGUMENT, parameter.metavar or "")
     if problem := _describe_invalid_number(error.__cause__):
         error = typer.BadParameter(problem, context, parameter)
     return ParseError(_to_clause(error), context)

@@ -30,11 +30,11 @@ class AliasGroup(typer.core.TyperGroup):
 
 
 class BaseCommand(typer.core.TyperCommand):
-    """A command that records which argument it did not expect."""
+    """A command that names the first argument that it did not expect."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         # Set only here, so that typer still rejects extra arguments if it ever stops calling this method.
         ctx.allow_extra_args = True
         if extra := super().parse_args(ctx, args):
-            raise ParseError(f"unexpected argument {extra[0]!r}", ctx, Mistake.EXTRA_ARGUMENT, extra[0])
+            raise ParseError(f"unexpected argument {extra[0]!r}", ctx)
         return []

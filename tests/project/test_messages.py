@@ -80,7 +80,7 @@ PYTHON_ONLY = re.compile(
 """Matches the modules whose advice concerns Python calls."""
 
 UNTARGETED = re.compile(
-    r"raftctl/(base/dask_names|cli/completion|client/(calls/|pickling)|dashboard/access|cluster/network_check)"
+    r"raftctl/(cli/completion|client/(calls/|pickling)|dashboard/access|cluster/network_check)"
 )
 """Matches the modules whose commands need no target flags: completion scripts, messages that only the SDK shows, and a
 hint that sets RAFTCTL_ADDRESS first.

@@ -14,7 +14,6 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from raftctl.base.dask_names import reject_dask_keywords
 from raftctl.client import wire
 from raftctl.client.calls import futures
 from raftctl.client.calls.core import Call
@@ -214,7 +213,6 @@ class CallSubmitter:
                 "only executors have initializers; try: RaftExecutor(initializer=load), "
                 "or call a loader that has @functools.cache and is defined in an imported module"
             )
-        reject_dask_keywords(options)
         reject_unknown(options, {*allowed, "send_modules", "forward_output"}, "call option")
         parsed = Submission("python", **{name: options[name] for name in options.keys() & allowed})
         wire.encode_submission(parsed)  # validate once instead of failing every call

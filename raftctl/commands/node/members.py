@@ -21,7 +21,6 @@ from raftctl.base.hints import prog
 from raftctl.base.text import format_flags
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
-from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.client import admin_steps, diagnostics
@@ -229,14 +228,14 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller,
 def _check_new_node(options: GlobalOptions, name: str | None, advertise: str | None, command: str) -> None:
     """Raise UsageError if a new node's name or address is missing or invalid. `command` appears in hints."""
     if name == "":  # typically an unset shell variable
-        raise UsageError("empty node name", format_command([*command.split(), "NAME"]))
+        raise UsageError("empty node name", f"{prog()} {command} NAME")
     if options.target.is_local and advertise is not None:
         raise UsageError("--advertise is only for manually started clusters", "omit --advertise")
     if name is None and (
         not options.target.is_local or any(node.ssh for node in _read_local_nodes(options).values())
     ):
         suffix = "; NAME may be the old name" if command.startswith("node replace") else ""
-        raise UsageError("a remote node requires a name", format_command([*command.split(), "NAME"]) + suffix)
+        raise UsageError("a remote node requires a name", f"{prog()} {command} NAME{suffix}")
     if advertise is not None and not re.fullmatch(r"\S+:[0-9]+", advertise):
         raise UsageError(f"invalid --advertise '{advertise}'", "--advertise HOST:PORT")
 

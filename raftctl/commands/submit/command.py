@@ -1,7 +1,6 @@
 """``raftctl submit``: submit a task of any kind, a job array or a task graph."""
 
-import re
-from difflib import get_close_matches
+from itertools import takewhile
 from typing import Annotated, Any
 
 import typer
@@ -9,13 +8,9 @@ from msgspec.structs import replace
 
 from raftctl.base.hints import prog
 from raftctl.cli.command_group import CommandGroup
-from raftctl.cli.hint_validation import format_command
 from raftctl.cli.options import GlobalOptions, resolve_options
-from raftctl.cli.other_tools import UNSUPPORTED_OPTIONS, find_equivalent
 from raftctl.cli.output import is_interactive, notify
-from raftctl.cli.parse_errors import Mistake, from_typer
 from raftctl.cli.selectors import create_resolver
-from raftctl.cli.suggestions import insert_separator, list_options, suggest_run
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import new_request_id
 from raftctl.client.submission import Graph, Panel
@@ -52,38 +47,14 @@ Follow = Annotated[
 
 
 class SubmitCommand(TaskCommand):
-    """Suggests where to put ``--`` when a task argument is mistaken for an option."""
+    """Rejects options that are probably meant for a program, and those that ``--file`` would ignore."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        argv, flags = list(args), list_options(self)  # the parser consumes `args`
-        try:
-            extra_args = super().parse_args(ctx, args)
-        except typer.TyperException as error:
-            failure = from_typer(error)
-            if failure.mistake is Mistake.UNKNOWN_OPTION:
-                bad_option = failure.argument
-                corrected = insert_separator(argv, flags)
-                if corrected == argv and find_equivalent(["submit", bad_option]):
-                    raise  # another tool's option, not a typo
-                if matches := get_close_matches(bad_option, flags, n=1, cutoff=0.8):
-                    corrected = [re.sub(rf"^{re.escape(bad_option)}(?==|$)", matches[0], arg) for arg in argv]
-                _raise_if_corrected(resolve_options(ctx), failure.message, argv, corrected)
-            raise
-        # In `submit shell sh -c 'echo hi'`, -c is parsed as --cluster with the value 'echo hi'.
-        options = resolve_options(ctx)
-        has_shell_flag = "shell" in argv and "-c" in argv[argv.index("shell") :]
-        if has_shell_flag and options.target.cluster not in (None, *cluster_names()):
-            message = f"cluster {options.target.cluster!r} not found (-c means --cluster)"
-            del flags["-c"]
-            options.set_option("cluster", None)  # keep `-c` out of the hint
-            _raise_if_corrected(options, message, argv, insert_separator(argv, flags))
-        own_args = argv[: argv.index("--")] if "--" in argv else argv
+        own_args = list(takewhile(lambda arg: arg != "--", args))  # the parser consumes `args`
+        extra_args = super().parse_args(ctx, args)
         program = next(iter(ctx.params["args"] or ()), None) if ctx.params["kind"] == "shell" else None
-        if program in own_args and any(arg.startswith("-j") for arg in own_args[own_args.index(program) :]):
-            del flags["-j"]  # as in `submit shell make -j 4`
-            _raise_if_corrected(
-                options, "-j after a program is ambiguous", argv, insert_separator(argv, flags)
-            )
+        if program in own_args:
+            _reject_program_options(resolve_options(ctx), own_args[own_args.index(program) :])
         if ctx.params["file"] is not None:
             self._check_file_conflicts(ctx)
         return extra_args
@@ -98,19 +69,19 @@ class SubmitCommand(TaskCommand):
                 raise UsageError(f"{label} cannot be used with --file", "set it in the file")
 
 
-def _raise_if_corrected(
-    options: GlobalOptions, message: str, original: list[str], corrected: list[str]
-) -> None:
-    """Raise UsageError with the corrected command as its hint, unless the arguments are unchanged."""
-    if corrected != original:
-        argv = [*options.argv[: -len(original)], *corrected]
-        kind = corrected[corrected.index("--") - 1] if "--" in corrected else ""
-        if kind.endswith(".py") or "/" in kind:  # a program, not a task kind
-            raise UsageError(message, suggest_run(argv)) from None
-        raise UsageError(message, (kind == "shell" and suggest_run(argv)) or format_command(argv)) from None
+def _reject_program_options(options: GlobalOptions, argv: list[str]) -> None:
+    """Reject ``submit shell sh -c CODE`` and ``submit shell make -j 4``, whose options the program would not get."""
+    if "-c" in argv and options.target.cluster not in (None, *cluster_names()):
+        message = f"cluster {options.target.cluster!r} not found (-c means --cluster)"
+        options.set_option("cluster", None)  # keep `-c` out of the hint
+    elif any(arg.startswith("-j") for arg in argv):
+        message = "-j after a program is ambiguous"
+    else:
+        return
+    raise UsageError(message, f"put -- before the program: {prog()} submit shell -- PROGRAM ARGS")
 
 
-@app.command(cls=SubmitCommand, epilog=UNSUPPORTED_OPTIONS)
+@app.command(cls=SubmitCommand)
 @with_task_options
 async def submit(
     options: GlobalOptions,

@@ -8,8 +8,7 @@ from collections.abc import Sequence
 from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
-from raftctl.cli.programs import is_assignment, is_command_line, is_script
-from raftctl.cli.suggestions import suggest_run
+from raftctl.cli.programs import is_assignment, is_script
 from raftctl.client.submission import Submission, get_array
 from raftctl.commands.submit.stdin import is_regular_file
 from raftctl.discovery.cluster_files import cluster_names
@@ -40,11 +39,11 @@ def check_common_mistakes(options: GlobalOptions, kind: str, args: Sequence[str]
     program = args[0] if kind == "shell" and args else kind
     _reject_split_values(options.argv, program)
     if is_assignment(program):
-        raise UsageError(f"{program} is a variable assignment, not a program", suggest_run(options.argv))
-    if is_command_line(program):
-        raise UsageError(f"{program!r} is a command line, not a program name", suggest_run(options.argv))
+        raise UsageError(
+            f"{program} is a variable assignment, not a program", f"{prog()} run --env NAME=VALUE PROGRAM"
+        )
     if is_script(kind, *args):
-        raise UsageError("python tasks call functions, not scripts", suggest_run(options.argv))
+        raise UsageError("python tasks call functions, not scripts", f"{prog()} run python SCRIPT")
     for arg in args:
         # Lenient: the argument need not be a file.
         if "/fd/" in arg and (match := re.search(_FD_PATH_PATTERN, arg)) and os.path.exists(match[1]):

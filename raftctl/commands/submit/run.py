@@ -12,10 +12,8 @@ from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.other_tools import UNSUPPORTED_OPTIONS
 from raftctl.cli.output import emit, notify
-from raftctl.cli.programs import guess_argv, looks_unsplit
-from raftctl.cli.suggestions import suggest_run
+from raftctl.cli.programs import looks_unsplit
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Panel, Submission, get_array
 from raftctl.commands.submit.common_mistakes import (
@@ -95,7 +93,7 @@ class RunCommand(TaskCommand):
         return extra_args
 
 
-@app.command(cls=RunCommand, epilog=UNSUPPORTED_OPTIONS)
+@app.command(cls=RunCommand)
 @with_task_options
 async def run(
     options: GlobalOptions,
@@ -198,8 +196,7 @@ async def _build_program_submission(
     if not looks_unsplit(program):
         return await build_submission(options, client, fields, files, "shell", [program, *args]), ""
     if args:
-        hint = suggest_run(options.argv) if guess_argv([program]) else "quote the whole command line"
-        raise UsageError(f"program {program!r} not found", hint)
+        raise UsageError(f"program {program!r} not found", "quote the whole command line, or none of it")
     submission = await build_submission(options, client, fields, files, "shell", ["sh", "-c", program])
     warn_conda_activate(options, program)
     env = {SHELL_VARIABLE: os.environ.get("SHELL", "sh"), **submission.env}

@@ -9,8 +9,7 @@ from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.cli.programs import guess_argv
-from raftctl.cli.suggestions import suggest_run
+from raftctl.cli.programs import looks_like_program
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.requests import is_generated_id, split_batches
 from raftctl.client.connection import get_connection
@@ -154,19 +153,19 @@ async def send(
         elif accepted and show_ids:
             _print_ids(options, accepted, as_list=False)
     if rejections := [reply for reply in replies if isinstance(reply, Exception)]:
-        raise _rejection_error(options, workload, rejections)
+        raise _rejection_error(workload, rejections)
     return accepted
 
 
-def _rejection_error(options: GlobalOptions, workload: Workload, rejections: list[Exception]) -> Exception:
+def _rejection_error(workload: Workload, rejections: list[Exception]) -> Exception:
     first = rejections[0]
     if isinstance(workload, list):
         cause = format_error(first) if isinstance(first, errors.RaftdError) else first
         message = f"{len(rejections)} of {len(workload)} submissions were rejected; first error: {cause}"
         return CliError(message, getattr(first, "hint", ""), getattr(first, "exit_code", ExitCode.ERROR))
     is_unknown_kind = isinstance(first, errors.UnknownKind)
-    if is_unknown_kind and isinstance(workload, Submission) and guess_argv([workload.kind]):
-        return UsageError(f"{workload.kind} is a program, not a task kind", suggest_run(options.argv))
+    if is_unknown_kind and isinstance(workload, Submission) and looks_like_program(workload.kind):
+        return UsageError(f"{workload.kind} is a program, not a task kind", f"{prog()} run -d PROGRAM")
     return first
 
 

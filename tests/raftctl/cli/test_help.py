@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from raftctl.cli import hint_validation
 from raftctl.cli.aliases import ALIASES
 from raftctl.cli.completion import complete
 from raftctl.commands import kinds
@@ -20,6 +19,7 @@ from raftd.tasks import registry
 from raftd.tasks.context import TaskContext
 from raftd.tasks.registry import Args, task
 from raftd.tasks.render import frame
+from tests.raftctl.cli import hint_validation
 from tests.raftctl.cli.command_tree import find_examples, iter_commands
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.support import repository_files

@@ -14,8 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.cli import hint_validation
-from raftctl.cli.other_tools import _EQUIVALENTS
+from tests.raftctl.cli import hint_validation
 from tests.support import repository_files
 
 ROOT = Path(__file__).parents[3]
@@ -32,8 +31,8 @@ DYNAMIC_MODULES = {
 }
 """Modules that interpolate the command name at run time."""
 
-SKIPPED_PATHS = ("raftd/pb/", "raftctl/base/hints.py", "raftctl/cli/suggestions.py")
-"""Generated code, and the modules that assemble hints from fragments."""
+SKIPPED_PATHS = ("raftd/pb/", "raftctl/base/hints.py")
+"""Generated code, and the module that assembles hints from fragments."""
 
 PLACEHOLDER = "1"
 """Replaces values known only at run time. It parses as a number, a duration, an id or a name."""
@@ -108,7 +107,6 @@ def iter_strings(tree: ast.Module) -> Iterator[tuple[int, str]]:
 
 def iter_hints() -> Iterator[tuple[str, list[str]]]:
     """Yield the source location and arguments of every suggested command."""
-    yield from (("other_tools", shlex.split(example)) for example in _EQUIVALENTS.values())
     for path in repository_files("raftctl/**/*.py", "raftd/**/*.py"):
         name = path.relative_to(ROOT).as_posix()
         if name.startswith(SKIPPED_PATHS):
@@ -152,7 +150,7 @@ def test_commands_are_extracted_from_prose(text: str, commands: list[list[str]])
 
 @pytest.mark.parametrize("line", ["task wait last", "submit sleep 2 --help", "cancel t3"])
 def test_validation_does_not_run_the_command(line: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert hint_validation.format_command(line.split()) == f"raftctl {line}"
+    assert hint_validation.is_valid(line.split())
     assert capsys.readouterr() == ("", "")
 
 
@@ -167,8 +165,8 @@ def test_validation_does_not_run_the_command(line: str, capsys: pytest.CaptureFi
         "status --timeout soon",
     ],
 )
-def test_invalid_command_is_silently_dropped(line: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert hint_validation.format_command(line.split()) == ""
+def test_invalid_command_is_recognized(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert not hint_validation.is_valid(line.split())
     assert capsys.readouterr() == ("", "")
 
 

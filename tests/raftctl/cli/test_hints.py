@@ -61,7 +61,6 @@ def test_server_hint_mentions_explicit_cluster_flags(
         pytest.param("-c staging cancle t1", id="typo after the flag"),
         pytest.param("cancle t1 -c staging", id="typo before the flag"),
         pytest.param("-c staging qdel 1", id="another tool's command"),
-        pytest.param("-c staging cancel", id="missing argument"),
     ],
 )
 def test_usage_hint_names_the_cluster_once(line: str, capsys: pytest.CaptureFixture[str]) -> None:

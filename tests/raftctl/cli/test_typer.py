@@ -12,8 +12,9 @@ import pytest
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from raftctl.cli import hint_validation, parse_errors, root
+from raftctl.cli import parse_errors, root
 from raftd.errors import ExitCode
+from tests.raftctl.cli import hint_validation
 from tests.raftctl.cli.invocation import invoke
 
 UNDOCUMENTED_MEMBERS = {
@@ -28,8 +29,7 @@ UNDOCUMENTED_MEMBERS = {
 
 TYPER_ERRORS = {
     "cluster up --nods 3": "cluster up --nodes 3",
-    "task info": "task info last",
-    "node drain": "node drain n2",
+    "task info": "task info --help",
     "cluster up -n five": "cluster up --help",
 }
 """Maps command lines that typer rejects to our suggestion."""
@@ -37,7 +37,7 @@ TYPER_ERRORS = {
 OWN_ERRORS = {
     "versoin": "version",
     "task lst": "task list",
-    "status t3": "task info t3",
+    "status t3": "status --help",
     "task": "task --help",
 }
 

@@ -17,7 +17,7 @@ from tests.raftctl.cli.invocation import invoke
     [
         (["versoin"], "try: raftctl version"),
         (["drain", "n1"], "try: raftctl node drain n1"),
-        (["start"], "try: raftctl cluster start\n"),
+        (["start"], "try: raftctl cluster start, or raftctl node start"),
         (["version", "--nonsense"], "no such option: --nonsense"),
         (["version", "-o", "xml"], "invalid output format 'xml'"),
         (["result", "t1", "-o", "yaml"], "try: -o json"),
@@ -55,37 +55,15 @@ def test_usage_errors_have_at_most_three_lines(
 @pytest.mark.parametrize(
     ("line", "suggestion"),
     [
-        ("submit render-tile 42 --samples 16", "submit render-tile -- 42 --samples 16"),
-        ("submit sleep -5", "submit sleep -- -5"),
-        (
-            "-c b submit --wait render-tile 42 --samples 16 --cpus 2 -ojson",
-            "-c b submit --wait --cpus 2 -ojson render-tile -- 42 --samples 16",
-        ),
-        ("submit shell --name='a b' ls -la 'x y'", "run -d '--name=a b' ls -la 'x y'"),
-        ("submit noop --x=1 -- 3", "submit noop -- --x=1 3"),
-        ("submit shell sh -c 'echo hi' --wait", "run sh -c 'echo hi'"),
-        ("submit noop --wiat", "submit noop --wait"),
-        ("submit --wiat noop", "submit --wait noop"),
-        ("submit ./train.py --epochs 3", "run python ./train.py --epochs 3"),
         ("help clustr", "cluster --help"),
-        ("cluster create test -n 3", "cluster up test -n 3"),
-        ("cluster delete", "cluster down"),
-        ("task kill t3", "cancel t3"),
-        ("get nodes", "node list"),
-        ("drain n1 --reason x", "node drain --help"),
-        ("drain", "node drain --help"),
-        ("get jobs --sort-by x", "job list --help, or raftctl job info --help"),
-        ("task kill t3 --now", "cancel --help"),
-        ("get pods", "task list"),
-        ("describe t3", "task info t3"),
-        ("delete j3", "cancel j3"),
-        ("job stop 3", "job cancel 3"),
-        ("job retry 3", "retry jID"),
-        ("-n 5 cluster up", "cluster up -n 5"),
-        ("node list n1", "node info n1"),
-        ('"vers\'on"', "version"),
-        ("task info", "task info last"),
-        ("wait --timeout 10", "wait --timeout 10 last"),
+        ("rnu ./prog 'a b'", "run ./prog 'a b'"),
+        ("task cancle t3", "task cancel t3"),
+        ("down staging", "cluster down staging"),
+        ("submit noop --wiat", "submit noop --wait"),
+        ("run -d --retires 2 wc --retires", "run -d --retries 2 wc --retires"),
+        ("task list --stat=failed", "task list --state=failed"),
+        ("status --color", "status --help"),
+        ("fill n1", "--help, or to run a program: raftctl run PROGRAM"),
     ],
 )
 def test_usage_error_suggests_corrected_command(
@@ -94,6 +72,15 @@ def test_usage_error_suggests_corrected_command(
     code, _, err = invoke(capsys, *shlex.split(line))
     assert code == ExitCode.USAGE
     assert err.endswith(f"\ntry: raftctl {suggestion}\n")
+
+
+@pytest.mark.parametrize(
+    "line", ["render-tile 42 --samples 16", "sleep -5", "shell sh -c 'echo hi' --wait", "shell make -j 4"]
+)
+def test_task_argument_with_a_dash_needs_a_separator(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+    code, _, err = invoke(capsys, "submit", *shlex.split(line))
+    assert code == ExitCode.USAGE
+    assert re.search("try: put -- before .*: raftctl submit ", err)
 
 
 def test_file_as_output_format_suggests_stdout_option(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,4 +1,4 @@
-"""``render`` makes one image, so its help and errors lead to the guide's animation recipe."""
+"""``render`` makes one image, so its help leads to the guide's animation recipe."""
 
 import pytest
 
@@ -22,9 +22,3 @@ def test_help_shows_the_recipe(capsys: pytest.CaptureFixture[str]) -> None:
     assert dispatch.run(["render", "--help"]) == 0
     text = squeeze(capsys.readouterr().out)
     assert [line for line in read_recipe() if line not in text] == []
-
-
-@pytest.mark.parametrize("args", ["--frames 1-9", "scene.xml --array=1-9", "scene.xml --each angle=1..9"])
-def test_animation_option_suggests_the_recipe(args: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert dispatch.run(["render", *args.split()]) != 0
-    assert read_recipe()[0] in capsys.readouterr().err
