@@ -23,11 +23,6 @@ def is_task_id(selector: str) -> bool:
     return selector.removeprefix("t").isdecimal()
 
 
-def is_id(selector: str) -> bool:
-    """Return whether a selector is a single task or job id."""
-    return is_task_id(selector) or selector.removeprefix("j").isdecimal()
-
-
 def is_selector(text: str) -> bool:
     """Return whether a string is an id, range or keyword, or a list of them, rather than a name."""
     parts = text.split(",")
