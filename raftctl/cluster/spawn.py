@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raftctl.cluster.node_variables import is_for_local_node
 from raftctl.cluster.ports import metrics_address
 from raftctl.cluster.resource_split import NodeResources
 from raftctl.discovery import slow_elections
@@ -24,9 +25,6 @@ from raftd.base.durability import make_directories
 
 if TYPE_CHECKING:
     from plumbum.commands.base import BaseCommand
-
-# If inherited, these variables would override cluster.json or select a different cluster.
-_EXCLUDED_PREFIXES = ("RAFTD_", "RAFTCTL_")
 
 
 def raftd() -> BaseCommand:
@@ -100,8 +98,8 @@ def build_run_args(
 
 
 def build_environment(mark: str) -> dict[str, str]:
-    """Return a node's environment: the current one, without raftd and raftctl settings."""
-    env = {name: value for name, value in os.environ.items() if not name.startswith(_EXCLUDED_PREFIXES)}
+    """Return a node's environment: only the variables that every submitter's tasks may see."""
+    env = {name: value for name, value in os.environ.items() if is_for_local_node(name)}
     search_path = build_python_path(env.get("PYTHONPATH", ""))
     if search_path:
         env["PYTHONPATH"] = search_path

@@ -48,7 +48,7 @@ def cluster() -> Iterator[ProcessCluster]:
         cluster.run("node", "cordon", "n1")  # only the workers run calls
         with chdir(home):
             cluster.run("cluster", "invite", "workers", "--role", "worker")
-            cluster.run("cluster", "invite", "client", "--role", "submitter")
+            cluster.run("cluster", "invite", "client", "--role", "submitter", "--trusted")
 
         command = [sys.executable, "-m", "raftd", "run", "--join-file", "workers.join", "--slots", "1"]
         for name, version in (("w1", ""), ("w2", "1"), ("w3", "2")):

@@ -433,7 +433,7 @@ def test_unauthorized_actions_are_hidden(cluster: ProcessCluster, role: str, exp
     join_file = f"{role}.join"
     program = find_chromium()
     assert program is not None
-    cluster.run("cluster", "invite", role, "--role", role)
+    cluster.run("cluster", "invite", role, "--role", role, "--trusted")
     submit_pending = ("submit", "noop", "--array", "1-2", *STAY_PENDING, "--name")
     cluster.run(*submit_pending, f"not-for-{role}")
     if role == "submitter":  # a viewer cannot submit

@@ -131,12 +131,17 @@ async def invite(
     ] = None,
     allow: AllowOnly = None,
     member_address: MemberAddresses = None,
+    trusted: Annotated[
+        bool,
+        typer.Option("--trusted", help="Invite a submitter although its tasks can read the members' keys."),
+    ] = False,
     force: Force = False,
 ) -> None:
     """Write a join file for workers or a user.
 
     Many workers can use the same file. A viewer sees all tasks with their output and results. A
     submitter runs tasks, and changes and reads only its own. An operator may do everything.
+    Tasks are not sandboxed, so a submitter needs members without slots, or --trusted.
 
     Examples:
       raftctl cluster invite farm --role worker --expires 1d
@@ -157,6 +162,11 @@ async def invite(
     membership = await client.admin.members()
     extra_addresses = parse_member_addresses(member_address or (), membership)
     exposed = "" if role == "viewer" else await _describe_exposed_keys(client)
+    if exposed and role == "submitter" and not trusted:
+        raise UsageError(
+            f"{name} would not be limited to the submitter role: {exposed}",
+            f"run members with --slots 0, and tasks on workers; or, if {name} may have the keys, add --trusted",
+        )
     token = await client.admin.invite(name, role, duration=duration_ms / 1000)
     allowed = join_file.allow_list(kinds) if role == join_file.WORKER else ()
     content = replace(
@@ -175,7 +185,7 @@ async def invite(
         [str(file)],
         lambda: f"{file}  for {owner}, valid {validity}",
     )
-    if exposed:
+    if exposed and role != "submitter":
         notify(options, f"note: {exposed}; to prevent that, run members with --slots 0, and tasks on workers")
     if not options.for_scripts:
         notify(options, f"try: {content.command(str(file))}")

@@ -10,20 +10,9 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
 from raftctl.client.program.runtime_env import check_inherited
+from raftctl.cluster.node_variables import is_for_pool_worker
 from raftctl.errors import UsageError
 from raftd.base.capacity import THREAD_VARIABLES
-
-_WORKER_ALLOWLIST = re.compile(r"""(?x)
-      PATH | HOME | USER | LOGNAME | SHELL | TMPDIR | XDG_\w+_HOME | LANG | LANGUAGE | LC_\w+ | TZ
-    | LD_LIBRARY_PATH | PYTHONPATH | PYTHONHOME     # raftd may not start without them
-    # The `module` command, but not its list of loaded modules, which would prevent reloading them.
-    | MODULE\w+ | LMOD_\w+ | BASH_ENV | BASH_FUNC_(module|_module_raw|ml)\W+
-    # Engine settings and per-job variables, which the pool also has if it runs inside a job.
-    | (SLURM|SLURMD|PBS|LSB|LSF|SGE)_\w+ | JOB_ID | NSLOTS | HOSTNAME | GPU_DEVICE_ORDINAL | ZE_AFFINITY_MASK
-    """)
-
-_SECRET = re.compile(r"(?i)JWT|TOKEN|SECRET|PASS|KEY|CRED|AUTH")
-"""Matches names to withhold even if they are allowlisted, such as SLURM_JWT."""
 
 
 def build_engine_env() -> dict[str, str]:
@@ -54,8 +43,7 @@ def find_withheld_variables(inherit: Sequence[str], options: Sequence[str]) -> t
     withheld = {
         name
         for name in names
-        if (not _WORKER_ALLOWLIST.fullmatch(name) or _SECRET.search(name))
-        and not any(fnmatchcase(name, pattern) for pattern in inherit)
+        if not is_for_pool_worker(name) and not any(fnmatchcase(name, pattern) for pattern in inherit)
     }
     exported = ",".join(re.findall(r"--export[= ](\S+)", " ".join(options))).split(",")
     if conflicts := withheld.intersection(entry.partition("=")[0] for entry in exported):

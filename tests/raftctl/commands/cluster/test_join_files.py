@@ -41,9 +41,16 @@ def write_member_file(cluster: ThreadedCluster) -> join_file.JoinFile:
     ],
 )
 @pytest.mark.usefixtures("join_path")
-def test_invite_and_revoke_note_that_tasks_can_read_the_keys(cli: CliRunner, is_exposed: bool) -> None:
+def test_submitter_must_be_trusted_if_tasks_can_read_the_keys(cli: CliRunner, is_exposed: bool) -> None:
     assert "keys" not in cli("cluster", "invite", "vera", "--role", "viewer").err
-    assert ("keys" in cli("cluster", "invite", "anna", "--role", "submitter").err) is is_exposed
+    invite = ("cluster", "invite", "anna", "--role", "submitter")
+    result = cli(*invite)
+    assert ("--slots 0" in result.err and "--trusted" in result.err) is is_exposed
+    assert Path("anna.join").exists() is not is_exposed
+    if is_exposed:
+        assert result.code == ExitCode.USAGE
+        assert "keys" not in cli(*invite, "--trusted").err
+    assert join_file.read(Path("anna.join")).role == "submitter"
     assert ("rotate-key" in cli("cluster", "revoke", "anna").err) is is_exposed
 
 
