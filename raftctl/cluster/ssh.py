@@ -7,7 +7,8 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import lru_cache
 from threading import Thread
 from typing import Any, TypeVar
 
@@ -20,6 +21,12 @@ from raftd.errors import RaftdError
 CONNECT_TIMEOUT_S = 10
 SCRIPT_TIMEOUT_S = 60.0
 """A reachable host can still hang, for example on an unresponsive home directory."""
+
+MAX_PROXIED_HANDSHAKES = 8
+"""By default, a jump host drops connections at random once ten are unauthenticated (sshd's ``MaxStartups``).
+
+Direct connections are not limited, so that unreachable hosts time out concurrently.
+"""
 
 _OPTIONS = (
     "-oBatchMode=yes",
@@ -47,11 +54,21 @@ def _find_ssh() -> BaseCommand:
     return local[program].with_env(**{**os.environ, "SSH_ASKPASS_REQUIRE": "never"})
 
 
+def _read_config(target: str) -> dict[str, str]:
+    """Return the ssh options that apply to ``[USER@]HOST``, by lower-case name, without connecting."""
+    _, text, _ = _find_ssh()["-G", target].run(retcode=None)  # config errors surface on connect
+    return {name: value for name, _, value in (line.partition(" ") for line in text.splitlines())}
+
+
 def resolve_host(target: str) -> str:
     """Resolve ``[USER@]HOST``, which may be an ssh config alias, to a host name without connecting."""
-    _, text, _ = _find_ssh()["-G", target].run(retcode=None)  # config errors surface on connect
-    names = (line.removeprefix("hostname ") for line in text.splitlines() if line.startswith("hostname "))
-    return next(names, target.rpartition("@")[2])
+    return _read_config(target).get("hostname", target.rpartition("@")[2])
+
+
+@lru_cache(maxsize=1)
+def _proxied_handshakes(_: asyncio.AbstractEventLoop) -> asyncio.Semaphore:
+    """Return the semaphore that all of an event loop's connections share."""
+    return asyncio.Semaphore(MAX_PROXIED_HANDSHAKES)
 
 
 class _Machine(SshMachine):
@@ -87,14 +104,15 @@ class Shell:
         self._thread: Thread | None = None
         self._machine: _Machine | None = None
         self._processes: list[subprocess.Popen[bytes]] = []
-        self._is_closed = False
+        self._is_proxied = self._is_closed = False
 
     async def run(self, script: str, extra_s: float = 0) -> str:
         """Run a ``/bin/sh`` script and return its output, which must be under 64 KiB.
 
         The script is sent on stdin, which hides any secrets in it from other users. `extra_s` extends the timeout.
         """
-        code, text, _ = await self._call(lambda machine: machine.run(script), SCRIPT_TIMEOUT_S + extra_s)
+        machine = await self._connect()
+        code, text, _ = await self._call(lambda: machine.run(script), SCRIPT_TIMEOUT_S + extra_s)
         if code:
             raise HostError(
                 _last_line(text) or f"remote command exited with code {code}", f"ssh {self._target}"
@@ -112,34 +130,47 @@ class Shell:
 
         The script must read `stdin` before it prints much.
         """
+        machine = await self._connect()
 
-        def read(machine: _Machine) -> None:
+        def start() -> Any:
             process = machine.popen(["/bin/sh"], ["-T"], new_session=True)
             # The shell reads all of the braces before it prints the marker, and so leaves the input to the script.
             process.stdin.write(f"{{ echo; echo '{_OUTPUT_MARKER}'; (\n{script}\n); exit 0; }}\n".encode())
             process.stdin.flush()
-            if any(line.strip() == _OUTPUT_MARKER.encode() for line in process.stdout):
-                with suppress(BrokenPipeError):  # the script has exited, and its output says why
-                    process.stdin.writelines(stdin)
-                    process.stdin.flush()
+            if not any(line.strip() == _OUTPUT_MARKER.encode() for line in process.stdout):
+                process.wait()  # for its error message
+                raise EOFError
+            return process
+
+        def read() -> None:
+            with suppress(BrokenPipeError):  # the script has exited, and its output says why
+                process.stdin.writelines(stdin)
+                process.stdin.flush()
             for line in process.stdout:
                 write(line.decode(errors="replace"))
             if process.wait():
                 raise self._connection_error("")
 
+        process = await self._handshake(start)
         await self._call(read, timeout_s)
 
-    async def _call(self, func: Callable[[_Machine], T], timeout_s: float | None) -> T:
+    async def _connect(self) -> _Machine:
+        if self._machine is None:
+            config = await self._call(lambda: _read_config(self._target), SCRIPT_TIMEOUT_S)
+            self._is_proxied = "proxyjump" in config or "proxycommand" in config
+            self._machine = await self._handshake(lambda: _Machine(self._target, self._track_process))
+        return self._machine
+
+    async def _handshake(self, connect: Callable[[], T]) -> T:
+        """Call a function that opens a connection. Waiting for other handshakes does not count against its timeout."""
+        async with _proxied_handshakes(asyncio.get_running_loop()) if self._is_proxied else nullcontext():
+            return await self._call(connect, 2 * CONNECT_TIMEOUT_S)
+
+    async def _call(self, func: Callable[[], T], timeout_s: float | None) -> T:
         if self._is_closed:
             raise HostError("the connection was lost", f"ssh {self._target} true")
-
-        def connect() -> _Machine:
-            self._machine = self._machine or _Machine(self._target, self._track_process)
-            return self._machine
-
         try:
-            machine = await asyncio.wait_for(self._run_in_thread(connect), 2 * CONNECT_TIMEOUT_S)
-            return await asyncio.wait_for(self._run_in_thread(lambda: func(machine)), timeout_s)
+            return await asyncio.wait_for(self._run_in_thread(func), timeout_s)
         except TimeoutError:
             self._kill()
             raise HostError("its shell is not responding", f"ssh {self._target} true") from None
