@@ -58,7 +58,8 @@ _HOST_RE = re.compile(r"(?P<target>(?:\w[\w.@-]*@)?(?P<host>\w[\w.-]*))(?::(?P<p
 
 # Prepended to every script; $node is the node's relative directory. Nodes are identified by command line because a
 # dropped connection could leave a pid file unwritten, and pids are reused after a reboot. The [r] keeps the pattern
-# from matching the grep of a concurrent command. `sync PATH` is an fsync on Linux, and a full sync elsewhere.
+# from matching the grep of a concurrent command. `sync -d PATH` is an fdatasync on Linux. Without -d, Rust's coreutils
+# sync every file system, as do the versions that lack the option.
 _PRELUDE = r"""
 dir="${XDG_STATE_HOME:-$HOME/.local/state}/raftd/$node"
 look() {
@@ -70,9 +71,10 @@ left() { grep -lsxzF "RAFTCTL_STARTED=$node" /proc/[0-9]*/environ | cut -d / -f 
 alive() { for pid; do ps -o state= -p "$pid"; done | grep -qv Z; }
 wait_gone() { tenths=$1; shift; while alive "$@"; do [ $((tenths -= 1)) -gt 0 ] || return 1; sleep 0.1; done; }
 kill_now() { kill -KILL "$@" 2>/dev/null; wait_gone 100 "$@" || { echo "SIGKILL has not ended $*"; exit 1; }; }
-sync_dir() { sync "$1" 2>/dev/null || sync; }
+flush() { case $(sync --help 2>&1) in *-d*) sync -d "$1" ;; *) sync "$1" ;; esac; }
+sync_dir() { flush "$1" 2>/dev/null || sync; }
 make_dir() { [ -d "$1" ] || { make_dir "$(dirname "$1")" && mkdir -p "$1" && sync_dir "$1/.."; }; }
-put() { (umask 077 && printf %s "$2" >"$1.new" && sync "$1.new" && mv "$1.new" "$1" && sync_dir .) || exit; }
+put() { (umask 077 && printf %s "$2" >"$1.new" && flush "$1.new" && mv "$1.new" "$1" && sync_dir .) || exit; }
 """
 # Sets $raftd to the node's build of the bundle $key. See `raftctl.cluster.install.host_script` for these files.
 _FIND_INSTALLATION = f"""

@@ -165,10 +165,13 @@ def test_node_killed_on_ssh_logout_is_diagnosed(hosts: Path, raftctl: Raftctl) -
 
 
 @pytest.mark.ci
-def test_remote_files_are_synced_before_the_node_starts(hosts: Path, raftctl: Raftctl) -> None:
-    fake_sync = """\
+@pytest.mark.parametrize("option", ["-d", ""], ids=["fdatasync", "no options"])
+def test_remote_files_are_synced_before_the_node_starts(hosts: Path, raftctl: Raftctl, option: str) -> None:
+    fake_sync = f"""\
         #!/bin/sh
-        echo "${1##*/}" >>"$HOSTS/starts"  # records the base name
+        [ "$1" != --help ] || exec echo "usage: sync {option}"
+        [ -z "{option}" ] || {{ [ "$1" = "{option}" ] && shift; }} || exit
+        echo "${{1##*/}}" >>"$HOSTS/starts"  # records the base name
     """
     write_script(hosts / "sync", fake_sync)
 
