@@ -161,7 +161,7 @@ class TlsConfig:
     """
 
     def __init__(self, trusted: bytes, identity: bytes = b"") -> None:
-        _silence_handshakes()
+        _configure_grpc()
         self.trusted = trusted
         self.cluster_id = read_cluster_id(trusted)
         self.renew(identity)
@@ -233,21 +233,27 @@ def open_channel(address: str, options: Options, tls: TlsConfig, store_id: int =
     return grpc.aio.secure_channel(*tls.channel_args(address, options, store_id))
 
 
-@cache
-def _silence_handshakes() -> None:
-    """Suppress gRPC's log line for each failed handshake; ``diagnose_tls_error`` reports the cause instead.
+_GRPC_DEFAULTS = {
+    # gRPC would log each failed handshake to a program's stderr. ``diagnose_tls_error`` reports the cause instead.
+    "GRPC_VERBOSITY": "NONE",
+    # The default, c-ares, bypasses the system's resolver, and so misses names from mDNS (box.local), NIS and LDAP.
+    "GRPC_DNS_RESOLVER": "native",
+}
 
-    The lines would be interleaved with a program's stderr, for example when a node shuts down.
-    """
-    if "GRPC_VERBOSITY" in os.environ:
-        return
-    # gRPC reads the variable when the first channel is created; this one never connects. Bypass `os.environ`, which
+
+@cache
+def _configure_grpc() -> None:
+    """Apply the `_GRPC_DEFAULTS` that the user has not set, without passing them on to child processes."""
+    defaults = {name: value for name, value in _GRPC_DEFAULTS.items() if name not in os.environ}
+    # gRPC reads the variables when the first channel is created; this one never connects. Bypass `os.environ`, which
     # another thread may be copying for a task.
-    os.putenv("GRPC_VERBOSITY", "NONE")
+    for name, value in defaults.items():
+        os.putenv(name, value)
     try:
         grpc.insecure_channel("localhost:1").close()
     finally:
-        os.unsetenv("GRPC_VERBOSITY")
+        for name in defaults:
+            os.unsetenv(name)
 
 
 def read_cluster_id(trusted: bytes) -> int:

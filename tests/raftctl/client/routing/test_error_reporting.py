@@ -154,6 +154,6 @@ def test_grpc_logging_is_silenced_without_changing_environ(monkeypatch: pytest.M
         return io.BytesIO()
 
     monkeypatch.setattr(grpc, "insecure_channel", create_channel)
-    tls._silence_handshakes.__wrapped__()  # bypasses the cache that makes it run only once
+    tls._configure_grpc.__wrapped__()  # bypasses the cache that makes it run only once
     assert observed == [("NONE", None)]  # another thread may be reading os.environ for a task
     assert get_verbosity() == ("", None)
