@@ -270,7 +270,9 @@ def _pss_bytes(pid: int) -> int:
     """
     with suppress(OSError, KeyError):
         sizes = _read_sizes(pid, "smaps_rollup")
-        return sizes[b"Pss"] - sizes.get(b"Pss_File", 0)
+        if b"Pss_File" not in sizes:  # before Linux 5.3, there are only these two upper bounds
+            return min(sizes[b"Pss"], _rss_bytes(pid))
+        return sizes[b"Pss"] - sizes[b"Pss_File"]
     return _rss_bytes(pid)  # always world-readable
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from raftd.slot.system import resource_limits
 from raftd.slot.system.process_tree import ProcessTree
 from raftd.slot.system.resource_limits import UsageMonitor, total_pss_bytes
 from raftd.slot.system.syscalls import process_table
@@ -43,6 +44,20 @@ def test_exits_during_a_scan_do_not_inflate_the_total() -> None:
 def test_total_is_exact_without_exits() -> None:
     processes = ExitingProcesses([100, 100, 100])
     assert total_pss_bytes(range(3), 0, processes.read_pss) == SHARED_BYTES
+
+
+@pytest.mark.parametrize(
+    ("sizes", "expected"),
+    [
+        pytest.param({b"Pss": 110, b"VmRSS": 110, b"RssFile": 100}, 10, id="mapped file"),
+        pytest.param({b"Pss": 55, b"VmRSS": 101, b"RssFile": 1}, 55, id="pages shared with a fork"),
+    ],
+)
+def test_kernel_without_pss_file_gets_the_lower_estimate(
+    monkeypatch: pytest.MonkeyPatch, sizes: dict[bytes, int], expected: int
+) -> None:
+    monkeypatch.setattr(resource_limits, "_read_sizes", lambda *_: sizes)
+    assert resource_limits._pss_bytes(1) == expected
 
 
 TASK = f"""
