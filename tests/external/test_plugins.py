@@ -4,6 +4,7 @@ Only ``scripts/nightly`` runs this file, in a virtual environment with both plug
 the file ``go``, so the test decides what happens while they run.
 """
 
+import shutil
 import signal
 import subprocess
 import sys
@@ -49,6 +50,10 @@ rule total:
 rule broken:
     output: "broken.txt"
     shell: "echo the input is corrupt >&2; exit 3"
+
+rule tool:
+    output: "tool.txt"
+    shell: "sort </dev/null > {output}"
 
 rule huge:
     output: "huge.txt"
@@ -215,6 +220,24 @@ def test_snakemake_recipe(cluster: ProcessCluster, workdir: Path, monkeypatch: p
     assert [task["state"] for task in cluster.tasks()] == ["succeeded"] * 3
 
 
+def test_rule_on_another_machine_finds_the_workflows_tools(cluster: ProcessCluster, workdir: Path) -> None:
+    (workdir / "bin").mkdir()
+    (workdir / "bin/sort").write_text("#!/bin/sh\necho private")
+    (workdir / "bin/sort").chmod(0o700)
+    shutil.copy(cluster.join_file, workdir / "remote.join")
+    env = {
+        **cluster.environment,
+        "PATH": f"{workdir}/bin:{cluster.environment['PATH']}",
+        "PASSWORD": SECRET,
+        "RAFTCTL_JOIN_FILE": str(workdir / "remote.join"),
+        "XDG_CACHE_HOME": str(workdir),
+        "XDG_STATE_HOME": str(workdir),  # hides the local cluster, whose tasks would inherit everything
+    }
+    env.pop("RAFTCTL_CLUSTER", None)
+    subprocess.run([sys.executable, *SNAKEMAKE, "--", "tool"], cwd=workdir, env=env, check=True)
+    assert (workdir / "tool.txt").read_text() == "private\n"
+
+
 def test_ctrl_c_cancels_workflow(cluster: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:
     snakemake = start(*SNAKEMAKE, "--", "all", "huge")
     wait_started(workdir, count=2)
@@ -254,6 +277,15 @@ def test_sweep_jobs_get_distinct_gpus(cluster: ProcessCluster, workdir: Path, st
     sweep.wait(code=0)
     gpus = sorted(path.read_text() for path in workdir.glob("runs/*/gpu"))
     assert gpus == [f"{node} {gpu}" for node in sorted(cluster.nodes()) for gpu in (0, 1)]
+
+
+def test_sweep_directory_exists_even_if_jobs_run_elsewhere(workdir: Path, start: ProgramStarter) -> None:
+    """Optuna's sweeper writes its summary there."""
+    (workdir / "train.py").write_text(
+        "import hydra\n@hydra.main(version_base=None)\ndef train(config): pass\ntrain()"
+    )
+    start(*SWEEP, "+lr=1", "hydra.launcher.cwd=private").wait(code=0)
+    assert (workdir / "runs").is_dir()
 
 
 def test_ctrl_c_cancels_sweep(cluster: ProcessCluster, workdir: Path, start: ProgramStarter) -> None:

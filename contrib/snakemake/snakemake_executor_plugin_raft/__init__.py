@@ -8,6 +8,7 @@ Snakemake imports every plugin on startup, including inside each job, so the SDK
 from __future__ import annotations
 
 import asyncio
+import os
 import shlex
 import uuid
 from collections.abc import AsyncIterator
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL_S = 0.5
 SUBMIT_TIMEOUT_S = 120.0  # how long a submission waits for a leader
+
+ACTIVATION_VARIABLES = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "CONDA_PREFIX", "VIRTUAL_ENV")
+"""Jobs inherit these, so that rules find the same tools on every machine."""
 
 common_settings = CommonSettings(
     non_local_exec=True,
@@ -90,6 +94,7 @@ class Executor(RemoteExecutor):
             # Pass the command on stdin to keep it out of `task list`: it is long and contains --config values.
             stdin=self.format_job_exec(job).encode(),
             env=self.envvars(),
+            inherit_env=[name for name in ACTIVATION_VARIABLES if name in os.environ],
             cwd=str(self.workflow.workdir_init),
             name=self._task_name(job),
             cpus=max(1, job.threads),

@@ -9,6 +9,7 @@ import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import wraps
+from pathlib import Path
 from typing import Any
 
 from hydra.core.config_store import ConfigStore
@@ -58,6 +59,8 @@ class RaftLauncher(Launcher):
         state = Singleton.get_state()
         futures = []
         with _connect(options) as client:
+            # Sweepers write their summaries there, even if the jobs run in other directories.
+            Path(self._config.hydra.sweep.dir).mkdir(parents=True, exist_ok=True)
             log.info("Launching %d jobs on the cluster", len(configs))
             try:
                 for config in configs:
