@@ -22,7 +22,9 @@ RUN if echo "$EXTRAS" | grep -qw render && ! ldconfig -p | grep -q libatomic; th
         apt-get update && apt-get install -y --no-install-recommends libatomic1 && rm -rf /var/lib/apt/lists/*; \
     fi
 RUN useradd --uid 10001 --user-group --create-home --home-dir /var/lib/raft raft
-ENV PATH=/opt/raft/bin:$PATH HOME=/var/lib/raft
+# GKE mounts NVIDIA's driver at /usr/local/nvidia, and leaves the search paths to the image.
+ENV PATH=/opt/raft/bin:$PATH:/usr/local/nvidia/bin HOME=/var/lib/raft
+ENV LD_LIBRARY_PATH=${LD_LIBRARY_PATH:+$LD_LIBRARY_PATH:}/usr/local/nvidia/lib64
 # Kubernetes can only verify runAsNonRoot for a numeric user.
 USER 10001:10001
 WORKDIR /var/lib/raft

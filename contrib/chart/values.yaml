@@ -30,7 +30,7 @@ workers:
   # A worker advertises its CPU and memory limits as its capacity.
   resources:
     limits: {cpu: 2, memory: 4Gi}
-  # These use the syntax of a pod spec. The volume names `data` and `join` are taken.
+  # These use the syntax of a pod spec. The volume names `data`, `join` and `raft-shm` are taken.
   extraEnv: []
   extraVolumes: []
   extraVolumeMounts: []

@@ -235,7 +235,8 @@ def test_api_server_receives_pod_values(tmp_path: Path) -> None:
             pod, expected = pod_spec(name), values[role]
             assert pod["containers"][0]["env"][-1:] == expected["extraEnv"]
             assert pod["containers"][0]["volumeMounts"][-1:] == expected["extraVolumeMounts"]
-            assert pod["volumes"][1:] == expected["extraVolumes"]
+            assert pod["volumes"][2:] == expected["extraVolumes"]
+            assert pod["volumes"][1]["emptyDir"] == {"medium": "Memory"}
             assert pod["nodeSelector"] == expected["nodeSelector"]
             assert pod["tolerations"] == expected["tolerations"]
             assert pod["affinity"]["nodeAffinity"] == node_affinity

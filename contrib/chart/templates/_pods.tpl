@@ -23,6 +23,30 @@ securityContext:
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
+{{/*
+The extra volume mounts and volumes of a role, given its values. Unless those mount /dev/shm, it gets a volume: the
+runtime's 64 MB are too little for PyTorch's DataLoader. Its contents count against the container's memory limit.
+*/}}
+{{- define "raft.extraVolumeMounts" -}}
+{{- $paths := list }}
+{{- range .extraVolumeMounts }}
+{{- $paths = append $paths (clean .mountPath) }}
+{{- end }}
+{{- if not (has "/dev/shm" $paths) }}
+- {name: raft-shm, mountPath: /dev/shm}
+{{- end }}
+{{- range .extraVolumeMounts }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{- define "raft.extraVolumes" -}}
+- {name: raft-shm, emptyDir: {medium: Memory}}
+{{- range .extraVolumes }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+
 {{/* Container spec shared by members and workers. */}}
 {{- define "raft.container" -}}
 name: raftd

@@ -79,15 +79,11 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /mnt/data}
             - {name: join, mountPath: /mnt/join, readOnly: true}
-            {{- range .Values.members.extraVolumeMounts }}
-            - {{ toJson . }}
-            {{- end }}
+            {{- include "raft.extraVolumeMounts" .Values.members | trim | nindent 12 }}
       volumes:
         - name: join
           secret: {secretName: {{ .Release.Name }}-members, defaultMode: 0440}
-        {{- range .Values.members.extraVolumes }}
-        - {{ toJson . }}
-        {{- end }}
+        {{- include "raft.extraVolumes" .Values.members | trim | nindent 8 }}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -30,12 +30,8 @@ spec:
           resources: {{ toJson .Values.workers.resources }}
           volumeMounts:
             - {name: join, mountPath: /mnt/join, readOnly: true}
-            {{- range .Values.workers.extraVolumeMounts }}
-            - {{ toJson . }}
-            {{- end }}
+            {{- include "raft.extraVolumeMounts" .Values.workers | trim | nindent 12 }}
       volumes:
         - name: join
           secret: {secretName: {{ .Release.Name }}-workers, defaultMode: 0440}
-        {{- range .Values.workers.extraVolumes }}
-        - {{ toJson . }}
-        {{- end }}
+        {{- include "raft.extraVolumes" .Values.workers | trim | nindent 8 }}

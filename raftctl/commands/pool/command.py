@@ -1,6 +1,8 @@
 """Option parsing and validation for ``raftctl pool``."""
 
 import re
+import shlex
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -74,7 +76,7 @@ async def pool(
       raftctl pool slurm cpu --max 100 --slots 64 -- --time=8:00:00
       raftctl pool kubernetes gpu --max 8 --gpus 1 --image example.org/raft
     """
-    engine = _build_engine(system, submit, list_, cancel)
+    engine = _build_engine(system, engine_options or (), submit, list_, cancel)
     is_slurm = engines.ENGINES[system] is engines.SLURM
     if not re.fullmatch(NAME_PATTERN, name):
         raise UsageError(f"invalid pool name {name!r}", "up to 40 lower-case letters, digits and dashes")
@@ -104,12 +106,20 @@ async def pool(
     await (loop.dry_run() if dry_run else loop.run())
 
 
-def _build_engine(system: str, submit: str, list_: str, cancel: str) -> Engine:
+def _build_engine(system: str, options: Sequence[str], submit: str, list_: str, cancel: str) -> Engine:
     if system not in engines.ENGINES:
         raise UsageError(
             f"invalid engine {system!r}: expected slurm or kubernetes", f"{prog()} pool slurm NAME --max 10"
         )
     engine = engines.ENGINES[system]
+    if engine is engines.SLURM and (cluster := engines.parse_slurm_cluster(options)):
+        if not list_ and ("," in cluster or cluster == "all"):  # their job ids would be ambiguous
+            raise UsageError(
+                f"a pool needs a single Slurm cluster, not {cluster}",
+                "one pool per cluster, each with its own name and -- --clusters=NAME",
+            )
+        option = f"--clusters={shlex.quote(cluster)}"
+        engine = replace(engine, list=f"{engine.list} {option}", cancel=f"{engine.cancel} {option}")
     if submit:
         engine = replace(engine, submit=submit if "{options}" in submit else submit + " {options}", check="")
     if cancel:

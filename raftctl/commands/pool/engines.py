@@ -82,28 +82,39 @@ def _render_batch_script(spec: WorkerSpec) -> str:
 
 
 def _render_manifest(spec: WorkerSpec) -> str:
-    limits = {"memory": f"{spec.memory_mib}Mi"} if spec.memory_mib else {}
+    limits = {"cpu": str(spec.slots)}  # without it, a worker sizes its tasks' thread pools for the whole host
+    limits |= {"memory": f"{spec.memory_mib}Mi"} if spec.memory_mib else {}
     limits |= {"nvidia.com/gpu": str(spec.gpus)} if spec.gpus else {}
     # Mounted secrets are root-owned and world-readable, but a join file must be private.
     copy = "install -m 600 /mnt/join/workers.join /tmp/workers.join"
+    # Tasks get the soft limit on open files, which is 1024 under containerd 2.
+    raise_limit = 'ulimit -Sn "$(ulimit -Hn)"'
     container = {
         "name": "worker",
         "image": spec.image,
-        "command": ["sh", "-c", f"{copy} && {spec.build_command('/tmp/workers.join')}"],
+        "command": ["sh", "-c", f"{copy} && {raise_limit} && {spec.build_command('/tmp/workers.join')}"],
         "resources": {"requests": {"cpu": str(spec.slots)}, "limits": limits},
-        "volumeMounts": [{"name": "join", "mountPath": "/mnt/join", "readOnly": True}],
+        "volumeMounts": [
+            {"name": "join", "mountPath": "/mnt/join", "readOnly": True},
+            {"name": "shm", "mountPath": "/dev/shm"},
+        ],
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
     }
     user = {"runAsNonRoot": True, "runAsUser": _POD_USER, "runAsGroup": _POD_USER}
     pod = {
         "restartPolicy": "Never",
         "terminationGracePeriodSeconds": NODE_STOP_S,
+        "shareProcessNamespace": True,  # as PID 1, raftd would ignore SIGTERM during startup
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,  # a service named raftd would set variables that raftd reads as settings
         "securityContext": {**user, "seccompProfile": {"type": "RuntimeDefault"}},
         "containers": [container],
-        # Optional, so that a missing secret fails the pod instead of leaving it silently pending forever.
-        "volumes": [{"name": "join", "secret": {"secretName": spec.file, "optional": True}}],
+        "volumes": [
+            # Optional, so that a missing secret fails the pod instead of leaving it silently pending forever.
+            {"name": "join", "secret": {"secretName": spec.file, "optional": True}},
+            # The runtime's own 64 MB are too little for PyTorch's DataLoader.
+            {"name": "shm", "emptyDir": {"medium": "Memory"}},
+        ],
     }
     labels = {"raft-pool": spec.pool}
     # Use a Job, because Kubernetes does not clean up finished bare pods.
@@ -176,6 +187,12 @@ def parse_slurm_time_ms(options: Sequence[str]) -> int:
     return 1000 * (
         86_400 * int(days or 0) + sum(part * unit for part, unit in zip(parts, units_s, strict=False))
     )
+
+
+def parse_slurm_cluster(options: Sequence[str]) -> str:
+    """Return the cluster that ``sbatch`` submits to with these options, or "" for the default one."""
+    matches: list[str] = re.findall(r"(?:^| )(?:--clusters?[= ]|-M ?)(\S+)", " ".join(options))
+    return (matches or [os.environ.get("SLURM_CLUSTERS") or os.environ.get("SBATCH_CLUSTERS", "")])[-1]
 
 
 class CommandFailed(CliError):

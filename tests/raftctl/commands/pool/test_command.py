@@ -145,6 +145,31 @@ def test_worker_script_passes_options_to_sbatch_and_raftd(
     assert f"'{Path('workers.join').absolute()}'" in script
 
 
+@pytest.mark.parametrize(
+    ("options", "variable"), [("--clusters=gpu", ""), ("-p main -M gpu", "cpu"), ("-Mgpu", ""), ("", "gpu")]
+)
+def test_allocations_are_listed_and_cancelled_on_the_chosen_slurm_cluster(
+    cli: CliRunner,
+    cluster: ThreadedCluster,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    options: str,
+    variable: str,
+) -> None:
+    """The pool cancels its pending allocation, since no task is queued. That command then stops the pool."""
+    for name, script in {"squeue": "echo 42 PENDING", "scancel": "exit 127"}.items():
+        (tmp_path / name).write_text(
+            f'#!/bin/sh\ncase "$*" in *--clusters=gpu) {script} ;; *) exit 127 ;; esac'
+        )
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("SBATCH_CLUSTERS", variable)
+
+    result = cli("pool", "slurm", "cpu", "--max", "1", "--", *options.split())
+
+    assert "scancel --state=PENDING 42 --clusters=gpu" in " ".join(result.err.split())
+
+
 def test_submit_command_does_not_inherit_pool_variables(
     engine: FakeEngine, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -308,6 +333,8 @@ def test_engine_validates_options_before_submitting(
     assert plan["submit"] == 2
     pod_spec = json.loads(plan["input"])["spec"]["template"]["spec"]
     assert pod_spec["securityContext"]["runAsNonRoot"]
+    assert pod_spec["containers"][0]["resources"]["limits"] == {"cpu": "1"}
+    assert {"medium": "Memory"} in [volume.get("emptyDir") for volume in pod_spec["volumes"]]
 
     result = cli(*argv, "--", "-n", "b")
     assert result.code == ExitCode.USAGE
@@ -324,6 +351,7 @@ def test_engine_validates_options_before_submitting(
         "slurm cpu --max 1 --label pool=x",  # the pool sets this label
         "slurm cpu --max 1 --list true --submit true --dry-run --inherit-env NO_SUCH_VARIABLE",
         "kubernetes cpu --max 1 --image raft --inherit-env HOME",
+        "slurm cpu --max 1 -- --clusters=a,b",
         "slurm a;b --max 1",
         "kubernetes cpu --max 1",  # no --image
         "pbs cpu --max 1",  # unknown engine
