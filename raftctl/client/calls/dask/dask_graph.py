@@ -9,7 +9,7 @@ silently give wrong results:
 - A bag's task shuffle hashes a key's pickle, which can differ between processes. The hash function is replaced.
 
 They are recognized by the function that a task calls, because Dask renames keys when it fuses tasks.
-The same pass finds the paths that `dask_paths` guards.
+Add each such function to `dask_version`. The same pass finds the paths that `dask_paths` guards.
 """
 
 from __future__ import annotations
@@ -32,11 +32,9 @@ from raftctl.client.calls.dask.dask_nodes import (
 )
 from raftctl.client.calls.dask.dask_paths import GraphPaths, add_check
 from raftctl.client.calls.dask.dask_shuffle import SETTING
+from raftctl.client.calls.dask.dask_version import validate_version
 from raftd.errors import InvalidArguments
 from raftd.tasks.python.pickling.pickles import MAIN_NAMES
-
-MIN_DASK_YEAR = 2025
-"""Dask has calendar versions. Earlier ones represent tasks differently."""
 
 CHUNKS_AHEAD_PER_SLOT = 2
 """Limits the chunks that are computed ahead of their locked writes, and would otherwise accumulate."""
@@ -67,9 +65,9 @@ def adapt(expression: Any, keys: Any, count_slots: Callable[[], int], paths: Gra
         paths: receives the graph's paths. It must stay open while the graph runs.
 
     Raises:
-        InvalidArguments: `keys` depend on a disk shuffle or on a write to an in-memory array, or Dask is too old.
+        InvalidArguments: `keys` depend on a disk shuffle or on a write to an in-memory array, or Dask is unsupported.
     """
-    _validate_version()
+    validate_version()
     from dask._task_spec import convert_legacy_graph, cull
     from dask.core import flatten
 
@@ -108,17 +106,6 @@ def adapt(expression: Any, keys: Any, count_slots: Callable[[], int], paths: Gra
         for part in graph.keys() & {key, _producer_key(key)}:  # a split write's parts can run on two nodes
             graph[part] = add_check(part, graph[part], checked_paths)
     return graph
-
-
-def _validate_version() -> None:
-    from dask import __version__ as version
-
-    year = version.partition(".")[0]
-    if year.isdecimal() and int(year) < MIN_DASK_YEAR:
-        raise InvalidArguments(
-            f"Dask {version} is too old: its graphs cannot be checked for operations that lose rows on a cluster",
-            f"pip install 'dask>={MIN_DASK_YEAR}', here and on the nodes",
-        )
 
 
 def _replace_key_hash(function: object) -> None:
@@ -180,8 +167,9 @@ def _serialize_writes(graph: Graph, writes: Mapping[Any, list[Any]], max_chunks_
     Args:
         writes: the locked writes within each key's task.
     """
-    from dask._task_spec import Task, TaskRef, _execute_subgraph
+    from dask._task_spec import _execute_subgraph
     from dask.order import order
+    from dask.task_spec import Task, TaskRef
 
     keys = sorted(writes, key=order(graph).__getitem__)
     for position, key in enumerate(keys):
@@ -204,7 +192,8 @@ def _producer_key(key: object) -> object:
 
 def _defer_write(task: Any, write: Any) -> Any:
     """Return a copy of `task` that returns `write` as a callable, or None if `write` is not its last step."""
-    from dask._task_spec import Task, _execute_subgraph
+    from dask._task_spec import _execute_subgraph
+    from dask.task_spec import Task
 
     if task is write:
         return Task(task.key, partial, task.func, *task.args, **task.kwargs)
@@ -217,6 +206,6 @@ def _defer_write(task: Any, write: Any) -> Any:
 
 def _add_dependencies(key: object, task: Any, dependencies: list[Any]) -> Any:
     """Return a task with the value of `task` that also waits for these keys. It needs no code of ours on the node."""
-    from dask._task_spec import List, Task, TaskRef
+    from dask.task_spec import List, Task, TaskRef
 
     return Task(key, operator.getitem, List(task, *map(TaskRef, dependencies)), 0)

@@ -20,7 +20,8 @@ def qualified_name(function: object) -> str:
 
 def iter_tasks(node: Any, scope: Graph) -> Iterator[tuple[Any, Graph]]:
     """Yield a node's task and all nested or fused ones, each with the graph that its references point into."""
-    from dask._task_spec import Task, _execute_subgraph
+    from dask._task_spec import _execute_subgraph
+    from dask.task_spec import Task
 
     if not isinstance(node, Task):
         return
@@ -38,7 +39,8 @@ def iter_tasks(node: Any, scope: Graph) -> Iterator[tuple[Any, Graph]]:
 
 def resolve(argument: Any, scope: Graph) -> Any:
     """Return an argument's value, or the task that will compute it."""
-    from dask._task_spec import Alias, DataNode, TaskRef
+    from dask._task_spec import Alias
+    from dask.task_spec import DataNode, TaskRef
 
     visited = set()  # Dask reports a cycle later
     while isinstance(argument, Alias | TaskRef):

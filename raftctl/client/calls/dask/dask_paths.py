@@ -101,7 +101,7 @@ class GraphPaths(ExitStack):
 
 def add_check(key: object, node: Any, paths: set[str]) -> Any:
     """Return a task with the value of `node` that first raises ``NotFound`` unless these paths exist."""
-    from dask._task_spec import List, Task
+    from dask.task_spec import List, Task
 
     _, require_shared = _create_node_functions()
     return Task(key, operator.getitem, List(Task(None, require_shared, sorted(paths)), node), 1)

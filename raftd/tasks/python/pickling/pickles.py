@@ -22,7 +22,7 @@ from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum
-from functools import _lru_cache_wrapper, cached_property, partial
+from functools import cached_property, partial
 from types import CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, ClassVar, ForwardRef, NamedTuple, TypeAlias, is_typeddict
 from weakref import WeakKeyDictionary
@@ -39,7 +39,12 @@ from raftd.tasks.python.state import library_settings, main_program, module_inde
 from raftd.tasks.python.state.generation import ENUM_INTERNALS
 from raftd.tasks.python.state.module_index import INDEX, has_identity, owner_of
 from raftd.tasks.python.state.module_objects import NESTED, STATELESS, TABLE, Table
-from raftd.tasks.python.state.object_state import SCALAR_TYPES, held_values, is_stateless
+from raftd.tasks.python.state.object_state import (
+    CACHED_FUNCTION_TYPE,
+    SCALAR_TYPES,
+    held_values,
+    is_stateless,
+)
 from raftd.tasks.python.state.stamps import Home, Stamp, Stamps
 
 MAIN_NAMES = ("__main__", "__mp_main__")
@@ -150,7 +155,7 @@ def _reduce_class(cls: type) -> tuple[Any, ...]:
     return *reduced[:-1], main_program.set_attributes
 
 
-_NAMED_TYPES = FunctionType, type, _lru_cache_wrapper
+_NAMED_TYPES = FunctionType, type, CACHED_FUNCTION_TYPE
 
 
 def _is_resolvable(value: Any, names: Mapping[str, object]) -> bool:
@@ -201,7 +206,7 @@ class _Pickler(cloudpickle.ExtensiblePickler):
         {
             **cloudpickle.DISPATCH_TABLE,
             CodeType: _reduce_code,
-            _lru_cache_wrapper: _reduce_cached_function,
+            CACHED_FUNCTION_TYPE: _reduce_cached_function,
             cached_property: _reduce_cached_property,
             WeakKeyDictionary: _reduce_weak_keys,
         },

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from functools import _lru_cache_wrapper, partial
+from functools import partial
 from operator import is_
 from pathlib import PosixPath
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from raftd.tasks.python.state import main_program
-from raftd.tasks.python.state.object_state import SCALAR_TYPES, held_values
+from raftd.tasks.python.state.object_state import CACHED_FUNCTION_TYPE, SCALAR_TYPES, held_values
 
 _MAX_CONTENTS = 100  # bounds the cost per item, and ends reference cycles
 _IMMUTABLE_TYPES = SCALAR_TYPES | {PosixPath, range}
@@ -124,4 +124,4 @@ def _is_persistent(value: Any) -> bool:
     if type(value) in (FunctionType, BuiltinFunctionType):  # another module's is pickled by reference
         module = sys.modules.get(value.__module__, main_program.MAIN)
         return module is not main_program.MAIN and vars(module).get(value.__qualname__) is value
-    return type(value) is _lru_cache_wrapper
+    return type(value) is CACHED_FUNCTION_TYPE

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copyreg
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Mapping
+from functools import cache
 from pickle import PickleBuffer, dumps
 from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any, NamedTuple, TypeAlias
@@ -22,6 +23,7 @@ Fields: TypeAlias = dict[tuple[str, Any], Any]
 CONTENTS = "contents", None  # all items of a collection
 _STATE = "state", None  # an argument for ``__setstate__`` that is not a dict
 
+CACHED_FUNCTION_TYPE = type(cache(len))
 SCALAR_TYPES = frozenset((int, float, complex, bool, str, bytes, type(None)))
 COLLECTION_TYPES = list, set, deque, bytearray
 _STANDARD_TYPES = OrderedDict, defaultdict, Counter, SimpleNamespace  # these have a custom ``__reduce__``

@@ -10,6 +10,7 @@ import pytest
 
 from raftctl.client.calls.dask.dask_graph import adapt
 from raftctl.client.calls.dask.dask_paths import GraphPaths
+from raftd.errors import InvalidArguments
 
 pytestmark = [pytest.mark.check("dask"), pytest.mark.requires(modules=["dask"])]
 
@@ -61,3 +62,19 @@ def test_bag_groups_do_not_depend_on_how_a_main_class_pickles(shape: str) -> Non
         scheduler=lambda graph, keys: dask.get(adapt(graph, keys, lambda: 1, paths), keys)
     )
     assert [len(items) for _, items in computed] == [12, 12]
+
+
+@pytest.mark.parametrize("is_aliased", [False, True])
+def test_dask_that_renames_a_writer_is_rejected(monkeypatch: pytest.MonkeyPatch, is_aliased: bool) -> None:
+    import dask.array
+    import dask.bag
+    from dask.dataframe.io import csv
+
+    graph = {"x": (dask.array.ones, 1)}
+    assert adapt(graph, "x", lambda: 1, GraphPaths(operator.call)).keys() == {"x"}
+
+    monkeypatch.setattr(csv._write_csv, "__qualname__", "write_partition")
+    if not is_aliased:
+        monkeypatch.delattr(csv, "_write_csv")
+    with pytest.raises(InvalidArguments, match="_write_csv"):
+        adapt(graph, "x", lambda: 1, GraphPaths(operator.call))
