@@ -33,7 +33,7 @@ from time import sleep
 from raftctl import checkpoint
 
 step, starts = checkpoint.restore((0, []))
-starts.append((os.environ["SLURM_JOB_ID"], step))
+starts.append((os.environ["RAFTD_SLURM_JOB_ID"], step))
 stopping = []
 signal.signal(signal.SIGTERM, lambda *_: stopping.append(True))
 while step < 70 and not stopping:
@@ -86,7 +86,7 @@ def test_tasks_survive_loss_of_allocation_and_pool_node(site: Site) -> None:
     site.run(f"raftctl run -d --require login=yes --cwd . {POOL} --max 3 --slots 4 -- --partition=main")
 
     # No task finishes before both faults have happened.
-    program = "'until [ -e go ]; do sleep 1; done; echo $SLURM_JOB_ID'"
+    program = "'until [ -e go ]; do sleep 1; done; echo $RAFTD_SLURM_JOB_ID'"
     site.run(f"raftctl run -d --require pool=cpu --cwd . --array 1-60 {program}")
     wait_until(lambda: len(site.busy_allocations()) == 3, timeout_s=120, what="three workers")
     allocations = site.busy_allocations()
@@ -106,6 +106,14 @@ def test_tasks_survive_loss_of_allocation_and_pool_node(site: Site) -> None:
     site.run("touch go && raftctl wait j1")
     assert site.run_json("raftctl job info j1")["succeeded"] == 60
     wait_until(lambda: not site.run("squeue -h"), timeout_s=120, what="Slurm's queue is empty")
+
+
+def test_tasks_do_not_inherit_the_workers_slurm_job(site: Site) -> None:
+    site.hosts["m1"].start(f"{site.shell_setup}; exec {POOL} --max 1 --slots 2")
+    call = "import os, raftctl; print(*raftctl.RaftExecutor().submit(lambda: list(os.environ)).result(), sep='\\n')"
+    for line in ("raftctl run -q env", shlex.join([sys.executable, "-c", call])):
+        names = {row.partition("=")[0] for row in site.run(line).splitlines()}
+        assert {name for name in names if "SLURM" in name} == {"SLURM_CONF", "RAFTD_SLURM_JOB_ID"}
 
 
 def test_task_longer_than_an_allocation_finishes(site: Site) -> None:

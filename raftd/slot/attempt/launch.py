@@ -23,6 +23,7 @@ from raftd.slot.attempt.time_zone import describe_missing_zone
 from raftd.slot.protocol.frames import RunRequest
 from raftd.slot.system import environ, syscalls
 from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, CheckpointContext
+from raftd.spec.editions import Edition
 from raftd.spec.file_names import PROJECT, from_utf8
 from raftd.tasks import builtin
 from raftd.tasks.context import AttemptFailed, TaskContext
@@ -41,6 +42,12 @@ _NOT_INHERITED = frozenset(
 ``SSH_CLIENT`` must be dropped along with ``SHLVL``: bash sources ``~/.bashrc`` if it sees only the former.
 ``RAFTCTL_NODE`` would spread to nested tasks on other nodes, which ``raftctl`` would then kill as this node's orphans.
 """
+
+_SLURM_JOB_VARIABLE = re.compile(rb"""(?x)
+      SLURMD?_ (?! CONF | CLUSTERS$ | JWT$ | TMPDIR$ ) \w+
+    | PMI_\w+ | PMIX_(RANK|NAMESPACE|SERVER_\w+) | (I_MPI_)?HYDRA_(BOOTSTRAP|LAUNCHER)\w*  # MPI's link to the job
+    """)
+"""The variables that describe a node's own Slurm job or step, as opposed to the site."""
 
 _MAKE_FLAGS = frozenset((b"MAKEFLAGS", b"MFLAGS", b"CARGO_MAKEFLAGS"))
 _JOBSERVER = rb"(-j\d* (-\S+ )*)?--jobserver-\S+"
@@ -102,6 +109,8 @@ class Launch:
         self.context = context
         self.runtime = runtime
         submitter_env = runtime.env if runtime is not None else {}
+        if b"SLURM_JOB_ID" in node_env and request.edition >= Edition.V2:
+            node_env = _without_slurm_job(node_env)
         self.env: dict[bytes, bytes] = dict(node_env if runtime is None else runtime.environment(node_env))
         for variable in self.env.keys() & _NOT_INHERITED:
             if variable.decode() not in request.env:  # keep variables set explicitly with --env
@@ -200,6 +209,22 @@ class Launch:
                 ceiling = hard if os.geteuid() == 0 else _min_rlimit(hard, resource.getrlimit(rlimit)[1])
                 rlimits[rlimit] = (_min_rlimit(soft, ceiling), ceiling)
         return rlimits
+
+
+def _without_slurm_job(node_env: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    """Return the node's variables without those of its Slurm job, which a task would take for its own.
+
+    Given ``SLURM_NTASKS``, for example, Lightning expects srun to start its other ranks, and trains on one shard only.
+    """
+    env = node_env.copy()
+    for name in _find_slurm_job_variables(tuple(node_env)):
+        del env[name]
+    return env | {b"RAFTD_SLURM_JOB_ID": node_env[b"SLURM_JOB_ID"]}
+
+
+@cache
+def _find_slurm_job_variables(names: tuple[bytes, ...]) -> list[bytes]:
+    return list(filter(_SLURM_JOB_VARIABLE.fullmatch, names))
 
 
 def _is_denied(program: bytes) -> bool:
