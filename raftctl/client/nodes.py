@@ -59,7 +59,7 @@ class NodeInfo(Record):
         format: the cluster's data format version; 0 if unknown.
         blocked_links: the injected partitions that involve this node.
         election_timeout_ms: its minimum election timeout; 0 if unknown.
-        has_oom_group: whether its cgroup's `memory.oom.group` makes an OOM kill end the whole node.
+        has_oom_group: whether its cgroup's `memory.oom.group` or `OOMPolicy` makes an OOM kill end the whole node.
         has_memory_high: whether its cgroup's `memory.high` throttles it before any hard limit is reached.
         lease_ms: the duration of its lease; 0 if unknown.
         has_late_renewals: whether, in the last hour, its lease was renewed shortly before or after it expired.
@@ -73,6 +73,7 @@ class NodeInfo(Record):
         has_noexec_work_dir: whether its work directory is on a file system that is mounted with `noexec`.
         disk_free_bytes: the free space on a member's data disk.
         disk_total_bytes: that disk's size; 0 if unknown, and for workers.
+        gpu_error: why it offers no GPUs although a driver is installed.
     """
 
     name: str
@@ -125,6 +126,7 @@ class NodeInfo(Record):
     has_noexec_work_dir: bool = False
     disk_free_bytes: int = 0
     disk_total_bytes: int = 0
+    gpu_error: str = ""
 
 
 class Member(Record):

@@ -16,6 +16,7 @@ from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftd.base import capacity
 from raftd.base.bounded_read import decode, read_small
 from raftd.base.config import default_slots, read_labels
+from raftd.base.gpus import with_gpu_label
 from raftd.errors import CorruptState, InvalidRequest
 from raftd.spec import resources
 from raftd.spec.resources import GPUS_LABEL, MEMORY_LABEL
@@ -147,7 +148,7 @@ def _detect_total(configured: Mapping[str, str], directory: ClusterDirectory, re
         capacity.overhead_mib(record.slot_count(node, counts[node.name]), is_worker=node.worker)
         for node in record.nodes
     )
-    labels = capacity.with_resource_labels(configured, overhead_mib)
+    labels = with_gpu_label(capacity.with_memory_label(configured, overhead_mib))
     try:
         resources.check_labels(labels.items())
     except InvalidRequest as error:

@@ -60,7 +60,7 @@ from raftctl.discovery.target import state_home
 from raftctl.errors import format_error
 from raftctl.views.data import dump_fields
 from raftctl.views.style import SEVERITY_STYLES
-from raftd.base import capacity, slot_limits
+from raftd.base import capacity, gpus, slot_limits
 from raftd.base.blob_files import low_space_mark_bytes
 from raftd.base.durability import full_fsync
 from raftd.base.extras import install_hint
@@ -130,6 +130,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
         findings += _describe_conditions(view)
         findings += _check_renewals(view)
         findings += _check_cgroups(view)
+        findings += _check_gpus(view)
         findings += _check_slot_priority(view)
         findings += _check_slot_limits(view)
         findings += await _check_member_disks(client, view)
@@ -411,6 +412,13 @@ def _check_cgroups(view: ClusterView) -> Iterator[Finding]:
         if info.has_memory_high:
             message = f"{name}'s cgroup {capacity.MEMORY_HIGH_PROBLEM}"
             yield Finding(Code.CGROUP_MEMORY_HIGH, WARNING, name, message, capacity.MEMORY_HIGH_HINT)
+
+
+def _check_gpus(view: ClusterView) -> Iterator[Finding]:
+    for name, info in sorted(view.infos.items()):
+        if info.gpu_error:
+            message = f"{name} offers no GPUs because {info.gpu_error}"
+            yield Finding(Code.GPUS_UNAVAILABLE, WARNING, name, message, gpus.DRIVER_HINT)
 
 
 def _check_slot_priority(view: ClusterView) -> Iterator[Finding]:

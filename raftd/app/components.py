@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from raftd.app.credentials import build_client_env, load_member, load_worker
 from raftd.base.background import BackgroundTasks
 from raftd.base.cancellation import cancel_and_wait
-from raftd.base.capacity import gpu_variable, machine_id
+from raftd.base.capacity import machine_id
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.filesystem import RealFileSystem
 from raftd.base.paths import exists
@@ -99,7 +99,6 @@ class NodeComponents:
                 role=role,
                 kinds=self.registry.offered(self._allow),
                 client_variables=build_client_env(config, local),
-                gpu_variable=gpu_variable(),
             ),
             incarnation=self.directory.incarnation,
             next_incarnation=self.next_incarnation,

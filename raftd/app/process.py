@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from raftd.app import worker_defaults
+from raftd.app import systemd, worker_defaults
 from raftd.app.bootstrap import open_member, open_worker
 from raftd.app.components import FatalHandler
 from raftd.app.startup_retry import wait_for_network
-from raftd.base import capacity, last_error
+from raftd.base import capacity, gpus, last_error
 from raftd.base.background import BackgroundTasks, halt_on_errors
 from raftd.base.config import NodeConfig
 from raftd.base.fd_limits import raise_limit
@@ -45,7 +45,7 @@ from raftd.errors import (
 from raftd.monitoring.json_log import JsonFormatter
 from raftd.security.join_file import WORKER, JoinFile
 from raftd.slot.system.syscalls import boottime_ms, exclude_suspend
-from raftd.spec.resources import MAJOR_VERSION, PYTHON_LABEL, VERSION_LABEL, check_labels
+from raftd.spec.resources import GPUS_LABEL, MAJOR_VERSION, PYTHON_LABEL, VERSION_LABEL, check_labels
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.storage.errors import EntryFailed
 from raftd.tasks.builtin import PYTHON_VERSION
@@ -80,8 +80,9 @@ def serve(config: NodeConfig, join_file: JoinFile) -> int:
         RaftdError: the node cannot start.
     """
     _configure_logging(config)
+    config = replace(config, stops_on_oom=not systemd.escape_oom_policy())
     config = _with_default_labels(config, is_worker=join_file.role == WORKER)
-    _warn_about_cgroups()
+    _warn_about_cgroups(config)
     raise_limit()
     if config.single_host:
         exclude_suspend()
@@ -143,18 +144,26 @@ async def _wait_or_cancel(step: asyncio.Future[Any], stop_requested: asyncio.Fut
 def _with_default_labels(config: NodeConfig, *, is_worker: bool) -> NodeConfig:
     """Add the memory, GPU and version labels. Raises ``ConfigError`` if a configured label is invalid."""
     overhead_mib = capacity.overhead_mib(config.slots, is_worker=is_worker)
-    labels = capacity.with_resource_labels(config.labels, overhead_mib)
+    labels = gpus.with_gpu_label(capacity.with_memory_label(config.labels, overhead_mib))
     try:
         check_labels(labels.items())
     except InvalidRequest as error:
         raise ConfigError(error.message, hint=error.hint) from None
-    return replace(config, labels={PYTHON_LABEL: PYTHON_VERSION, VERSION_LABEL: MAJOR_VERSION} | labels)
+    return replace(
+        config,
+        labels={PYTHON_LABEL: PYTHON_VERSION, VERSION_LABEL: MAJOR_VERSION} | labels,
+        gpu_variable=gpus.find_vendor(),
+        gpu_uuids=gpus.find_full_names(labels.get(GPUS_LABEL, "")),
+        gpu_error="" if GPUS_LABEL in labels else gpus.detect().error,
+    )
 
 
-def _warn_about_cgroups() -> None:
+def _warn_about_cgroups(config: NodeConfig) -> None:
     """Warn about the cgroup v2 settings that defeat recovery from running out of memory."""
     if group := capacity.find_oom_group():
         log.warning("the cgroup %s %s; try: %s", group, capacity.OOM_GROUP_PROBLEM, capacity.OOM_GROUP_HINT)
+    elif config.stops_on_oom:
+        log.warning("the node's cgroup %s; try: %s", capacity.OOM_GROUP_PROBLEM, capacity.OOM_GROUP_HINT)
     if group := capacity.find_throttling_group():
         log.warning(
             "the cgroup %s %s; try: %s", group, capacity.MEMORY_HIGH_PROBLEM, capacity.MEMORY_HIGH_HINT

@@ -1,4 +1,4 @@
-"""Detects the cores, memory and GPUs available to this process.
+"""Detects the cores and memory available to this process. ``raftd.base.gpus`` detects its GPUs.
 
 A cgroup, a Slurm allocation or an environment variable may allow less than the hardware offers; the lowest limit wins.
 Missing files and variables impose no limit, so this also works on macOS.
@@ -7,19 +7,16 @@ Missing files and variables impose no limit, so this also works on macOS.
 import math
 import os
 import re
-import subprocess
-import threading
 from collections.abc import Iterator, Mapping
 from functools import cache
-from itertools import takewhile
 from pathlib import Path
 
-from raftd.base.addresses import GPU_NAME, MAX_TEXT_CHARS
 from raftd.base.boot import read_boot_id
 
 NVIDIA, AMD = "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
+HIP, GPU_ORDINAL = "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL"
 GPU_ORDER = "CUDA_DEVICE_ORDER"
-GPU_VARIABLES = (NVIDIA, AMD, "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", GPU_ORDER)
+GPU_VARIABLES = (NVIDIA, AMD, HIP, GPU_ORDINAL, GPU_ORDER)
 """Variables that select GPUs. AMD's HIP reads the first four, applying the others on top of ROCR_VISIBLE_DEVICES."""
 
 THREAD_VARIABLES = (
@@ -37,23 +34,15 @@ user's value for it. LightGBM's scikit-learn estimators ask joblib, which reads 
 TensorFlow's inter-op pool is not limited: with one thread, a Python op that calls a compiled function deadlocks.
 """
 
-DRIVER_TIMEOUT_S = 10.0
-
-OOM_GROUP_PROBLEM = "sets memory.oom.group, so a task that runs out of memory kills the whole node"
+OOM_GROUP_PROBLEM = (
+    "sets memory.oom.group or OOMPolicy, so a task that runs out of memory stops the whole node"
+)
 OOM_GROUP_HINT = (
     "give every task --mem, or set the kubelet's singleProcessOOMKill or systemd's OOMPolicy=continue"
 )
 MEMORY_HIGH_PROBLEM = "sets memory.high, above which the node freezes and its tasks can outlive their lease"
 MEMORY_HIGH_HINT = "replace systemd's MemoryHigh= with MemoryMax= (memory.max), or give every task --mem"
 """The warnings for ``find_oom_group`` and ``find_throttling_group``, shared by the node's log and ``doctor``."""
-
-_DRIVERS = {
-    NVIDIA: ("nvidia-smi", "--query-gpu=index", "--format=csv,noheader"),
-    AMD: ("rocm-smi", "--showid", "--csv"),
-}
-"""Commands that print one line per GPU, starting with its index as in ``0`` or ``card0``."""
-
-_JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
 
 _OOM_KILLS = re.compile(r"^oom_kill (\d+)", re.MULTILINE)
 
@@ -133,95 +122,14 @@ def _physical_bytes() -> int:
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
-def gpu_variable() -> str:
-    """Return the environment variable that selects GPUs on this machine: ``NVIDIA`` or ``AMD``."""
-    variables = [name for name in _DRIVERS if name in os.environ]
-    if len(variables) == 1:  # Slurm sets both, regardless of vendor
-        return variables[0]
-    return next((name for name, command in _DRIVERS.items() if _is_installed(command[0])), NVIDIA)
-
-
-def gpus() -> tuple[str, ...]:
-    """Return the usable GPUs, as values for ``gpu_variable``. May run nvidia-smi or rocm-smi."""
-    variable = gpu_variable()
-    if variable in os.environ:
-        # Like the drivers, stop at the first invalid name, such as -1 or Slurm's NoDevFiles.
-        names = takewhile(GPU_NAME.fullmatch, map(str.strip, os.environ[variable].split(",")))
-        return tuple(dict.fromkeys(names))
-    if any(name in os.environ for name in _JOB_IDS):
-        return ()  # a GPU allocation would set the variable, and the driver lists other jobs' GPUs
-    return _query_driver(_DRIVERS[variable])
-
-
 def overhead_mib(slots: int, *, is_worker: bool) -> int:
     """Estimate the memory used by the node itself and its idle slots."""
     return (50 if is_worker else 100) + 11 * slots
 
 
-def with_resource_labels(labels: Mapping[str, str], reserved_mib: int = 0) -> dict[str, str]:
-    """Return ``labels`` with detected defaults for ``gpus`` and ``mem`` (less ``reserved_mib``)."""
-    merged = {"mem": f"{max(0, memory_mib() - reserved_mib)}M", **labels}
-    if "gpus" not in labels and (names := gpus()):
-        merged["gpus"] = _gpu_label(names)
-    return merged
-
-
-def _gpu_label(names: tuple[str, ...]) -> str:
-    label = ",".join(names)
-    if len(label) > MAX_TEXT_CHARS:  # seven UUIDs overflow a label, but CUDA accepts UUID prefixes
-        label = re.sub(r"(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "", label)
-    if len(label) > MAX_TEXT_CHARS:
-        label = label[: MAX_TEXT_CHARS + 1].rpartition(",")[0]
-        _warn("the ids of %d GPUs exceed the label length limit; offering only %s", len(names), label)
-    return label
-
-
-def _query_driver(command: tuple[str, ...]) -> tuple[str, ...]:
-    if not _is_installed(command[0]):
-        return ()
-    try:
-        output = _run(command)
-        if names := re.findall(r"^(?:card)?([0-9]+)\b", output, re.MULTILINE):
-            return tuple(dict.fromkeys(names))
-        problem = f"unexpected output {output.strip()[:200]!r}"
-    except OSError as error:
-        problem = str(error)
-    _warn(
-        "offering no GPUs because %s failed: %s; to list them manually, set %s=0,1",
-        command[0],
-        problem,
-        gpu_variable(),
-    )
-    return ()
-
-
-def _run(command: tuple[str, ...]) -> str:
-    """Run a command and return its output. Raises ``OSError`` on failure or timeout."""
-    process = subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-    )
-    try:
-        output = process.communicate(timeout=DRIVER_TIMEOUT_S)[0].decode(errors="replace")
-    except subprocess.TimeoutExpired:
-        process.kill()
-        # Reap in the background: a process stuck in the driver does not exit even on SIGKILL.
-        threading.Thread(target=process.communicate, daemon=True).start()
-        raise TimeoutError(f"timed out after {DRIVER_TIMEOUT_S:g} s") from None
-    if process.returncode:
-        raise ChildProcessError(f"exit status {process.returncode}, {output.strip()[:200]!r}")
-    return output
-
-
-def _is_installed(program: str) -> bool:
-    import shutil  # lazy, like logging: every slot imports this module but never queries GPUs
-
-    return shutil.which(program) is not None
-
-
-def _warn(message: str, *args: object) -> None:
-    import logging
-
-    logging.getLogger(__name__).warning(message, *args)
+def with_memory_label(labels: Mapping[str, str], reserved_mib: int = 0) -> dict[str, str]:
+    """Return ``labels`` with the detected memory, less ``reserved_mib``, as the default for ``mem``."""
+    return {"mem": f"{max(0, memory_mib() - reserved_mib)}M", **labels}
 
 
 def _slurm_cores() -> int:

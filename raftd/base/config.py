@@ -80,6 +80,10 @@ class NodeConfig(msgspec.Struct, frozen=True):
         any_host: set for a worker without ``--listen``. It listens on the address that routes to the members.
         any_port: set for a worker with neither ``--listen`` nor ``--advertise``. It may fall back to other ports.
         shutdown_at_ms: the worker's shutdown deadline (``raftd.slot.system.syscalls.boottime_ms``), or 0 for none.
+        stops_on_oom: whether systemd stops the node after any OOM kill in its cgroup (``raftd.app.systemd``).
+        gpu_variable: the environment variable that lists a task's GPUs.
+        gpu_uuids: the full UUIDs of the GPUs that the ``gpus`` label abbreviates.
+        gpu_error: why the node offers no GPUs although a driver is installed.
         error_file: where to record a fatal error (``raftd.base.last_error``).
         cluster_dir: set for a node of a local cluster, which passes large blobs as files (``raftd.base.blob_files``).
         initial_lease_ms: the lease to commit if this member writes a new cluster's first commands; 0 for none.
@@ -119,6 +123,10 @@ class NodeConfig(msgspec.Struct, frozen=True):
     any_host: bool = False
     any_port: bool = False
     shutdown_at_ms: int = 0
+    stops_on_oom: bool = False
+    gpu_variable: str = capacity.NVIDIA
+    gpu_uuids: Mapping[str, str] = {}
+    gpu_error: str = ""
     error_file: Path | None = None
     cluster_dir: Path | None = None
     initial_lease_ms: int = 0

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Protocol, TypeAlias
 
 from raftd.base.blob_files import OwnedFile
-from raftd.base.capacity import NVIDIA
 from raftd.base.config import NodeConfig
 from raftd.blobs.ref import UploadProgress
 from raftd.scheduler.state.attach import AttachDown, AttachUp
@@ -46,7 +45,6 @@ class ExecutorConfig:
         progress_ms: the minimum interval between progress updates.
         task_env: the base environment for tasks. None inherits raftd's, minus RAFTD_* and RAFTCTL_*.
         client_variables: extra environment variables that let a client inside a task connect to the cluster.
-        gpu_variable: the environment variable that lists a task's GPUs.
     """
 
     node: NodeConfig
@@ -67,7 +65,6 @@ class ExecutorConfig:
     progress_ms: int = 500
     task_env: Mapping[str, str] | None = None
     client_variables: Mapping[str, str] = field(default_factory=dict)
-    gpu_variable: str = NVIDIA
 
     def base_env(self) -> dict[str, str]:
         """Return the slot environment, which every task inherits."""

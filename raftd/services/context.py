@@ -74,8 +74,9 @@ class ServingNode:
             pipe_page_limit=slot_limits.pipe_page_limit(),
             has_noexec_work_dir=self.executor.has_noexec_work_dir,
             # Not cached, because `systemctl set-property` changes a running node's cgroup.
-            has_oom_group=capacity.find_oom_group() is not None,
+            has_oom_group=self.config.stops_on_oom or capacity.find_oom_group() is not None,
             has_memory_high=capacity.find_throttling_group() is not None,
+            gpu_error=self.config.gpu_error,
         )
 
 

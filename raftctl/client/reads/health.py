@@ -82,6 +82,7 @@ class Code(StrEnum):
     LATE_RENEWALS = auto()
     CGROUP_OOM_GROUP = auto()
     CGROUP_MEMORY_HIGH = auto()
+    GPUS_UNAVAILABLE = auto()
     CPU_STARVED = auto()
     SLOTS_LIMITED = auto()
     SLOW_ROUND_TRIPS = auto()

@@ -87,6 +87,7 @@ def sanitize_info(node: MemberView, cluster_id: int, info: pb.NodeInfoResponse) 
         process_limit=info.process_limit,
         pipe_page_limit=info.pipe_page_limit,
         has_noexec_work_dir=info.has_noexec_work_dir,
+        gpu_error=_sanitize(info.gpu_error),
     )
 
 

@@ -105,6 +105,18 @@ def test_cgroup_settings_are_warnings_for_members_and_workers(
 
 
 @pytest.mark.ci
+def test_gpu_driver_failure_is_a_warning(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cluster.nodes["n1"].response_hooks["NodeInfo"] = lambda info: setattr(info, "gpu_error", "NVML failed")
+
+    [warning] = [
+        finding for finding in cli("doctor", "-o", "json").json() if finding["severity"] == "warning"
+    ]
+
+    assert (warning["code"], warning["node"]) == ("gpus_unavailable", "n1")
+    assert "NVML failed" in warning["message"]
+
+
+@pytest.mark.ci
 def test_late_renewals_suggest_a_longer_lease(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

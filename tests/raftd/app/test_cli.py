@@ -53,6 +53,7 @@ Raftd = Callable[..., Result]
 @pytest.fixture
 def raftd(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Iterator[Raftd]:
     """Run a command line in-process and return its exit code, stdout and stderr."""
+    monkeypatch.setattr("raftd.app.systemd.escape_oom_policy", lambda: True)  # it would move pytest
 
     def run(*argv: str) -> Result:
         monkeypatch.setattr(sys, "argv", ["raftd", *argv])
@@ -129,7 +130,7 @@ def test_capacity_is_detected_unless_configured(
     monkeypatch.setattr(process, "_serve", serve)
     monkeypatch.setattr(capacity, "cores", lambda: 128)
     monkeypatch.setattr(capacity, "memory_mib", lambda: 8000)
-    monkeypatch.setattr(capacity, "gpus", lambda: ("2", "3"))
+    monkeypatch.setenv(capacity.NVIDIA, "2,3")
 
     raftd(*node_args(tmp_path))
     monkeypatch.setenv("RAFTD_LABELS", "gpus=0,1,mem=2G")

@@ -1,4 +1,4 @@
-"""Tests for detecting a machine's cores, memory and GPUs."""
+"""Tests for detecting a machine's cores and memory."""
 
 import os
 from pathlib import Path
@@ -6,26 +6,16 @@ from pathlib import Path
 import pytest
 
 from raftd.base import capacity
-from raftd.base.addresses import MAX_TEXT_CHARS
-from raftd.base.capacity import AMD, NVIDIA
 
 GIB = 1 << 30
-UUIDS = [f"GPU-{number:08x}-d72c-4106-c12f-20bd9faed9f6" for number in range(30)]
-SHORT_UUIDS = [uuid[: len("GPU-00000000")] for uuid in UUIDS]
 
 
 @pytest.fixture(autouse=True)
-def _large_machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Give the machine 64 cores and 64 GiB, no allocation, and only the programs in ``tmp_path``."""
+def _large_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the machine 64 cores and 64 GiB, and no allocation."""
     monkeypatch.setattr(os, "environ", {})
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64), raising=False)
     monkeypatch.setattr(os, "sysconf", {"SC_PHYS_PAGES": 64, "SC_PAGE_SIZE": GIB}.get)
-    os.environ["PATH"] = str(tmp_path)
-
-
-def write_script(path: Path, script: str) -> None:
-    path.write_text(f"#!/bin/sh\n{script}\n")
-    path.chmod(0o755)
 
 
 def write_cgroups(root: Path, cgroups: str | None, files: dict[str, object]) -> None:
@@ -163,90 +153,17 @@ def test_slurm_limits_cores_and_memory(
     assert capacity.memory_mib(tmp_path) == mib
 
 
-@pytest.mark.parametrize(
-    ("variables", "expected"),
-    [
-        pytest.param({}, "0,1,2", id="unset"),
-        pytest.param({NVIDIA: "2, 0,2"}, "2,0", id="duplicates"),
-        pytest.param({NVIDIA: ""}, None, id="empty"),
-        pytest.param({NVIDIA: "-1"}, None, id="disabled"),
-        pytest.param({NVIDIA: "1,-1,0"}, "1", id="stops-at-invalid-id"),
-        pytest.param({NVIDIA: UUIDS[0]}, UUIDS[0], id="uuid"),
-        pytest.param({NVIDIA: ",".join(UUIDS[:8])}, ",".join(SHORT_UUIDS[:8]), id="uuids-are-shortened"),
-        pytest.param({AMD: "3"}, "3", id="amd"),
-        pytest.param({"SLURM_JOB_ID": "7"}, None, id="slurm-without-gpus"),
-        pytest.param({"SLURM_JOB_ID": "7", NVIDIA: "NoDevFiles"}, None, id="slurm-without-devices"),
-        pytest.param({"SLURM_JOB_ID": "7", NVIDIA: "1", AMD: "1"}, "1", id="slurm-with-gpu"),
-    ],
-)
-def test_gpu_variables_take_precedence_over_driver(
-    tmp_path: Path, variables: dict[str, str], expected: str | None
-) -> None:
-    write_script(tmp_path / "nvidia-smi", r"printf '0\n1\n2\n'")
-    os.environ.update(variables)
-    assert capacity.with_resource_labels({}).get("gpus") == expected
-
-
 def test_explicit_labels_override_detected_resources() -> None:
-    os.environ[NVIDIA] = "0"
-    labels = {"mem": "1G", "gpus": "", "zone": "a"}
-    assert capacity.with_resource_labels(labels, reserved_mib=100) == labels
+    labels = {"mem": "1G", "zone": "a"}
+    assert capacity.with_memory_label(labels, reserved_mib=100) == labels
 
 
 def test_memory_label_excludes_node_overhead() -> None:
     os.environ["SLURM_MEM_PER_NODE"] = "400"
     overhead_mib = capacity.overhead_mib(slots=2, is_worker=False)  # 122 MiB
-    assert capacity.with_resource_labels({}, overhead_mib)["mem"] == "278M"
+    assert capacity.with_memory_label({}, overhead_mib)["mem"] == "278M"
 
 
 def test_memory_label_is_never_negative() -> None:
     os.environ["SLURM_MEM_PER_NODE"] = "400"
-    assert capacity.with_resource_labels({}, reserved_mib=500)["mem"] == "0M"
-
-
-def test_oversized_gpu_label_is_truncated_with_warning(caplog: pytest.LogCaptureFixture) -> None:
-    os.environ[NVIDIA] = ",".join(UUIDS)
-    label = capacity.with_resource_labels({})["gpus"]
-    assert len(label) <= MAX_TEXT_CHARS
-
-    fitting_count = MAX_TEXT_CHARS // len("GPU-00000000,")
-    assert label.split(",") == SHORT_UUIDS[:fitting_count]
-    assert "30 GPUs" in caplog.text
-
-
-def test_gpu_vendor_defaults_to_nvidia() -> None:
-    assert capacity.gpu_variable() == NVIDIA
-    assert capacity.gpus() == ()
-
-
-def test_gpu_vendor_is_detected_from_driver(tmp_path: Path) -> None:
-    write_script(tmp_path / "rocm-smi", r"printf 'device,GPU ID\ncard0,0x738c\ncard1,0x738c\n'")
-    assert capacity.gpu_variable() == AMD
-    assert capacity.gpus() == ("0", "1")
-
-    # The driver also decides if both variables are set.
-    os.environ.update({NVIDIA: "1", AMD: "1"})
-    assert capacity.gpu_variable() == AMD
-    assert capacity.gpus() == ("1",)
-
-
-@pytest.mark.parametrize(
-    ("script", "timeout_s", "message"),
-    [
-        pytest.param("echo 0; echo version mismatch >&2; exit 18", 60, "version mismatch", id="error-exit"),
-        pytest.param("echo No devices were found", 60, "No devices", id="unexpected-output"),
-        pytest.param("exec /bin/sleep 60", 0.01, "timed out", id="timeout"),
-    ],
-)
-def test_driver_failure_is_logged(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-    script: str,
-    timeout_s: float,
-    message: str,
-) -> None:
-    write_script(tmp_path / "nvidia-smi", script)
-    monkeypatch.setattr(capacity, "DRIVER_TIMEOUT_S", timeout_s)
-    assert capacity.gpus() == ()
-    assert message in caplog.text
+    assert capacity.with_memory_label({}, reserved_mib=500)["mem"] == "0M"

@@ -367,7 +367,9 @@ class ExecutorHarness(AbstractAsyncContextManager["ExecutorHarness"]):
         self.incarnations = IncarnationCounter()
         self.fatal: list[BaseException] = []
         settings = {"slots": 1, "slot_nice": 0, **settings}
-        node_settings = {key: settings.pop(key) for key in SETTINGS if key in settings}
+        node_settings = {
+            key: settings.pop(key) for key in (*SETTINGS, "gpu_variable", "gpu_uuids") if key in settings
+        }
         values: dict[str, Any] = {
             "node": NodeConfig(directory, **node_settings),
             "store_id": int.from_bytes(hashlib.sha256(str(directory).encode()).digest()[:8], "big"),

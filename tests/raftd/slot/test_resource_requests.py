@@ -39,11 +39,15 @@ async def test_task_sees_only_its_gpus(tmp_path: Path) -> None:
 
     # The size limits are raised so that a whole environment fits into an inline result.
     async with SmallNode(
-        tmp_path, gpu_variable=AMD, inline_result_bytes=1 << 18, reported_result_bytes=1 << 18
+        tmp_path,
+        gpu_variable=AMD,
+        gpu_uuids={"MIG-a": "MIG-a-b"},
+        inline_result_bytes=1 << 18,
+        reported_result_bytes=1 << 18,
     ) as node:
         # The assigned GPUs replace all of the task's own GPU variables.
-        lines = await node.run_task(print_env, gpus=("1", "3"), env=env)
-        assert gpu_variables(lines) == {f"{AMD}=1,3"}
+        lines = await node.run_task(print_env, gpus=("1", "MIG-a"), env=env)
+        assert gpu_variables(lines) == {f"{AMD}=1,MIG-a-b"}  # in full, if the label abbreviates it
 
         # A function's interpreter has them from its start, not only in `os.environ`.
         initial_env = await node.run_task(read_initial_env, gpus=("1",), env=env)

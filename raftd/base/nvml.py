@@ -1,0 +1,43 @@
+"""Prints the ``CUDA_VISIBLE_DEVICES`` name of each NVIDIA GPU or MIG instance, one per line.
+
+``raftd.base.gpus`` runs this file as a script, because a call into a broken driver may never return.
+"""
+
+import sys
+from contextlib import suppress
+from typing import Any
+
+import pynvml
+
+
+def list_devices() -> list[str]:
+    """Return indexes as in ``nvidia-smi``, or UUIDs if any GPU is partitioned: MIG changes CUDA's numbering."""
+    pynvml.nvmlInit()
+    gpus = [pynvml.nvmlDeviceGetHandleByIndex(index) for index in range(pynvml.nvmlDeviceGetCount())]
+    if not any(map(_is_partitioned, gpus)):
+        return [str(index) for index in range(len(gpus))]
+    devices = (device for gpu in gpus for device in (_list_instances(gpu) if _is_partitioned(gpu) else [gpu]))
+    return [pynvml.nvmlDeviceGetUUID(device) for device in devices]
+
+
+def _is_partitioned(gpu: Any) -> bool:
+    try:
+        current_mode, _ = pynvml.nvmlDeviceGetMigMode(gpu)
+    except (pynvml.NVMLError_NotSupported, pynvml.NVMLError_FunctionNotFound):  # an older GPU or driver
+        return False
+    return bool(current_mode == pynvml.NVML_DEVICE_MIG_ENABLE)
+
+
+def _list_instances(gpu: Any) -> list[Any]:
+    instances = []
+    for index in range(pynvml.nvmlDeviceGetMaxMigDeviceCount(gpu)):
+        with suppress(pynvml.NVMLError_NotFound, pynvml.NVMLError_NoPermission):  # unused, or not ours
+            instances.append(pynvml.nvmlDeviceGetMigDeviceHandleByIndex(gpu, index))
+    return instances
+
+
+if __name__ == "__main__":
+    try:
+        print(*list_devices(), sep="\n")
+    except pynvml.NVMLError as error:
+        sys.exit(str(error))
