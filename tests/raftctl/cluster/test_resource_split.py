@@ -178,11 +178,11 @@ def test_resources_are_redetected_only_when_no_node_runs(
             for node in assign_resources(directory, stopped_cluster, stopped_cluster.names).values()
         ]
 
-    monkeypatch.setattr(capacity, "gpus", lambda: ("0", "1"))
+    monkeypatch.setenv(capacity.NVIDIA, "0,1")
     assert gpus() == ["0", "1", "", ""]
 
     # While n1 runs, the stored split applies and must be readable.
-    monkeypatch.setattr(capacity, "gpus", lambda: ("GPU-a", "GPU-b"))
+    monkeypatch.setenv(capacity.NVIDIA, "GPU-a,GPU-b")
     process = identify(os.getpid())
     assert process is not None
     directory.write_process("n1", process)  # this process stands in for n1
