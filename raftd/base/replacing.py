@@ -9,7 +9,7 @@ from __future__ import annotations
 import fcntl
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from io import BufferedRandom
 from pathlib import Path
@@ -20,9 +20,19 @@ from raftd.base.paths import exists
 _TEMP_PATTERN = r"(?s)\..*\.raft-[0-9a-f]{8}\.part"
 
 
+def make_temp_path(path: Path) -> Path:
+    """Return an unused, hidden name next to ``path``."""
+    return path.with_name(f".{path.name[:50]}.raft-{os.urandom(4).hex()}.part")  # NAME_MAX is 255
+
+
 @contextmanager
 def replacing(
-    path: Path, *, mode: int = 0o666, modified_ns: int | None = None, durable: bool = True
+    path: Path,
+    *,
+    mode: int = 0o666,
+    modified_ns: int | None = None,
+    durable: bool = True,
+    install: Callable[[Path, Path], object] | None = None,
 ) -> Iterator[BufferedRandom]:
     """Yield a temporary file that replaces ``path`` when the block exits, or is deleted on error.
 
@@ -32,11 +42,12 @@ def replacing(
         modified_ns: the modification time; defaults to now.
         durable: whether to sync the file and its directory. If not, a power failure can leave the file empty, so
             explain in a comment why that is safe.
+        install: replaces the final rename. It receives the complete temporary file and ``path``.
 
     Raises:
         OSError: with ``path`` as its filename, so that a failed write identifies the full disk.
     """
-    temp_path = path.with_name(f".{path.name[:50]}.raft-{os.urandom(4).hex()}.part")  # NAME_MAX is 255
+    temp_path = make_temp_path(path)
     mode &= 0o777
     with suppress(OSError):  # usually there is no old file
         mode &= path.stat().st_mode | 0o700
@@ -49,7 +60,7 @@ def replacing(
                 os.utime(descriptor, ns=(modified_ns, modified_ns))
             if durable:
                 sync_file(descriptor, path)
-            temp_path.replace(path)
+            (install or Path.replace)(temp_path, path)
         if durable:
             sync_directory(path.parent)
     except BaseException as error:

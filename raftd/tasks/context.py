@@ -15,6 +15,7 @@ from raftd.spec.file_names import STDIN
 from raftd.tasks.failure import AttemptFailed, NotStarted, reading_input
 
 if TYPE_CHECKING:
+    from raftd.spec.file_layout import FileLayout
     from raftd.tasks.files import TaskFiles
 
 __all__ = [
@@ -134,8 +135,9 @@ class TaskContext:
     """
 
     __slots__ = (
-        "_call_outcomes", "_digests", "_files", "_leftovers", "_link", "_open_cached", "_payload", "_remote_workdir",
-        "_workdir", "array_index", "attempt", "blobs", "cancelled", "crashes", "fencing_token", "task_id",
+        "_call_outcomes", "_digests", "_files", "_layout", "_leftovers", "_link", "_open_cached", "_payload",
+        "_remote_workdir", "_workdir", "array_index", "attempt", "blobs", "cancelled", "crashes", "fencing_token",
+        "task_id",
     )  # fmt: skip
 
     def __init__(
@@ -149,6 +151,7 @@ class TaskContext:
         array_index: int | None = None,
         payload: bytes = b"",
         files: Mapping[str, str] | None = None,
+        _layout: FileLayout | None = None,
     ) -> None:
         self.task_id = task_id
         self.attempt = attempt
@@ -164,6 +167,7 @@ class TaskContext:
         self._remote_workdir: Path | None = None  # set in a remote node's temporary directory
         self._payload = payload
         self._digests = files or {}
+        self._layout = _layout
         self._files: TaskFiles | None = None
         self._workdir: Path | None = None
 
@@ -202,7 +206,12 @@ class TaskContext:
             from raftd.tasks.files import TaskFiles  # lazy: few tasks have files
 
             self._files = TaskFiles(
-                self._digests, self.input, self.blobs.put, lambda: self.workdir, self._link.report_claim
+                self._digests,
+                self.input,
+                self.blobs.put,
+                lambda: self.workdir,
+                self._link.report_claim,
+                self._layout,
             )
         return self._files
 

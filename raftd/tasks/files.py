@@ -25,16 +25,20 @@ import time
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from functools import cached_property, partial
 from itertools import dropwhile
 from pathlib import Path
 from types import MappingProxyType
 from typing import IO, TYPE_CHECKING, BinaryIO, TypeAlias
 
+from raftd.base.digests import digest_of_file
 from raftd.base.paths import exists, is_dir, is_file, is_symlink, lexists, list_names
-from raftd.base.replacing import replacing
+from raftd.base.replacing import make_temp_path, replacing
 from raftd.errors import InvalidArguments
+from raftd.spec.file_layout import ArchiveSearch, FileLayout, FileStat, clamp_time_ns
 from raftd.spec.file_names import PINNED_PREFIX, PROJECT, STDIN, input_files, without_index
 from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_FILES
+from raftd.tasks.archive_search import find_matches
 from raftd.tasks.failure import AttemptFailed, reading_input
 from raftd.tasks.staging import SpaceClaim, clone, copy_stream, has_space
 
@@ -46,10 +50,15 @@ TASK_DIR = "./"
 FileState: TypeAlias = tuple[int, int, int, int]
 """(inode, size, mtime, ctime), used to detect whether a task has modified a file."""
 
+Installer: TypeAlias = Callable[["tarfile.TarInfo", Path, Path], object]
+"""Renames an entry's complete temporary file, its second argument, to its destination."""
+
+INPUT_DIGEST_HEADER = "RAFTD.input_digest"
+"""The PAX header of an output archive's entry that holds what ``AttemptStats.input_digests`` does for other files."""
+
 _COPY_BYTES = 1024 * 1024
 _INPUT_MODE = 0o700
 _EXECUTABLE_MAGIC = (b"#!", b"\x7fELF", b"\xcf\xfa\xed\xfe")  # shebang, ELF, Mach-O
-_MAX_TIME_NS = 2**63 - 1
 _MAX_VISITS_PER_LINK = 100
 """How often a walk may reach each directory symlink, on average. Ten mutually linked directories have 10! paths."""
 _MAX_NAMES_IN_ERROR = 5
@@ -306,6 +315,7 @@ def pack(
     *,
     directory_times: bool = False,
     links: Container[str] | None = None,
+    edit: Callable[[str, tarfile.TarInfo], None] | None = None,
 ) -> None:
     """Create a reproducible tar archive: the same contents, modes and mtimes yield the same bytes.
 
@@ -318,6 +328,7 @@ def pack(
         directory_times: whether to record directory mtimes. Inputs omit them, since an editor's temporary file would
             change the digest and force another upload.
         links: the symlinks to preserve instead. Only checkpoints set this, because 1.2.0 cannot extract the others.
+        edit: receives the name and header of each regular file, and may change the header.
 
     Raises:
         OSError: reading a file or writing the archive failed.
@@ -339,6 +350,8 @@ def pack(
                 seconds, rest_ns = divmod(abs(time_ns), 10**9)  # make compares sub-second mtimes
                 member.pax_headers = {"mtime": f"{'-' if time_ns < 0 else ''}{seconds}.{rest_ns:09}"}
             if member.isreg():
+                if edit is not None:
+                    edit(name, member)
                 with path.open("rb") as file:
                     member.size = os.fstat(file.fileno()).st_size
                     tar.addfile(member, file)
@@ -351,10 +364,23 @@ def _ignore_size(_: int) -> None:
     pass
 
 
-def unpack(archive: Path, directory: Path, before_write: Callable[[int], None] = _ignore_size) -> None:
+def unpack(
+    archive: Path,
+    directory: Path,
+    before_write: Callable[[int], None] = _ignore_size,
+    *,
+    exact_modes: bool = False,
+) -> None:
     """Extract an archive into a directory, creating it if necessary. New files are not atomic; see ``unpack_to``."""
     with archive.open("rb") as file:
-        unpack_to(file, directory.joinpath, archive.name, in_place=True, before_write=before_write)
+        unpack_to(
+            file,
+            directory.joinpath,
+            archive.name,
+            in_place=True,
+            before_write=before_write,
+            exact_modes=exact_modes,
+        )
     directory.mkdir(parents=True, exist_ok=True)
 
 
@@ -366,6 +392,8 @@ def unpack_to(
     in_place: bool = False,
     before_write: Callable[[int], None] = _ignore_size,
     any_links: bool = False,
+    exact_modes: bool = False,
+    install: Installer | None = None,
 ) -> None:
     """Extract an archive, overwriting existing files.
 
@@ -379,6 +407,8 @@ def unpack_to(
         in_place: write new files under their final names, which is faster. Nobody may read them meanwhile.
         before_write: called with the size of each write, and with 1 for a directory.
         any_links: accept a symlink to any entry, as in a checkpoint, even if `resolve` skips its target.
+        exact_modes: ignore the umask.
+        install: replaces the final rename of each file and symlink.
 
     Raises:
         OSError: the archive is corrupt or has an entry that ``pack`` would not produce, or a write failed.
@@ -387,7 +417,9 @@ def unpack_to(
 
     remaining_bytes = archive.seek(0, os.SEEK_END)
     archive.seek(0)
-    extractor = _Extractor(resolve, title, before_write, in_place=in_place, any_links=any_links)
+    extractor = _Extractor(
+        resolve, title, before_write, install, in_place=in_place, any_links=any_links, exact_modes=exact_modes
+    )
     try:
         with tarfile.open(fileobj=archive, mode="r:") as tar:
             end = 0
@@ -420,11 +452,14 @@ class _Extractor:
         resolve: Callable[[str], Path | None],
         title: str,
         before_write: Callable[[int], None],
+        install: Installer | None,
         *,
         in_place: bool,
         any_links: bool,
+        exact_modes: bool,
     ) -> None:
-        self._before_write = before_write
+        self._before_write, self._exact_modes = before_write, exact_modes
+        self._install = install or (lambda _, temp_path, path: temp_path.replace(path))
         self._any_links = any_links
         self._link_target = resolve_link if any_links else _link_target
         self._resolve, self._title, self._in_place = resolve, title, in_place
@@ -445,24 +480,43 @@ class _Extractor:
         elif member.isdir():
             self._masks[member.name] = _blocked_bits(mode)
             if path := self._resolve(f"{member.name}/".removeprefix(TASK_DIR)):
-                if not is_dir(path) and (time_ns := _mtime_ns(member)):
+                if (is_new := not is_dir(path)) and (time_ns := _mtime_ns(member)):
                     self._times_ns[path] = time_ns
                 self._before_write(1)
                 # An existing directory may belong to another user, so restrict the new files instead of changing it.
                 path.mkdir(mode | 0o700, parents=True, exist_ok=True)
+                if is_new and self._exact_modes:
+                    path.chmod(mode | 0o700)
                 self._masks[member.name] &= ~_blocked_bits(path.stat().st_mode)
         elif member.isreg() and (source := tar.extractfile(member)):
-            path = self._resolve(member.name)
-            if path and not (
-                self._in_place and _create_file(path, source, mode, _mtime_ns(member), self._before_write)
-            ):
-                path.parent.mkdir(parents=True, exist_ok=True)
-                # Task directories do not outlive a reboot, and a download syncs all its files together.
-                with source, replacing(path, mode=mode, modified_ns=_mtime_ns(member), durable=False) as file:
-                    copy_stream(source, file, self._before_write)
+            if path := self._resolve(member.name):
+                self._write_file(member, source, path, mode)
             self._selected[member.name] = path is not None
         else:
             raise self.entry_error(member)
+
+    def _write_file(self, member: tarfile.TarInfo, source: IO[bytes], path: Path, mode: int) -> None:
+        time_ns = _mtime_ns(member)
+        if not (self._in_place and _create_file(path, source, mode, time_ns, self._before_write)):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            install = partial(self._install, member)
+            # Task directories do not outlive a reboot, and a download syncs all its files together.
+            with (
+                source,
+                replacing(path, mode=mode, modified_ns=time_ns, durable=False, install=install) as file,
+            ):
+                copy_stream(source, file, self._before_write)
+        if self._exact_modes:
+            path.chmod(mode & 0o777)
+
+    def _write_link(self, link: tarfile.TarInfo, path: Path) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        (temp_path := make_temp_path(path)).symlink_to(link.linkname)
+        try:
+            os.utime(temp_path, ns=(_mtime_ns(link),) * 2, follow_symlinks=False)
+            self._install(link, temp_path, path)
+        finally:
+            temp_path.unlink(missing_ok=True)
 
     def finish(self, tar: tarfile.TarFile) -> None:
         """Create the symlinks, then set directory mtimes, which every new entry would have reset."""
@@ -478,10 +532,7 @@ class _Extractor:
             if target not in targets or link.name in self._selected or is_nested:
                 raise self.entry_error(link)
             if targets[target] and (path := self._resolve(link.name)):
-                path.parent.mkdir(parents=True, exist_ok=True)
-                path.unlink(missing_ok=True)
-                path.symlink_to(link.linkname)
-                self._times_ns[path] = _mtime_ns(link)
+                self._write_link(link, path)
         for path, time_ns in self._times_ns.items():
             os.utime(path, ns=(time_ns, time_ns), follow_symlinks=False)
 
@@ -521,7 +572,7 @@ def find_outputs(
     """Return the files and directories that match the output patterns, by name. Directory names end in ``/``.
 
     Args:
-        patterns: ``TaskSpec.outputs``.
+        patterns: ``TaskSpec.outputs``. One that has expanded to nothing names no file.
         directory: the task's working directory.
         baseline: the result of ``scan_baseline``. Unmodified files are omitted, and a pre-existing directory
             contributes only its new or modified files.
@@ -531,7 +582,7 @@ def find_outputs(
         InvalidArguments: a pattern is not relative.
     """
     outputs: dict[str, Path] = {}
-    for pattern in map(check_pattern, patterns):
+    for pattern in map(check_pattern, filter(None, patterns)):
         matches = _find_matches(pattern, directory)
         if not matches:
             raise AttemptFailed(f"no output file matches {pattern!r}; {_describe_contents(directory)}")
@@ -550,7 +601,7 @@ def find_outputs(
 def scan_baseline(patterns: Sequence[str], directory: Path) -> dict[Path, FileState]:
     """Recursively record the state of everything that matches the patterns before the task starts."""
     states: dict[Path, FileState] = {}
-    for pattern in patterns:
+    for pattern in filter(None, patterns):
         for path in _find_matches(pattern, directory).values():
             for entry in (path, *list_files(path).values()):
                 states[entry] = file_state(entry.stat())
@@ -583,16 +634,26 @@ def _describe_contents(directory: Path) -> str:
     return f"the task directory contains {', '.join(names[:_MAX_NAMES_IN_ERROR])}{suffix}"
 
 
-def _copy_input(source: Path, target: Path, before_write: Callable[[int], None]) -> None:
+def _copy_input(
+    source: Path, target: Path, before_write: Callable[[int], None], original: FileStat | None
+) -> None:
     """Copy an input file. A hard link would let the task modify the blob."""
-    target.parent.mkdir(parents=True, exist_ok=True)
     target.unlink(missing_ok=True)  # an archive may have put a link or read-only file here
     with source.open("rb") as reader, target.open("wb") as writer:
         if not clone(reader, writer):
             copy_stream(reader, writer, before_write)
-    target.chmod(_INPUT_MODE)
     # Truncate to whole seconds, so that even a write within the same clock tick changes the mtime.
-    os.utime(target, (int(time.time()), int(time.time())))
+    original = original or FileStat(modified_ns=int(time.time()) * 10**9)
+    target.chmod(original.mode | _INPUT_MODE)
+    os.utime(target, ns=(original.modified_ns, original.modified_ns))
+
+
+def _make_public_dirs(root: Path, name: str) -> None:
+    """Create a directory and its parents regardless of the node's umask, which would make their outputs private."""
+    for part in Path(name).parts:
+        if not is_dir(root := root / part):
+            root.mkdir()
+            root.chmod(0o755)
 
 
 class TaskFiles(Mapping[str, Path]):
@@ -609,6 +670,7 @@ class TaskFiles(Mapping[str, Path]):
         files: ``TaskSpec.files``.
         fetch, store, workdir: the task context's ``input``, ``blobs.put`` and ``workdir``.
         _on_claimed: called with the size of each ``SpaceClaim``, before anything is written.
+        _layout: None for a task of ``Edition.V1``.
     """
 
     def __init__(
@@ -618,17 +680,24 @@ class TaskFiles(Mapping[str, Path]):
         store: Callable[[Path], str],
         workdir: Callable[[], Path],
         _on_claimed: Callable[[int], None] = _ignore_size,
+        _layout: FileLayout | None = None,
     ) -> None:
         self._on_claimed = _on_claimed
+        self._layout, self._keeps_modes = _layout or FileLayout(), _layout is not None
+        self._stats = {name: FileStat.unpack(data) for name, data in self._layout.stats.items()}
         self._fetch, self._put, self._workdir = fetch, store, workdir
         self._inputs = {name.removesuffix("/"): (name, digest) for name, digest in input_files(files).items()}
         self._unpacked: dict[str, Path] = {}
         self._outputs: dict[str, tuple[str, int, int, int]] = {}
         """The digest, size, mode and mtime of each output file added so far."""
         self._baseline: dict[Path, FileState] = {}
+        self._baseline_digests: dict[str, str] = {}
+        """The contents of the baseline's files that came in an archive, by name."""
 
     def __getitem__(self, name: str) -> Path:
         """Return the local path of an input file or directory."""
+        if name.removesuffix("/") not in self._inputs:
+            return self._matches[name]
         full_name, digest = self._inputs[name.removesuffix("/")]
         if not full_name.endswith("/"):
             return self._fetch(digest)
@@ -643,10 +712,50 @@ class TaskFiles(Mapping[str, Path]):
         return self._unpacked[digest]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._inputs)
+        return iter([*self._inputs, *self._matches])
 
     def __len__(self) -> int:
-        return len(self._inputs)
+        return len(self._inputs) + len(self._matches)
+
+    def __bool__(self) -> bool:
+        return bool(self._inputs or self._layout.searches)  # without searching
+
+    @cached_property
+    def _matches(self) -> dict[str, Path]:
+        """The files that upstream patterns match inside archives, for a task whose inputs are not copied."""
+        if not self._layout.searches:
+            return {}
+        directory = self._workdir() / ".inputs" / "matches"
+        directory.mkdir(parents=True, exist_ok=True)
+        with reading_input():
+            return {name: directory / name for name in self._extract_matches(directory) if name[-1] != "/"}
+
+    def _extract_matches(self, directory: Path) -> list[str]:
+        """Extract what upstream patterns match inside archives, and return the names. See ``find_matches``."""
+        matches = find_matches(self._layout.searches, self._list_entries, self._inputs)
+        for search, names in matches.items():
+            targets = {entry: directory / name for entry, name in names.items()}
+            with SpaceClaim(directory) as claim, (archive := self._fetch(search.digest)).open("rb") as file:
+                claim.add(archive, is_archive=True)
+                claim.acquire()
+                self._on_claimed(claim.size_bytes)
+                unpack_to(
+                    file,
+                    targets.get,
+                    search.name,
+                    in_place=True,
+                    before_write=claim.before_write,
+                    exact_modes=True,
+                )
+            if link := next((name for name in names.values() if not lexists(directory / name)), None):
+                raise AttemptFailed(f"{search.selector} matches the symlink {link!r}, but not its target")
+        return [name for names in matches.values() for name in names.values()]
+
+    def _list_entries(self, search: ArchiveSearch) -> list[str]:
+        entries: list[str] = []
+        with self._fetch(search.digest).open("rb") as file:
+            unpack_to(file, entries.append, search.name, any_links=True)
+        return entries
 
     def _write_to(self, directory: Path) -> None:
         """Copy the inputs into a directory. Individual files are made executable, since they may be programs.
@@ -657,6 +766,7 @@ class TaskFiles(Mapping[str, Path]):
             InvalidArguments: a file name is invalid.
             NoDiskSpace: the inputs do not fit.
             OSError: a blob does not exist.
+            AttemptFailed: see ``find_matches``.
         """
         digests = dict(self._inputs.values())
         names = sorted(digests, key=lambda name: (name != PROJECT, name != TASK_DIR, name))
@@ -672,8 +782,14 @@ class TaskFiles(Mapping[str, Path]):
             for name in names:
                 # A download onto a full disk can evict even a held blob.
                 source = sources[name] if exists(sources[name]) else self._fetch(digests[name])
-                write = unpack if name.endswith("/") else _copy_input
-                write(source, targets[name], claim.before_write)
+                if self._keeps_modes and name != PROJECT:
+                    _make_public_dirs(directory, os.path.dirname(name.removesuffix("/")))
+                if name.endswith("/"):
+                    unpack(source, targets[name], claim.before_write, exact_modes=self._keeps_modes)
+                else:
+                    targets[name].parent.mkdir(parents=True, exist_ok=True)
+                    _copy_input(source, targets[name], claim.before_write, self._stats.get(name))
+        self._extract_matches(directory)
 
     def add(self, path: str | os.PathLike[str], name: str = "") -> None:
         """Add a file or directory to the outputs, which the submitter receives if the task succeeds.
@@ -701,8 +817,19 @@ class TaskFiles(Mapping[str, Path]):
             self._store(source, name.removesuffix("/"))
 
     def _record_baseline(self, patterns: Sequence[str], directory: Path) -> None:
-        """Record the baseline before the task starts, so that ``_add_matching`` can skip unmodified files."""
+        """Create the output directories, and record the baseline, so that ``_add_matching`` skips unmodified files."""
+        for name in self._layout.output_dirs:
+            _make_public_dirs(directory, check_pattern(name))
         self._baseline = scan_baseline(patterns, directory)
+        for path in filter(is_file, self._baseline) if self._keeps_modes else ():
+            if (name := str(path.relative_to(directory))) not in self._inputs:
+                with path.open("rb") as file:
+                    self._baseline_digests[name] = digest_of_file(file)
+
+    @property
+    def _input_digests(self) -> tuple[tuple[str, str], ...]:
+        """See ``AttemptStats.input_digests``."""
+        return tuple(sorted(item for item in self._baseline_digests.items() if item[0] in self._outputs))
 
     def _add_matching(
         self, patterns: Sequence[str], directory: Path, announce: Callable[[Iterable[Path]], object] = id
@@ -753,21 +880,38 @@ class TaskFiles(Mapping[str, Path]):
         size_bytes = sum(path.stat().st_size for path in files.values() if stat.S_ISREG(path.lstat().st_mode))
         if not has_space(archive.parent, size_bytes):
             raise OSError(errno.ENOSPC, f"no space to pack {size_bytes} bytes", name)
+
+        def edit(entry: str, member: tarfile.TarInfo) -> None:
+            member.mode = self._restore_mode(entry, files[entry], member.mode)
+            if digest := self._baseline_digests.get(entry):
+                member.pax_headers = {**member.pax_headers, INPUT_DIGEST_HEADER: digest}
+
         try:
-            pack(files, archive, name, directory_times=True)
+            pack(files, archive, name, directory_times=True, edit=edit if self._keeps_modes else None)
             self._store(archive, name)
         finally:
             archive.unlink(missing_ok=True)
 
     def _store(self, source: Path, name: str) -> None:
         status = source.stat()
-        mode = _effective_mode(source, name) & 0o777
-        # The execute bit may just come from `_write_to`, if this is an input file or a copy of one.
-        if mode == _INPUT_MODE and not all(entry.endswith("/") for entry, _ in self._inputs.values()):
-            with source.open("rb") as file:
-                mode = mode if file.read(4).startswith(_EXECUTABLE_MAGIC) else 0o600
-        time_ns = max(-_MAX_TIME_NS, min(status.st_mtime_ns, _MAX_TIME_NS))
+        mode = self._restore_mode(name, source, _effective_mode(source, name) & 0o777)
+        time_ns = clamp_time_ns(status.st_mtime_ns)
         try:
             self._outputs[name] = (self._put(source), status.st_size, mode, time_ns)
         except OSError as error:  # name the output, not a path that is about to disappear
             raise OSError(f"{name}: {error.__cause__ or error}") from error
+
+    def _restore_mode(self, name: str, path: Path, mode: int) -> int:
+        """Remove the bits that ``_copy_input`` added from the mode of an output, which may be an input or a copy."""
+        if (original := self._stats.get(name)) and mode == original.mode | _INPUT_MODE:
+            return original.mode
+        has_input_mode = (mode & 0o711 if self._keeps_modes else mode) == _INPUT_MODE
+        if has_input_mode and self._has_added_execute_bit:
+            with path.open("rb") as file:
+                return mode if file.read(4).startswith(_EXECUTABLE_MAGIC) else mode & ~stat.S_IXUSR
+        return mode
+
+    @cached_property
+    def _has_added_execute_bit(self) -> bool:
+        files = (name for name, _ in self._inputs.values() if not name.endswith("/"))
+        return any(not self._stats.get(name, FileStat()).mode & stat.S_IXUSR for name in files)
