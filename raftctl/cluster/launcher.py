@@ -40,6 +40,7 @@ from raftd.base.bounded_read import read_small
 from raftd.base.durability import make_directories, remove_file
 from raftd.base.extras import INSTALLATIONS
 from raftd.base.paths import exists
+from raftd.base.text_files import decode_text
 from raftd.errors import (
     CorruptState,
     InvalidRequest,
@@ -137,7 +138,7 @@ class Launcher:
         size, worker_count = overrides.size or DEFAULT_SIZE, overrides.workers or 0
         make_directories(directory.path, 0o700)
         if overrides.config is not None:
-            replace_file(directory.config_file, read_small(overrides.config).decode())
+            replace_file(directory.config_file, decode_text(read_small(overrides.config)))
         if overrides.bundle:
             overrides.bundle.write(directory.bundle_file(options.bundle_key))
         if backup is not None:

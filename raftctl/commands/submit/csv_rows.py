@@ -208,6 +208,8 @@ class _Table:
             raise self._error(row, "this row may be commented out", hint)
         elif width > 1 and text.lstrip("\ufeff") == self.layout.separator.join(self.layout.header.cells):
             raise self._error(row, "the header is repeated", "remove this row")
+        elif width > 1 and re.fullmatch(r"\[[A-Za-z]\w*\]", first) and row.filled_count == 1:
+            raise self._error(row, f"{first} starts another section", "remove it and the rows below")
         elif len(row.cells) == 1 < width == len(re.split(r"\s*[,;|]\s*|\s+", first)) and not is_quoted(first):
             hint = f"{self.layout.separator!r} between its cells, or double quotes around a single one"
             raise self._error(row, "this row seems to have another separator than the header", hint)

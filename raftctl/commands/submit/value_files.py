@@ -41,6 +41,7 @@ def read_lines(options: GlobalOptions, path: str, *, null: bool) -> list[str]:
         data = read_input(path, options.explicit_timeout_s, max_bytes=_MAX_LIST_BYTES)
     except InputTooLarge:
         raise too_large from None
+    lines: Iterator[tuple[int, str]]
     if null:
         lines = ((0, os.fsdecode(match[0])) for match in re.finditer(rb"[^\0]+", data))
     else:

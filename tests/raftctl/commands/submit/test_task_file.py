@@ -115,7 +115,7 @@ def test_file_as_other_tools_write_it(cli: CliRunner, cluster: ThreadedCluster, 
 
     assert cli("submit", "--file", "task.json").code == 0
     submitted = cluster.tasks["t1"]
-    assert (submitted.args, submitted.name, submitted.retries, submitted.array_index) == (
+    assert (list(submitted.args), submitted.name, submitted.retries, submitted.array_index) == (
         ["é", "2.0"],
         "",
         2,

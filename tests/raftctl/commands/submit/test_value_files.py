@@ -86,6 +86,7 @@ def test_table_yields_the_intended_values(content: str | bytes, values: list[str
         pytest.param("x\n0,5\n", 2, "0.5", id="decimal comma in a single column"),
         pytest.param("a,b\ns,x\n1,2\n", 1, "#", id="complete row above the header"),
         pytest.param("s,x\na,1\ns,x\nb,2\n", 3, "remove", id="concatenated tables"),
+        pytest.param("[Data],\ns,x\na,1\n[Cloud],\nk,v\n", 4, "remove", id="Illumina sections"),
         pytest.param("s,x,y\na,1,b\nTotal,1,\n", 3, "remove", id="totals row"),
         pytest.param("task_id,x,state,result\nt1,,,\n", 2, "remove", id="evicted task"),
     ],
