@@ -108,16 +108,16 @@ class GlobalOptions(Struct):
             return self.default_cluster
         if self.target != Target():
             raise UsageError(
-                "this command requires a local cluster, not --address or --join-file",
+                "this command requires a cluster created here, not --address or --join-file",
                 "-c NAME instead, on the machine that created the cluster",
             )
         if not (variable := find_override_variable()):
             raise UsageError(
-                f"this command requires a local cluster, but `cluster use` selects {default_join_file()}",
+                f"this command requires a cluster created here, but `cluster use` selects {default_join_file()}",
                 "ask that cluster's operator, or add -c NAME for your own",
             )
         raise UsageError(
-            f"this command requires a local cluster, but {variable} selects {os.environ[variable]}",
+            f"this command requires a cluster created here, but {variable} selects {os.environ[variable]}",
             f"-c NAME, or unset {variable}",
         )
 
@@ -214,7 +214,7 @@ def build_global_parameters() -> list[Any]:
     """Build fresh parameters for the global options. They populate `GlobalOptions`, not the command's arguments."""
     formats = "table, wide, json, name, or csv (task list, result)."
     declarations = {
-        "cluster": _declare_option("--cluster", "-c", metavar="NAME", help="Use this local cluster."),
+        "cluster": _declare_option("--cluster", "-c", metavar="NAME", help="Use the cluster of this name."),
         "join_file": _declare_option("--join-file", metavar="FILE", help="Connect with this join file."),
         "address": _declare_option("--address", metavar="HOST:PORT,...", help="Connect to these nodes."),
         "output": _declare_option("--output", "-o", metavar="FORMAT", help=formats, multiple=True),

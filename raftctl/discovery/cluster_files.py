@@ -322,7 +322,7 @@ class ClusterDirectory:
             )
             if self.name == DEFAULT_CLUSTER and (names := cluster_names()) and self.name not in names:
                 hint = f"raftctl cluster use NAME, or -c NAME, with one of: {', '.join(names)}"
-            raise NotFound(f"local cluster {self.name!r} not found", hint)
+            raise NotFound(f"cluster {self.name!r} not found", hint)
         return record
 
     def write(self, record: ClusterRecord) -> None:

@@ -85,7 +85,7 @@ def locate(target: Target) -> Endpoints:
     else:
         raise InvalidRequest(
             f"cannot authenticate {addresses[0]} without the cluster's CA certificate, even with a token",
-            "also select a local cluster by name, or a join file: HOST:PORT@FILE",
+            "also select a cluster by name, or a join file: HOST:PORT@FILE",
             parameter="address",
         )
     names = {node: name for name, node in endpoints.addresses}

@@ -38,7 +38,7 @@ def lock_cluster(cluster_name: str, timeout_s: float, subject: str = "") -> Iter
         if is_disk_full(error):
             raise
         raise RaftdError(
-            f"cannot store local clusters in {state_home()}: {error.strerror}",
+            f"cannot store clusters in {state_home()}: {error.strerror}",
             "set XDG_STATE_HOME to a writable directory",
         ) from error
     try:
@@ -64,7 +64,7 @@ def _acquire(descriptor: int, subject: str, deadline: float) -> None:
             time.sleep(POLL_S)
         except OSError as error:
             raise RaftdError(
-                f"cannot store local clusters in {state_home()}: file locks are unsupported ({error.strerror})",
+                f"cannot store clusters in {state_home()}: file locks are unsupported ({error.strerror})",
                 "set XDG_STATE_HOME to a directory on a local disk",
             ) from error
         else:

@@ -69,7 +69,7 @@ def state_home() -> Path:
     try:
         return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "raftctl"
     except RuntimeError:
-        raise RaftdError("no home directory to store local clusters in", "set XDG_STATE_HOME") from None
+        raise RaftdError("no home directory to store clusters in", "set XDG_STATE_HOME") from None
 
 
 def default_join_file() -> str:

@@ -38,7 +38,8 @@ class Permission(StrEnum):
     NONE = ""
     READ = "owner, viewer or operator"
     MODIFY = "owner or operator"
-    PROCESSES = "local cluster"
+    PROCESSES = "local or ssh cluster"
+    LOCAL = "local cluster"
     FAULTS = "local cluster with fault injection"
 
 
@@ -138,7 +139,7 @@ BINDINGS = (
     Binding(("p",), "pause", Intent.RUN, Kind.JOB, Permission.MODIFY, "pause {}", states=_UNFINISHED),
     Binding(("r",), "resume", Intent.RUN, Kind.JOB, Permission.MODIFY, "resume {}", states=_UNFINISHED),
     _bind_cancel(Kind.JOB),
-    Binding(("k",), "kill", Intent.RUN, Kind.NODE, Permission.PROCESSES, "kill {}", is_destructive=True),
+    Binding(("k",), "kill", Intent.RUN, Kind.NODE, Permission.LOCAL, "kill {}", is_destructive=True),
     Binding(
         ("r",), "restart", Intent.RUN, Kind.NODE, Permission.PROCESSES, "node restart {}", is_destructive=True
     ),
@@ -167,12 +168,14 @@ class Access(Record):
         role: the user's role; empty if it is not known yet.
         user: the owner of the user's tasks.
         local_nodes: the nodes whose processes this machine manages.
+        uses_ssh: whether they run on other hosts.
     """
 
     role: str = ""
     user: str = ""
     local_nodes: frozenset[str] = frozenset()
     fault_injection: bool = False
+    uses_ssh: bool = False
 
     def allows(self, permission: Permission, row: Row | None = None) -> bool:
         """Return whether the user has a permission for `row` or, without one, for any row."""
@@ -184,7 +187,8 @@ class Access(Record):
             Permission.READ: is_owner or not is_restricted,
             Permission.MODIFY: self.role == "operator" or (is_restricted and is_owner),
             Permission.PROCESSES: is_local,
-            Permission.FAULTS: is_local and self.fault_injection,
+            Permission.LOCAL: is_local and not self.uses_ssh,
+            Permission.FAULTS: is_local and not self.uses_ssh and self.fault_injection,
         }[permission]
 
     def list_bindings(self, row: Row | None) -> list[Binding]:

@@ -1,4 +1,4 @@
-"""``raftctl cluster list`` and ``cluster info``: inspect the files and processes of local clusters."""
+"""``raftctl cluster list`` and ``cluster info``: inspect the files and processes of clusters."""
 
 import asyncio
 from typing import Any
@@ -19,7 +19,7 @@ from raftd.errors import CorruptState
 
 
 async def list_(options: GlobalOptions) -> None:
-    """List the local clusters of this user.
+    """List the clusters that you created on this machine.
 
     Examples:
       raftctl cluster list
@@ -28,19 +28,19 @@ async def list_(options: GlobalOptions) -> None:
     rows = await asyncio.gather(*map(_build_list_row, cluster_names()))
 
     def render() -> Any:
-        table = views.style.make_table("Local clusters", "NAME", "STATE", ">NODES", ">RUNNING", "CREATED", "")
+        table = views.style.make_table("Clusters", "NAME", "STATE", ">NODES", ">RUNNING", "CREATED", "")
         for row in rows:
             count = "?" if row["nodes"] is None else str(row["nodes"])
             note = "in use" if row["in_use"] else ""
             state = views.style.colorize(row["state"])
             table.add_row(row["name"], state, count, str(row["running"]), row["created_at"], note)
-        return table if rows else "no local clusters; to create one: raftctl cluster up -n 5"
+        return table if rows else "no clusters; to create one: raftctl cluster up -n 5"
 
     emit(options, rows, [row["name"] for row in rows], render)
 
 
 async def info(options: GlobalOptions, client: AsyncClient, cluster_name: Name = None) -> None:
-    """Show a local cluster's nodes, addresses and files.
+    """Show a cluster's nodes, addresses and files.
 
     Examples:
       raftctl cluster info

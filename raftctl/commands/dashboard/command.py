@@ -19,6 +19,7 @@ from raftctl.cluster.start_errors import NodesFailed
 from raftctl.commands.dashboard.http_server import DEFAULT_PORT, require_web_extra, serve_app
 from raftctl.discovery import partitions
 from raftctl.discovery.cluster_files import ClusterDirectory
+from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.errors import UsageError
 
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ async def dashboard(
 
     await client.admin.members()  # fail fast on a wrong cluster or token
     record = ClusterDirectory(options.cluster_name()).read() if options.target.is_local else None
-    actions = _build_actions(options, can_partition=record.options.fault_injection) if record else {}
+    actions = _build_actions(options, record) if record else {}
     is_slow = record is not None and record.options.slow
     name = get_connection(client).endpoints.heading or get_connection(client).endpoints.title
     server = Dashboard(client, name, actions, is_slow=is_slow)
@@ -100,8 +101,8 @@ def _normalize_url(url: str) -> str:
     return f"{scheme}://{host}{'' if is_default else f':{int(port)}'}{path.rstrip('/')}"
 
 
-def _build_actions(options: GlobalOptions, *, can_partition: bool) -> Mapping[str, NodeAction]:
-    """Return the dashboard's fault injection and recovery actions for a local cluster."""
+def _build_actions(options: GlobalOptions, record: ClusterRecord) -> Mapping[str, NodeAction]:
+    """Return the dashboard's recovery actions and, if the nodes run on this machine, its faults."""
     launcher = Launcher(ClusterDirectory(options.cluster_name()), START_TIMEOUT_S)
     directory = launcher.directory
 
@@ -113,8 +114,8 @@ def _build_actions(options: GlobalOptions, *, can_partition: bool) -> Mapping[st
             raise NodesFailed(failures)
 
     def find_links(name: str) -> set[partitions.BlockedLink]:
-        record = directory.require()
-        return partitions.isolate([record.node(name).name], record.names)
+        current = directory.require()
+        return partitions.isolate([current.node(name).name], current.names)
 
     async def isolate(name: str) -> None:
         partitions.update_blocked_links(directory, add=find_links(name))
@@ -122,7 +123,12 @@ def _build_actions(options: GlobalOptions, *, can_partition: bool) -> Mapping[st
     async def heal(name: str) -> None:
         partitions.update_blocked_links(directory, remove=find_links(name))
 
-    signals = {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP, "thaw": signal.SIGCONT}
-    actions: dict[str, NodeAction] = {name: partial(send_signal, signum) for name, signum in signals.items()}
-    actions["start"] = start
-    return actions | {"isolate": isolate, "heal": heal} if can_partition else actions
+    actions: dict[str, NodeAction] = {"start": start, "thaw": partial(send_signal, signal.SIGCONT)}
+    if not record.uses_ssh:
+        actions |= {
+            "kill": partial(send_signal, signal.SIGKILL),
+            "freeze": partial(send_signal, signal.SIGSTOP),
+        }
+        if record.options.fault_injection:
+            actions |= {"isolate": isolate, "heal": heal}
+    return actions

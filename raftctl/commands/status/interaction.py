@@ -116,8 +116,8 @@ class Interaction:
         record = self._read_record()
         if record is None:
             return Access(details.role, details.user)
-        fault_injection = record.options.fault_injection and not record.uses_ssh
-        return Access("operator", details.user, frozenset(record.names), fault_injection)
+        nodes = frozenset(record.names)
+        return Access("operator", details.user, nodes, record.options.fault_injection, record.uses_ssh)
 
     def _stop_loading(self) -> None:
         if self._loader is not None:

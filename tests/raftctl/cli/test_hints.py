@@ -103,4 +103,4 @@ def test_local_only_hint_is_rejected_for_remote_cluster(
     """With a remote cluster's flags, these commands must fail instead of acting on a local cluster."""
     _program, *argv = shlex.split(f"{target.command_prefix} {hint}")
     assert run(argv) != 0
-    assert "requires a local cluster" in capsys.readouterr().err
+    assert "requires a cluster created here" in capsys.readouterr().err

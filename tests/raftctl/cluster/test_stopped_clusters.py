@@ -51,7 +51,7 @@ def test_invalid_arguments_are_rejected(
 def test_command_requires_existing_cluster(
     raftctl: Raftctl, directory: ClusterDirectory, arguments: str
 ) -> None:
-    assert "local cluster" in raftctl(f"cluster {arguments}", ExitCode.NOT_FOUND).err
+    assert "not found" in raftctl(f"cluster {arguments}", ExitCode.NOT_FOUND).err
     assert_nothing_was_created(raftctl, directory)
 
 
@@ -115,7 +115,7 @@ def test_list_shows_clusters_or_creation_hint(raftctl: Raftctl) -> None:
     assert ["c", "stopped", node_count, running_count, created_at, "in", "use"] in rows
 
     raftctl("cluster down --purge")
-    assert "no local clusters; to create one" in raftctl("cluster list").out
+    assert "no clusters; to create one" in raftctl("cluster list").out
 
 
 async def test_wiped_member_keeps_only_name_and_address(

@@ -6,7 +6,11 @@ import socket
 
 import pytest
 
+from raftctl.cli.options import GlobalOptions
 from raftctl.commands.dashboard import http_server
+from raftctl.commands.dashboard.command import _build_actions
+from raftctl.discovery.cluster_record import ClusterOptions, ClusterRecord
+from raftctl.discovery.target import Target
 from raftd.base.extras import install_hint
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cli_runner import CliRunner
@@ -52,3 +56,12 @@ def test_invalid_url_is_rejected(cli: CliRunner, url: str) -> None:
     result = cli("dashboard", "--url", url)
     assert result.code == ExitCode.USAGE
     assert result.out == ""
+
+
+@pytest.mark.parametrize(
+    ("raftd", "faults"), [("", {"kill", "freeze", "isolate", "heal"}), ("raftd", set())], ids=["local", "ssh"]
+)
+def test_faults_are_offered_only_on_this_machine(raftd: str, faults: set[str]) -> None:
+    options = ClusterOptions(fault_injection=True, raftd=raftd)
+    record = ClusterRecord("c", "c" * 16, "now", options, nodes=(), complete=True)
+    assert set(_build_actions(GlobalOptions(target=Target("c")), record)) == {"start", "thaw", *faults}

@@ -159,6 +159,13 @@ def test_arrows_scroll_an_open_pane_and_keep_its_task() -> None:
             "crp",
             id="remote-node",
         ),
+        pytest.param(
+            Access("operator", "bob", frozenset({"n1"}), fault_injection=True, uses_ssh=True),
+            "r",
+            "lsc",
+            "crp",
+            id="ssh",
+        ),
         pytest.param(Access("submitter", "ada"), "", "lsc", "crp", id="owner"),
         pytest.param(Access("submitter", "bob"), "", "", "", id="other-submitter"),
         pytest.param(Access("viewer", "ada"), "", "l", "", id="viewer"),
