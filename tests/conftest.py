@@ -5,6 +5,7 @@ import gc
 import inspect
 import os
 import signal
+import sys
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -105,11 +106,22 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 
 def pytest_collection_finish() -> None:
-    """Exclude the collected tests from garbage collection.
+    """Keep the size of the suite from slowing down each test.
 
-    Scanning them takes 0.3 s. On a busy machine, that exceeds a command's timeout for an in-process node.
+    Clients scan ``sys.modules``, so a test module is listed there only while it runs. The garbage collector would take
+    0.3 s to scan the collected tests, which on a busy machine exceeds a command's timeout for an in-process node.
     """
+    for name in list(sys.modules):
+        if name.startswith("tests.") and name.rpartition(".")[2].startswith("test_"):
+            del sys.modules[name]
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _register_test_module(request: pytest.FixtureRequest) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, request.module.__name__, request.module)
+        yield
 
 
 @pytest.fixture(params=[True, False], ids=["files", "streams"])

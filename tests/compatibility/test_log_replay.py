@@ -23,7 +23,14 @@ from raftd.scheduler.state.replicated import State
 from raftd.spec.reasons import ReasonCode
 from tests.compatibility.generate.logs import write_logs
 from tests.compatibility.log_corpus import History, LogEntry, StateHasher, state_tables
-from tests.compatibility.releases import LATEST, Release, load_histories, newest_format, release_fixture
+from tests.compatibility.releases import (
+    LATEST,
+    RELEASES,
+    Release,
+    load_histories,
+    newest_format,
+    release_fixture,
+)
 from tests.raftd.codec.formats import schema_of
 
 pytestmark = pytest.mark.timeout(1800)  # includes generating the corpus
@@ -89,6 +96,14 @@ def find_divergence(release: Release, history: History, restart_from: str) -> st
     return None
 
 
+def assert_no_divergence(release: Release, group: str, restart_from: str) -> None:
+    results = [find_divergence(release, history, restart_from) for history in load_histories(release, group)]
+    divergences = [result for result in results if result is not None]
+    if divergences:
+        hint = f"These tables differ from {release}. Gate the change on a newer format; do not regenerate the corpus."
+        pytest.fail("\n".join([hint, *divergences]), pytrace=False)
+
+
 @pytest.mark.parametrize(
     ("group", "restart_from"),
     [
@@ -101,15 +116,23 @@ def find_divergence(release: Release, history: History, restart_from: str) -> st
         ("random", "never"),
         pytest.param("random", "own_snapshot", marks=pytest.mark.ci),
         pytest.param("random", "released_snapshot", marks=pytest.mark.ci),
-        pytest.param(SLOW_GROUP, "never", marks=pytest.mark.ci),
     ],
 )
 def test_replay_reproduces_released_state(release: Release, group: str, restart_from: str) -> None:
-    results = [find_divergence(release, history, restart_from) for history in load_histories(release, group)]
-    divergences = [result for result in results if result is not None]
-    if divergences:
-        hint = f"These tables differ from {release}. Gate the change on a newer format; do not regenerate the corpus."
-        pytest.fail("\n".join([hint, *divergences]), pytrace=False)
+    assert_no_divergence(release, group, restart_from)
+
+
+@pytest.mark.parametrize(
+    "release",
+    [
+        pytest.param(source, marks=pytest.mark.ci if source == LATEST else pytest.mark.nightly)
+        for source in (*RELEASES, "checkout")
+    ],
+    indirect=True,
+    ids=str,
+)
+def test_replay_at_the_limits_reproduces_released_state(release: Release) -> None:
+    assert_no_divergence(release, SLOW_GROUP, "never")
 
 
 def test_request_digests_are_unchanged(release: Release) -> None:

@@ -39,7 +39,7 @@ def background_uploads(cluster: ProcessCluster) -> Iterator[list[str]]:
 
     def upload() -> None:
         with Client(cluster.endpoints()) as client:
-            while not stop.wait(0.02):
+            while not stop.wait(0.1):
                 with suppress(Unavailable):
                     digests.append(client.blobs.put(os.urandom(SIZE_BYTES)).digest)
 

@@ -196,10 +196,10 @@ def test_readme_faults_and_a_second_outage_are_shown() -> None:
             assert list_faults(scenario.check()) == expected
 
 
+@pytest.mark.nightly  # in CI, the test above covers each kind of fault
 @pytest.mark.timeout(300 * EFFORT)
 def test_random_faults_are_never_misreported() -> None:
-    default_seed = 1 if os.environ.get("CI") else random.randrange(2**32)  # as for the property-based tests
-    seed = int(os.environ.get("FAULT_SEED") or default_seed)
+    seed = int(os.environ.get("FAULT_SEED") or random.randrange(2**32))
     print(f"FAULT_SEED={seed}")
     rng = random.Random(seed)
     with start_scenario(3) as scenario:

@@ -31,6 +31,7 @@ def test_readme_commands_run_in_fresh_clone(home: Path, tmp_path: Path) -> None:
 
     environment = ProcessCluster("default", home).environment
     del environment["PYTHONPATH"]
+    environment["PIP_COMPILE"] = "0"  # most installed modules are never imported
     environment["PATH"] = os.pathsep.join((str(Path(sys.executable).resolve().parent), environment["PATH"]))
     # `--watch` would wait for a key. test_live_screen.py runs the live screen on a terminal.
     script = "".join(blocks).replace("raftctl status --watch\n", "raftctl status\n")

@@ -57,7 +57,7 @@ def read_trace(cluster: ProcessCluster, node: str, in_term: int) -> list[str]:
     ("size", "removed_roles"),
     [
         pytest.param(3, ["leader", "leader"], id="3"),
-        pytest.param(5, ["leader", "follower", "leader", "leader"], id="5"),
+        pytest.param(5, ["leader", "follower", "leader", "leader"], id="5", marks=pytest.mark.nightly),
     ],
 )
 def test_cluster_grows_and_shrinks_under_write_load(

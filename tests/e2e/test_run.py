@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster, stable_cluster
+from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster, plain_cluster
 from tests.support.waiting import wait_until
 
 RUN = (sys.executable, "-m", "raftctl", "run")
@@ -119,7 +119,7 @@ STEPS = [
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ProcessCluster]:
     """Three nodes for all tests of this file."""
-    with stable_cluster(size=3) as cluster:
+    with plain_cluster(size=3) as cluster:
         yield cluster
 
 

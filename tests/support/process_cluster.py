@@ -242,9 +242,6 @@ def plain_cluster(size: int, *, default_timers: bool = False) -> Iterator[Proces
         yield cluster
 
 
-stable_cluster = plain_cluster
-
-
 def tear_down(home: Path) -> None:
     """Tear down every cluster in a state directory, and fail if a process leaks."""
     cluster = ProcessCluster("test", home)

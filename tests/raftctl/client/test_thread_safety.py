@@ -135,7 +135,7 @@ def test_concurrent_first_calls_share_submitter_id(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.ci
-@pytest.mark.timeout(400)  # each traced call scans all modules, which includes every collected test
+@pytest.mark.timeout(400)  # each traced call scans all modules
 def test_concurrent_call_does_not_cache_stale_environment(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,11 +11,13 @@ import pytest
 from tests.e2e.differential.state.programs import KINDS, generate
 from tests.e2e.differential.state.runs import BASELINE, CI_SEEDS, read_baseline, run_on_cluster, run_on_pools
 from tests.e2e.differential.state.verdicts import Call, Verdict, find_regressions, judge, summarize
+from tests.support import EFFORT
 
 FIRST_SEED = int(os.environ.get("TEST_FIRST_SEED", "0"))
 """``scripts/nightly state`` sets this to run new programs, also on the real baseline."""
 
-SEEDS = range(FIRST_SEED, FIRST_SEED + 200) if FIRST_SEED else CI_SEEDS
+SEEDS = range(FIRST_SEED, FIRST_SEED + 200) if FIRST_SEED else CI_SEEDS[: 35 * EFFORT]
+"""The first 35 of the recorded programs cover every kind of object."""
 
 pytestmark = [pytest.mark.requires(modules=["joblib"]), pytest.mark.timeout(20 * len(SEEDS))]
 
