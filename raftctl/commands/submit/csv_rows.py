@@ -21,7 +21,7 @@ from raftd.base.text_files import SAVE_AS_UTF8, has_invalid_bytes
 from raftd.spec.limits import MAX_KIND_CHARS
 from raftd.spec.placeholders import MODIFIERS
 
-_MAX_FILE_BYTES = 256 * 1024 * 1024
+_MAX_FILE_BYTES = 64 * 1024 * 1024
 
 _MAX_STORED_COLUMNS = 16
 """Tasks store their whole row for listings. In wider tables, they store only the first and referenced columns."""
@@ -51,7 +51,7 @@ def read_table(
     try:
         text = decode_input(read_input(path, options.explicit_timeout_s, max_bytes=_MAX_FILE_BYTES), source)
     except InputTooLarge as error:
-        raise UsageError(f"{error.message}, and {VALUES_LIMIT}", _SPLIT_HINT) from None
+        raise UsageError(f"{error.message}, the limit for a table", _SPLIT_HINT) from None
     if "\0" in text:
         line = text.count("\n", 0, text.index("\0")) + 1
         raise UsageError(f"{source}, line {line} contains a NUL byte", "save the file as CSV in UTF-8")

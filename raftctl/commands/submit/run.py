@@ -34,6 +34,7 @@ from raftctl.commands.submit.task_options import (
     panel_option,
     with_task_options,
 )
+from raftctl.commands.submit.value_files import NoValues
 from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.downloads import Downloader
 from raftctl.errors import UsageError
@@ -140,7 +141,15 @@ async def run(
     stdin = "-" if takes_stdin else files.stdin
     shares_stdin = takes_stdin and may_be_shared(detach=detach)
     files = replace(files, stdin=stdin, stdin_must_be_empty=shares_stdin, into=into, upload=not dry_run)
-    submission, line = await _build_program_submission(options, client, fields, files, program, args or [])
+    try:
+        submission, line = await _build_program_submission(
+            options, client, fields, files, program, args or []
+        )
+    except NoValues as error:
+        if detach:  # there is no id to print
+            raise
+        notify(options, f"nothing to run: {error.message}")
+        return
     if (keep_order or tag) and (detach or get_array(submission) is None):
         problem = "cannot be used with -d" if detach else "requires a job array"
         raise UsageError(

@@ -178,3 +178,18 @@ def test_task_list_csv_is_valid_each_row_input(cli: CliRunner) -> None:
     assert cli("run", "--dry-run", "--each-row", "rest.csv", *command).out == "echo a b c d\n"
     assert cli("run", "-d", "--name", "rest", "--each-row", "rest.csv", "echo", "{}").code == 0
     assert "echo a," in cli("task", "list", "rest", "-o", "csv").out
+
+
+@pytest.mark.parametrize("option", ["--each-row", "--each-line"])
+def test_nothing_to_run_succeeds_only_in_the_foreground(
+    cli: CliRunner, cluster: ThreadedCluster, option: str
+) -> None:
+    Path("rest").write_text(cli("task", "list", "-o", "csv").out if option == "--each-row" else "")
+    args = (option, "rest", "echo", "{}")
+
+    result = cli("run", *args)
+    assert (result.code, result.out) == (0, "")
+    assert "nothing to run" in result.err
+    assert cli("run", "-d", *args).code == ExitCode.USAGE
+    assert cli("run", "--each", "f=*.none", "echo", "{f}").code == ExitCode.NOT_RUN
+    assert not cluster.tasks
