@@ -40,11 +40,11 @@ async def resolve_ids(
 
 async def resolve_newest(
     options: GlobalOptions, client: AsyncClient, args: Iterable[str], **flags: Any
-) -> list[str]:
-    """Like `resolve_ids`, but keep only the newest match for each name and warn about the rest."""
+) -> dict[str, selectors.Resolution]:
+    """Resolve selectors by id, keeping only the newest match for each name and warning about the rest."""
     resolutions = await selectors.resolve(client, args, newest_only=True, **flags)
     warn_ambiguous(options, resolutions)
-    return list(dict.fromkeys(resolution.newest for resolution in resolutions))
+    return {resolution.newest: resolution for resolution in resolutions}
 
 
 def create_resolver(options: GlobalOptions, client: AsyncClient) -> DependencyResolver:

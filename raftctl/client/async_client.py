@@ -29,6 +29,7 @@ from raftctl.client.blobs.api import Blobs
 from raftctl.client.blobs.files import FileTransfers, task_error_context
 from raftctl.client.calls import background, requests
 from raftctl.client.calls.caller import AsyncCaller
+from raftctl.client.calls.content_digest import digest_content
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
 from raftctl.client.calls.futures import Future, collect_results, iter_completed, wait_all
 from raftctl.client.calls.interrupts import current_interrupt
@@ -226,6 +227,9 @@ class AsyncClient(AsyncCaller, FileTransfers):
         connection, timeout_s = self._connection, self._sender.resolve_timeout(timeout)
         messages, invalid, blobs = requests.encode_submissions(submissions, connection.runtime_env)
         try:
+            valid = (item for position, item in enumerate(submissions) if position not in invalid)
+            for item, message in zip(valid, messages, strict=True):
+                await self._add_content_digest(message, item, message.request_id)
             if blobs:
                 await connection.blobs.store(blobs)
             outcomes = await connection.driver.submit(messages, timeout_s)
@@ -255,6 +259,11 @@ class AsyncClient(AsyncCaller, FileTransfers):
                 break
         return outcomes
 
+    async def _add_content_digest(self, message: pb.Submission, item: Submission, request_id: str) -> None:
+        message.content_digest = await digest_content(
+            self._connection.blobs, request_id, item.env, item.files
+        )
+
     async def _submit_graph(self, graph: Graph) -> Accepted:
         tasks = await DependencyResolver(self).link_graph(graph)
         request = pb.SubmitGraphRequest(graph=wire.encode_graph(graph, tasks))
@@ -266,6 +275,8 @@ class AsyncClient(AsyncCaller, FileTransfers):
             raise error
         self._connection.blobs.invalidate(blobs)  # they may be lost, and a graph is too large to resend
         try:
+            for item, message in zip(submissions, messages.values(), strict=True):
+                await self._add_content_digest(message, item, request.graph.request_id)
             await self._connection.blobs.store(blobs)
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
@@ -587,6 +598,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         self,
         *,
         unfinished: bool = False,
+        name: str = "",
         owner: str = "",
         limit: int | None = None,
         newest_first: bool = False,
@@ -596,18 +608,24 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
         Args:
             unfinished: only jobs with pending or running tasks.
+            name: an exact job name.
             owner: only this owner's jobs.
             limit: the maximum number of jobs.
             newest_first: reverse the default oldest-first order.
             stale: see `task`.
         """
         request = pb.ListJobsRequest(
-            unfinished=unfinished, owner=owner, newest_first=newest_first, options=pb.ReadOptions(stale=stale)
+            unfinished=unfinished,
+            name=name,
+            owner=owner,
+            newest_first=newest_first,
+            options=pb.ReadOptions(stale=stale),
         )
         async with aclosing(paginate(self._sender, lambda s: s.scheduler.ListJobs, request, limit)) as pages:
             async for page in pages:
                 for message in page.jobs:
-                    yield wire.decode_job(message, page.read)
+                    if name in ("", message.name):  # a node that is not upgraded yet ignores the filter
+                        yield wire.decode_job(message, page.read)
 
     async def explain(self, task: Selector, *, stale: bool = False) -> Explanation:
         """Explain a task's scheduling: where it runs, or what it is waiting for and which nodes are eligible.
@@ -631,6 +649,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         owner: str = "",
         ids: Selector | Iterable[Selector] | None = None,
         without_runs: bool = False,
+        with_unmaterialized: bool = False,
         limit: int | None = None,
         newest_first: bool = False,
         stale: bool = False,
@@ -648,6 +667,8 @@ class AsyncClient(AsyncCaller, FileTransfers):
             owner: only this owner's tasks.
             ids: only these tasks. Unknown ids are ignored.
             without_runs: exclude tasks created by schedules.
+            with_unmaterialized: include the pending or cancelled tasks of a large array that have no record yet,
+                because they are beyond its first 10,000 unfinished ones. Other methods do not accept their ids.
             limit: the maximum number of tasks.
             newest_first: reverse the default oldest-first order.
             stale: see `task`.
@@ -658,6 +679,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
             return  # an empty filter would match all tasks
         request = pb.ListTasksRequest(
             without_runs=without_runs,
+            with_unmaterialized=with_unmaterialized,
             task_ids=task_ids,
             states=[wire.encode_state(state) for state in states],
             job_id=await selectors.resolve_job(self, job, stale=stale) if job else "",

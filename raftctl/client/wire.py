@@ -82,6 +82,7 @@ _SUBMISSION = ProtoMapper(
         "resources",
         "require_same_python",
         "fingerprint",
+        "content_digest",
         "parent_id",
         "parent_attempt",
         "edition",

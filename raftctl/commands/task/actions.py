@@ -26,6 +26,7 @@ from raftctl.commands.task.bulk import (
     warn_reused,
 )
 from raftctl.commands.task.results import print_results, print_table, save_image, save_outputs, wants_image
+from raftctl.commands.task.reused_names import report_reused_name
 from raftctl.commands.waiting.bulk_read import describe_missing, raise_if_missing, read_tasks
 from raftctl.commands.waiting.follow import follow_logs
 from raftctl.commands.waiting.job_logs import LiveLogs, print_outputs
@@ -92,7 +93,11 @@ async def result(
         raise UsageError("--tag cannot be used with --into or -o", "omit one of them")
     if partial and not into:
         raise UsageError("--partial requires --into", f"{prog()} result ID --into DIR --partial")
-    ids = await resolve_newest(options, client, ids, runs=True, own_names=bool(into))
+    resolutions = await resolve_newest(options, client, ids, runs=True, own_names=bool(into))
+    for resolution in resolutions.values():
+        if resolution.name:
+            await report_reused_name(client, resolution)
+    ids = list(resolutions)
     task_ids = await resolve_ids(client, ids, IdKind.TASKS)
     tasks = await read_tasks(client, task_ids)
     reject_redacted(*tasks)
@@ -150,7 +155,7 @@ async def retry(
     """
     if fresh and resume:
         raise UsageError("--fresh cannot be used with --resume", "omit one of them")
-    targets = await resolve_newest(options, client, ids, own=True)
+    targets = list(await resolve_newest(options, client, ids, own=True))
     for path in paths or ():
         _check_replacement(path)
     if (count := len({name for path in paths or () for name in glob_paths(path) or [path]})) > MAX_FILES:

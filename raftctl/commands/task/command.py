@@ -65,8 +65,13 @@ async def list_(
     states, max_age_ms = _parse_states(state), None if since is None else parse_duration_ms(since)
     targets = await resolve_ids(client, ids or (), IdKind.ALL, stale=stale)
     owner = await listing.resolve_owner(client, owner, mine=mine)
-    query = listing.TaskQuery(targets, states, name, owner, stale, search, max_age_ms)
-    if options.for_scripts or options.quiet:
+    is_data = options.for_scripts or options.quiet
+    query = listing.TaskQuery(
+        targets, states, name, owner, stale, search, max_age_ms, with_unmaterialized=is_data
+    )
+    if options.format is OutputFormat.CSV and limit is None:
+        await listing.export_tasks(options, client, query)
+    elif is_data:
         await listing.print_task_data(options, query.tasks(client, limit))
     else:
         await listing.print_task_table(options, client, query, limit or listing.DEFAULT_LIMIT)

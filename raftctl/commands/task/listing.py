@@ -2,6 +2,7 @@
 
 import re
 import sys
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Annotated
@@ -10,13 +11,15 @@ import typer
 
 from raftctl import views
 from raftctl.base.csv_cells import format_cell
+from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, parse_id
-from raftctl.base.text import sanitize, to_json
+from raftctl.base.text import pluralize, sanitize, to_json
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task, TaskState, now_ms
 from raftctl.errors import UsageError
+from raftd.errors import EVICTED, TaskNotFound
 from raftd.spec.file_names import from_utf8
 
 DEFAULT_LIMIT = 100
@@ -40,6 +43,7 @@ class TaskQuery:
         ids: task and job ids. A job selects its tasks.
         name, search, max_age_ms: passed to `AsyncClient.tasks`, `name` as `name_pattern`.
         stale: whether to allow stale reads from any node.
+        with_unmaterialized: see `AsyncClient.tasks`.
     """
 
     ids: Sequence[str]
@@ -49,6 +53,7 @@ class TaskQuery:
     stale: bool
     search: str = ""
     max_age_ms: int | None = None
+    with_unmaterialized: bool = False
 
     async def tasks(self, client: AsyncClient, limit: int | None) -> AsyncIterator[Task]:
         """Yield the matching tasks, oldest first. `limit` restricts them to the newest ones."""
@@ -77,11 +82,40 @@ class TaskQuery:
             search=self.search,
             max_age=self.max_age_ms and self.max_age_ms / 1000,
             owner=self.owner,
+            with_unmaterialized=self.with_unmaterialized,
             limit=limit,
             newest_first=limit is not None,
             stale=self.stale,
         ):
             yield task
+
+
+async def export_tasks(options: GlobalOptions, client: AsyncClient, query: TaskQuery) -> None:
+    """Print all matching tasks as CSV, which users resubmit. Then raise TaskNotFound if a job's rows are incomplete."""
+    is_filtered = query.name or query.search or query.owner or query.max_age_ms is not None
+    job_ids = () if is_filtered else filter(is_job, query.ids)
+    # Read the counts first: those of finished tasks only grow.
+    jobs = [await client.job(job_id, stale=query.stale) for job_id in job_ids]
+    row_counts = Counter[str | None]()
+
+    async def count_rows() -> AsyncIterator[Task]:
+        async for task in query.tasks(client, None):
+            row_counts[task.job_id] += 1
+            yield task
+
+    await print_task_data(options, count_rows())
+    for job in jobs:
+        finished = {
+            TaskState.SUCCEEDED: job.succeeded,
+            TaskState.FAILED: job.failed,
+            TaskState.CANCELLED: job.cancelled,
+        }
+        expected = sum(finished.get(state, 0) for state in set(query.states)) if query.states else job.total
+        if (missing := expected - row_counts[job.job_id]) > 0:
+            raise TaskNotFound(
+                f"the table lacks {pluralize(missing, 'task')} of {job.job_id}: {EVICTED}",
+                f"for the counts: {prog()} job info {job.job_id}",
+            )
 
 
 async def print_task_data(options: GlobalOptions, tasks: AsyncIterator[Task]) -> None:
