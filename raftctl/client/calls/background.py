@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import Any
 
 from raftctl.client import wire
+from raftctl.client.calls.content_digest import digest_content
 from raftctl.client.calls.core import Call
 from raftctl.client.calls.futures import Future, extract_futures
-from raftctl.client.calls.maps.named_map import MapRegistry
 from raftctl.client.calls.requests import request_age_ms
 from raftctl.client.calls.submitter import CallSubmitter, validate_callable
 from raftctl.client.models import Accepted, Task
@@ -93,14 +93,21 @@ def _validate_options(options: Submission) -> None:
         )
 
 
-async def submit(maps: MapRegistry, call: Call) -> Accepted:
+async def submit(submitter: CallSubmitter, call: Call) -> Accepted:
     """Upload and submit a prepared job. The driver never sees it, so nothing in this process can cancel it."""
-    blobs = call.input_blobs()
+    maps, blobs = submitter.maps, call.input_blobs()
     deadline_s = time.monotonic() + maps.sender.timeout_s
 
     async def send() -> Accepted:
         maps.driver.check_open()
         try:
+            if call.template.fingerprint:
+                call.template.content_digest = await digest_content(
+                    maps.driver.blobs,
+                    call.request_id,
+                    submitter.runtime_env.explicit_env,
+                    submitter.template.files,
+                )
             await maps.driver.blobs.store(blobs)
         except errors.Unavailable as failure:
             raise await maps.sender.explain(failure) from failure

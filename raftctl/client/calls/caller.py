@@ -175,7 +175,7 @@ class BlockingCaller(Caller):
             155
         """
         call = background.prepare(self._submitter, fn, args, kwargs)
-        return self._thread.run(background.submit(self._submitter.maps, call))
+        return self._thread.run(background.submit(self._submitter, call))
 
     def with_options(self, **options: Unpack[EnqueueOptions]) -> BlockingCaller:
         """Return a caller that applies these options to every call and background job."""
@@ -192,7 +192,7 @@ class AsyncCaller(Caller):
     async def enqueue(self, fn: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Accepted:
         """See `BlockingCaller.enqueue`."""
         call = background.prepare(self._submitter, fn, args, kwargs)
-        return await background.submit(self._submitter.maps, call)
+        return await background.submit(self._submitter, call)
 
     enqueue.__doc__ = BlockingCaller.enqueue.__doc__
 

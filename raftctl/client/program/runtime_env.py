@@ -310,6 +310,11 @@ class RuntimeEnvPacker:
         return self._options.cwd == PRIVATE_CWD
 
     @property
+    def explicit_env(self) -> dict[str, str]:
+        """The variables that the user has set for tasks, as opposed to inherited ones."""
+        return {name: os.fsdecode(value) for name, value in self._options.env}
+
+    @property
     def forward_output(self) -> bool:
         """Whether this program receives its calls' output and log records."""
         return self._options.forward_output

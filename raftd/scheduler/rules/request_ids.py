@@ -41,6 +41,9 @@ claim another's ids."""
 DIGEST_BYTES = 16
 """Length of the truncated SHA-256 digest. It detects accidental id reuse, not forgery."""
 
+KEY_ID_BYTES = 4
+"""Length of the key id that starts a seal; see ``is_same_request``."""
+
 MAX_TRANSIT_MS = 1_800_000
 """Assumed maximum transit time: 30 minutes, twice as long as Linux retransmits unacknowledged TCP data."""
 
@@ -114,12 +117,29 @@ def _digest(*parts: object) -> bytes:
     return hashlib.sha256(encode(plain)).digest()[:DIGEST_BYTES]
 
 
+def is_same_request(recorded: bytes, repeated: bytes) -> bool:
+    """Compare two digests, each of which may be followed by a *seal*: a key id and an HMAC.
+
+    A seal also covers variables' values, and ignores file metadata (``raftd.services.scheduler.request_seals``). It
+    decides if both have one from the same key. Otherwise, as after an upgrade or a key rotation, the plain digests do.
+    """
+    (digest, seal), (other_digest, other_seal) = _split_seal(recorded), _split_seal(repeated)
+    if seal and seal[:KEY_ID_BYTES] == other_seal[:KEY_ID_BYTES]:
+        return seal == other_seal
+    return digest == other_digest
+
+
+def _split_seal(digest: bytes) -> tuple[bytes, bytes]:
+    is_sealed = len(digest) == 2 * DIGEST_BYTES + KEY_ID_BYTES
+    return (digest[:DIGEST_BYTES], digest[DIGEST_BYTES:]) if is_sealed else (digest, b"")
+
+
 def deduplicate(ctx: ApplyContext, command: IdempotentCommand) -> Accepted | Rejection | None:
     """Replay the reply to a duplicate, or reject a conflicting or expired id. Return None for a new one."""
     settings = ctx.state.settings
     record = ctx.state.requests.get(command.request_id)
     if record is not None:
-        if record.digest != command.digest:
+        if not is_same_request(record.digest, command.digest):
             return Rejection(
                 "request_id_conflict",
                 f"request id {strip_owner(command.request_id)!r} was used for another request",

@@ -56,6 +56,7 @@ from raftd.services import ownership
 from raftd.services.member_service import MemberService, ServingMember, on_leader
 from raftd.services.scheduler.load_shedding import MAX_SMALL_TASKS, TaskLimiter
 from raftd.services.scheduler.read_limits import check_retries, estimate_reads, split_by_reads
+from raftd.services.scheduler.request_seals import seal_graph, seal_submission
 from raftd.services.scheduler.validation import (
     MAX_TASKS,
     Request,
@@ -168,6 +169,7 @@ class SubmissionHandler(MemberService):
     ) -> pb.SubmitGraphResponse:
         graph = request.graph
         command = decode_graph(graph, self._created_ms(graph, self._member.cluster_clock.now_ms()))
+        command = seal_graph(command, graph, self._member.signing_keys.active)
         for task in command.tasks:
             await self._check_spec(task.spec)
         size = request.ByteSize() + 64 * len(graph.tasks)
@@ -279,6 +281,7 @@ class SubmissionHandler(MemberService):
                 if submission.fingerprint:  # a service with the cluster token and its tasks share their ids
                     submission.request_id = ownership.prefix_owner(submission.owner, submission.request_id)
                 command = decode_submission(submission, self._created_ms(submission, now_ms))
+                command = seal_submission(command, submission, self._member.signing_keys.active)
                 # The log encoder checks this too, but would reject the whole batch.
                 check_compatible((command,), self._member.state.next_format)
                 check_file_limits(command.spec.files, command.array)

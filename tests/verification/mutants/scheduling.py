@@ -153,7 +153,13 @@ MUTANTS = (
     Mutant(
         "accept a different request with a known id",
         "reusing a request id for a different request is a conflict",
-        (Edit(REQUESTS, "        if record.digest != command.digest:\n", "        if False:\n"),),
+        (
+            Edit(
+                REQUESTS,
+                "        if not is_same_request(record.digest, command.digest):\n",
+                "        if False:\n",
+            ),
+        ),
         checks=DEFAULT_CHECKS,
         tests=SUBMISSION_TESTS,
     ),
