@@ -17,13 +17,13 @@ MAX_LISTED_VALUES = 1_000_000
 GlobExpander = Callable[[str], Sequence[str]]
 """Returns the files that match a sweep value, or nothing if it is not a pattern."""
 
-_RANGE = r"(?a)(\d{1,18})\.\.(\d{1,18})(?:\.\.(\d{1,18}))?"
+_RANGE = r"([0-9]{1,18})\.\.([0-9]{1,18})(?:\.\.([0-9]{1,18}))?"
 _NUMBER = r"[-+]?(?:\d+(?:\.\d+)?|\.\d+)(?:[eE][-+]?\d+)?"
 _FOREIGN_RANGE = rf"""(?x)
       [\[({{]? {_NUMBER} \s* (\.\.[.=<]?|…|\ to\ ) \s* {_NUMBER} ((\.\.|:){_NUMBER})? [\])}}]?  # 0.1..0.5  1...5
     | {{? [a-zA-Z]\.\.[a-zA-Z] }}? | \.\.\. | …                                             # a..e  1,2,...,9
     | .* {{ -?\d+\.\.-?\d+ (\.\.\d+)? }} .* | [\w./-]* \[ \d+[-:]\d+ ([-:,]\d+)* \] [\w./-]*   # a{{1..5}}  n[1-5]
-    | (np\.|numpy\.)? (a?range|linspace|logspace|seq|choice) \(.*\) | (\$\(|`)? seq\ -?\d.*
+    | (np\.|numpy\.)? (a?range|linspace|logspace|seq|choice|c) \(.*\) | (\$\(|`)? seq\ -?\d.*
     """
 _INTERVAL = r"(?a)(\d{1,18}) ?[-\u2013] ?(\d{1,18})(?::(\d+))?(?:%\d+)?"
 """Slurm's ``1-9:2``. If it descends, it is something else, such as a month."""
@@ -46,9 +46,8 @@ def split_values(name: str, text: str, expand_glob: GlobExpander) -> list[str]:
     if not text:
         raise InvalidRequest(f"parameter {name} has no values", f"{name}=A,B,C")
     fields = [field.strip() or field for field in _split_fields(name, text)]
-    if re.fullmatch(_DECIMAL_COMMAS, text.strip()):
-        numbers = [number.replace(",", ".") for number in re.findall(r"-?\d+,\d+|-?[\d.]+", text)]
-        _reject(name, text, "seems to have decimal commas", ",".join(numbers))
+    if '"' not in text:
+        _reject_localized_numbers(name, text)
     _reject_intervals(name, fields)
     values: list[str] = []
     for field in fields:
@@ -91,6 +90,15 @@ def _expand_range(field: str) -> Sequence[str]:
     return [f"{number:0{width}}" for number in range(first, last + 1, step)]
 
 
+def _reject_localized_numbers(name: str, text: str) -> None:
+    """Reject commas that are plainly part of a number: ``0,1;0,5``, ``0,01`` or ``1,000``."""
+    if re.fullmatch(_DECIMAL_COMMAS, text.strip()):
+        numbers = [number.replace(",", ".") for number in re.findall(r"-?\d+,\d+|-?[\d.]+", text)]
+        _reject(name, text, "seems to have decimal commas", ",".join(numbers))
+    if re.search(r"(^|[,; ])[1-9]\d{0,2},000($|[,; ])", text):
+        _reject(name, text, "seems to have thousands separators", text.replace(",000", "000"))
+
+
 def _reject_intervals(name: str, fields: Sequence[str]) -> None:
     """Reject a list of indexes as ``--array`` spells it: ``1-3,7``."""
     matches = [re.fullmatch(_INTERVAL, field) for field in fields if not field.isdecimal()]
@@ -103,37 +111,41 @@ def _reject_intervals(name: str, fields: Sequence[str]) -> None:
 def _reject_foreign_syntax(name: str, field: str, *, is_alone: bool) -> None:
     """Reject an unquoted field that stands for several values.
 
-    `[64,64]`, `64 64` and `1:2` are ordinary values beside others, but a list or a range on their own.
+    ``[64,64]``, ``64 64`` and ``1:2`` are ordinary values beside others, but a list or a range on their own.
     """
     if field.startswith('"'):
         raise InvalidRequest(f"{name}={field} has a stray quote", shlex.quote(f"{name}={quote(field)}"))
+    if re.fullmatch(r"'[^']*'|\u2018.*\u2019|\u201c.*\u201d", field):
+        _reject(name, field, "would keep its quotes", field[1:-1])
     if re.fullmatch(_FOREIGN_RANGE, field) or (is_alone and _is_slice(field)):
         _reject(name, field, "looks like a range", _suggest_range(field))
-    if match := re.fullmatch(r"([\w./-]*)\{([\w./-]*(?:,[\w./-]*)+)\}([\w./-]*)", field):
-        _reject(
-            name,
-            field,
-            "looks like a list",
-            ",".join(match[1] + item + match[3] for item in match[2].split(",")),
-        )
-    items = re.split(_SEPARATORS, field.strip("[]()").strip())
-    is_list = len(items) > 1 and all(re.fullmatch(f"{_NUMBER}|{_FILE_NAME}", item) for item in items)
-    if "\n" in field or (
-        is_alone and (is_list or re.fullmatch(r"[\w.-]+([;\uff0c\u3001] ?[\w.-]+)+", field))
-    ):
+    if items := _split_foreign_list(field, is_alone=is_alone):
         _reject(name, field, "looks like a list", ",".join(items))
-    if is_alone and re.fullmatch(r"\[[^][]*,[^][]*\]|\([^()]*,[^()]*\)|\[\[.*\]\]", field):
-        _reject(name, field, "looks like a list", field[1:-1])
+
+
+def _split_foreign_list(field: str, *, is_alone: bool) -> list[str]:
+    """Return the items of a list in another syntax, or nothing."""
+    if braces := re.fullmatch(r"([\w./-]*)\{([\w./-]*(?:,[\w./-]*)+)\}([\w./-]*)", field):  # r{1,2}.fq
+        return [braces[1] + item + braces[3] for item in braces[2].split(",")]
+    if "\n" in field:  # "$(ls)"
+        return field.splitlines()
+    if not is_alone:
+        return []
+    if re.fullmatch(r"\[[^][]*,[^][]*\]|\([^()]*,[^()]*\)|\[\[.*\]\]", field):  # ['a','b']
+        return field[1:-1].replace("'", "").split(",")
+    items = re.split(_SEPARATORS, field.strip("[]() "))
+    # Words with spaces or bars between them are ordinary: a prompt, or a regular expression.
+    item = (
+        rf"{_NUMBER}|{_RANGE}|{_FILE_NAME}" if re.search(r"(?<![;\uff0c\u3001])[\s|]", field) else r"[\w.+-]+"
+    )
+    return items if len(items) > 1 and all(re.fullmatch(item, text) for text in items) else []
 
 
 def _is_slice(field: str) -> bool:
-    """Return whether a field is an ascending range of Python or MATLAB, such as ``0:10:2`` or ``0:0.1:1``."""
-    numbers = field.split(":")
-    if len(numbers) not in (2, 3) or not all(
-        re.fullmatch(rf"(?!0\d){_NUMBER}", number) for number in numbers
-    ):
-        return False
-    return float(numbers[0]) < max(map(float, numbers[1:]))
+    """Return whether a field is an ascending range such as ``0:10:2``, ``0:0.1:1`` or ``0.1-0.5``."""
+    numbers = field.split("-" if re.fullmatch(r"\d+\.\d+-\d+\.\d+", field) else ":")
+    are_numbers = all(re.fullmatch(rf"(?!0\d){_NUMBER}", number) for number in numbers)  # not 09:30
+    return are_numbers and len(numbers) in (2, 3) and float(numbers[0]) < max(map(float, numbers[1:]))
 
 
 def _suggest_range(field: str) -> str:

@@ -210,9 +210,14 @@ class _Table:
             raise self._error(row, "the header is repeated", "remove this row")
         elif width > 1 and re.fullmatch(r"\[[A-Za-z]\w*\]", first) and row.filled_count == 1:
             raise self._error(row, f"{first} starts another section", "remove it and the rows below")
-        elif len(row.cells) == 1 < width == len(re.split(r"\s*[,;|]\s*|\s+", first)) and not is_quoted(first):
+        elif len(row.cells) == 1 < width and self._may_be_unsplit(first):
             hint = f"{self.layout.separator!r} between its cells, or double quotes around a single one"
             raise self._error(row, "this row seems to have another separator than the header", hint)
+
+    def _may_be_unsplit(self, cell: str) -> bool:
+        """Return whether a row's only cell may be several, which the command would then lack."""
+        count = 1 if is_quoted(cell) else len(re.split(r"\s*[,;|]\s*|\s+", cell))
+        return count == len(self.header) or (count > 1 and self.used != {self.header[0]})
 
     def _validate_quotes(self, row: Row) -> None:
         """Raise if a stray quote may have merged rows, or split a value."""

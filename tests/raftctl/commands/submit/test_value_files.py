@@ -81,6 +81,7 @@ def test_table_yields_the_intended_values(content: str | bytes, values: list[str
         pytest.param('s,x,y\n1,"Stop, she said\n', 2, "quotes", id="unclosed quote"),
         pytest.param("x   seed\n0.1  1\n", 1, "commas", id="aligned columns"),
         pytest.param("s\tx\na\t1\nb 2\n", 3, r"'\t'", id="row with another separator"),
+        pytest.param("s,x,y\na,1,2\nb;3\n", 3, "','", id="short row with another separator"),
         pytest.param("s;x\na;2\nb;0,01\n", 3, "0.01", id="decimal comma"),
         pytest.param("s\tx\na\t1.234,5\n", 2, "1234.5", id="thousands point"),
         pytest.param("x\n0,5\n", 2, "0.5", id="decimal comma in a single column"),
