@@ -323,6 +323,11 @@ def supports_unicode(console: Console) -> bool:
     return all(name.lower().startswith("utf") for name in (console.encoding, locale.getencoding()))
 
 
+def can_prompt() -> bool:
+    """Return whether a person is there to read stderr, and to respond or press Ctrl-C."""
+    return sys.stdin.isatty() and sys.stderr.isatty()
+
+
 def is_interactive() -> bool:
     """Return whether stdout is a terminal that supports cursor movement."""
     return sys.stdout.isatty() and os.environ.get("TERM", "") != "dumb"

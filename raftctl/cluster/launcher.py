@@ -22,7 +22,7 @@ from raftctl.base.failures import format_os_error, hint_for_message
 from raftctl.base.hints import prog
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
-from raftctl.cluster import join_files, ports, start_errors
+from raftctl.cluster import drains, join_files, ports, start_errors
 from raftctl.cluster.backend import STATE_BY_SIGNAL, STOP_GRACE_S, Backend, LocalBackend
 from raftctl.cluster.join_files import Backup
 from raftctl.cluster.membership import LEADER, AddRejected
@@ -42,6 +42,7 @@ from raftd.base.extras import INSTALLATIONS
 from raftd.base.paths import exists
 from raftd.base.text_files import decode_text
 from raftd.errors import (
+    ConfigError,
     CorruptState,
     InvalidRequest,
     LockTimeout,
@@ -214,7 +215,13 @@ class Launcher:
                 record = await self._reassign_ports(record, names)
             poller = Poller(self.timeout_s, self.progress)
             startup = Startup(self.directory, record, backend, poller)
+            has_drains = record.complete and drains.list_marked(self.directory)
+            if has_drains and stage is Stage.LAUNCHED:
+                stage = Stage.SERVING
             result = await startup.run(names, stage, resumed, host_failures)
+            if has_drains:
+                async with AsyncClient(self.directory.endpoints(record)) as client:
+                    await drains.undo(client, self.directory, self.notify)
             if record.uses_ssh:  # pick up the newly created data directories
                 await backend.refresh(self._filter_by_state(names, ProcessState.RUNNING))
             return result
@@ -345,11 +352,14 @@ class Launcher:
             targets = [name for name in names if states[name] is not STATE_BY_SIGNAL[signum]]
             return await backend.signal(targets, signum)
 
-    async def stop(self, names: Sequence[str] | None = None, *, graceful: bool = True) -> list[str]:
+    async def stop(
+        self, names: Sequence[str] | None = None, *, graceful: bool = True, drain: bool = True
+    ) -> list[str]:
         """Stop the named nodes (all by default), keeping their data. Return those that were running.
 
         Args:
-            graceful: honour task grace periods. Applies only if `names` is given.
+            graceful: as in `Backend.stop`. Applies only if `names` is given.
+            drain: if the quorum would not outlast the nodes' tasks, stop those first (`drains.stop_tasks`).
 
         Raises:
             HostsFailed: a host is unreachable. Without `names`, the other nodes were stopped; otherwise none was.
@@ -359,20 +369,45 @@ class Launcher:
             record.require_nodes(names or ())
             with self._open_backend(record) as backend:
                 if names is None:
-                    return await self._stop_all(backend, record.names)
+                    return await self._stop_all(backend, record.names, drain=drain)
                 if failures := await backend.refresh(names):
                     raise HostsFailed("no node was stopped", failures)
+                keeps_quorum = record.has_quorum_without({*names, *drains.list_down(self.directory)})
+                # After SIGTERM, a node remains a member until its own tasks have exited.
+                if drain and not keeps_quorum and (len(names) > 1 or not graceful):
+                    await self._stop_tasks(record, names)
                 if not graceful:
                     return await backend.stop(names, graceful=False)
-                reporter = asyncio.create_task(self._report_slow_stop(record, names))
-                try:
+                async with self._explain_slow_stop(record, names, "node stop"):
                     return await backend.stop(names, graceful=True)
-                finally:
-                    reporter.cancel()
-                    await asyncio.wait([reporter])
 
-    async def _report_slow_stop(self, record: ClusterRecord, names: Sequence[str]) -> None:
-        """After a short delay, report the tasks that are holding up the shutdown."""
+    async def _stop_tasks(self, record: ClusterRecord, names: Sequence[str]) -> None:
+        """Call `drains.stop_tasks`, and undo it on Ctrl-C. A cluster that is broken must still stop."""
+        self.progress("stopping the tasks")
+        with suppress(CorruptState, ConfigError):  # its join files are unusable
+            async with AsyncClient(self.directory.endpoints(record)) as client:
+                try:
+                    async with self._explain_slow_stop(record, names, "kill"):
+                        await drains.stop_tasks(client, self.directory, names)
+                except (RaftdError, OSError) as error:
+                    self.notify(f"warning: stopping the nodes before their tasks have exited: {error}")
+                except asyncio.CancelledError:
+                    await drains.undo(client, self.directory, self.notify)
+                    raise
+
+    @asynccontextmanager
+    async def _explain_slow_stop(
+        self, record: ClusterRecord, names: Sequence[str], skip_command: str
+    ) -> AsyncIterator[None]:
+        """If the block takes long, report the tasks that are holding it up, and the command that skips the wait."""
+        reporter = asyncio.create_task(self._report_slow_stop(record, names, skip_command))
+        try:
+            yield
+        finally:
+            reporter.cancel()
+            await asyncio.wait([reporter])
+
+    async def _report_slow_stop(self, record: ClusterRecord, names: Sequence[str], skip_command: str) -> None:
         await asyncio.sleep(SLOW_STOP_S)
         tasks, nodes, raftctl = [], " ".join(names), Target(self.directory.name).command_prefix
         with suppress(RaftdError):  # there may be no leader
@@ -383,17 +418,20 @@ class Launcher:
             self.notify(
                 f"waiting up to {format_duration(max(task.grace_ms for task in tasks))} for "
                 f"{', '.join(task.task_id for task in tasks)} to exit (--grace); to skip: Ctrl-C, then "
-                f"{raftctl} node stop {nodes}"
+                f"{raftctl} {skip_command} {nodes}"
             )
         else:
             await asyncio.sleep(STOP_GRACE_S)
             self.notify(f"still waiting for tasks and nodes to exit; if they hang: {raftctl} kill {nodes}")
 
-    async def _stop_all(self, backend: Backend, names: Collection[str]) -> list[str]:
-        """Stop the reachable nodes, then raise HostsFailed if any were unreachable."""
+    async def _stop_all(self, backend: Backend, names: Collection[str], *, drain: bool = False) -> list[str]:
+        """Stop the reachable nodes, with `drain` after their tasks. Then raise HostsFailed if any were unreachable."""
         failures = await backend.refresh(names)
         unreachable = [failure.node for failure in failures]
-        stopped = await backend.stop([name for name in names if name not in unreachable], graceful=False)
+        reachable = [name for name in names if name not in unreachable]
+        if drain:
+            await self._stop_tasks(self.directory.require(), reachable)
+        stopped = await backend.stop(reachable, graceful=False)
         if failures:
             raise HostsFailed(
                 f"stopped {', '.join(stopped) or 'nothing'}, but {', '.join(unreachable)} may still run",
@@ -644,7 +682,7 @@ def _pick_name(directory: ClusterDirectory, record: ClusterRecord, name: str, wo
     limit, existing = (MAX_WORKERS, record.workers) if worker else (MAX_SIZE, record.members)
     if len(existing) >= limit:
         noun = "workers" if worker else "nodes"
-        raise Rejected(f"a local cluster has at most {limit} {noun}")
+        raise Rejected(f"raftctl manages at most {limit} {noun} in a cluster")
     if not name:
         prefix, last_number = ("w", record.worker_numbers_given) if worker else ("n", record.numbers_given)
         # Skip removed nodes whose files were kept.

@@ -128,7 +128,7 @@ class LocalCluster:
             if interrupts.current_interrupt() is not None:
                 interrupts.cancel_all_uncollected(self.name)
             if self.name in interrupts.interrupted_clusters and (record := launcher.directory.read()):
-                _run_sync(launcher.stop(record.names, graceful=True))
+                _run_sync(launcher.stop(record.names, graceful=True, drain=False))
         finally:
             _run_sync(launcher.down(purge=True))
         fail_calls_on(self.name)

@@ -33,7 +33,7 @@ def test_restored_cluster_finishes_backed_up_tasks(make_cluster: ClusterFactory)
     token = source.token.encode()
     assert token not in (source.home / "a.backup").read_bytes()
 
-    source.run("cluster", "down")
+    source.run("cluster", "down", "--yes")
     (source.home / "go").touch()
 
     # The restored nodes start cordoned, so unfinished tasks stay pending.

@@ -270,7 +270,7 @@ def test_recycled_pid_is_never_signalled(make_cluster: ClusterFactory) -> None:
         assert "already down" in result.stdout
         result = cluster.run("node", "stop", "n1")
         assert "already down" in result.stdout
-        cluster.run("cluster", "down")
+        cluster.run("cluster", "down", "--yes")
         assert bystander.poll() is None
         bystander.kill()
 

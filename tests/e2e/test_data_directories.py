@@ -66,7 +66,7 @@ def test_cluster_moved_to_another_disk_can_be_recovered(make_cluster: ClusterFac
     assert "raftctl cluster recover test --into FILE" in rejection.stderr
 
     original.run("cluster", "recover", "test", "--into", backup)
-    original.run("cluster", "down")
+    original.run("cluster", "down", "--yes")
     restored = make_cluster(1, "--from", backup)
     assert [task["state"] for task in restored.tasks()] == ["succeeded"]
 

@@ -128,7 +128,9 @@ def test_full_worker_keeps_the_outputs_until_it_needs_the_space(host: Host) -> N
 
 
 def test_local_cluster_does_not_rerun_on_its_full_disk(host: Host) -> None:
-    host.run("raftctl cluster down && raftctl cluster up -n 3 --slots 1 && fallocate -l 240M disk/filler")
+    host.run(
+        "raftctl cluster down --yes && raftctl cluster up -n 3 --slots 1 && fallocate -l 240M disk/filler"
+    )
     host.run(f"raftctl run -d --retries 1 {OUTPUTS} '{SCRIPT}'")
     host.run("raftctl wait t1", code=ExitCode.TASK_FAILED)
     assert len(attempts(host)) == 1
@@ -137,7 +139,9 @@ def test_local_cluster_does_not_rerun_on_its_full_disk(host: Host) -> None:
 
 def test_directory_that_cannot_be_packed_does_not_rerun(host: Host) -> None:
     """Here the slot runs out of space, rather than the blob store."""
-    host.run("raftctl cluster down && raftctl cluster up -n 3 --slots 1 && fallocate -l 290M disk/filler")
+    host.run(
+        "raftctl cluster down --yes && raftctl cluster up -n 3 --slots 1 && fallocate -l 290M disk/filler"
+    )
     host.run("raftctl run -d --retries 1 --out model 'mkdir model && cp ~/model.bin model'")
     host.run("raftctl wait t1", code=ExitCode.TASK_FAILED)
     [attempt] = query(host, "task info t1")["attempts"]

@@ -90,6 +90,6 @@ def test_rotation_survives_leader_failure_at_each_step(make_cluster: ClusterFact
 
     # A restored cluster has its own keys, and can rotate them.
     cluster.run("backup", "test.backup")
-    cluster.run("cluster", "down")
+    cluster.run("cluster", "down", "--yes")
     cluster.up(1, "--from", "test.backup")
     cluster.run("cluster", "rotate-key")

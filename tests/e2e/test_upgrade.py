@@ -357,13 +357,13 @@ def test_rolling_upgrade(
         under_load(cluster, old, "retry_load"),
     ):
         # An old leader with a new executor, then the reverse.
-        new.raftctl("node", "restart", "n1")
+        new.raftctl("node", "restart", "n1", "--now")
         assert_versions(cluster, upgraded={"n1"})
         use_mixed_cluster(cluster, old, new, leader="n3", executor="n1")
         use_mixed_cluster(cluster, old, new, leader="n1", executor="n2")
 
         # One old worker is enough to keep the old format.
-        new.raftctl("node", "restart", "n2", "n3")
+        new.raftctl("node", "restart", "n2", "n3", "--now")
         assert_versions(cluster, upgraded=MEMBERS)
         use_mixed_cluster(cluster, old, new, leader="n2", executor="w1")
 
@@ -372,7 +372,7 @@ def test_rolling_upgrade(
             old.raftctl("node", "restart", name, "--drain")
         assert_versions(cluster, upgraded=set())
 
-        new.raftctl("cluster", "restart", "--rolling", "--drain")
+        new.raftctl("cluster", "restart", "--rolling")
         assert_versions(cluster, upgraded={*MEMBERS, "w1"})
         run_count = len(scheduled_times(cluster))
         if not HAS_NEW_FORMAT:
@@ -384,7 +384,7 @@ def test_rolling_upgrade(
             old.run_steps(*WORKLOAD, *FEATURES)
             new.run_steps(*WORKLOAD, *FEATURES)
             wait_until(lambda: cluster.raft_status()["n2"]["snapshot_index"] > switch_index, 60, "a snapshot")
-            new.raftctl("node", "restart", "n2")
+            new.raftctl("node", "restart", "n2", "--now")
             assert_members_agree(cluster)
 
     # The schedule still fires, and no time has run twice.

@@ -134,7 +134,7 @@ def test_alerts_fire_and_resolve(make_cluster: ClusterFactory, home: Path, tmp_p
                 check_alerts(cluster, prometheus)
                 check_dashboard(prometheus)
         finally:
-            cluster.run("cluster", "down")
+            cluster.run("cluster", "down", "--yes")
 
 
 def check_dashboard(prometheus: Prometheus) -> None:

@@ -68,10 +68,10 @@ def test_cluster_lifecycle_over_ssh(tmp_path: Path) -> None:
 
         # The cluster is deleted only once every host is reachable.
         hosts["m1"].unplug()
-        assert "m1 may still run" in run("raftctl cluster down", code=ExitCode.UNAVAILABLE)
+        assert "m1 may still run" in run("raftctl cluster down --yes", code=ExitCode.UNAVAILABLE)
         assert "unknown" in run("raftctl cluster list")
         hosts["m1"].plug_in()
-        assert run("raftctl cluster down") == "deleted farm\n"
+        assert run("raftctl cluster down --yes") == "deleted farm\n"
         for host in hosts.values():
             assert "python" not in host.run("ps -e -o args=")
         assert not list(tmp_path.glob("*/.local/state/raftd/*"))

@@ -123,7 +123,7 @@ def test_from_bare_hosts_to_upgrade_and_deletion(tmp_path: Path, wheels: Path) -
         run(laptop, "until raftctl version -o json | grep -q 'format.: 1[2-9]'; do :; done")
         assert "format" in run(laptop, "raftctl cluster restart --install --yes", ExitCode.REJECTED)
 
-        assert run(laptop, "raftctl cluster down farm") == "deleted farm\n"
+        assert run(laptop, "raftctl cluster down farm --yes") == "deleted farm\n"
         for host in homes:
             assert not list_builds(host)
             assert not list(host.home.glob(".local/state/raftd/*"))
@@ -174,6 +174,6 @@ def test_hosts_that_differ(tmp_path: Path, wheels: Path) -> None:
         assert "warning" not in run(laptop, "raftctl cluster restart --rolling --install")
         assert "Available on: m1 m2 m3\n" in run(laptop, "raftctl kinds render-tile")
 
-        run(laptop, "raftctl cluster down farm")
+        run(laptop, "raftctl cluster down farm --yes")
         assert not list(m1.home.glob("all/raft-scheduler/builds/*/bin"))
         assert not list_builds(m2)

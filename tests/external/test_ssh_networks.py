@@ -59,7 +59,7 @@ def test_suggested_tunnel_passes_a_firewall(tmp_path: Path, verdict: str, worker
             hosts[name].run("nft flush ruleset")
         laptop.run("raftctl cluster start farm", timeout_s=TIMEOUT_S)
         assert ("w1" in laptop.run("raftctl node list -o name")) == bool(workers)
-        assert laptop.run("raftctl cluster down farm") == "deleted farm\n"
+        assert laptop.run("raftctl cluster down farm --yes") == "deleted farm\n"
 
 
 def test_suggested_tunnel_passes_a_jump_host(tmp_path: Path) -> None:
@@ -72,7 +72,7 @@ def test_suggested_tunnel_passes_a_jump_host(tmp_path: Path) -> None:
             set_known_names(host, addresses | {f"{name}.site": "127.0.1.1"})  # as on Debian
 
         assert "42\n" in paste_hint(laptop, fail(laptop, UP), "raftctl run expr 41 + 1")
-        assert laptop.run("raftctl cluster down farm") == "deleted farm\n"
+        assert laptop.run("raftctl cluster down farm --yes") == "deleted farm\n"
 
 
 @pytest.mark.parametrize(

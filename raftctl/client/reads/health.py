@@ -272,7 +272,7 @@ def upgrade_hint(view: ClusterView) -> str:
 
 
 def _restart_hint(view: ClusterView) -> str:
-    return f"{prog()} cluster restart --rolling --drain" if view.is_local else "restart the nodes"
+    return f"{prog()} cluster restart --rolling" if view.is_local else "restart the nodes"
 
 
 # --- individual nodes -------------------------------------------------------------------------------------------------

@@ -1,10 +1,8 @@
-"""``raftctl cluster``: create, start, stop, inspect and delete local clusters."""
+"""``raftctl cluster``: create, start, stop, inspect and delete clusters."""
 
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
-from contextlib import asynccontextmanager
-from functools import partial
+from collections.abc import Awaitable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -24,9 +22,10 @@ from raftctl.cluster.start_errors import Degraded
 from raftctl.cluster.startup import StartResult
 from raftctl.cluster.up_options import DEFAULT_SIZE, MAX_SIZE, MAX_WORKERS, UpOptions, check_kinds
 from raftctl.commands.cluster import conditions, join_files, keys, listing, recovery
-from raftctl.commands.cluster.local import Name, local_directory, open_launcher, warn_about_running_tasks
-from raftctl.commands.cluster.selection import cluster_in_use, report_selection_change
-from raftctl.commands.node.eligibility import drain_for_restart
+from raftctl.commands.cluster.deletion import confirm_deletion
+from raftctl.commands.cluster.local import Name, local_directory, open_launcher
+from raftctl.commands.cluster.selection import clear_if_deleted, cluster_in_use, report_selection_change
+from raftctl.commands.node.restarts import RestartPolicy, validate_flags
 from raftctl.discovery import defaults
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
@@ -42,7 +41,7 @@ from raftd.tasks import render
 if TYPE_CHECKING:
     from raftctl.cluster.install.bundle import Bundle
 
-app = CommandGroup("Manage local clusters and prepare multi-host clusters.")
+app = CommandGroup("Create and manage clusters, locally or over ssh.")
 
 WORKER_TIMEOUT_S = 2.0
 MIN_RESTORE_BYTES_PER_S = 5e6
@@ -216,36 +215,43 @@ app.command()(recovery.recover)
 async def down(
     options: GlobalOptions,
     cluster_name: Name = None,
-    all_: Annotated[bool, typer.Option("--all", help="Delete all local clusters.")] = False,
+    all_: Annotated[bool, typer.Option("--all", help="Delete every cluster that you created here.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Delete tasks and files without asking.")] = False,
     purge: Annotated[
-        bool, typer.Option("--purge", help="Delete despite corrupt files or unreachable hosts.")
+        bool, typer.Option("--purge", help="Like --yes, and despite corrupt files or lost hosts.")
     ] = False,
 ) -> None:
     """Stop a cluster and delete its data.
 
-    This deletes all tasks and results. `raftctl cluster stop` keeps them.
+    This deletes all tasks and results; `raftctl cluster stop` keeps them. It asks first if there are unfinished tasks,
+    schedules or output files, or if no member responds.
 
     Examples:
       raftctl cluster down
-      raftctl cluster down --all
+      raftctl cluster down --all --yes
     """
     if all_ and options.target.cluster is not None:
         raise UsageError("--all cannot be used with a name or -c", "raftctl cluster down --all")
     options.default_cluster = selected_cluster()  # deleting the only cluster requires its name
     names = cluster_names() if all_ else (options.cluster_name(),)
     for name in names:  # validate every cluster before deleting any
-        local_directory(options.for_cluster(name))
+        directory = local_directory(options.for_cluster(name))
+        if not (yes or purge):
+            await confirm_deletion(options, directory)
     deleted = []
     with report_selection_change(options):
         for name in names:
-            with open_launcher(options.for_cluster(name)) as launcher:
+            with (
+                open_launcher(options.for_cluster(name)) as launcher,
+                clear_if_deleted(options, launcher.directory),
+            ):
                 if await launcher.down(purge=purge):
                     deleted.append(name)
     text = f"nothing to delete: cluster {' or '.join(names)} not found"
     if deleted:
         text = f"deleted {', '.join(deleted)}"
     elif not names:
-        text = "nothing to delete: there is no local cluster"
+        text = "nothing to delete: there is no cluster"
     emit(options, {"deleted": deleted}, deleted, lambda: text)
     if not deleted and options.target.is_default and (in_use := cluster_in_use()):
         notify(options, f"to delete {in_use} and its tasks: raftctl cluster down {in_use}")
@@ -254,6 +260,8 @@ async def down(
 @app.command()
 async def stop(options: GlobalOptions, cluster_name: Name = None) -> None:
     """Stop all nodes, and keep their data for `cluster start`.
+
+    Running tasks get their --grace first, and are requeued.
 
     Examples:
       raftctl cluster stop
@@ -285,7 +293,10 @@ async def restart(
     rolling: Annotated[
         bool, typer.Option("--rolling", help="Restart one node at a time, without downtime.")
     ] = False,
-    drain: Annotated[bool, typer.Option("--drain", help="With --rolling: drain each node first.")] = False,
+    drain: Annotated[
+        bool, typer.Option("--drain", help="With --rolling: wait for tasks without a limit.")
+    ] = False,
+    now: Annotated[bool, typer.Option("--now", help="With --rolling: interrupt running tasks.")] = False,
     slots: Slots = None,
     allow: Allow = None,
     fault_injection: FaultInjection = None,
@@ -300,15 +311,17 @@ async def restart(
 ) -> None:
     """Restart all nodes, optionally with new options.
 
-    Tasks and results are kept. Options that you do not name stay as they are.
+    Tasks and results are kept. Options that you do not name stay as they are. Running tasks get their --grace, and are
+    requeued. With --rolling, they finish first; after a minute, it lists them and, without a terminal, fails.
 
     Examples:
-      raftctl cluster restart --rolling --drain
+      raftctl cluster restart --rolling
       raftctl cluster restart --rolling --install
       raftctl cluster restart --allow shell --slots 2
     """
     if drain and not rolling:
-        raise UsageError("--drain requires --rolling", _drain_hint())
+        raise UsageError("--drain requires --rolling", f"{prog()} cluster restart --rolling --drain")
+    validate_flags(drain=drain, now=now)
     check_kinds(allow or ())
     overrides = UpOptions(
         slots=slots,
@@ -326,28 +339,14 @@ async def restart(
         await launcher.configure(overrides)
         if install:
             notify(options, f"note: installed {__version__}; from now on, any node that restarts runs it")
-        directory = launcher.directory
+        policy = RestartPolicy(options, client, launcher.directory, drain=drain, now=now)
         if rolling:
-            next_node = partial(drain_for_restart if drain else _interrupt_next, options, client, directory)
-            operation = launcher.rolling_restart(next_node)
+            operation = launcher.rolling_restart(policy.prepare_next)
         else:
-            names = directory.require().names
-            await warn_about_running_tasks(options, client, directory, names, _drain_hint())
+            hint = f"{prog()} cluster restart --rolling"
+            await policy.warn_about_running_tasks(launcher.directory.require().names, hint)
             operation = launcher.restart()
         await _report_start(options, launcher, operation)
-
-
-def _drain_hint() -> str:
-    return f"{prog()} cluster restart --rolling --drain"
-
-
-@asynccontextmanager
-async def _interrupt_next(
-    options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, candidates: Sequence[str]
-) -> AsyncIterator[str]:
-    """Choose the next node of a rolling restart, without draining it."""
-    await warn_about_running_tasks(options, client, directory, candidates[:1], _drain_hint())
-    yield candidates[0]
 
 
 app.command("list")(listing.list_)
@@ -357,7 +356,7 @@ app.command()(listing.info)
 @app.command()
 async def use(
     options: GlobalOptions,
-    cluster_name: Annotated[str, typer.Argument(metavar="NAME", help="A local cluster, or a join file.")],
+    cluster_name: Annotated[str, typer.Argument(metavar="NAME", help="A cluster name, or a join file.")],
 ) -> None:
     """Choose the default cluster.
 
@@ -374,7 +373,7 @@ async def use(
             )
     elif not ClusterDirectory(target := resolve_cluster(cluster_name)).has_files():
         names = ", ".join(cluster_names()) or "none yet"
-        raise CliError(f"local cluster {target!r} not found", f"one of: {names}", ExitCode.NOT_FOUND)
+        raise CliError(f"cluster {target!r} not found", f"one of: {names}", ExitCode.NOT_FOUND)
     defaults.write_setting("cluster", target)
     variable = find_override_variable()
     active = os.environ.get(variable, target)

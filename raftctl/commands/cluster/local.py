@@ -2,27 +2,19 @@
 
 import asyncio
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated
 
 import typer
 
-from raftctl.base.text import join_names, pluralize
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify, print_error, progress
-from raftctl.client import diagnostics
-from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.start_errors import StartFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
-from raftctl.discovery.process import ProcessState
-from raftctl.views.occupancy import list_task_ids
-from raftd.errors import RaftdError
 
 MAX_LOG_TAILS = 2
-COUNT_TIMEOUT_S = 2.0
-"""How long a restart waits to count the running tasks. It must also work on a cluster that hangs."""
 
 Name = Annotated[
     str | None, typer.Argument(metavar="NAME", help="Cluster name. [default: -c or RAFTCTL_CLUSTER]")
@@ -68,29 +60,3 @@ def open_launcher(
     except (asyncio.CancelledError, KeyboardInterrupt):
         notify(options, f"interrupted; to continue: {resume_hint or shlex.join(('raftctl', *options.argv))}")
         raise
-
-
-async def warn_about_running_tasks(
-    options: GlobalOptions,
-    client: AsyncClient,
-    directory: ClusterDirectory,
-    names: Sequence[str],
-    hint: str,
-) -> None:
-    """Say how many tasks a restart of these nodes interrupts, and suggest the command `hint` instead."""
-    live = [name for name in names if directory.state(name) is not ProcessState.GONE]
-    if not live:
-        return
-    try:
-        async with asyncio.timeout(COUNT_TIMEOUT_S):
-            status = await diagnostics.brief_status(client, stale=True)  # needs no quorum
-    except (RaftdError, TimeoutError):
-        notify(options, "note: cannot query the cluster; any running tasks will be interrupted")
-        return
-    counts = {row.name: len(list_task_ids(status, row)) for row in status.nodes if row.name in live}
-    if busy := [name for name, count in counts.items() if count]:
-        notify(
-            options,
-            f"note: interrupting {pluralize(sum(counts.values()), 'running task')} on {join_names(busy)}\n"
-            f"to let tasks finish first: {hint}",
-        )

@@ -1,11 +1,13 @@
-"""Tells the user when creating or deleting a cluster changes which one commands use."""
+"""How creating or deleting a cluster changes which one commands use."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from raftctl.base.failures import format_os_error
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
-from raftctl.discovery.cluster_files import cluster_names
+from raftctl.discovery import defaults
+from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.find import default_cluster
 from raftctl.discovery.target import DEFAULT_CLUSTER, Target
 
@@ -30,3 +32,16 @@ def report_selection_change(options: GlobalOptions) -> Iterator[None]:
             elif after not in (None, DEFAULT_CLUSTER):
                 notify(options, f"note: commands now use {after}, because it is the only cluster")
                 notify(options, f"to keep using it when there are more: raftctl cluster use {after}")
+
+
+@contextmanager
+def clear_if_deleted(options: GlobalOptions, directory: ClusterDirectory) -> Iterator[None]:
+    """Undo ``cluster use`` if it names a cluster that is gone after the block. ``--purge`` can delete it and fail."""
+    try:
+        yield
+    finally:
+        if defaults.read_file().get("cluster") == directory.name and not directory.has_files():
+            try:
+                defaults.write_setting("cluster", "")
+            except OSError as error:
+                notify(options, f"warning: {directory.name} stays selected: {format_os_error(error)}")

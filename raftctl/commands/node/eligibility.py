@@ -1,8 +1,8 @@
 """Scheduling eligibility: ``raftctl node cordon``, ``uncordon``, ``drain``, ``label`` and ``declare-dead``."""
 
 import math
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Annotated
 
 import typer
@@ -17,18 +17,13 @@ from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Explanation, ExplanationCode, NodeRow, Status
 from raftctl.client.routing.polling import Poller
+from raftctl.cluster import drains
 from raftctl.cluster.membership import resolve_node, resolve_nodes
 from raftctl.commands.node.names import Node, Nodes, check_leader_alias
-from raftctl.discovery.cluster_files import ClusterDirectory, replace_file
 from raftctl.errors import CliError, UsageError
 from raftctl.views.occupancy import list_task_ids
 from raftd import errors
-from raftd.base.durability import remove_file
-from raftd.base.paths import exists
 from raftd.spec.resources import AUTOMATIC_LABELS, GPUS_LABEL, parse_gpus
-
-DRAIN_POLL_S = 0.25
-"""Longer than the default poll interval, because a drain can take hours and every poll hits the leader."""
 
 app = CommandGroup()
 
@@ -107,7 +102,7 @@ async def drain(
     if wait and any(running.values()):
         timeout_s = options.timeout_s(math.inf)
         try:
-            await _wait_until_drained(options, client, names, timeout_s)
+            await wait_until_drained(options, client, names, timeout_s)
         except errors.WaitTimedOut:
             raise errors.WaitTimedOut(
                 f"timed out after {timeout_s:g} s; still draining {', '.join(names)}",
@@ -179,48 +174,7 @@ async def label(
     output.emit(options, {"node": name, "labels": updated}, [name], lambda: f"{name}: {sanitize(text)}")
 
 
-@asynccontextmanager
-async def drain_for_restart(
-    options: GlobalOptions, client: AsyncClient, directory: ClusterDirectory, candidates: Sequence[str]
-) -> AsyncIterator[str]:
-    """Drain one of the candidates, yield its name, and uncordon it on exit.
-
-    A node cannot drain while its tasks wait for nested tasks that no node accepts. Restarting another node first may
-    unblock them. If none is left to try, the restart requeues the waiting tasks, which consumes no retry.
-    """
-    for name in candidates:
-        async with _draining(client, directory, name):
-            is_drained = await _wait_until_drained(options, client, [name], math.inf, unless_deadlocked=True)
-            if not is_drained:
-                if name != candidates[-1]:
-                    continue
-                output.notify(
-                    options, f"requeuing the tasks on {name}: no node accepts the tasks they wait for"
-                )
-            yield name
-            return
-
-
-@asynccontextmanager
-async def _draining(client: AsyncClient, directory: ClusterDirectory, name: str) -> AsyncIterator[None]:
-    """Mark a node as draining on entry and uncordon it on exit, unless an operator had already cordoned it."""
-    # If this command is killed, the marker tells the next run that the drain was ours rather than an operator's.
-    marker = directory.node(name) / "drained-for-restart"
-    rows = (await diagnostics.brief_status(client)).nodes
-    ready_states = ("ready", "draining") if exists(marker) else ("ready",)
-    was_ready = any(row.name == name and row.eligibility in ready_states for row in rows)
-    try:
-        if was_ready:
-            replace_file(marker, "")
-            await client.admin.set_eligibility(name, "draining")
-        yield
-    finally:
-        if was_ready:
-            await client.admin.set_eligibility(name, "ready")
-        remove_file(marker)
-
-
-async def _wait_until_drained(
+async def wait_until_drained(
     options: GlobalOptions,
     client: AsyncClient,
     names: Sequence[str],
@@ -254,7 +208,7 @@ async def _wait_until_drained(
             return ""
         return text
 
-    await Poller(timeout_s).until(poll, interval_s=DRAIN_POLL_S)
+    await Poller(timeout_s).until(poll, interval_s=drains.POLL_INTERVAL_S)
     return not last_text
 
 

@@ -7,16 +7,15 @@ from typing import Annotated
 
 import typer
 
-from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NodesFailed
-from raftctl.commands.cluster.local import open_launcher, warn_about_running_tasks
-from raftctl.commands.node.eligibility import drain_for_restart
+from raftctl.commands.cluster.local import open_launcher
 from raftctl.commands.node.names import Nodes, check_leader_alias, resolve_local_nodes
+from raftctl.commands.node.restarts import RestartPolicy, validate_flags
 
 START_TIMEOUT_S = 30.0
 
@@ -57,25 +56,26 @@ async def restart(
     options: GlobalOptions,
     client: AsyncClient,
     nodes: Nodes,
-    drain: Annotated[bool, typer.Option("--drain", help="Let running tasks finish first.")] = False,
+    drain: Annotated[bool, typer.Option("--drain", help="Wait for running tasks without a limit.")] = False,
+    now: Annotated[bool, typer.Option("--now", help="Interrupt running tasks, which are requeued.")] = False,
 ) -> None:
-    """Stop nodes with SIGTERM, and start them again.
+    """Let the nodes' running tasks finish, and restart the nodes.
+
+    After a minute, this lists the remaining tasks. Without a terminal, it then fails.
 
     Examples:
       raftctl node restart n2
-      raftctl node restart leader --drain
+      raftctl node restart leader --now
     """
+    validate_flags(drain=drain, now=now)
     with open_launcher(options, START_TIMEOUT_S) as launcher:
         names = await resolve_local_nodes(options, client, launcher.directory.require(), nodes)
+        await launcher.refresh()
         await launcher.check_rolling_restart()
-        directory = launcher.directory
+        policy = RestartPolicy(options, client, launcher.directory, drain=drain, now=now)
         async with AsyncExitStack() as drains:
-            if drain:
-                for name in names:
-                    await drains.enter_async_context(drain_for_restart(options, client, directory, [name]))
-            else:
-                hint = f"{prog()} node restart {' '.join(names)} --drain"
-                await warn_about_running_tasks(options, client, directory, names, hint)
+            for name in names:
+                await drains.enter_async_context(policy.prepare_next([name]))
             await launcher.stop(names)
             await _start(options, launcher, names, "restarted")
 

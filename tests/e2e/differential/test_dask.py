@@ -250,7 +250,7 @@ def test_lost_cluster_fails_the_graph() -> None:
 
         def stop_cluster(key, result, graph, state, worker):
             if len(state["finished"]) == 1:
-                run_raftctl("cluster", "down")
+                run_raftctl("cluster", "down", "--yes")
 
         with Callback(posttask=stop_cluster):
             print(

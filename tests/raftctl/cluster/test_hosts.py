@@ -44,7 +44,7 @@ def test_remote_node_lifecycle(hosts: Path, raftctl: Raftctl) -> None:
     shutil.rmtree(join_file.parent / "data")
     assert "is missing or empty" in raftctl("node start a", ExitCode.ERROR).err
 
-    raftctl("cluster down")
+    raftctl("cluster down --yes")
     assert not list(hosts.glob("home/.local/state/raftd/*"))
 
 
@@ -102,7 +102,7 @@ def test_up_resumes_and_unreachable_host_has_unknown_state(hosts: Path, raftctl:
     for line in ("kill b c", "node stop b c", "cluster restart"):
         raftctl(line, ExitCode.UNAVAILABLE)
     assert node_pids(raftctl) == [initial_pids[0], None]
-    assert "stopped b, but c may still run" in raftctl("cluster down", ExitCode.UNAVAILABLE).err
+    assert "stopped b, but c may still run" in raftctl("cluster down --yes", ExitCode.UNAVAILABLE).err
     assert cluster_state(raftctl) == "unknown"
 
     # Once c is reachable, its node turns out to be still running.
@@ -221,7 +221,7 @@ def test_data_dir_holds_new_nodes_and_only_their_directories_are_deleted(
     assert (usual / "data/identity.json").exists()
     assert usual.resolve().parent.stat().st_mode & 0o077 == 0
 
-    raftctl("cluster down")
+    raftctl("cluster down --yes")
     assert [path.name for path in scratch.iterdir()] == ["other"]
     assert not list(home.glob(".local/state/raftd/c-*"))
 
@@ -253,4 +253,4 @@ def test_deleting_a_node_whose_data_dir_is_unmounted_warns(
     raftctl("cluster stop")
     (hosts / "home/scratch").rename(hosts / "unmounted")
 
-    assert "warning: the directory of a in data_dir" in raftctl("cluster down").err
+    assert "warning: the directory of a in data_dir" in raftctl("cluster down --yes").err

@@ -22,6 +22,7 @@ from raftctl.client import admin_steps
 from raftctl.cluster import ports, readiness, startup
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NotReady
+from raftctl.commands.node import restarts
 from raftctl.discovery import cluster_files
 from raftctl.discovery.cluster_files import MARKER_VARIABLE, ClusterDirectory
 from raftctl.discovery.cluster_record import HOST
@@ -33,6 +34,14 @@ from tests.raftctl.harness.cli_runner import Raftctl
 from tests.support.blocking import run_on
 from tests.support.terminal import on_terminal
 from tests.support.waiting import wait_until
+
+SAVE_ON_SIGTERM = """
+echo 0 > count
+raftctl checkpoint restore >&2
+trap 'sleep 1; echo $(($(cat count) + 1)) > count; raftctl checkpoint save count; exit 1' TERM
+cat count >> "$1"
+while :; do sleep 0.1; done
+"""
 
 TIMEOUT_S = 60
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
@@ -188,28 +197,91 @@ def test_restarts_count_the_tasks_they_interrupt(raftctl: Raftctl) -> None:
         return len(raftctl("status -o json").json()["executing"])
 
     raftctl("cluster up -n 1 --slots 2")
-    assert "--drain" not in raftctl("node restart n1").err
+    assert "running task" not in raftctl("node restart n1").err
     raftctl("submit sleep 600 --array 1-3")
 
-    for line in ("node restart n1", "cluster restart", "cluster restart --rolling"):
+    for line in ("node restart n1 --now", "cluster restart", "cluster restart --rolling --now"):
         wait_until(lambda: running_count() == 2, TIMEOUT_S, "two tasks to run")
-        message = raftctl(line).err
-        assert "2 running tasks" in message
-        assert "--drain" in message
+        assert "2 running tasks" in raftctl(line).err
 
     raftctl("cluster stop")
     assert "running task" not in raftctl("cluster restart").err
 
 
-def test_node_restart_with_drain_lets_task_finish(raftctl: Raftctl) -> None:
+def test_restart_lets_tasks_finish_or_fails(raftctl: Raftctl, monkeypatch: pytest.MonkeyPatch) -> None:
     raftctl("cluster up -n 1")
     raftctl("submit sleep 3")
     wait_until(lambda: raftctl("task info t1 -o json").json()["attempts"], TIMEOUT_S, "t1 to start")
 
-    raftctl("node restart n1 --drain")
+    raftctl("node restart n1")
     task = raftctl("task info t1 -o json").json()
     assert (task["state"], len(task["attempts"])) == ("succeeded", 1)
     assert raftctl("node list -o json").json()[0]["eligibility"] == "ready"
+
+    monkeypatch.setattr(restarts, "DRAIN_PATIENCE_S", 0.1)
+    raftctl("submit sleep 600")
+    wait_until(lambda: raftctl("task info t2 -o json").json()["attempts"], TIMEOUT_S, "t2 to start")
+    for line in ("node restart n1", "cluster restart --rolling"):
+        message = raftctl(line, ExitCode.WAIT_TIMED_OUT).err
+        assert "t2  sleep 600" in message
+        assert f"raftctl {line} --now" in message
+        assert raftctl("node list -o json").json()[0]["eligibility"] == "ready"
+    assert len(raftctl("task info t2 -o json").json()["attempts"]) == 1
+
+    raftctl("node freeze n1")
+    assert raftctl("node restart n1").out == "restarted n1\n"
+
+
+def test_tasks_save_before_the_members_stop(raftctl: Raftctl, tmp_path: Path) -> None:
+    script, log = tmp_path / "save.sh", tmp_path / "log"
+    script.write_text(SAVE_ON_SIGTERM)
+
+    def wait_for_counts(*counts: str) -> None:
+        wait_until(lambda: log.exists() and log.read_text().split() == [*counts], TIMEOUT_S, "the attempt")
+
+    raftctl("cluster up -n 3 --slots 1")
+    raftctl(f"submit shell --grace 1m --in {script} -- sh save.sh {log}")
+    wait_for_counts("0")
+    raftctl("cluster restart")
+    wait_for_counts("0", "1")
+
+    # The next start restores each node's eligibility.
+    raftctl("node cordon n1")
+    raftctl("cluster stop")
+    raftctl("node start n1")
+    raftctl("node start n2 n3")
+    wait_for_counts("0", "1", "2")
+    assert [row["eligibility"] for row in raftctl("node list -o json").json()] == [
+        "cordoned",
+        "ready",
+        "ready",
+    ]
+
+    # Without a quorum, nothing waits for it.
+    raftctl("kill n2 n3")
+    raftctl("node restart n1")
+    assert raftctl("cluster stop").out == "c: stopped n1\n"
+
+
+def test_down_deletes_work_only_after_confirmation(
+    raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    raftctl("cluster up -n 1")
+    raftctl("submit shell --out model -- touch model")
+    raftctl("wait last")
+    raftctl("submit noop --array 1-3 --delay 1h")
+    raftctl("submit noop --cron @yearly")
+    message = raftctl("cluster down", ExitCode.REJECTED).err
+    assert "3 unfinished tasks, 1 schedule, 1 stored output file" in message
+    assert "raftctl cluster down c --yes" in message
+
+    for keys, code in (("\n", ExitCode.REJECTED), ("y\n", ExitCode.OK)):
+        assert directory.live_process("n1")
+        with on_terminal(monkeypatch) as terminal, open(os.dup(terminal.device)) as stdin:
+            monkeypatch.setattr(sys, "stdin", stdin)
+            terminal.press(keys)
+            raftctl("cluster down", code)
+    assert not directory.has_files()
 
 
 def test_timed_out_creation_reports_its_cause_and_leaves_nothing(

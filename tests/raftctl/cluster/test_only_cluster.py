@@ -38,9 +38,9 @@ def test_commands_and_sdk_use_the_only_cluster(raftctl: Raftctl) -> None:
 
 @pytest.mark.usefixtures("stopped_cluster")
 def test_selection_of_a_missing_cluster_is_not_ignored(raftctl: Raftctl) -> None:
-    copy_cluster("default")
+    selected = copy_cluster("default")
     raftctl("cluster use default")
-    raftctl("cluster down")
+    selected.remove()
     raftctl("cluster info", ExitCode.NOT_FOUND)
 
 
@@ -51,7 +51,7 @@ def test_several_clusters_require_a_choice(raftctl: Raftctl) -> None:
     assert names_in_use(raftctl) == []
     with pytest.raises(NotFound):
         Client()
-    assert "raftctl cluster use farm" in raftctl("cluster down c").err
+    assert "raftctl cluster use farm" in raftctl("cluster down c --yes").err
 
 
 @pytest.mark.usefixtures("stopped_cluster")
@@ -96,7 +96,7 @@ def test_up_reports_each_change_of_the_cluster_in_use(raftctl: Raftctl) -> None:
     assert names_in_use(raftctl) == ["default"]
     assert "raftctl cluster use farm" in notes
     assert "raftctl status" in notes
-    assert "raftctl cluster use farm" in raftctl("cluster down").err
+    assert "raftctl cluster use farm" in raftctl("cluster down --yes").err
 
     notes = up("test")
     assert names_in_use(raftctl) == []

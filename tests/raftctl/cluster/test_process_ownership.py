@@ -122,7 +122,7 @@ def test_copied_cluster_does_not_control_original(
     node = start_process(**{MARKER_VARIABLE: directory.marker(stopped_cluster, "n1")})
     directory.write_process("n1", node)
     shutil.copytree(directory.path, directory.path.with_name("copy"))
-    assert raftctl("cluster down copy").out == "deleted copy\n"
+    assert raftctl("cluster down copy --yes").out == "deleted copy\n"
     assert is_alive(node)
 
     directory.path.rename(directory.path.with_name("renamed"))
@@ -239,7 +239,7 @@ def test_locked_data_directory_is_not_used_or_deleted(raftctl: Raftctl, director
     with open(directory.data("n2") / "lock", "w") as lock:
         before = sorted(directory.path.rglob("*"))
         fcntl.flock(lock, fcntl.LOCK_SH)  # as `raftd recover` does
-        assert "n2 cannot be managed" in raftctl("cluster down", ExitCode.REJECTED).err
+        assert "n2 cannot be managed" in raftctl("cluster down --yes", ExitCode.REJECTED).err
 
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert "n2 cannot be managed" in raftctl("node start n2", ExitCode.REJECTED).err

@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.cluster.launcher import Launcher
+from raftctl.discovery import defaults
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftd.errors import ExitCode
@@ -37,6 +38,7 @@ def assert_nothing_was_created(raftctl: Raftctl, directory: ClusterDirectory) ->
         "down c --all",
         "wait --for rain",
         "restart --drain",
+        "restart --rolling --drain --now",
         "stop --address 127.0.0.1:1",
     ],
 )
@@ -93,8 +95,8 @@ def test_interrupted_deletion_can_be_resumed(
 
     with monkeypatch.context() as patch:
         patch.setattr("raftctl.discovery.cluster_files.remove_tree", remove_partially)
-        result = raftctl("cluster down", ExitCode.INTERRUPTED)
-    assert result.err == "interrupted; to continue: raftctl cluster down\n"
+        result = raftctl("cluster down --yes", ExitCode.INTERRUPTED)
+    assert result.err == "interrupted; to continue: raftctl cluster down --yes\n"
 
     assert raftctl("cluster down").out == "deleted c\n"
     assert not directory.path.exists()
@@ -106,6 +108,21 @@ def test_deep_tree_is_deleted(raftctl: Raftctl, directory: ClusterDirectory) -> 
     make_deep_tree(directory.data("n1"))
     raftctl("cluster down --purge")
     assert not directory.path.exists()
+
+
+@pytest.mark.usefixtures("stopped_cluster")
+def test_down_needs_confirmation_and_clears_the_selection(
+    raftctl: Raftctl, directory: ClusterDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("RAFTCTL_CLUSTER")
+    raftctl("cluster use c")
+    for line in ("cluster down", "cluster down --all"):
+        assert "--yes" in raftctl(line, ExitCode.REJECTED).err
+    assert directory.read() is not None
+    assert defaults.get_setting("cluster") is not None
+
+    assert raftctl("cluster down --yes").out == "deleted c\n"
+    assert defaults.get_setting("cluster") is None
 
 
 @pytest.mark.usefixtures("stopped_cluster")

@@ -147,7 +147,7 @@ class Guest:
             self._restored.run("cluster", "start", TIMEOUT)
             self._restored.run("node", "uncordon", "--all", TIMEOUT)
             _audit_cluster(self._restored, ledger.promises[: ledger.backed_up_count])
-            self._restored.run("cluster", "down", TIMEOUT)
+            self._restored.run("cluster", "down", "--yes", TIMEOUT)
         with self._ledger.update() as ledger:
             ledger.audited_count = len(ledger.promises)
             ledger.is_restored = False

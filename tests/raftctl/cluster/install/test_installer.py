@@ -106,7 +106,7 @@ def test_upgrades_keep_one_previous_installation_for_rollback(
     raftctl("cluster restart --install")  # needs no wheels
     assert find_build(raftctl, hosts) == second
 
-    raftctl("cluster down")
+    raftctl("cluster down --yes")
     assert not list_builds(hosts)
 
 
