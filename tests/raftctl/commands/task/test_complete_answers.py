@@ -65,9 +65,13 @@ def test_result_names_the_job_if_an_older_one_has_other_tasks(
     cli: CliRunner, cluster: ThreadedCluster, older: str, newer: str, is_reported: bool
 ) -> None:
     cli("submit", "noop", "--name=other", "--array=8-9")
-    for option in (older, newer):
+
+    def submit(option: str) -> str:
         seconds = "{n}" if option.startswith("--each") else "1"
-        newest = cli("submit", "-q", "--name=sweep", option, "sleep", seconds).out.strip()
+        return cli("submit", "-q", "--name=sweep", option, "sleep", seconds).out.strip()
+
+    submit(older)
+    newest = submit(newer)
     for task_id in cli("task", "list", "-q").out.split():
         cluster.finish_task(task_id)
 
