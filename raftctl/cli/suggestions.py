@@ -23,7 +23,7 @@ def suggest_correction(error: ParseError, argv: Sequence[str]) -> str:
     """
     if error.context is None:
         return "raftctl --help"
-    path, names = error.context.command_path, [arg.partition("=")[0] for arg in argv]
+    names = [arg.partition("=")[0] for arg in argv]
     if error.argument in names and (corrections := _find_corrections(error)):
         index = names.index(error.argument)
         value = argv[index].removeprefix(error.argument)
@@ -31,11 +31,11 @@ def suggest_correction(error: ParseError, argv: Sequence[str]) -> str:
             shlex.join(["raftctl", *argv[:index], *group, name + value, *argv[index + 1 :]])
             for *group, name in map(str.split, corrections)
         )
-    if (path, error.mistake) == ("raftctl", Mistake.UNKNOWN_COMMAND):
+    if error.mistake is Mistake.UNKNOWN_COMMAND and not error.context.parent:
         return f"raftctl --help, or to run a program: {prog()} run PROGRAM"
-    if (path, error.mistake) == ("raftctl submit", Mistake.UNKNOWN_OPTION):
+    if error.mistake is Mistake.UNKNOWN_OPTION and error.context.info_name == "submit":
         return f"put -- before the task's arguments: {prog()} submit KIND -- ARGS"
-    return f"{path} --help"
+    return f"{error.context.command_path} --help"
 
 
 def _find_corrections(error: ParseError) -> list[str]:

@@ -123,9 +123,9 @@ def test_malformed_argv_causes_no_internal_error(
     [
         pytest.param(
             "tasks.json",
-            b"\xff\xfe",
+            b"\xff\xff",
             ("submit", "--file", "tasks.json"),
-            "tasks.json is not UTF-8 text: byte 1 is invalid",
+            "tasks.json: line 1 is not UTF-8 text",
             id="not UTF-8",
         ),
         pytest.param(
@@ -144,7 +144,7 @@ def test_malformed_argv_causes_no_internal_error(
         ),
         pytest.param(
             "raftctl/config.toml",
-            b"\xff\xfe",
+            b"\xff\xff",
             ("status",),
             "config.toml is not valid TOML",
             id="invalid config",
