@@ -57,9 +57,9 @@ class ClusterOptions(Record, forbid_unknown_fields=True):
 
 
 def installed_raftd(key: str) -> str:
-    """Return the usual path of a bundle's raftd, from which even version 1.2 can start a node.
+    """Return the usual path of a bundle's raftd.
 
-    Later versions only extract the key, because each node records its own path (`raftctl.cluster.install`).
+    Readers only extract the key, because each node records its own path (`raftctl.cluster.install`).
     """
     return f".local/share/{INSTALLATIONS}/{key}.1/bin/raftd"
 

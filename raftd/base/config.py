@@ -25,7 +25,7 @@ from raftd.errors import ConfigError
 ENVIRONMENT_PREFIX = "RAFTD_"
 
 CLUSTER_DIR_VARIABLE = "RAFTD_CLUSTER_DIR"
-"""How the launcher passes ``NodeConfig.cluster_dir``. Older versions ignore it, whereas they would reject an option."""
+"""How the launcher passes ``NodeConfig.cluster_dir``."""
 
 MAX_LABELS = 64
 """The label limit of ``raftd.scheduler.rules.guards``. Like ``MAX_TEXT_CHARS``, it is also enforced at startup."""

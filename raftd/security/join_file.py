@@ -90,8 +90,7 @@ class JoinFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             each member reads ``NAME`` from the join file's directory.
         address: the ``HOST:PORT`` of a member that joins a running cluster. It is not listed in ``members`` and
             generates its own store id, so after losing its disk it returns as a new, non-voting store.
-        lease_ms: the lease that the cluster's creator chose, if any. The default is not written, because 1.1 rejects
-            this key.
+        lease_ms: the lease that the cluster's creator chose, if any. The default is not written.
     """
 
     role: str

@@ -327,7 +327,7 @@ def pack(
         root: the directory that entry names are relative to. Its own entry is ``.``.
         directory_times: whether to record directory mtimes. Inputs omit them, since an editor's temporary file would
             change the digest and force another upload.
-        links: the symlinks to preserve instead. Only checkpoints set this, because 1.2.0 cannot extract the others.
+        links: the symlinks to preserve instead. Only checkpoints set this.
         edit: receives the name and header of each regular file, and may change the header.
 
     Raises:

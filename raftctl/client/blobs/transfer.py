@@ -155,7 +155,6 @@ class Transfers:
         """Upload a file and wait until it is durable on a majority of the voters. Skip the data if they have it.
 
         Raises:
-            PayloadTooLarge: the file exceeds 4 GiB, and the cluster's format is older than 11.
             Unavailable: the upload made no progress for `timeout_s` seconds before reaching a majority.
             DiskFull: no node has enough disk space.
             StorageError: no node has a working disk.

@@ -49,7 +49,7 @@ class AttemptCheckpoint:
 
     Raises:
         Rejected: this task cannot have a checkpoint of that kind.
-        IncompatibleVersion: its node is older than 1.3.
+        IncompatibleVersion: the process lacks the node's checkpoint variable.
     """
 
     def __init__(self, *, is_object: bool) -> None:
@@ -157,8 +157,8 @@ def _read_context(task_id: str) -> CheckpointContext:
     value = os.environ.get(CHECKPOINT_VARIABLE)
     if value is None:
         raise errors.IncompatibleVersion(
-            f"checkpoints need raftd 1.3 or later on this node, which sets {CHECKPOINT_VARIABLE}",
-            "upgrade the node, and pass all RAFTD_ and RAFTCTL_ variables on to this process",
+            f"checkpoints need {CHECKPOINT_VARIABLE}, which the node sets but this process lacks",
+            "pass all RAFTD_ and RAFTCTL_ variables on to this process",
         )
     if value == IN_CHUNK:
         raise errors.Rejected(

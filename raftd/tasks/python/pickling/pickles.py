@@ -787,7 +787,7 @@ def dump_definition(value: object) -> Definition:
         _check_cost(value, is_needed=_is_code(value))
         pickler.dump(value)
         if not _is_code(value) and (table := pickler.build_table([value])):
-            pickler.dump(table)  # with the same memo. Older nodes stop reading before it.
+            pickler.dump(table)  # with the same memo
         return Definition(buffer.getvalue(), pickler._inspect(value)[1].digest, pickler.homes)
     except (Exception, SystemExit):  # custom pickling code can raise anything
         return Definition(b"", "", pickler.homes)

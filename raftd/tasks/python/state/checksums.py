@@ -15,7 +15,7 @@ from types import FunctionType, GetSetDescriptorType, MemberDescriptorType, Modu
 from typing import Any
 
 STATE_SUFFIX = ".state"
-"""Marks a variable's second checksum, which 1.2 ignores. The first is frozen, and omits a ``RandomState``'s seed."""
+"""Marks a variable's second checksum. The first is frozen, and omits a ``RandomState``'s seed."""
 
 _MAX_ITEMS = 100  # per variable; a container divides its budget among its items
 _MIN_ITEMS = 8
