@@ -31,11 +31,12 @@ def suggest_correction(error: ParseError, argv: Sequence[str]) -> str:
             shlex.join(["raftctl", *argv[:index], *group, name + value, *argv[index + 1 :]])
             for *group, name in map(str.split, corrections)
         )
+    usage = f"{error.context.command_path} --help"
     if error.mistake is Mistake.UNKNOWN_COMMAND and not error.context.parent:
-        return f"raftctl --help, or to run a program: {prog()} run PROGRAM"
+        return f"{usage}, or to run a program: {prog()} run PROGRAM"
     if error.mistake is Mistake.UNKNOWN_OPTION and error.context.info_name == "submit":
-        return f"put -- before the task's arguments: {prog()} submit KIND -- ARGS"
-    return f"{error.context.command_path} --help"
+        return f"{usage}, or put -- before the task's arguments: {prog()} submit KIND -- ARGS"
+    return usage
 
 
 def _find_corrections(error: ParseError) -> list[str]:

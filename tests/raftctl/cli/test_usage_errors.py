@@ -80,7 +80,7 @@ def test_usage_error_suggests_corrected_command(
 def test_task_argument_with_a_dash_needs_a_separator(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     code, _, err = invoke(capsys, "submit", *shlex.split(line))
     assert code == ExitCode.USAGE
-    assert re.search("try: put -- before .*: raftctl submit ", err)
+    assert re.search("put -- before .*: raftctl submit ", err)
 
 
 def test_file_as_output_format_suggests_stdout_option(capsys: pytest.CaptureFixture[str]) -> None:

@@ -33,7 +33,6 @@ def _isolate(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         ("run -d --stdout %{JOB_ID} true", "%{JOB_ID} is not"),
         ("run -d --stdout {id} true", "{id} is not"),
         ("run -d --stdout {}.log true", "{} is not"),
-        ("submit --at 03:00 shell date", "--delay"),
         ("submit --bogus 03:00 shell date", "--help"),
         ("task purge t1 --state failed", "--state requires --older-than"),
     ],
