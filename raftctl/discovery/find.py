@@ -20,6 +20,7 @@ from raftctl.discovery.target import (
     selected_cluster,
     validate_cluster_name,
 )
+from raftctl.discovery.task_token import read_task_token
 from raftd.base.bounded_read import read_small
 from raftd.base.text_files import split_list
 from raftd.errors import InvalidRequest, RaftdError
@@ -134,7 +135,7 @@ def _from_task_environment(own_node: str, local: Endpoints | None) -> Endpoints:
         local: the cluster's endpoints, if it is a local cluster.
     """
     store_id, address, path = own_node.split(" ", 2)
-    token, certificates = os.environ.get("RAFTCTL_TOKEN", ""), read_small(Path(path)).decode("latin-1")
+    token, certificates = read_task_token(), read_small(Path(path)).decode("latin-1")
     endpoints = local or Endpoints((), token, certificates, wake=remote_start_hint)
     endpoints = replace(endpoints, certificates=certificates, own_node=(address, int(store_id, 16)))
     return _with_token(replace(endpoints, reload=partial(_from_task_environment, own_node, local)), token)

@@ -26,6 +26,7 @@ from raftd.base.paths import is_dir
 from raftd.slot.attempt.attempt_link import AttemptLink
 from raftd.slot.attempt.launch import Environment, Launch, ThreadBudget
 from raftd.slot.attempt.oom_kills import VICTIM_WAIT_MS, OomKillCounter
+from raftd.slot.attempt.token_file import TokenFile
 from raftd.slot.attempt.work_dirs import make_run_dir
 from raftd.slot.patches import debugging
 from raftd.slot.program.programs import (
@@ -156,7 +157,9 @@ class Slot:
         process.channel.send(request)
         return self._supervise(process, request)
 
-    def _try_launch(self, request: RunRequest, action: Callable[[Launch], T]) -> T | AttemptReport:
+    def _try_launch(
+        self, request: RunRequest, action: Callable[[Launch], T], token_file: TokenFile | None = None
+    ) -> T | AttemptReport:
         """Call ``action`` with the attempt's launch parameters, converting any failure to an ``AttemptReport``."""
         outcome: Outcome = "failed"
         try:
@@ -165,7 +168,10 @@ class Slot:
                 self._run_dir.mkdir(0o700, parents=True)
                 os.chdir(self._run_dir)
             threads = self._thread_budget.threads_for(request.slots)
-            return action(Launch(request, context, self._environment.original, threads))
+            if token_file is not None:
+                token_file.write(request)
+            path = "" if token_file is None else token_file.path
+            return action(Launch(request, context, self._environment.original, threads, path))
         except BuildFailed as error:
             cause = error.report.reason
             error.report.reason = cause and cause.wrapped(ReasonCode.INSTALL_FAILED)
@@ -187,7 +193,10 @@ class Slot:
         if started_at_ms >= request.deadline_ms:
             return AttemptReport(request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED))
         self._oom_kills.start()
-        report = self._try_launch(request, lambda launch: self._programs.run(argv, launch))
+        # The name is unique, so that a process that has escaped cannot read the next program's token.
+        token_file = TokenFile(f"{self._run_dir}/{request.token}.token")
+        report = self._try_launch(request, lambda launch: self._programs.run(argv, launch), token_file)
+        token_file.remove()
         report.oom_kills = self._oom_kills.finish()
         # Some programs, such as Node.js, leave the pipes non-blocking. The next program would then lose output.
         for fd in (1, 2):

@@ -1,4 +1,4 @@
-"""Reserved variables in ``TaskSpec.env``, and their values."""
+"""Reserved variables in ``TaskSpec.env`` and in a task's environment, and their values."""
 
 from __future__ import annotations
 
@@ -28,6 +28,14 @@ SINGLE_CALL_VARIABLE = "RAFTD_SINGLE_CALL"
 
 BACKGROUND_JOB = "job"
 """The value of ``SINGLE_CALL_VARIABLE`` for an enqueued call."""
+
+TOKEN_FILE_VARIABLE = "RAFTCTL_TOKEN_FILE"
+"""Names the private file that holds an attempt's access token."""
+
+TOKEN_VARIABLE = "RAFTCTL_TOKEN"
+"""Holds the token itself. Clients prefer it to the file, but nodes set it only for tasks of `Edition.V1`."""
+
+ATTEMPT_TOKEN_PREFIX = "attempt-"
 
 NOT_IN_BACKUP = "not-in-backup"
 """The value of ``RUNTIME_ENV_VARIABLE`` if the runtime environment was omitted from a backup."""

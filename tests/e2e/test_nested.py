@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -38,7 +39,7 @@ def shared_cluster() -> Iterator[ProcessCluster]:
 def test_task_token_is_valid_only_while_task_runs(cluster: ProcessCluster, node: str) -> None:
     # While the task runs, its token can submit tasks, but cannot change settings.
     script = f"""
-        echo $RAFTCTL_TOKEN > token
+        cp "$RAFTCTL_TOKEN_FILE" token
         {REMOTE_RAFTCTL} submit -q shell -- true && ! {REMOTE_RAFTCTL} settings max_queue=5"""
     task_id = cluster.submit("--wait", "--require", f"at={node}", *shell(script))
     output = cluster.run("logs", task_id)
@@ -54,7 +55,7 @@ def test_task_token_is_valid_only_while_task_runs(cluster: ProcessCluster, node:
         client.status()
 
     grep = subprocess.run(["grep", "-rl", "--", token, cluster.directory], capture_output=True, check=False)
-    assert not grep.stdout, "the token must not be written to disk"
+    assert not grep.stdout, "the token must not stay on disk"
     assert token not in os.fsdecode(cluster.run("task", "info", task_id, "-o", "json").stdout)
 
 
@@ -258,7 +259,7 @@ def test_stopped_function_sends_its_named_cleanup_call(cluster: ProcessCluster) 
 
 def test_copied_environment_does_not_replace_a_task_identity(cluster: ProcessCluster) -> None:
     def read_identity() -> set[str]:
-        return {os.environ["RAFTD_ATTEMPT_ID"], os.environ["RAFTCTL_TOKEN"]}
+        return {os.environ["RAFTD_ATTEMPT_ID"], Path(os.environ["RAFTCTL_TOKEN_FILE"]).read_text()}
 
     def count_shared_values() -> int:
         with Client() as nested:

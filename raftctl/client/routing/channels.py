@@ -23,6 +23,7 @@ from raftctl.client.routing.addresses import AddressBook
 from raftctl.client.routing.latency import Latency
 from raftctl.client.routing.rpc_errors import from_rpc_error
 from raftctl.discovery.endpoints import Endpoints
+from raftctl.discovery.task_token import read_task_token
 from raftd import __version__, errors
 from raftd.pb.admin_pb2 import NodeInfoRequest, NodeInfoResponse
 from raftd.pb.admin_pb2_grpc import AdminStub
@@ -30,6 +31,7 @@ from raftd.pb.blobs_pb2_grpc import BlobsStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.security.tls import TlsConfig, diagnose_tls_error, open_channel, read_cluster_id
 from raftd.spec.attempt_ids import ATTEMPT_ID_VARIABLE, parse_attempt_id
+from raftd.spec.task_variables import ATTEMPT_TOKEN_PREFIX
 
 Req = TypeVar("Req")
 Res = TypeVar("Res")
@@ -100,8 +102,11 @@ class Stubs:
 
 def attempt_token() -> str:
     """Return the token that the node set for the current attempt, or an empty string outside a task."""
-    token = os.environ.get("RAFTCTL_TOKEN", "")
-    return token if token.startswith("attempt-") else ""
+    try:
+        token = read_task_token()
+    except errors.InvalidRequest:  # only a client that connects with this token reports the error
+        return ""
+    return token if token.startswith(ATTEMPT_TOKEN_PREFIX) else ""
 
 
 def in_function_task() -> bool:

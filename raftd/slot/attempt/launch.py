@@ -20,11 +20,12 @@ from msgspec.structs import replace
 
 from raftd.base import capacity
 from raftd.slot.attempt.time_zone import describe_missing_zone
-from raftd.slot.protocol.frames import RunRequest
+from raftd.slot.protocol.frames import RunRequest, has_attempt_token
 from raftd.slot.system import environ, syscalls
 from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, CheckpointContext
 from raftd.spec.editions import Edition
 from raftd.spec.file_names import PROJECT, from_utf8
+from raftd.spec.task_variables import TOKEN_VARIABLE
 from raftd.tasks import builtin
 from raftd.tasks.context import AttemptFailed, TaskContext
 from raftd.tasks.environment import runtime_env
@@ -90,6 +91,7 @@ class Launch:
     Args:
         context: used to fetch blobs.
         threads: the thread count for numeric libraries.
+        token_file: the path of the attempt's ``TokenFile``.
 
     Attributes:
         runtime: the submitter's runtime environment, if any.
@@ -100,7 +102,12 @@ class Launch:
     """
 
     def __init__(
-        self, request: RunRequest, context: TaskContext, node_env: dict[bytes, bytes], threads: int
+        self,
+        request: RunRequest,
+        context: TaskContext,
+        node_env: dict[bytes, bytes],
+        threads: int,
+        token_file: str = "",
     ) -> None:
         runtime = runtime_env.read(request.env, request.runtime_env, context.input)
         if not request.allows_code:
@@ -119,7 +126,9 @@ class Launch:
             self.env[flags] = re.sub(_JOBSERVER, b"", self.env[flags])
         # Python buffers 8 KiB when writing to a pipe, which would stall `raftctl logs -f`.
         self.env.setdefault(b"PYTHONUNBUFFERED", b"1")
-        self._attempt_env = request.environment(submitter_env)
+        if has_attempt_token(self.env):  # that of the submitting task, which clients would prefer to the file
+            del self.env[TOKEN_VARIABLE.encode()]
+        self._attempt_env = request.environment(submitter_env, token_file)
         for name, value in self._attempt_env.items():
             self.env[os.fsencode(name)] = os.fsencode(value)
         for variable in _THREAD_VARIABLES:

@@ -4,6 +4,7 @@
 
 - ``TOKEN``: a program's working directory, reused by the next program if left empty.
 - ``TOKEN.result``: a result staged for the result store.
+- ``TOKEN.token``: a program's access token. An interpreter's directory has one ``token`` for all attempts.
 - ``TOKEN.checkpoint``: an attempt's scratch directory for checkpoints. Interpreters have these too.
 - ``bin``: the ``raftctl`` command for programs without one.
 - ``python-N``: an interpreter's directory. It holds working directories (``TOKEN``), staged blobs (``TOKEN.blob``),
@@ -69,7 +70,11 @@ def remove_slot_files(run_dir: Path, token: str) -> None:
             if is_dir(entry) and not is_symlink(entry):
                 remove_tree(entry)
         if token:
-            for file in (*run_dir.glob(f"{token}.*.blob"), run_dir / f"{token}.result"):
+            for file in (
+                *run_dir.glob(f"{token}.*.blob"),
+                run_dir / f"{token}.result",
+                run_dir / f"{token}.token",
+            ):
                 file.unlink(missing_ok=True)
         if not any(run_dir.iterdir()):
             run_dir.rmdir()

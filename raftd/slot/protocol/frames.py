@@ -16,12 +16,27 @@ from raftd.spec.attempt_stats import NO_STATS, AttemptStats
 from raftd.spec.checkpoints import ResumePoint
 from raftd.spec.editions import EDITION_VARIABLE, Edition
 from raftd.spec.reasons import Reason
-from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE, SINGLE_CALL_VARIABLE
+from raftd.spec.task_variables import (
+    ATTEMPT_TOKEN_PREFIX,
+    RUNTIME_ENV_VARIABLE,
+    SINGLE_CALL_VARIABLE,
+    TOKEN_FILE_VARIABLE,
+    TOKEN_VARIABLE,
+)
 from raftd.tasks.projects import ImportHints
 
 # Bounded because a task can forge these values, and they must fit in the node's own messages.
 _Mode: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=0o777)]
 _TimeNs: TypeAlias = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+
+_TOKEN, _TOKEN_FILE, _TOKEN_PREFIX = map(
+    str.encode, (TOKEN_VARIABLE, TOKEN_FILE_VARIABLE, ATTEMPT_TOKEN_PREFIX)
+)
+
+
+def has_attempt_token(env: Mapping[bytes, bytes]) -> bool:
+    """Return whether an environment holds the access token of some attempt."""
+    return env.get(_TOKEN, b"").startswith(_TOKEN_PREFIX)
 
 
 class Frame(msgspec.Struct, array_like=True, gc=False):
@@ -91,16 +106,17 @@ class RunRequest(Frame, tag=1):
     keeps_partial_files: bool = False
     edition: Edition = Edition.V1
 
-    def environment(self, submitter_env: Mapping[bytes, bytes]) -> dict[str, str]:
+    def environment(self, submitter_env: Mapping[bytes, bytes], token_file: str = "") -> dict[str, str]:
         """Return the variables to add to the attempt's runtime environment.
 
         Args:
             submitter_env: the submitter's variables, which take precedence. For example, a submitter that
                 set ``RAFTCTL_TOKEN`` for another cluster keeps that token.
+            token_file: the path of the attempt's ``TokenFile``.
         """
         variables = self.credentials | self.env
         env = {name: value for name, value in variables.items() if name.encode() not in submitter_env}
-        if submitter_env.get(b"RAFTCTL_TOKEN", b"").startswith(b"attempt-"):
+        if _TOKEN_FILE in submitter_env or has_attempt_token(submitter_env):
             env |= self.credentials  # a task has passed on its own environment, which identifies that task
         env.pop(SINGLE_CALL_VARIABLE, None)
         env.pop(RUNTIME_ENV_VARIABLE, None)  # holds a key, and programs may print their environment
@@ -109,6 +125,8 @@ class RunRequest(Frame, tag=1):
         env["RAFTD_FENCING_TOKEN"] = self.token
         if self.edition:
             env[EDITION_VARIABLE] = self.edition.name
+            env[TOKEN_FILE_VARIABLE] = token_file
+            env.pop(TOKEN_VARIABLE, None)
         if self.array_index is not None:
             env["RAFTD_ARRAY_INDEX"] = str(self.array_index)
             if self.kind == "shell" and SLURM_TASK_ID not in self.env:  # keep a value set with --env
@@ -282,6 +300,7 @@ class AttemptReport(Frame, tag=21):
         wants_exit: the interpreter must be replaced, but may run its exit handlers first.
         oom_kills: the kernel's OOM kill counter before and after a program, if it rose.
         import_hints: for a program that failed in a project. Only raftd sees whether an import was the cause.
+        git_ignored: likewise, ``RuntimeEnv.git_ignored``.
         warning: for a program. raftd appends it to stderr, unless its submitter has already received it.
     """
 
@@ -308,6 +327,7 @@ class AttemptReport(Frame, tag=21):
     oom_kills: tuple[int, int] | None = None
     import_hints: ImportHints | None = None
     warning: str = ""
+    git_ignored: tuple[str, ...] = ()
 
 
 class StoringPartial(Frame, tag=40):

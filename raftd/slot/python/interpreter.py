@@ -41,6 +41,7 @@ from raftd.slot.attempt import oom_kills
 from raftd.slot.attempt.attempt_link import AttemptLink, OutputsNotStored
 from raftd.slot.attempt.launch import Environment, Launch, set_limits
 from raftd.slot.attempt.leftovers import LeftoverTracker
+from raftd.slot.attempt.token_file import TokenFile
 from raftd.slot.attempt.work_dirs import WorkDir
 from raftd.slot.patches import debugging, sigterm
 from raftd.slot.patches.own_packages import hide_node_packages
@@ -152,6 +153,7 @@ class Interpreter:
         self._run_dir = run_dir
         self._tmp_dir = tmp_dir
         self._modules_dir = tmp_dir / "code" / "modules"
+        self._token_file = TokenFile(f"{tmp_dir}/token")
         self._environment = environment
         self._env_changes: EnvChanges | None = None
         self._threads = threads
@@ -240,6 +242,7 @@ class Interpreter:
                 elif not report.has_output or self._channel.wait_for(Continue) is not None:
                     return self._next_request()
             case _State.STANDBY:
+                self._token_file.clear()
                 report.interpreter = syscalls.process_id(self._pid)
                 return self._release_queue(report)
             case _State.EXITING:
@@ -277,6 +280,7 @@ class Interpreter:
                 return request
         except BlockingIOError:
             pass  # idle timeout
+        self._token_file.clear()
         return self._release_queue(Idle())
 
     def _release_queue(self, frame: Frame) -> RunRequest | None:
@@ -338,9 +342,9 @@ class Interpreter:
                 check_env(kind, request.env.keys() - {SCHEDULED_AT_VARIABLE})
                 if kind.isolated:
                     self._isolate(request, context)
-                self._enter_runtime_env(
-                    kind, Launch(request, context, self._environment.original, self._threads)
-                )
+                self._token_file.write(request)
+                node_env, token_path = self._environment.original, self._token_file.path
+                self._enter_runtime_env(kind, Launch(request, context, node_env, self._threads, token_path))
                 set_current_context(context)
                 if request.outputs:
                     context.files._record_baseline(request.outputs, context.workdir)

@@ -37,7 +37,10 @@ class Attempts:
         context = CheckpointContext(
             bytes(workdir) + b".checkpoint", bytes(workdir) if is_private else b"", False, request.resume_from
         )
-        self._variables = request.environment({}) | {CHECKPOINT_VARIABLE: json.encode(context).decode()}
+        Path(token_file := f"{workdir}.token").write_text(request.credentials["RAFTCTL_TOKEN"])
+        self._variables = request.environment({}, token_file) | {
+            CHECKPOINT_VARIABLE: json.encode(context).decode()
+        }
         for name, value in self._variables.items():
             self._monkeypatch.setenv(name, value)
 
