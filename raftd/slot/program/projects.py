@@ -159,7 +159,8 @@ def environment(
             try:
                 if not exists(marker):
                     remove_tree(directory)
-                    _build_durably(directory, project, uv, run, uv_cache.locate(env))
+                    build = _with_index_strategy(run, project, env)
+                    _build_durably(directory, project, uv, build, uv_cache.locate(env))
                 marker.touch()
             finally:
                 if not exists(marker):
@@ -170,6 +171,19 @@ def environment(
             str(project.root / package / subdir) for package in roots for subdir in ("", "src")
         )
         yield {"VIRTUAL_ENV": str(directory), "PYTHONPATH": path}
+
+
+def _with_index_strategy(run: Runner, project: _Project, env: Mapping[bytes, bytes]) -> Runner:
+    """Let uv try the next index, as pip does, if the requirements add one and the user has not chosen a strategy.
+
+    Otherwise, uv stops at the first index that has a package's name, which guards against dependency confusion.
+    """
+    inputs = (file for file in _build_inputs(project) if file.suffix != ".whl")
+    text = b"\n".join(map(Path.read_bytes, inputs)).replace(b"\0", b"")  # PowerShell writes UTF-16
+    is_chosen = b"UV_INDEX_STRATEGY" in env or b"index-strategy" in text
+    if is_chosen or project.script or not re.search(rb"(?m)^[^#\n]*--extra-index-url", text):
+        return run
+    return lambda argv, variables: run(argv, variables | {"UV_INDEX_STRATEGY": "unsafe-first-match"})
 
 
 def _build_inputs(project: _Project) -> set[Path]:
@@ -391,7 +405,7 @@ def _read_toml(project: Path, name: str) -> dict[str, Any]:
 def _lock(path: Path, operation: int) -> Iterator[None]:
     """Hold a file lock. Retry if the previous holder deleted the file, since locking that would exclude nobody."""
     while True:
-        with path.open("w") as file:
+        with path.open("a+") as file:  # on NFSv4, a shared lock needs read access
             fcntl.flock(file, operation)
             try:
                 is_current = os.path.samestat(path.stat(), os.fstat(file.fileno()))

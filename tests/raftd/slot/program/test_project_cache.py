@@ -7,13 +7,14 @@ A cache entry consists of the directory ``KEY`` and the lock files ``KEY.lock`` 
 of ``KEY/complete`` records its last use.
 """
 
+import errno
 import fcntl
 import os
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import pytest
 
@@ -56,6 +57,44 @@ def test_environment_is_rebuilt_only_if_its_inputs_change(
         with projects.environment(tmp_path / "cache", tmp_path / project_name, "uv", run_uv) as variables:
             environments.append(variables["VIRTUAL_ENV"])
     assert (environments[0] != environments[1]) is is_new
+
+
+@pytest.mark.parametrize(
+    ("files", "env", "expected"),
+    [
+        ({"requirements.txt": "--extra-index-url https://example.org\na"}, {}, True),
+        ({"requirements.txt": "-r b.txt", "b.txt": "--extra-index-url=https://example.org"}, {}, True),
+        ({"requirements.txt": "# --extra-index-url https://example.org\na"}, {}, False),
+        ({"requirements.txt": "--extra-index-url x"}, {b"UV_INDEX_STRATEGY": b"first-index"}, False),
+        ({"requirements.txt": "--extra-index-url x", "uv.toml": 'index-strategy = "first-index"'}, {}, False),
+    ],
+)
+def test_uv_searches_all_indexes_only_for_extra_index_url(
+    tmp_path: Path, files: dict[str, str], env: dict[bytes, bytes], expected: bool
+) -> None:
+    strategies = []
+
+    def run_uv(command: Sequence[str], variables: dict[str, str]) -> None:
+        if command[1] == "venv":
+            Path(command[-1]).mkdir()
+        strategies.append(variables.get("UV_INDEX_STRATEGY"))
+
+    write_files(tmp_path / "project", files)
+    with projects.environment(tmp_path / "cache", tmp_path / "project", "uv", run_uv, env):
+        assert (strategies[-1] == "unsafe-first-match") is expected
+
+
+def test_locks_have_the_access_that_nfs_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """NFSv4 grants a shared lock only to a reader, and an exclusive one only to a writer."""
+    flock = fcntl.flock
+
+    def nfs_flock(file: IO[str], operation: int) -> None:
+        if not (file.readable() if operation & fcntl.LOCK_SH else file.writable()):
+            raise OSError(errno.EBADF, "Bad file descriptor")
+        flock(file, operation)
+
+    monkeypatch.setattr(fcntl, "flock", nfs_flock)
+    assert build(tmp_path, {"uv.lock": LOCK})
 
 
 def build(directory: Path, files: dict[str, str], **options: Any) -> list[Sequence[str]]:
