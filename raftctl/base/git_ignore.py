@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftd.base.paths import LOST_AND_FOUND, is_dir, is_file
 from raftd.tasks.files import iter_files
@@ -27,6 +27,24 @@ _NEVER_SENT = {".git", ".venv", "__pycache__", LOST_AND_FOUND}
 
 _ANY_NAME = "\x01"
 """A file name that only a catch-all pattern such as ``data/*`` matches."""
+
+
+class Listing(NamedTuple):
+    """The files to upload by relative name, and the names that git ignores. Those of directories end with a slash."""
+
+    files: dict[str, Path]
+    ignored: list[str]
+
+    def prefixed(self, directory: str) -> Listing:
+        """Return a copy whose names are below `directory`."""
+        prefix = "" if directory in ("", ".") else f"{directory}/"
+        files = {prefix + name: path for name, path in self.files.items()}
+        return Listing(files, [prefix + name for name in self.ignored])
+
+    def update(self, other: Listing) -> None:
+        """Add the entries of another listing."""
+        self.files.update(other.files)
+        self.ignored.extend(other.ignored)
 
 
 @dataclass(frozen=True, eq=False)
@@ -190,16 +208,13 @@ class GitIgnore:
         *,
         skip: Callable[[Path], bool] = lambda _: False,
         imported: Collection[Path] = (),
-    ) -> tuple[dict[str, Path], list[str]]:
+    ) -> Listing:
         """List a directory for an implicit upload, including its submodules and symlinked directories.
 
         Args:
             skip: returns whether to leave out an entry, regardless of git.
             imported: the real paths of modules and packages to include even if git ignores them. A package that is
                 ignored as a whole is included as a whole.
-
-        Returns:
-            The files by relative name, and the names that git ignores. Those of directories end with a slash.
 
         Raises:
             OSError: see `iter_files`.
@@ -229,7 +244,7 @@ class GitIgnore:
         files = dict(iter_files(root, skip=is_omitted))
         if self._scope(real_root).repository is not None:  # git has no empty directories
             files = {name: path for name, path in files.items() if is_file(path)}
-        return files, sorted(ignored)
+        return Listing(files, sorted(ignored))
 
     def _scope(self, directory: Path) -> _Scope:
         if directory not in self._scopes:

@@ -16,6 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftctl.base.arguments import validate_methods
+from raftctl.base.git_ignore import Listing
 from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.client import wire
 from raftctl.client.blobs.destination import Destination
@@ -26,6 +27,7 @@ from raftctl.client.blobs.projects import list_project_files, options_entry, sel
 from raftctl.client.blobs.read_ahead import ReadAhead, write_order
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import BlobRef, Selector, Task
+from raftctl.client.process.omitted_files import record_omitted
 from raftctl.client.submission import Submission, get_array
 from raftd import errors
 from raftd.base.cancellation import task_group
@@ -80,8 +82,8 @@ class FileTransfers(ABC):
         Args:
             paths: files, directories (uploaded recursively) and glob patterns such as ``*.csv``.
             project: the root of a Python project. The task runs in a copy, with the dependencies from ``uv.lock`` or
-                ``requirements.txt``, which each node installs once with uv. In a git repository, ignored files are
-                excluded; otherwise only ``.git``, ``.venv`` and ``__pycache__`` are. It can also be a
+                ``requirements.txt``, which each node installs once with uv. Git-ignored files are
+                omitted, except for the modules that this program has imported. It can also be a
                 script with inline metadata (PEP 723), which is sent with the modules and packages next to it.
             array, each: the same options as in the `Submission`. Placeholders in paths are then expanded, and each task
                 receives only its own file.
@@ -163,13 +165,14 @@ class Uploader:
         digests: dict[tuple[str, Path], str] = {}
         done_sizes: list[int] = []
 
-        async def put(name: str, path: Path, entries: Mapping[str, Path], size_bytes: int) -> None:
+        async def put(name: str, path: Path, listing: Listing, size_bytes: int) -> None:
             if name == PROJECT:
                 label = str(path) if options.script else os.path.join(path, "")
                 with options_entry(options) as entry:
-                    ref = await self._put_archive(name, {**entries, **entry}, label, size_bytes)
+                    ref = await self._put_archive(name, {**listing.files, **entry}, label, size_bytes)
+                record_omitted(ref.digest, listing.ignored)
             elif name.endswith("/"):
-                ref = await self._put_archive(name, entries, os.path.join(path, ""), size_bytes)
+                ref = await self._put_archive(name, listing.files, os.path.join(path, ""), size_bytes)
             else:
                 ref = await self._store.put_file(path)
             self._keepalive.keep_until_submitted(ref)
@@ -185,9 +188,9 @@ class Uploader:
             await self._store.check_capacity(size_bytes, str(path))
         with track_batch("uploading", [size_bytes for _, size_bytes in scans], done_sizes):
             async with task_group() as group:
-                for (name, path), (entries, size_bytes) in zip(sources, scans, strict=True):
+                for (name, path), (listing, size_bytes) in zip(sources, scans, strict=True):
                     await self._store.limiter.acquire(size_bytes)
-                    upload = group.create_task(put(name, path, entries, size_bytes))
+                    upload = group.create_task(put(name, path, listing, size_bytes))
                     # A callback also runs if the task is cancelled before it starts.
                     upload.add_done_callback(partial(release, size_bytes))
         return {name: digests[without_index(name), path] for name, path in files.items()}
@@ -203,14 +206,14 @@ class Uploader:
             return await self._store.send(archive, label)
 
 
-def _scan_input(name: str, path: Path, options: ProjectOptions) -> tuple[Mapping[str, Path], int]:
-    """Validate an input file, directory or project. Return its files by name, and their total size in bytes."""
+def _scan_input(name: str, path: Path, options: ProjectOptions) -> tuple[Listing, int]:
+    """Validate an input file, directory or project. Return its files, and their total size in bytes."""
     if name == PROJECT:
-        entries = list_project_files(path, options)
+        listing = list_project_files(path, options)
     else:
-        entries = archive_entries(path, name) if name.endswith("/") else {name: path}
-    _reject_join_files(entries.values())
-    return entries, sum(entry.stat().st_size for entry in entries.values())
+        listing = Listing(archive_entries(path, name) if name.endswith("/") else {name: path}, [])
+    _reject_join_files(listing.files.values())
+    return listing, sum(entry.stat().st_size for entry in listing.files.values())
 
 
 def with_partial_files(task: Task) -> Task:

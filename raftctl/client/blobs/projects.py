@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import subprocess
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -15,11 +14,12 @@ from typing import Any
 
 from msgspec import json
 
-from raftctl.base.module_files import is_excluded, iter_importable
+from raftctl.base.git_ignore import GitIgnore, Listing
+from raftctl.base.module_files import find_imported_paths, iter_importable, list_modules
 from raftctl.base.temp_files import temp_dir_errors
+from raftctl.client.blobs.lock_files import validate_project_lock, validate_script_lock
 from raftd.base.paths import is_dir, is_file
 from raftd.errors import InvalidRequest
-from raftd.tasks.files import iter_files
 from raftd.tasks.projects import (
     OPTIONS_FILE,
     ProjectOptions,
@@ -28,12 +28,14 @@ from raftd.tasks.projects import (
     read_script_metadata,
 )
 
-_EXCLUDED_DIRS = {".git", ".venv", "__pycache__"}
+_MANIFESTS = ("uv.lock", "requirements.txt")
 
-_SOURCE_KEYS = {"directory", "editable", "git", "path", "url", "virtual"}
+_UV_SETTINGS = ("uv.toml", "pyproject.toml")
+"""The files next to a script from which uv reads its indexes."""
 
-_UV_SETTINGS = ("uv.toml", "pyproject.toml", ".python-version")
-"""The files next to a script from which uv reads its indexes and Python version."""
+_GENERATED_NAME = re.compile(r"(?i)(^|/)(node_modules|htmlcov|[^/]*\.egg-info|[^/]*cache_*)/$")
+_GENERATED_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
+"""The entries that identify a virtual environment or a cache."""
 
 
 def select_optional(project: Path | None, kind: str, names: Iterable[str]) -> tuple[str, ...]:
@@ -63,26 +65,44 @@ def select_optional(project: Path | None, kind: str, names: Iterable[str]) -> tu
     return selected
 
 
-def list_project_files(project: Path, options: ProjectOptions) -> dict[str, Path]:
-    """Return a project's files by their names in the archive.
+def list_project_files(project: Path, options: ProjectOptions) -> Listing:
+    """Return a project's files by their names in the archive, and the git-ignored ones that a task may miss.
 
     Raises:
-        InvalidRequest: the project does not declare its dependencies.
+        InvalidRequest: the project does not declare its dependencies, or its lock file is outdated.
     """
     if options.script:
-        parent = os.path.dirname(options.script)
-        files = {os.path.join(parent, name): path for name, path in _iter_script_files(project)}
-        return files | {options.script: project.resolve()}
-    files = _list_directory(project)
+        listing = _list_script_files(project).prefixed(os.path.dirname(options.script))
+        listing.files[options.script] = project.resolve()
+        return listing
+    ignore = GitIgnore(project)
+    files, ignored = ignore.list_tree(project, imported=find_imported_paths())
     files.pop(OPTIONS_FILE, None)
-    if not files.keys() & {"uv.lock", "requirements.txt"}:
+    if files.keys().isdisjoint(_MANIFESTS):
+        for path in (project / name for name in _MANIFESTS if name in ignored):
+            raise InvalidRequest(
+                f"git ignores {path}, which nodes need", f"git add -f {shlex.quote(str(path))}"
+            )
         message = f"project {project} has neither uv.lock nor requirements.txt"
         raise InvalidRequest(message, _suggest_manifest(files))
-    if "uv.lock" not in files and (options.extras or options.groups):
+    if "uv.lock" in files:
+        validate_project_lock(project)
+    elif options.extras or options.groups:
         raise InvalidRequest(
             f"git ignores {project / 'uv.lock'}, which extras and groups need", "git add -f uv.lock"
         )
-    return files
+    # After `data/*`, the directory may still have a README, but it is as good as omitted.
+    parents = {name.partition("/")[0] for name in ignored if "/" in name}
+    emptied = tuple(f"{name}/" for name in parents if ignore.ignores_contents(project / name))
+    ignored = [*emptied, *(name for name in ignored if not name.startswith(emptied))]
+    return Listing(files, [name for name in ignored if not _is_generated(project, name)])
+
+
+def _is_generated(project: Path, name: str) -> bool:
+    """Return whether an entry is a virtual environment or a cache, which no task needs."""
+    # Lenient: an ignored directory need not be readable.
+    markers = (os.path.lexists(project / name / marker) for marker in _GENERATED_MARKERS)
+    return name.endswith("/") and (bool(_GENERATED_NAME.search(name)) or any(markers))
 
 
 @contextmanager
@@ -107,62 +127,25 @@ def _suggest_manifest(files: Mapping[str, Path]) -> str:
     return "pip freeze > requirements.txt"
 
 
-def _list_directory(directory: Path) -> dict[str, Path]:
-    """Return a directory's files by relative name, excluding those that git ignores."""
-    argv = ("git", "-C", str(directory), "ls-files", "-z", "--cached", "--others", "--exclude-standard")
-    try:
-        stdout = subprocess.run(argv, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):  # git is missing, or this is not a repository
-        return dict(iter_files(directory, skip=lambda path: path.name in _EXCLUDED_DIRS))
-    names = filter(None, os.fsdecode(stdout).split("\0"))
-    return {name: directory / name for name in names if is_file(directory / name)}
-
-
-def _iter_script_files(script: Path) -> Iterator[tuple[str, Path]]:
-    """Yield the files that a script needs from its directory, which may be a home directory full of others."""
+def _list_script_files(script: Path) -> Listing:
+    """List the files that a script needs from its directory, which may be a home directory full of others."""
     metadata = _read_metadata(script)
-    sources = metadata.get("tool", {}).get("uv", {}).get("sources", {}).values()
     script = script.resolve()  # as Python does for `sys.path`
-    _check_script_lock(script, metadata.get("dependencies", ()))
-    directory = script.parent
-    modules = (os.path.basename(path) for _, path in iter_importable(str(directory)))
-    for name in (f"{script.name}.lock", *_UV_SETTINGS, *modules):
+    validate_script_lock(script, metadata)
+    directory, ignore = script.parent, GitIgnore(script)
+    paths = [
+        *(directory / name for name in _UV_SETTINGS),
+        *(Path(path) for _, path in iter_importable(str(directory))),
+    ]
+    listing = list_modules(((path.name, path) for path in paths if path != script), ignore)
+    sources = metadata.get("tool", {}).get("uv", {}).get("sources", {}).values()
+    # These are sent even if git ignores them. Otherwise, the script would run with other versions.
+    for name in (f"{script.name}.lock", ".python-version", *_iter_source_paths(sources)):
         if is_dir(path := directory / name):
-            yield from iter_files(path, f"{name}/", is_excluded)
+            listing.update(GitIgnore(path).list_tree(path).prefixed(name))
         elif is_file(path):
-            yield name, path
-    for name in _iter_source_paths(sources):
-        if is_dir(path := directory / name):
-            yield from ((str(Path(name, file)), source) for file, source in _list_directory(path).items())
-        elif is_file(path):
-            yield name, path
-
-
-def _check_script_lock(script: Path, dependencies: Iterable[str]) -> None:
-    """Raise InvalidRequest if a dependency was added or changed after locking. Nodes would install the old ones."""
-    if not is_file(lock := Path(f"{script}.lock")):
-        return
-    hint = f"uv lock --script {shlex.quote(str(script))}"
-    try:
-        locked = tomllib.loads(lock.read_text("utf-8-sig")).get("manifest", {}).get("requirements", ())
-    except ValueError as error:
-        raise InvalidRequest(f"{lock} is not valid TOML: {error}", hint) from None
-    for dependency in dependencies:
-        text = re.split(r"[;@]", dependency)[0]
-        name = normalize_name(re.split(r"[^\w.-]", text.strip())[0])
-        # A requirement with a source has no specifier in the lock file.
-        if not any(
-            entry.keys() & _SOURCE_KEYS or _parse_bounds(entry.get("specifier", "")) == _parse_bounds(text)
-            for entry in locked
-            if entry["name"] == name
-        ):
-            raise InvalidRequest(f"{lock} is outdated: it does not have {dependency!r}", hint)
-
-
-def _parse_bounds(specifier: str) -> set[tuple[str, str]]:
-    """Return the operators and release numbers in a version specifier, which uv's normalization preserves."""
-    clauses = re.findall(r"([<>=!~]+)\s*v?(\d+(?:\.\d+)*)", specifier)
-    return {(operator, re.sub(r"(\.0+)+$|\b0+(?=\d)", "", release)) for operator, release in clauses}
+            listing.files[name] = path
+    return listing
 
 
 def _iter_source_paths(sources: Iterable[Any]) -> Iterator[str]:

@@ -19,20 +19,22 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 
-from raftctl.base.module_files import MODULE_SUFFIXES, is_excluded, iter_importable
+from raftctl.base.git_ignore import GitIgnore, Listing
+from raftctl.base.module_files import MODULE_SUFFIXES, iter_importable, list_modules
 from raftd.base.digests import digest_of
 from raftd.base.paths import is_dir, is_file
 from raftd.errors import InvalidRequest
+from raftd.spec.git_ignored import select_names
 from raftd.tasks.environment.path_modules import FINDER, PathModule, search_meta_path
 from raftd.tasks.environment.runtime_env import (
     encode_modules,
+    entered,
     is_installed,
     module_file,
     own_modules,
     own_path,
     own_places,
 )
-from raftd.tasks.files import iter_files
 from raftd.tasks.python.state.checksums import checksum_module
 
 MAX_MODULES_BYTES = 32 * 1024 * 1024
@@ -53,6 +55,7 @@ class ModuleTracker:
 
     Attributes:
         reloads: the number of reloads that changed a module's source, file or package data.
+        git_ignored: the names of the files that the last result of `modules` omits.
     """
 
     def __init__(self) -> None:
@@ -64,6 +67,7 @@ class ModuleTracker:
         self._specs: dict[str, object] = {}  # by path; outlives removal from `sys.modules`
         self._origins: dict[str, str] = {}  # the path that each name was last loaded from
         self.reloads = 0
+        self.git_ignored: tuple[str, ...] = ()
         self._module_count = 0
         self._version = 0
         self._archive = _NO_ARCHIVE  # cache for `modules`: (version, digest, data)
@@ -192,7 +196,7 @@ class ModuleTracker:
         """Return the digest and contents of an archive of all importable local modules; both empty if there are none.
 
         Packages include their data files. A namespace package is included only once imported, because until then it is
-        indistinguishable from any other directory.
+        indistinguishable from any other directory. Of the files that git ignores, only imported ones are included.
 
         Raises:
             InvalidRequest: the modules exceed `MAX_MODULES_BYTES`.
@@ -200,14 +204,16 @@ class ModuleTracker:
         if self._archive[0] == self._version:
             return self._archive[1:]
         total_bytes = sum(len(self._read(str(path))) for path in self._files.values())
-        for name, path in _iter_module_files():
+        files, ignored = _list_module_files()
+        self.git_ignored = select_names(ignored)
+        for name, path in files.items():
             if name not in self._files:
                 total_bytes += path.stat().st_size
             if total_bytes > MAX_MODULES_BYTES:
                 self._files.clear()
                 raise InvalidRequest(
                     f"local modules and package data exceed {MAX_MODULES_BYTES >> 20} MiB, including {path}",
-                    "send the directory as a project, which skips git-ignored files;"
+                    "add large files to .gitignore, or send the directory as a project;"
                     " or, if the nodes have the modules, turn off the executor's send_modules",
                     parameter="project",
                 )
@@ -292,13 +298,25 @@ def _is_importable(name: str) -> bool:
     return (spec.origin and os.path.abspath(spec.origin)) == (file and os.path.abspath(file))
 
 
-def _iter_module_files() -> Iterator[tuple[str, Path]]:
-    """Yield ``(name, path)`` for each local module file. Names are relative to a ``sys.path`` entry."""
+def _list_module_files() -> Listing:
+    """List the local modules' files. Names are relative to a ``sys.path`` entry."""
     main = sys.modules["__main__"]
-    # A script's name need not be importable. Under `python -` it is "<stdin>", and there is no file.
-    if _get_spec(main) is None and any(map(is_file, own_places(main))):
-        # Remote functions need the script to start `multiprocessing` children.
-        yield os.path.basename(str(main.__file__)), Path(str(main.__file__)).absolute()
+    # Under `python -`, the script's name is "<stdin>", and there is no file.
+    script = next((Path(place).absolute() for place in own_places(main) if is_file(place)), None)
+    try:
+        origin = script or Path.cwd()
+    except FileNotFoundError:  # it was deleted
+        origin = Path("/")
+    # Inside a call, the modules are those that its caller has selected.
+    files, ignored = list_modules(_iter_locations(), GitIgnore(origin) if entered()[1] is None else None)
+    files = {name: path for name, path in files.items() if is_file(path)}
+    if script is not None and _get_spec(main) is None:  # its name need not be importable
+        files[script.name] = script  # remote functions need it to start `multiprocessing` children
+    return Listing(files, [name for name in ignored if name not in files])
+
+
+def _iter_locations() -> Iterator[tuple[str, Path]]:
+    """Yield the name and path of each top-level module's file, and of each package's directories."""
     modules = own_modules(sys.modules).items()
     locations = {name: own_places(module) for name, module in modules if "." not in name}
     for directory in own_path():
@@ -306,9 +324,9 @@ def _iter_module_files() -> Iterator[tuple[str, Path]]:
             for name, module_path in iter_importable(directory or os.curdir):
                 locations.setdefault(name, [module_path])
     for name, paths in locations.items():
-        for location in map(Path, map(os.path.abspath, paths)):
-            if is_file(location) and location.name.partition(".")[0] == name:  # otherwise it is a path module
+        # In a namespace package, the first directory wins.
+        for location in map(Path, map(os.path.abspath, reversed(paths))):
+            if is_dir(location):
+                yield name, location
+            elif location.name.partition(".")[0] == name:  # otherwise it is a path module
                 yield location.name, location
-            elif is_dir(location):
-                files = iter_files(location, f"{name}/", is_excluded)
-                yield from ((file, path) for file, path in files if is_file(path))

@@ -102,6 +102,7 @@ class ProgramRunner:
             report = self.execute(argv, launch, directory or workdir, variables, logs, payload_file)
             if variables and report.only_status:
                 report.import_hints = read_import_hints(variables["VIRTUAL_ENV"])
+                report.git_ignored = () if launch.runtime is None else launch.runtime.git_ignored
         if inputs is not None:
             with self._measure(STAGING) if has_inputs else nullcontext():
                 return _flag_new_files(report, workdir, inputs)

@@ -136,6 +136,7 @@ class RuntimeEnv(Struct):
         path_modules: the modules that the submitter loaded by path, by name.
         deleted_env: the variables that the submitter has deleted since its first call.
         programs: the files that the submitter's ``PATH`` finds for the command, if a remote task inherits it.
+        git_ignored: the files that the project or module bundle omits; see ``raftd.spec.git_ignored``.
     """
 
     cwd: str = ""
@@ -156,6 +157,7 @@ class RuntimeEnv(Struct):
     path_modules: dict[str, PathModule] = {}
     deleted_env: tuple[bytes, ...] = ()
     programs: tuple[bytes, ...] = ()
+    git_ignored: tuple[str, ...] = ()
 
     @property
     def is_local(self) -> bool:
@@ -442,6 +444,11 @@ def enter(
 def submitted_source(file: str) -> bytes:
     """Return a file's entry in the current ``RuntimeEnv.sources``, or empty bytes."""
     return _program.sources.get(file, b"")
+
+
+def git_ignored() -> tuple[str, ...]:
+    """Return the current ``RuntimeEnv.git_ignored``."""
+    return () if _program.runtime is None else _program.runtime.git_ignored
 
 
 def note_main(main: MainProgram) -> None:

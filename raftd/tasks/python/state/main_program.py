@@ -55,7 +55,7 @@ from raftd.tasks.failure import safe_str
 from raftd.tasks.pickled_names import pickled
 from raftd.tasks.python import type_hints
 from raftd.tasks.python.coroutines import invoke
-from raftd.tasks.python.reporting import call_warnings, missing_files, missing_packages
+from raftd.tasks.python.reporting import call_warnings, ignored_files, missing_files, missing_packages
 from raftd.tasks.python.state import library_settings, module_objects, unsent_state
 from raftd.tasks.python.state.generation import FIRST_GENERATION, NO_STAMP, Generation
 from raftd.tasks.python.state.module_index import object_at, owner_of
@@ -407,8 +407,9 @@ def spawn_advice() -> str:
 
 def add_advice(error: BaseException) -> None:
     """Attach a hint to an exception that probably occurred because the main script has not run here."""
-    missing_files.add_note(error)
-    missing_packages.add_note(error)
+    if not ignored_files.add_note(error):
+        missing_files.add_note(error)
+        missing_packages.add_note(error)
     names = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
     cannot_copy = not names.isdisjoint(cloudpickle.CLASS_RECONSTRUCTOR_NAMES)
     cannot_import = {"load", "<module>"} <= names and not isinstance(error, ImportError | SyntaxError)

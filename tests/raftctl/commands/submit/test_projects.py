@@ -73,6 +73,17 @@ def test_script_is_sent_with_its_modules_but_not_with_other_files(
     assert read_archive(cluster, files[PROJECT]) == (ProjectOptions("train.py"), sent)
 
 
+def test_script_is_sent_without_git_ignored_modules(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    files = dict.fromkeys(
+        ("train.py.lock", "helper.py", "passwords.py", "pkg/__init__.py", "pkg/key.pem"), ""
+    )
+    write_files(Path("my scripts"), files | {"../.gitignore": "my scripts/\npasswords.py\n*.pem\n*.lock"})
+    assert cli("submit", "--project", "my scripts/train.py", "shell", "true").code == 0
+    _, names = read_archive(cluster, cluster.tasks["t1"].files[PROJECT])
+    sent = ("train.py", "train.py.lock", "helper.py", "pkg/__init__.py")
+    assert names == {f"my scripts/{name}" for name in sent}
+
+
 def test_request_id_covers_the_selection(cli: CliRunner, cluster: ThreadedCluster) -> None:
     def submit(*options: str) -> int:
         return cli("submit", "--request-id=once", "--project=locked", *options, "shell", "true").code
@@ -129,13 +140,16 @@ def test_executor_validates_its_selection(cluster: ThreadedCluster) -> None:
     [
         ("Six [all] < 2.0, >=1.10 ; os_name == 'posix'", False),
         ("mine>=1", False),
-        ("six>=1.16,<2", True),
-        ("six", True),
+        ("six[all]>=1.16,<2", True),
+        ("six[all]", True),
+        ("six>=1.10,<2", True),
         ("idna", True),
     ],
 )
 def test_script_with_an_outdated_lock_is_rejected(cli: CliRunner, dependency: str, is_outdated: bool) -> None:
-    lock = '[manifest]\nrequirements = [{name = "six", specifier = ">=1.10,<2"}, {name = "mine", directory = "a"}]'
-    write_files(Path(), {"a.py": format_script(f'dependencies = ["{dependency}"]'), "a.py.lock": lock})
+    six = '{name = "six", extras = ["all"], specifier = ">=1.10,<2"}'
+    lock = f'[manifest]\nrequirements = [{six}, {{name = "mine", directory = "a"}}]'
+    dependencies = ["six[all]>=1.10,<2", "mine", dependency]
+    write_files(Path(), {"a.py": format_script(f"dependencies = {dependencies}"), "a.py.lock": lock})
     result = cli("submit", "--project=a.py", "shell", "true")
     assert (result.code, "uv lock --script" in result.err) == (ExitCode.USAGE * is_outdated, is_outdated)

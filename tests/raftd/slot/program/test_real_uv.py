@@ -8,8 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client.blobs.projects import select_optional
+from raftctl.client.blobs.projects import list_project_files, select_optional
+from raftd.errors import InvalidRequest
 from raftd.spec.reason_messages import describe_reason
+from raftd.tasks.projects import ProjectOptions
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.projects import format_script, with_project, write_files, write_options
 
@@ -193,3 +195,42 @@ async def test_indirect_sdk_requirement_is_not_requested_from_an_index(tmp_path:
     async with ExecutorHarness(tmp_path / "a node", task_env=ENV | {"UV_OFFLINE": "1"}) as harness:
         assert await run_python(harness, project, 1, "import lib") == ""
         assert "direct dependency" in await run_python(harness, project, 2, "import raftctl")
+
+
+@pytest.mark.parametrize(
+    "declarations",
+    [
+        """dependencies = ["SIX ( >= 01.10.0-RC.1 , != 1.12.*, <= 1!0.post1 )", "idna~=3.0.0; python_version>'3'"]""",
+        """dependencies = ["six==1.15; os_name=='nt'", "six==1.16; os_name!='nt'", "idna; python_version<'3'"]""",
+        """dependencies = ["six===1.16.0", "six>1.0-1", "six>=1.0a", "idna; os_name=='a' and os_name=='b'"]""",
+        """optional-dependencies = { A_b = ["six; os_name=='nt' or python_version>'3'"], c = ["app[a-b]"], d = [] }""",
+        """optional-dependencies = { a = ["six", "idna; os_name=='a' and os_name=='b'"] }""",
+        """dependencies = ["six"]
+        optional-dependencies = { a = ["six>1", "idna[All]"] }
+        [dependency-groups]
+        Unit_Test = ["six", "app[a]"]
+        dev = [{ include-group = "unit-test" }]
+        empty = []
+        [tool.uv]
+        dev-dependencies = ["idna>2"]
+        constraint-dependencies = ["six<2"]
+        override-dependencies = ["idna>=3; os_name=='posix'"]""",
+        """dependencies = ["common>=0.1", "six>1"]
+        optional-dependencies = { a = ["idna<3"], b = ["idna>=3"] }
+        [tool.uv]
+        conflicts = [[{ extra = "a" }, { extra = "b" }]]
+        sources = { common = [{ path = "common" }] }""",
+    ],
+)
+def test_fresh_lock_is_accepted_until_a_dependency_changes(tmp_path: Path, declarations: str) -> None:
+    header = '[project]\nname = "{}"\nversion = "0.1"\nrequires-python = ">=3.11"\n'
+    files = {
+        "pyproject.toml": header.format("app") + declarations,
+        "common/pyproject.toml": header.format("common"),
+    }
+    write_files(tmp_path, files)
+    run_shell("uv lock -q", tmp_path)
+    assert "uv.lock" in list_project_files(tmp_path, ProjectOptions()).files
+    run_shell("sed -i s/six/toml/I pyproject.toml", tmp_path)
+    with pytest.raises(InvalidRequest, match="outdated"):
+        list_project_files(tmp_path, ProjectOptions())

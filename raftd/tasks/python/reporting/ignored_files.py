@@ -1,0 +1,33 @@
+"""Explains a call's failure by a module or file that was not uploaded because git ignores it."""
+
+from __future__ import annotations
+
+import sys
+
+from raftd.spec import git_ignored
+from raftd.tasks.environment import runtime_env
+from raftd.tasks.failure import safe_str
+from raftd.tasks.projects import read_import_hints
+
+
+def add_note(error: BaseException) -> bool:
+    """Attach that explanation if it applies, and return whether it does."""
+    if not (names := runtime_env.git_ignored()):
+        return False
+    cause = runtime_env.SETUP.error or error  # a failed initializer's error is wrapped
+    text, explanation = f"{type(cause).__name__}: {safe_str(cause)}", None
+    if isinstance(cause, ImportError):
+        explanation = git_ignored.explain_missing_module(text, names)
+    elif isinstance(cause, OSError):
+        in_project = read_import_hints(sys.prefix) is not None
+        if found := git_ignored.explain_missing_file(text, names, in_project=in_project):
+            path = found[1][0].rstrip("/")
+            explanation = (
+                found[0],
+                f"git add -f {path}" + (f", or files=client.upload_files({path!r})" if in_project else ""),
+            )
+    if explanation is not None:
+        # Avoid `add_note`: the class may forbid attribute assignment. A nested call's error may have the note already.
+        note, notes = "\ntry: ".join(explanation), vars(error).setdefault("__notes__", [])
+        notes += [] if note in notes else [note]
+    return explanation is not None

@@ -1,0 +1,97 @@
+"""A ``uv.lock`` that does not match its ``pyproject.toml`` is rejected. See also ``test_real_uv.py``."""
+
+from pathlib import Path
+
+import pytest
+
+from raftctl.client.blobs.projects import list_project_files
+from raftd.errors import InvalidRequest
+from raftd.tasks.projects import ProjectOptions
+from tests.support.git import write_files
+
+PYPROJECT = """
+[project]
+name = "app"
+dependencies = ["libx==1.0", "Lib_Y[Fast] >= 2.0-RC1, <3 ; os_name == 'posix'", "common", "tool", "z @ git+ssh://git@h/z@v1"]
+optional-dependencies = { Plot = ["plots>=3"], all = ["app[plot]"] }
+[dependency-groups]
+dev = ["linter", { include-group = "test" }]
+test = ["runner~=8.0"]
+[tool.uv]
+override-dependencies = ["pinned==4+cpu"]
+sources = { common = { workspace = true }, tool = { git = "https://h/tool", tag = "v1" } }
+"""
+
+LOCK = """
+[manifest]
+overrides = [{ name = "pinned", specifier = "==4+cpu" }]
+[[package]]
+name = "app"
+source = { virtual = "." }
+[package.metadata]
+requires-dist = [
+    { name = "app", extras = ["plot"], marker = "extra == 'all'" },
+    { name = "common", editable = "libs/common" },
+    { name = "lib-y", extras = ["fast"], marker = "os_name == 'posix'", specifier = ">=2.0rc1,<3" },
+    { name = "libx", specifier = "==1.0" },
+    { name = "plots", marker = "extra == 'plot'", specifier = ">=3" },
+    { name = "tool", git = "https://h/tool?tag=v1" },
+    { name = "z", git = "ssh://git@h/z?rev=v1" },
+]
+[package.metadata.requires-dev]
+dev = [{ name = "linter" }, { name = "runner", specifier = "~=8.0" }]
+test = [{ name = "runner", specifier = "~=8.0" }]
+[[package]]
+name = "common"
+source = { editable = "libs/common" }
+metadata = { requires-dist = [{ name = "inner", specifier = ">=5" }] }
+"""
+
+FILES = {
+    "pyproject.toml": PYPROJECT,
+    "libs/common/pyproject.toml": 'project = { name = "common", dependencies = ["inner>=5"] }',
+}
+
+
+def list_after_edit(project: Path, old: str, new: str) -> set[str]:
+    assert any(old in text for text in FILES.values())
+    write_files(project, {"uv.lock": LOCK} | {name: text.replace(old, new) for name, text in FILES.items()})
+    return set(list_project_files(project, ProjectOptions()).files)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("libx==1.0", "libx==2.0"),
+        ("libx==1.0", "libx==1.0.post1"),
+        ("libx==1.0", "libx @ https://h/libx.whl"),
+        ('"libx==1.0", ', ""),
+        ('"libx==1.0"', '"libx==1.0", "plots>=3"'),
+        ("[Fast]", "[fast,more]"),
+        ("RC1", "rc2"),
+        ("plots>=3", "plots>=4"),
+        ("runner~=8.0", "runner~=9.0"),
+        ("+cpu", "+cu121"),
+        ('tag = "v1"', 'tag = "v10"'),
+        ("z@v1", "z@v2"),
+        ("inner>=5", "inner>=6"),
+    ],
+)
+def test_outdated_lock_is_rejected(tmp_path: Path, old: str, new: str) -> None:
+    with pytest.raises(InvalidRequest, match=r"uv\.lock is outdated") as error:
+        list_after_edit(tmp_path, old, new)
+    assert error.value.hint.startswith("uv lock")
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("libx==1.0", "LibX == 1.0.0"),
+        ("RC1", "c1"),
+        ("[tool.uv]", "[tool.ruff]\nline-length = 100\n[tool.uv]"),
+        ('dependencies = ["inner>=5"]', 'dynamic = ["dependencies"]'),
+        ('project = { name = "common",', 'tool.poetry = { name = "common",'),
+    ],
+)
+def test_edit_that_needs_no_new_lock_is_accepted(tmp_path: Path, old: str, new: str) -> None:
+    assert "uv.lock" in list_after_edit(tmp_path, old, new)

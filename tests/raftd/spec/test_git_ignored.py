@@ -1,0 +1,40 @@
+"""Which failures are blamed on files that git ignores."""
+
+import pytest
+
+from raftd.spec.git_ignored import explain_missing_file, explain_missing_module, select_names
+
+NAMES = select_names(
+    (".env", ".idea/", "data/", "src/pkg/local.py", "src/pkg/fast.abi3.so", "vendor/", "\udcff")
+)
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        ("No module named 'pkg.local'", "src/pkg/local.py"),
+        ("cannot import name 'fast' from 'pkg' (/a/pkg/__init__.py)", "src/pkg/fast.abi3.so"),
+        ("python: No module named vendor", "vendor/"),
+        ("No module named 'numpy'", None),
+        ("No module named 'env'", None),
+    ],
+)
+def test_missing_module(error: str, expected: str | None) -> None:
+    explanation = explain_missing_module(error, NAMES)
+    assert (explanation and explanation[0].split()[0]) == expected
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        ("cat: 'data/*.csv': No such file or directory", ["data/"]),
+        ("FileNotFoundError: [Errno 2] No such file or directory: '/work/t1/.env'", [".env"]),
+        ("FileNotFoundError: no samples", ["data/", "vendor/"]),
+        ("sh: 1: gcc: not found", None),
+        ("bash: gcc: command not found", None),
+        ("ValueError: bad data", None),
+    ],
+)
+def test_missing_file(error: str, expected: list[str] | None) -> None:
+    explanation = explain_missing_file(error, NAMES, in_project=True)
+    assert (explanation and explanation[1]) == expected
