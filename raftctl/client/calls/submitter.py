@@ -27,6 +27,7 @@ from raftctl.client.calls.maps.fixed_chunks import (
     validate_chunksize,
 )
 from raftctl.client.calls.maps.named_map import MapLayout, MapRegistry, NamedMap
+from raftctl.client.process.omitted_files import find_omitted
 from raftctl.client.program.generations import format_key, list_changed
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
 from raftctl.client.reads.dependencies import find_unresolved
@@ -229,6 +230,8 @@ class CallSubmitter:
         env_options: dict[str, Any] = {name: options.pop(name) for name in env_names & options.keys()}
         if PROJECT in options.get("files", {}):
             env_options["send_modules"] = False  # the project already contains them
+            outputs = options.get("outputs", self.template.outputs)
+            env_options["git_ignored"] = find_omitted(options["files"], (), outputs)
         runtime_env = self.runtime_env.with_options(**env_options) if env_options else self.runtime_env
         template = replace(self.template, **options)
         runtime_env.validate_cwd(template)

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
 from raftctl.client.process.identity import current_submitter_id, submitter_id_for
+from raftctl.client.process.omitted_files import find_omitted
 from raftctl.client.program.generations import SHARED_GENERATIONS, Generations, is_script
 from raftctl.client.program.main_program import ExecutorSetup, dump_decimal_context, pin_to_virtual_env
 from raftctl.client.program.modules import MODULE_TRACKER
@@ -51,7 +52,7 @@ from raftd.tasks.environment.runtime_env import (
 )
 from raftd.tasks.python.state.stamps import Stamps
 
-_CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_OWN_NODE")
+_CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_TOKEN_FILE", "RAFTCTL_OWN_NODE")
 """Never inherited, because the node sets them for each task."""
 
 FORWARDED_VARIABLES = ("LANG", "LANGUAGE", "LC_*", "TZ", "*_NUM_THREADS", "PYTHONHASHSEED")
@@ -115,7 +116,7 @@ class _Options(Record):
         is_executor: whether the calls are those of an executor or joblib, rather than a client.
         setup: the executor's interpreter setup; None if the calls use the program's shared interpreters.
         generations: what those interpreters have received.
-        programs: see `RuntimeEnv.programs`.
+        programs, git_ignored: as in `RuntimeEnv`.
     """
 
     kind: str = "python"
@@ -129,6 +130,7 @@ class _Options(Record):
     setup: ExecutorSetup | None = None
     generations: Generations = SHARED_GENERATIONS
     programs: tuple[bytes, ...] = ()
+    git_ignored: tuple[str, ...] = ()
 
 
 _DEFAULTS = _Options(forward_output=True)
@@ -170,6 +172,8 @@ def _extract_options(submission: Submission) -> _Options:
         )
     _validate_cwd(cwd, submission)
     values = {name: _normalize(name, getattr(submission, name)) for name in ("cwd", "inherit_env", "env")}
+    if PROJECT in submission.files:
+        values["git_ignored"] = find_omitted(submission.files, submission.inputs, submission.outputs)
     return _Options(kind, **values)
 
 
@@ -500,6 +504,7 @@ class RuntimeEnvPacker:
                 spec.sources = MODULE_TRACKER.sources()
             elif is_function and options.send_modules:
                 spec.modules, modules = MODULE_TRACKER.modules()
+                spec.git_ignored = MODULE_TRACKER.git_ignored
             if is_function and not (self.is_local and options.send_modules):  # a project sends no modules
                 # Lazy: importlib.metadata is slow.
                 from raftd.tasks.python.reporting import package_versions
@@ -570,7 +575,7 @@ class RuntimeEnvPacker:
             env |= _timezone_variable()
         env |= overrides
         spec = RuntimeEnv(env=env, with_node_env=not self.is_local, extra_env=tuple(task_envs))
-        spec.programs = options.programs
+        spec.programs, spec.git_ignored = options.programs, options.git_ignored
         self._add_directory(spec)
         if self.is_local or spec.cwd:
             spec.encoding = sys.getfilesystemencoding()

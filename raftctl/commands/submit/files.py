@@ -26,6 +26,7 @@ from raftctl.client.blobs.projects import list_project_files
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Condition
 from raftctl.client.options.placeholders import find_placeholders, reject_path_traversal
+from raftctl.client.process.omitted_files import find_omitted
 from raftctl.client.reads.dependencies import DependencyResolver
 from raftctl.client.reads.selectors import ForeignName
 from raftctl.client.submission import Submission, get_array
@@ -39,6 +40,7 @@ from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError
 from raftd.base.paths import exists, is_dir, lexists
 from raftd.errors import NotFound, UnknownName
+from raftd.spec import git_ignored
 from raftd.spec.file_names import PRIVATE_CWD, PROJECT, STDIN
 from raftd.spec.input_files import group_files
 from raftd.spec.limits import MAX_FILES
@@ -111,6 +113,9 @@ async def attach_files(
     if names:
         async with show_transfers(options):
             files |= await get_connection(client).uploader.upload(names, project_options)
+    if omitted := git_ignored.top_directories(find_omitted(files, submission.inputs, submission.outputs)):
+        hint = git_ignored.format_inputs(omitted)
+        notify(options, f"note: {git_ignored.describe(omitted)}; if the task needs that: {hint}")
     return replace(submission, files=files)
 
 
@@ -121,7 +126,7 @@ def _has_task_without_files(submission: Submission, names: Iterable[str]) -> boo
 
 
 def _list_project(project: str | None, options: ProjectOptions) -> Container[str]:
-    return () if project is None else list_project_files(Path(project), options)
+    return () if project is None else list_project_files(Path(project), options).files
 
 
 async def _warn_failed_sources(options: GlobalOptions, client: AsyncClient, submission: Submission) -> None:
