@@ -136,6 +136,7 @@ def test_project_has_submodules_and_links_but_no_ignored_files(
         git(rules, *command)
     git(project, "submodule", "add", str(rules), "rules")
     (project / "current").symlink_to("v2")
+    (project / "read.sh").write_text("cat data/*.csv")
     run = ("-m", "raftctl", "run", "--project", ".")
     result = run_as_anna(cluster, project, *run, "ls rules/*.rule current/*.rule && ! ls -A | grep env")
     assert (result.returncode, result.stdout.split()) == (0, ["current/b.rule", "rules/a.rule"]), (
@@ -143,7 +144,7 @@ def test_project_has_submodules_and_links_but_no_ignored_files(
     )
     assert result.stderr.count("--in data") == 1
 
-    assert run_as_anna(cluster, project, *run, "cat data/*.csv").stderr.count("--in data") > 1
+    assert run_as_anna(cluster, project, *run, "sh", "read.sh").stderr.count("--in data") > 1
     assert "git ignores it" in run_as_anna(cluster, project, *run, "python", "-c", "import passwords").stderr
-    result = run_as_anna(cluster, project, *run, "--in", "data", "cat data/*.csv")
+    result = run_as_anna(cluster, project, *run, "--in", "data", "sh", "read.sh")
     assert (result.returncode, "git ignores" in result.stderr) == (0, False)
