@@ -84,7 +84,7 @@ async def attach_files(
     if submission.kind == "shell":
         directory = get_connection(client).runtime_env.resolve_cwd(replace(submission, files=uploads))
         _check_log_files(submission, directory, is_local=get_connection(client).runtime_env.is_local)
-        _warn_shared_redirect(options, submission, directory)
+        _check_redirects(submission, directory)
         if not directory:
             list_project = partial(_list_project, local.project, project_options)
             names |= find_named_files(options, submission, names, list_project)
@@ -204,8 +204,8 @@ def _check_log_files(submission: Submission, directory: str, *, is_local: bool) 
             _check_writable(option, map(os.path.dirname, writers))
 
 
-def _warn_shared_redirect(options: GlobalOptions, submission: Submission, directory: str) -> None:
-    """Warn if a ``>`` target expands to the same file for several tasks. Compare `_check_log_files`."""
+def _check_redirects(submission: Submission, directory: str) -> None:
+    """Reject a ``>`` target that expands to the same file for several tasks. Compare `_check_log_files`."""
     match = re.match(r"(?:[^\0]*/)?(?:ba|da|z)?sh\0-\w*c\0([^\0]*)", "\0".join(submission.args))
     array = get_array(submission)
     if match is None or array is None:
@@ -219,9 +219,10 @@ def _warn_shared_redirect(options: GlobalOptions, submission: Submission, direct
         for position, filename in enumerate(_expand_template(target, submission)):
             path = os.path.normpath(os.path.join(directory, filename))
             if os.path.isabs(path) and writers.setdefault(path, position) != position:
-                text = f"several tasks overwrite {sanitize(filename)} with >"
-                notify(options, f"note: {text}; add a unique placeholder to the file name")
-                return
+                raise UsageError(
+                    f"several tasks would overwrite {sanitize(filename)} with >",
+                    "add a unique placeholder to the file name, or append with >>",
+                )
 
 
 def _expand_template(template: str, submission: Submission) -> list[str]:

@@ -127,11 +127,13 @@ def test_redirected_stdout_is_not_printed(
     assert cli("logs", "t1").out == "out\n"
 
 
-def test_rows_writing_same_file_trigger_warning(cli: CliRunner) -> None:
+def test_rows_writing_same_file_are_rejected(cli: CliRunner) -> None:
     Path("s.csv").write_text("the id,r\na,L1\na,L2\n")  # both rows have the id "a"
 
-    def get_warnings(*command: str, cwd: str = ".") -> str:
-        return cli("run", "--dry-run", "--each-row", "s.csv", "--cwd", cwd, *command).err
+    def get_error(*command: str, cwd: str = ".") -> str:
+        result = cli("run", "--dry-run", "--each-row", "s.csv", "--cwd", cwd, *command)
+        assert bool(result.code) == bool(result.err)
+        return result.err
 
     for redirection in (
         "> {the id}.sam",
@@ -140,7 +142,7 @@ def test_rows_writing_same_file_trigger_warning(cli: CliRunner) -> None:
         ">| $HOME/{the id}",
         ">{r//}/x",  # L1 and L2 have the same directory
     ):
-        assert "several tasks overwrite" in get_warnings("cat {r} " + redirection), redirection
+        assert "several tasks would overwrite" in get_error("cat {r} " + redirection), redirection
 
     # These append, write distinct files, or do not redirect to a placeholder.
     for redirection in (
@@ -151,13 +153,13 @@ def test_rows_writing_same_file_trigger_warning(cli: CliRunner) -> None:
         "; cd {r}; ls >{the id}",
         ">x",
     ):
-        assert get_warnings("cat {r} " + redirection) == "", redirection
+        assert get_error("cat {r} " + redirection) == "", redirection
 
     # The script of an explicit shell is checked too.
-    assert "write a with >" in get_warnings("bash", "-ec", "cat {r} >{the id}")
+    assert "write a with >" in get_error("bash", "-ec", "cat {r} >{the id}")
 
     # Tasks in private directories cannot collide.
-    assert get_warnings("cat {r} >{the id}", cwd="private") == ""
+    assert get_error("cat {r} >{the id}", cwd="private") == ""
 
 
 @pytest.mark.ci
