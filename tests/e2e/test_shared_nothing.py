@@ -66,6 +66,15 @@ def test_files_pass_from_the_client_through_both_nodes_and_back(farm: SharedNoth
     assert (farm.client.home / "results/my data/numbers").read_text() == text
 
 
+def test_command_line_does_not_run_without_an_exported_variable(farm: SharedNothingCluster) -> None:
+    run, line = "DATASET=march raftctl run", "'echo /data/$DATASET; test -d $HOME'"
+    output = farm.client.run(f"{run} {line} 2>&1 || echo rejected")
+    assert "--inherit-env DATASET" in output
+    assert "/data/" not in output
+    assert output.split()[-1] == "rejected"
+    assert farm.client.run(f"{run} --inherit-env DATASET {line}").split() == ["/data/march"]
+
+
 def test_executor_sends_modules_and_large_values_to_each_node(farm: SharedNothingCluster) -> None:
     program = """
         import os

@@ -32,6 +32,7 @@ from raftctl.client.program.generations import SHARED_GENERATIONS, Generations, 
 from raftctl.client.program.main_program import ExecutorSetup, dump_decimal_context, pin_to_virtual_env
 from raftctl.client.program.modules import MODULE_TRACKER
 from raftctl.client.program.process_limits import process_limits
+from raftctl.client.program.required_variables import find_required_variables
 from raftctl.client.submission import Submission, get_array
 from raftd.base.cron import UTC_NAMES, local_timezone
 from raftd.base.digests import digest_of
@@ -116,7 +117,7 @@ class _Options(Record):
         is_executor: whether the calls are those of an executor or joblib, rather than a client.
         setup: the executor's interpreter setup; None if the calls use the program's shared interpreters.
         generations: what those interpreters have received.
-        programs, git_ignored: as in `RuntimeEnv`.
+        programs, git_ignored, required_variables: as in `RuntimeEnv`.
     """
 
     kind: str = "python"
@@ -131,6 +132,7 @@ class _Options(Record):
     generations: Generations = SHARED_GENERATIONS
     programs: tuple[bytes, ...] = ()
     git_ignored: tuple[str, ...] = ()
+    required_variables: tuple[str, ...] = ()
 
 
 _DEFAULTS = _Options(forward_output=True)
@@ -388,7 +390,9 @@ class RuntimeEnvPacker:
                 programs = (
                     _find_programs(submission, which) if options.inherit_env and not self.is_local else ()
                 )
-                groups.setdefault(replace(options, env=(), programs=programs), {})[position] = env
+                required = () if self.is_local else find_required_variables(submission)
+                common = replace(options, env=(), programs=programs, required_variables=required)
+                groups.setdefault(common, {})[position] = env
         for common, members in groups.items():
             indexes = {env: index for index, env in enumerate(dict.fromkeys(members.values()))}
             # Array variables need `extra_env`. Names in `env` are part of the request digest, which must not change.
@@ -576,6 +580,7 @@ class RuntimeEnvPacker:
         env |= overrides
         spec = RuntimeEnv(env=env, with_node_env=not self.is_local, extra_env=tuple(task_envs))
         spec.programs, spec.git_ignored = options.programs, options.git_ignored
+        spec.required_variables = options.required_variables
         self._add_directory(spec)
         if self.is_local or spec.cwd:
             spec.encoding = sys.getfilesystemencoding()

@@ -10,7 +10,7 @@ import os
 import re
 import resource
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -99,6 +99,7 @@ class Launch:
 
     Raises:
         OSError, ValueError: the runtime environment is unreadable.
+        AttemptFailed: the command line would expand one of the submitter's variables to nothing.
     """
 
     def __init__(
@@ -137,6 +138,15 @@ class Launch:
         self.env.setdefault(b"VECLIB_MAXIMUM_THREADS", self.env[b"OMP_NUM_THREADS"])
         if request.gpus:
             self.env = with_gpus(self.env, request, node_env)
+        if runtime is not None and runtime.required_variables:
+            self._require(runtime.required_variables)
+
+    def _require(self, names: Iterable[str]) -> None:
+        if missing := [name for name in names if os.fsencode(name) not in self.env]:
+            options = " ".join(f"--inherit-env {name}" for name in missing)
+            raise AttemptFailed(
+                f"${', $'.join(missing)} would be empty on this node; to send yours: {options}"
+            )
 
     def allow_checkpoints(
         self, scratch_dir: bytes, private_dir: Path | None, *, is_project_call: bool = False

@@ -136,6 +136,7 @@ class RuntimeEnv(Struct):
         path_modules: the modules that the submitter loaded by path, by name.
         deleted_env: the variables that the submitter has deleted since its first call.
         programs: the files that the submitter's ``PATH`` finds for the command, if a remote task inherits it.
+        required_variables: the submitter's variables that a remote task's command line reads. It fails without them.
         git_ignored: the files that the project or module bundle omits; see ``raftd.spec.git_ignored``.
     """
 
@@ -158,6 +159,7 @@ class RuntimeEnv(Struct):
     deleted_env: tuple[bytes, ...] = ()
     programs: tuple[bytes, ...] = ()
     git_ignored: tuple[str, ...] = ()
+    required_variables: tuple[str, ...] = ()
 
     @property
     def is_local(self) -> bool:
