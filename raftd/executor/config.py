@@ -36,6 +36,7 @@ class ExecutorConfig:
             data directory was duplicated.
         machine_id: see ``raftd.base.capacity.machine_id``.
         leftover_wait_ms: how long a program's descendants may outlive it.
+        pipe_wait_ms: the additional time for those that are reading a closed pipe.
         inline_result_bytes: the size limit for results that must be stored inline in the task record.
         reported_result_bytes: results up to this size are sent in the report; the executor stores larger ones as blobs.
         result_limit_bytes: an attempt with a larger result fails.
@@ -55,6 +56,7 @@ class ExecutorConfig:
     start_id: int = 0
     machine_id: str = ""
     leftover_wait_ms: int = 10_000
+    pipe_wait_ms: int = 600_000
     inline_result_bytes: int = MAX_INLINE_RESULT_BYTES
     reported_result_bytes: int = 256 * 1024
     result_limit_bytes: int = 256 * 1024 * 1024

@@ -693,12 +693,12 @@ class SlotCore:
             if attempt.is_storing_partial:
                 return  # its code has ended, and `_stop_partial` ends the upload
             slot = self._slots[attempt.assignment.slot]
+            self._start_grace(attempt, grace_ms, f"within the grace period of {grace_ms / 1000:g} s")
             # Do not send SIGTERM to a successor that has started.
             if slot.process is SlotProcessState.READY and self._is_latest(attempt):
                 slot.process = SlotProcessState.SIGNALLED
                 slot.signal_count += 1
                 self._port.stop(attempt)
-            self._start_grace(attempt, grace_ms, f"within the grace period of {grace_ms / 1000:g} s")
         else:
             self._finish(attempt, outcome, reason)
 

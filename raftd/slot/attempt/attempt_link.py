@@ -64,6 +64,7 @@ class AttemptLink:
     Attributes:
         in_setup: whether the current attempt's task code has yet to start.
         stopped: whether the current attempt has received a stop request.
+        kill_at_ms: that request's ``StopRequest.kill_at_ms``.
         handler_was_replaced: whether the last attempt left its own SIGTERM handler installed, or ever ignored SIGTERM.
         checkpoint_dir: see ``CheckpointContext.scratch_dir``.
         has_used_checkpoint: whether the last attempt restored or saved a checkpoint. ``clean_workdir`` sets it.
@@ -74,6 +75,7 @@ class AttemptLink:
         self.run_dir = run_dir
         self.in_setup = True
         self.stopped = False
+        self.kill_at_ms = 0
         self.handler_was_replaced = False
         self.checkpoint_dir = b""
         self.has_used_checkpoint = False
@@ -182,7 +184,7 @@ class AttemptLink:
         """Return whether the request to stop after a timeout is unread, as it is if the task handles SIGTERM."""
         if self.channel.intact:
             self._drain_socket()
-        return StopRequest(self._token, is_timeout=True) in self.channel.peek(StopRequest)
+        return any(stop.is_timeout and stop.token == self._token for stop in self.channel.peek(StopRequest))
 
     def has_partial_files(self, report: AttemptReport) -> bool:
         """Return whether to call ``store_partial_files``: the task's code ran and failed, and no outputs are stored."""
@@ -313,7 +315,7 @@ class AttemptLink:
         while (stop := self.channel.pop(StopRequest)) is not None:
             # A timeout may have been on its way when the task failed. It concerns the task's code, not the upload.
             if stop.token == self._token and not (stop.is_timeout and self._is_storing_partial):
-                should_stop = True
+                should_stop, self.kill_at_ms = True, stop.kill_at_ms
                 self._keeps_partial_files &= stop.is_timeout
         if should_stop:
             self.stopped = True

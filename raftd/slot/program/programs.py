@@ -22,8 +22,10 @@ from raftd.slot.attempt.launch import Launch, set_limits
 from raftd.slot.attempt.work_dirs import visible_files
 from raftd.slot.program.launcher import has_raftctl, write_launcher
 from raftd.slot.program.log_files import REPLICATION_INTERVAL_MS, LogFiles, open_log_files
+from raftd.slot.program.open_files import find_open_output, find_pipe_readers
 from raftd.slot.program.scripts import describe_exec_error, diagnose_script, exec_error_status, with_shell
-from raftd.slot.protocol.frames import AttemptReport, RunRequest
+from raftd.slot.program.termination import Termination
+from raftd.slot.protocol.frames import WAITING_FOR_PIPE, AttemptReport, RunRequest
 from raftd.slot.protocol.reports import describe_error, shorten
 from raftd.slot.system import oom_score, syscalls
 from raftd.slot.system.children import ChildReaper
@@ -242,15 +244,20 @@ class ProgramRunner:
             child.returncode = 0  # `children` reaps it, so Popen must not
             try:
                 usage = usage_monitor(request, child.pid, children.task_roots)
-                violation = self._wait_for_exit(child.pid, usage, logs)
+                termination = Termination(children, child.pid)
+                violation = self._wait_for_exit(request, child.pid, usage, logs, termination)
                 status = children.pop_status(child.pid)
                 if violation:  # the whole tree is being killed, so do not report stragglers
                     children.kill_task_processes()
                 is_interrupted = self._link.stopped or shell_status(status) == 128 + signal.SIGINT
                 wait_ms = _INTERRUPT_GRACE_MS if is_interrupted else request.leftover_wait_ms
                 if self._link.stopped:  # a shell exits immediately, but its child may be checkpointing
-                    wait_ms += request.grace_ms
-                violation = self._wait_for_leftovers(child.pid, usage, wait_ms) or violation
+                    wait_ms += self._remaining_grace_ms if request.edition else request.grace_ms
+                violation = self._wait_for_leftovers(child.pid, usage, wait_ms, termination) or violation
+                if request.edition and not (violation or is_interrupted) and children.has_task_processes():
+                    violation = self._wait_for_pipe_readers(request, child.pid, usage, termination)
+                    if not violation and status == 0:
+                        violation = self._check_leftovers(request, directory)
             finally:
                 killed = children.kill_task_processes()  # closing the pipe first would kill them unreported
         reason = violation or status_reason(status)
@@ -261,7 +268,7 @@ class ProgramRunner:
             result="stdout",
             sigterm=children.was_terminated or status == signal.SIGTERM,
             sigkill=not violation and is_sigkill(status),
-            killed=_describe_killed(killed),
+            killed=shorten(f"killed leftover processes: {_describe_processes(killed)}") if killed else "",
             stats=AttemptStats(exit_status=shell_status(status), usage=Usage(peak_bytes, children.cpu_ms)),
         )
         report.warning = "\n".join(filter(None, (launch.check_programs(), launch.check_time_zone())))
@@ -285,10 +292,17 @@ class ProgramRunner:
             self._submitter_limits = submitter_limits
         return partial(set_limits, self._limits) if self._limits else None
 
-    def _wait_for_exit(self, pid: int, usage: UsageMonitor | None, logs: LogFiles) -> Reason | None:
+    def _wait_for_exit(
+        self,
+        request: RunRequest,
+        pid: int,
+        usage: UsageMonitor | None,
+        logs: LogFiles,
+        termination: Termination,
+    ) -> Reason | None:
         """Wait for a program to exit, forwarding signals. Return the reason if it exceeded a limit."""
         violation: Reason | None = None
-        self._forward_signals(pid)  # a stop request may have arrived with the attempt
+        self._forward_signals(request, pid, termination)  # a stop request may have arrived with the attempt
         while not self._children.has_exited(pid):
             if usage is not None and (violation := violation or usage.check_limits()):
                 # Repeat on every iteration, because the processes may still be forking.
@@ -296,11 +310,13 @@ class ProgramRunner:
             if logs.descriptors:
                 self._receive(0 if logs.copy() else REPLICATION_INTERVAL_MS)
             else:
-                self._receive(None if usage is None else USAGE_POLL_MS)
-            self._forward_signals(pid)
+                self._receive(USAGE_POLL_MS if usage is not None or termination.is_pending else None)
+            self._forward_signals(request, pid, termination)
         return violation
 
-    def _wait_for_leftovers(self, pid: int, usage: UsageMonitor | None, wait_ms: int) -> Reason | None:
+    def _wait_for_leftovers(
+        self, pid: int, usage: UsageMonitor | None, wait_ms: int, termination: Termination
+    ) -> Reason | None:
         """Wait for processes that outlive the program, such as the gzip in ``tee >(gzip > all.gz)``.
 
         Returns:
@@ -309,6 +325,7 @@ class ProgramRunner:
         """
         deadline_ms = syscalls.boottime_ms() + wait_ms
         while self._children.has_task_processes() and syscalls.boottime_ms() < deadline_ms:
+            termination.poll()
             self._receive(USAGE_POLL_MS)
             self._children.has_exited(pid)  # reap zombies
             if self._link.consume_stop() or self._link.consume_signals():
@@ -317,13 +334,45 @@ class ProgramRunner:
                 return violation
         return None
 
+    def _wait_for_pipe_readers(
+        self, request: RunRequest, pid: int, usage: UsageMonitor | None, termination: Termination
+    ) -> Reason | None:
+        """Like `_wait_for_leftovers`, but wait longer, and only while some of them are finishing their input."""
+        deadline_ms = syscalls.boottime_ms() + request.pipe_wait_ms
+        if readers := find_pipe_readers(self._children.list_task_processes()):
+            names = _describe_processes({reader: syscalls.process_name(reader) for reader in readers})
+            note = f"{names}, for up to {request.pipe_wait_ms / 60_000:g} min\n"
+            os.write(2, WAITING_FOR_PIPE + note.encode(errors="replace"))
+        while readers and syscalls.boottime_ms() < deadline_ms:
+            if violation := self._wait_for_leftovers(pid, usage, USAGE_POLL_MS, termination):
+                return violation
+            readers = find_pipe_readers(self._children.list_task_processes())
+        return None
+
+    def _check_leftovers(self, request: RunRequest, directory: Path | str) -> Reason | None:
+        """Return a failure reason if killing the leftover processes would leave the program's work incomplete."""
+        pids = self._children.list_task_processes()
+        if find_pipe_readers(pids):
+            problem = "a background process did not finish reading its pipe"
+            hint = "`wait` for it in the script; if it is a server, stop it or start it with </dev/null"
+        elif request.outputs and (name := find_open_output(pids, directory, request.outputs)):
+            problem = f"a background process was still writing the output {name!r}"
+            hint = "end the script with `wait`, or stop that process"
+        else:
+            return None
+        return Reason.of(ReasonCode.LEFTOVERS_KILLED, shorten(f"{problem}; try: {hint}"))
+
+    @property
+    def _remaining_grace_ms(self) -> int:
+        return max(self._link.kill_at_ms - syscalls.boottime_ms(), 0)
+
     def _receive(self, timeout_ms: int | None) -> None:
         """Block until raftd sends a frame, a child exits or the timeout expires."""
         channel = self._link.channel
         if self._children.wait([channel.fileno()], timeout_ms) and not channel.receive():
             self._children.exit()  # raftd has exited
 
-    def _forward_signals(self, pid: int) -> None:
+    def _forward_signals(self, request: RunRequest, pid: int, termination: Termination) -> None:
         """Forward signals to the program's process group, like a terminal, and stop requests to its whole tree."""
         for signum in self._link.consume_signals():
             if signum == signal.SIGKILL:  # its grace period is over
@@ -331,14 +380,11 @@ class ProgramRunner:
             else:
                 syscalls.send_signal((-pid,), signal.Signals(signum))
         if self._link.consume_stop():
-            self._signal_all(signal.SIGTERM)
-            self._signal_all(signal.SIGCONT)  # a suspended process handles SIGTERM only after SIGCONT
+            termination.begin(self._remaining_grace_ms // 2 if request.edition else 0)
+        termination.poll()
 
     def _signal_all(self, signum: signal.Signals) -> None:
-        table = syscalls.process_table()
-        roots = self._children.task_roots(table)
-        # Parents first: a shell that saw its child exit could finish without running its trap.
-        syscalls.send_signal([*roots, *syscalls.descendants_in_order(roots, table)], signum)
+        syscalls.send_signal(self._children.list_task_processes(), signum)
 
 
 class BuildFailed(Exception):
@@ -362,10 +408,9 @@ def _flag_new_files(report: AttemptReport, workdir: Path, inputs: set[str]) -> A
     return report
 
 
-def _describe_killed(names: Mapping[int, str]) -> str:
-    """List killed processes on one line, omitting their arguments, which may contain passwords."""
-    summary = ", ".join(f"{name} (pid {pid})" for pid, name in sorted(names.items()))
-    return summary and shorten(f"killed leftover processes: {summary}")
+def _describe_processes(names: Mapping[int, str]) -> str:
+    """List processes on one line, omitting their arguments, which may contain passwords."""
+    return ", ".join(f"{name} (pid {pid})" for pid, name in sorted(names.items()))
 
 
 def search_path(env: Mapping[bytes, bytes]) -> str:

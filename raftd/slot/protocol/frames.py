@@ -61,6 +61,7 @@ class RunRequest(Frame, tag=1):
         slots: the number of slots that the attempt occupies.
         reported_bytes: larger results are passed through a file.
         leftover_wait_ms: how long a program's descendants may outlive it.
+        pipe_wait_ms: the additional time for those that are reading a closed pipe.
         allows_code: whether the node allows programs or Python functions. If not, no submitter code may run at all.
         gpus, memory_bytes, grace_ms, crashes, stdout, stderr: as in ``Assignment``.
         gpu_variable: the environment variable that exposes ``gpus``.
@@ -91,6 +92,7 @@ class RunRequest(Frame, tag=1):
     slots: int = 1
     reported_bytes: int = 256 * 1024
     leftover_wait_ms: int = 0
+    pipe_wait_ms: int = 0
     allows_code: bool = True
     gpus: tuple[str, ...] = ()
     gpu_variable: str = ""
@@ -137,10 +139,15 @@ class RunRequest(Frame, tag=1):
 
 
 class StopRequest(Frame, tag=2):
-    """Stop this attempt if it is running. Unless it has timed out, it stores no partial files."""
+    """Stop this attempt if it is running. Unless it has timed out, it stores no partial files.
+
+    Attributes:
+        kill_at_ms: the end of its grace period (``syscalls.boottime_ms``).
+    """
 
     token: str
     is_timeout: bool = False
+    kill_at_ms: int = 0
 
 
 class BlobResponse(Frame, tag=3):
@@ -268,6 +275,9 @@ class OutputPipes(Frame, tag=23):
     submitter_id: str
     interpreter: ProcessId
 
+
+WAITING_FOR_PIPE = b"raftd: the program has exited; waiting for the readers of its pipes: "
+"""Starts a slot's note on a program's stderr."""
 
 KILLED_CHILDREN = b"raftd: the grace period is over; killing these child processes: "
 """Starts a line on an exiting interpreter's stderr. It cannot send a frame, since another may be using the socket."""

@@ -186,6 +186,15 @@ class ChildReaper:
         """Return the roots of the task's process trees: all our children except interpreters."""
         return syscalls.children(os.getpid(), table) - self.interpreter_pids
 
+    def list_task_processes(self) -> list[int]:
+        """Return the task's live processes in the order in which to signal them.
+
+        Parents come first: a shell that saw its child exit could finish without running its trap.
+        """
+        table = syscalls.process_table()
+        roots = self.task_roots(table)
+        return [*roots, *syscalls.descendants_in_order(roots, table)]
+
     def has_task_processes(self) -> bool:
         """Return whether ``kill_task_processes`` has any child to kill or reap."""
         spared = self.interpreter_pids | self._unkillable_pids
