@@ -25,10 +25,14 @@ async def reject_old_nodes(directory: ClusterDirectory, record: ClusterRecord) -
     versions = await _fetch_versions(directory, record)
     old = sorted(name for name in versions if version_key(versions[name]) < version_key(MIN_FORMAT_VERSION))
     if old and version_key(await _find_next_version(directory, record)) >= _THIS_MAJOR:
-        install = " --install" if record.options.bundle_key else ""
+        restart = (
+            f"{prog()} cluster restart --install"
+            if record.options.bundle_key
+            else f"{prog()} cluster restart"
+        )
         raise Rejected(
             f"version {__version__} cannot run beside {versions[old[0]]}, which is on {join_names(old)}",
-            f"restart all nodes together: {prog()} cluster restart{install}; or upgrade to 1.3 first",
+            f"restart all nodes together: {restart}; or upgrade to 1.3 first",
         )
 
 
