@@ -69,6 +69,6 @@ def describe(names: Sequence[str]) -> str:
     return f"the upload omits {', '.join(names[:_MAX_LISTED])}{rest}, which git ignores"
 
 
-def format_inputs(names: Sequence[str]) -> str:
-    """Return the command-line options that upload these files."""
-    return " ".join(f"--in {shlex.quote(name.rstrip('/'))}" for name in names[:_MAX_LISTED])
+def format_paths(option: str, names: Sequence[str]) -> str:
+    """Return the command-line arguments that pass each of these files to an option."""
+    return " ".join(f"{option} {shlex.quote(name.rstrip('/'))}" for name in names[:_MAX_LISTED])

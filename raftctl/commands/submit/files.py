@@ -114,7 +114,7 @@ async def attach_files(
         async with show_transfers(options):
             files |= await get_connection(client).uploader.upload(names, project_options)
     if omitted := git_ignored.top_directories(find_omitted(files, submission.inputs, submission.outputs)):
-        hint = git_ignored.format_inputs(omitted)
+        hint = git_ignored.format_paths("--in", omitted)
         notify(options, f"note: {git_ignored.describe(omitted)}; if the task needs that: {hint}")
     return replace(submission, files=files)
 

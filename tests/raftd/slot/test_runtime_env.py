@@ -19,6 +19,7 @@ from raftd import __version__
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.protocol.frames import RunRequest
 from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, CheckpointContext
+from raftd.spec.editions import Edition
 from raftd.spec.file_names import PROJECT, RUNTIME_ENV
 from raftd.spec.reason_messages import describe_reason
 from raftd.spec.task_variables import NOT_IN_BACKUP, RELOADS_VARIABLE, RUNTIME_ENV_VARIABLE
@@ -260,6 +261,19 @@ def test_submitter_credentials_override_attempt_credentials() -> None:
     # The result holds only the variables to add to the submitter's, so it omits the two that the submitter has set.
     env = request.environment({b"SECRET": b"tiger", b"RAFTCTL_ADDRESS": b"other"})
     assert env.keys() == {"RAFTCTL_TOKEN", "RAFTD_TASK_ID", "RAFTD_ATTEMPT", "RAFTD_FENCING_TOKEN"}
+
+
+@pytest.mark.parametrize("edition", Edition)
+async def test_only_tasks_of_the_first_edition_have_their_token_in_a_variable(
+    tmp_path: Path, edition: Edition
+) -> None:
+    task = make_assignment(
+        1, "shell", "sh", "-c", 'echo "$RAFTCTL_TOKEN,$(cat "${RAFTCTL_TOKEN_FILE-/dev/null}")"'
+    )
+    async with ExecutorHarness(tmp_path) as harness:
+        await harness.run(replace(task, edition=edition, access_token="attempt-1"))
+        assert harness.output(1) == (b",attempt-1\n" if edition else b"attempt-1,\n")
+        assert not list(tmp_path.rglob("*.token"))
 
 
 def test_own_modules_ignores_catch_all_objects() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 from raftd.spec import git_ignored
+from raftd.spec.file_names import FILES_GUIDE
 from raftd.tasks.environment import runtime_env
 from raftd.tasks.failure import safe_str
 from raftd.tasks.projects import read_import_hints
@@ -21,13 +22,11 @@ def add_note(error: BaseException) -> bool:
     elif isinstance(cause, OSError):
         in_project = read_import_hints(sys.prefix) is not None
         if found := git_ignored.explain_missing_file(text, names, in_project=in_project):
-            path = found[1][0].rstrip("/")
-            explanation = (
-                found[0],
-                f"git add -f {path}" + (f", or files=client.upload_files({path!r})" if in_project else ""),
-            )
+            problem, missing = found
+            explanation = problem, f"{git_ignored.format_paths('git add -f', missing[:1])}; or {FILES_GUIDE}"
     if explanation is not None:
         # Avoid `add_note`: the class may forbid attribute assignment. A nested call's error may have the note already.
         note, notes = "\ntry: ".join(explanation), vars(error).setdefault("__notes__", [])
-        notes += [] if note in notes else [note]
+        if note not in notes:
+            notes.append(note)
     return explanation is not None
