@@ -592,6 +592,7 @@ class _Pool:
         self._error: BaseException | None = None
         self._closer: threading.Thread | None = None
         self._interrupted = False
+        self._is_terminated = False  # like `Pool.terminate`, do not wait for the calls' threads
         self._client_id = client_id
         self._keepalive_thread: threading.Thread | None = None
         self._stop_keepalive = threading.Event()
@@ -697,6 +698,7 @@ class _Pool:
 
     def cancel_all(self) -> None:
         """Like `shut_down`, but cancel all calls. If none is running, the processes can still exit normally."""
+        self._is_terminated = True
         self.shut_down(cancel_futures=True)
         pending = self._pending.copy()
         if any(
@@ -785,7 +787,13 @@ class _Pool:
         if setup and nodes and not (self._interrupted or isinstance(self._error, ClusterLost)):
             try:
                 connection.thread.run(
-                    stop_interpreters(connection.router, setup.submitter_id, nodes, has_retries=has_retries)
+                    stop_interpreters(
+                        connection.router,
+                        setup.submitter_id,
+                        nodes,
+                        has_retries=has_retries,
+                        waits_for_threads=lambda: not (self._interrupted or self._is_terminated),
+                    )
                 )
             except RaftdError as error:
                 # Processes that cannot be reached exit later. Without setup code, they rarely keep files open.

@@ -78,10 +78,7 @@ class WorkerService(LocalAttemptMixin, CredentialVerifier, _RejectingServices): 
         self._reject_if_restricted()
         if not was_forwarded(context):
             raise self._redirect_error()
-        return pb.StopInterpretersResponse(
-            has_more=self._executor.stop_interpreters(request.submitter_id),
-            killed_children=self._executor.list_killed_children(request.submitter_id),
-        )
+        return self._stop_local_interpreters(request)
 
     def _redirect_error(self) -> NotLeader:
         """Build the error for an RPC that only members serve."""

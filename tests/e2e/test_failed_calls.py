@@ -202,6 +202,19 @@ def test_replaced_interpreter_finishes_the_background_work_of_earlier_calls(clus
     run(cluster, program)
 
 
+def test_shutdown_waits_for_the_threads_of_successful_calls(cluster: ProcessCluster) -> None:
+    program = """
+        def upload():
+            threading.Event().wait(6)  # longer than the grace period
+            Path("saved").touch()
+
+        with Executor() as executor:
+            executor.submit(lambda: threading.Thread(target=upload).start()).result()
+        assert os.path.exists("saved")
+    """
+    run(cluster, program)
+
+
 def test_killing_the_thread_of_an_earlier_call_is_reported(cluster: ProcessCluster) -> None:
     program = """
         with Executor() as executor:

@@ -1,29 +1,50 @@
 """Shutdown of an executor's remote interpreters."""
 
 import asyncio
+import logging
+import math
 import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
+from raftctl.client.process.edition import current_edition
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.router import Router
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.editions import Edition
 
+log = logging.getLogger(__name__)
+
+JOIN_PATIENCE_S = 30.0
+"""How long to wait for threads without saying so, and without a response from their node."""
+
+JOIN_POLL_INTERVAL_S = 0.1
 POLL_INTERVAL_S = 0.02  # short, because it delays every executor's shutdown
 MAX_UNANSWERED_POLLS = 2  # each takes half a second, which a busy node can miss once
 
 
-async def stop_interpreters(router: Router, submitter_id: str, nodes: set[str], *, has_retries: bool) -> None:
+async def stop_interpreters(
+    router: Router,
+    submitter_id: str,
+    nodes: set[str],
+    *,
+    has_retries: bool,
+    waits_for_threads: Callable[[], bool],
+) -> None:
     """Stop an executor's interpreters gracefully.
 
     Args:
         nodes: where its calls finished.
         has_retries: whether failed attempts may have left interpreters on other nodes.
+        waits_for_threads: returns whether to wait, without a limit, for the non-daemon threads that calls have left.
 
     Raises:
         WaitTimedOut: they or their child processes exceeded ``stop_grace_ms``.
         Unavailable: the cluster or one of `nodes` does not respond.
     """
     request = pb.StopInterpretersRequest(submitter_id=submitter_id, nodes=() if has_retries else nodes)
+    request.waits_for_threads = current_edition() is not Edition.V1 and waits_for_threads()
     send_times_s: list[float] = []
 
     async def poll() -> pb.StopInterpretersResponse:
@@ -38,6 +59,11 @@ async def stop_interpreters(router: Router, submitter_id: str, nodes: set[str], 
     response = await poll()
     start_s, unanswered_count = send_times_s[-1], 0
     while response.has_more:
+        if response.is_joining_threads and request.waits_for_threads:
+            if (after_join := await _wait_for_threads(poll, nodes, waits_for_threads)) is None:
+                return
+            response, start_s = after_join, send_times_s[-1]
+            continue
         if response.unresponsive and nodes.isdisjoint(response.unresponsive):
             break
         unanswered_count = unanswered_count + 1 if response.unresponsive else 0
@@ -50,9 +76,33 @@ async def stop_interpreters(router: Router, submitter_id: str, nodes: set[str], 
             _check_children(response)
             raise errors.WaitTimedOut(
                 f"they did not exit within {response.grace_ms} ms",
-                "stop their threads, or increase the nodes' stop_grace_ms",
+                "shorten their threads and exit handlers, or increase the nodes' stop_grace_ms",
             )
     _check_children(response)
+
+
+async def _wait_for_threads(
+    poll: Callable[[], Awaitable[pb.StopInterpretersResponse]],
+    nodes: set[str],
+    keeps_waiting: Callable[[], bool],
+) -> pb.StopInterpretersResponse | None:
+    """Return the first response without threads, or None if `keeps_waiting` turns false. Tolerates short outages."""
+    last_seen_s = time.monotonic()
+    warn_at_s = last_seen_s + JOIN_PATIENCE_S
+    while keeps_waiting():
+        await asyncio.sleep(JOIN_POLL_INTERVAL_S)
+        with suppress(errors.Unavailable):
+            response = await poll()
+            if response.is_joining_threads:
+                last_seen_s = time.monotonic()
+            elif nodes.isdisjoint(response.unresponsive):
+                return response
+        if time.monotonic() >= last_seen_s + JOIN_PATIENCE_S:
+            raise errors.WaitTimedOut("a node stopped responding while their threads were still running")
+        if last_seen_s >= warn_at_s:
+            warn_at_s = math.inf
+            log.warning("the executor's shutdown is waiting for non-daemon threads that its calls started")
+    return None
 
 
 def _check_children(response: pb.StopInterpretersResponse) -> None:

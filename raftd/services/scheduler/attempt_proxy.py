@@ -89,31 +89,31 @@ class AttemptProxyMixin(LocalAttemptMixin, MemberService):
         """Shut down a program's idle interpreters here, and on the requested nodes that are up."""
         member = self._member
         request.submitter_id = ownership.scope_id(request.submitter_id)
-        local = pb.StopInterpretersResponse(
-            has_more=self._executor.stop_interpreters(request.submitter_id),
-            killed_children=self._executor.list_killed_children(request.submitter_id),
-        )
+        local = self._stop_local_interpreters(request)
         if was_forwarded(context):
             return local
         live = {name for name, node in member.state.nodes.items() if node.health is Health.UP}
         names = live.intersection(request.nodes or live) - {member.local.name}
         nodes = {node.name: node for node in map(member.members.node, sorted(names)) if node}
-        remote = await asyncio.gather(
-            *(self._end_remote(node, request.submitter_id) for node in nodes.values())
-        )
+        remote = await asyncio.gather(*(self._end_remote(node, request) for node in nodes.values()))
         replies = {member.local.name: local}
         replies |= {name: reply for name, reply in zip(nodes, remote, strict=True) if reply is not None}
         response = pb.StopInterpretersResponse(has_more=True, grace_ms=member.config.stop_grace_ms)
         for name, reply in replies.items():
+            response.is_joining_threads |= reply.is_joining_threads
             response.killed_children.extend(f"{children} on {name}" for children in reply.killed_children)
         if not any(reply.has_more for reply in replies.values()):
             response.unresponsive.extend(name for name in nodes if name not in replies)
             response.has_more = bool(response.unresponsive)
         return response
 
-    async def _end_remote(self, node: MemberView, submitter_id: str) -> pb.StopInterpretersResponse | None:
+    async def _end_remote(
+        self, node: MemberView, request: pb.StopInterpretersRequest
+    ) -> pb.StopInterpretersResponse | None:
         """Forward the request. Return the node's response, or None if it does not respond."""
-        request = pb.StopInterpretersRequest(submitter_id=submitter_id)
+        request = pb.StopInterpretersRequest(
+            submitter_id=request.submitter_id, waits_for_threads=request.waits_for_threads
+        )
         method, data = SERVICE + "StopInterpreters", request.SerializeToString()
         try:
             with sanitize_errors(node):

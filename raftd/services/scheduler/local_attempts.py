@@ -61,3 +61,11 @@ class LocalAttemptMixin:
         else:
             self._executor.logs.ack(task_id, request.attempt, request.stdout_bytes, request.stderr_bytes)
         return pb.AckOutputResponse()
+
+    def _stop_local_interpreters(self, request: pb.StopInterpretersRequest) -> pb.StopInterpretersResponse:
+        executor, submitter_id = self._executor, request.submitter_id
+        return pb.StopInterpretersResponse(
+            has_more=executor.stop_interpreters(submitter_id, waits_for_threads=request.waits_for_threads),
+            killed_children=executor.list_killed_children(submitter_id),
+            is_joining_threads=executor.is_joining_threads(submitter_id),
+        )

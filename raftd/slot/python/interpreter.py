@@ -24,6 +24,7 @@ from __future__ import annotations
 import _thread
 import atexit
 import gc
+import math
 import os
 import signal
 import sys
@@ -84,6 +85,7 @@ from raftd.slot.system.stdio import (
     stderr_backup,
 )
 from raftd.slot.system.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
+from raftd.spec.editions import Edition
 from raftd.spec.reason_messages import describe_reason
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.task_variables import GLOBALS_VARIABLE, SCHEDULED_AT_VARIABLE
@@ -172,6 +174,7 @@ class Interpreter:
         self._kind: TaskKind | None = None
         self.must_exit = False
         self._exit_grace_s = 0.0
+        self._edition = Edition.V1
         self._children_deadline_s: float | None = None  # see `final_cleanup`
         self._task_count = 0
         self._has_leftovers = False  # whether a failure left work that the exit must not wait for
@@ -190,7 +193,7 @@ class Interpreter:
         if request is None:
             return
         owner = interpreter_owner(request)
-        self._exit_grace_s = request.exit_grace_ms / 1000
+        self._exit_grace_s, self._edition = request.exit_grace_ms / 1000, request.edition
         dump_fd, dump_header = debugging.install_hooks()
         with redirect_to_pipes() as readers:
             self._channel.send(
@@ -270,9 +273,21 @@ class Interpreter:
             self.must_exit = True
             if not self._has_leftovers:  # otherwise we dequeue nothing more, and may be out of descriptors
                 self._queue.detach()
-                wait_s = self._exit_grace_s * interpreter_shutdown.CHILDREN_GRACE_FRACTION
-                self._children_deadline_s = time.monotonic() + wait_s
+                self._start_children_grace()
             self._slot.stop_receiving()
+
+    def _start_children_grace(self) -> None:
+        """Set the deadline for child processes, unless one is still ahead."""
+        now_s = time.monotonic()
+        if self._children_deadline_s is None or self._children_deadline_s <= now_s:
+            self._children_deadline_s = (
+                now_s + self._exit_grace_s * interpreter_shutdown.CHILDREN_GRACE_FRACTION
+            )
+
+    def exit(self) -> None:
+        """Exit like a Python program, after ``serve`` has returned with ``must_exit`` set."""
+        may_join = self._edition is not Edition.V1 and not self._has_leftovers
+        interpreter_shutdown.exit_normally(self._start_children_grace if may_join else None)
 
     def _next_request(self) -> RunRequest | None:
         try:
@@ -425,7 +440,10 @@ class Interpreter:
                 return False
             leftovers.reset()  # this call's threads may finish too
         if threads := leftovers.list_earlier_threads():
-            interpreter_shutdown.join_threads(threads, request.exit_grace_ms / 1000)
+            # A process pool waits for the threads of a process that has reached `max_tasks_per_child`.
+            is_retiring = self._task_count == runtime_env.SETUP.max_tasks and not self._has_leftovers
+            timeout_s = math.inf if is_retiring and request.edition else request.exit_grace_ms / 1000
+            interpreter_shutdown.join_threads(threads, timeout_s)
         return True
 
     def _isolate(self, request: RunRequest, context: TaskContext) -> None:
@@ -678,7 +696,7 @@ def serve(slot_pid: int, interpreter: Interpreter) -> NoReturn:
     try:
         interpreter.serve()
         if interpreter.must_exit:
-            interpreter_shutdown.exit_normally()
+            interpreter.exit()
     except BaseException:  # e.g. from a signal handler that a task left installed
         traceback.print_exc()
     finally:

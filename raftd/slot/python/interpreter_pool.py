@@ -149,6 +149,7 @@ class InterpreterPool:
 
     def _wait_if_exiting(self, process: InterpreterProcess) -> None:
         while process.pid in self._children.deadlines and not self._children.has_exited(process.pid):
+            self._children.request_exit(process.pid)  # its threads must not block the slot
             self._children.wait(())
 
     def start(self, launch: Launch, threads: int) -> InterpreterProcess:
@@ -240,7 +241,7 @@ class InterpreterPool:
             if self._children.has_exited(process.pid):
                 self.remove(process)
             elif now_ms - process.idle_since_ms >= self._keep_alive_ms or is_surplus:
-                self._children.request_exit(process.pid)
+                self._children.request_exit(process.pid, waits_for_threads=not is_surplus)
 
     def timeout_ms(self) -> int | None:
         """Return the time until ``evict_idle`` is next due, or None if no interpreter is idle."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import gc
 import io
@@ -10,6 +11,7 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from operator import attrgetter
 from subprocess import Popen
@@ -24,6 +26,9 @@ HOOK_THREAD = "raftd-exit-hook"
 CHILDREN_GRACE_FRACTION = 0.8
 """Children may run for this part of the grace period. Python needs the rest to finalize objects such as gzip files."""
 
+UNATTENDED_JOIN_S = 600
+"""How long threads may delay the exit while no client is waiting for it. Some never finish."""
+
 _POLL_S = 0.05
 
 _POOL_HELPERS = {
@@ -35,9 +40,16 @@ _POOL_HELPERS = {
 """Where these modules keep the pid of a process that does no work, and exits only after its parent."""
 
 
-def exit_normally() -> None:
-    """Finalize Python and exit. The requester kills this process if that exceeds the grace period."""
+def exit_normally(on_joined: Callable[[], None] | None) -> None:
+    """Finalize Python and exit. The requester kills this process if that exceeds the grace period.
+
+    Args:
+        on_joined: if given, the requester may wait for non-daemon threads, and this is called once they have finished.
+    """
     signal.signal(syscalls.EXIT_SIGNAL, signal.SIG_IGN)
+    threads = set(threading.enumerate()) - {threading.main_thread()}
+    if on_joined is not None and not all(thread.daemon for thread in threads):
+        _announce_joining(on_joined)
     _flush_files()  # flush first, in case a thread or handler hangs
     # Modules are torn down in reverse order, and finalizers in `__main__` still need the others.
     sys.modules["__main__"] = sys.modules.pop("__main__")
@@ -45,8 +57,29 @@ def exit_normally() -> None:
     ctypes.pythonapi.Py_Exit(0)
 
 
+def _announce_joining(on_joined: Callable[[], None]) -> None:
+    """Make ``syscalls.is_joining_threads`` true until Python has joined the threads, or nobody is waiting any more."""
+    name = syscalls.process_name(os.getpid())
+
+    def finish() -> None:
+        signal.signal(syscalls.EXIT_SIGNAL, signal.SIG_IGN)
+        signal.alarm(0)
+        syscalls.set_process_name(name)
+        on_joined()
+
+    def give_up(*_: object) -> None:
+        signal.signal(syscalls.EXIT_SIGNAL, signal.SIG_IGN)
+        syscalls.set_process_name(name)
+
+    atexit.register(finish)  # the first handler to run
+    signal.signal(signal.SIGALRM, give_up)
+    signal.signal(syscalls.EXIT_SIGNAL, lambda *_: signal.alarm(UNATTENDED_JOIN_S))
+    signal.alarm(UNATTENDED_JOIN_S)
+    syscalls.set_process_name(syscalls.JOINING_NAME)
+
+
 def wait_for_threads(threads: list[threading.Thread], timeout_s: float) -> None:
-    """Let thread pools drain their queues and wait for these threads, as Python does at exit, but not forever."""
+    """Let thread pools drain their queues and wait for these threads, as Python does at exit, but with a timeout."""
     deadline_s = time.monotonic() + timeout_s
     # `concurrent.futures` registers these hooks. Each blocks until its pools have finished.
     hooks = [
@@ -56,7 +89,7 @@ def wait_for_threads(threads: list[threading.Thread], timeout_s: float) -> None:
     for hook in hooks:
         hook.start()
     for thread in (*threads, *hooks):
-        thread.join(max(deadline_s - time.monotonic(), 0))
+        thread.join(min(max(deadline_s - time.monotonic(), 0), threading.TIMEOUT_MAX))
 
 
 def join_threads(threads: list[threading.Thread], timeout_s: float) -> None:

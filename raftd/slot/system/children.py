@@ -52,6 +52,7 @@ class ChildReaper:
         self._counts_orphans = True  # False if orphans may come from a dead interpreter
         self._supervisor_pid = supervisor_pid
         self._pid = os.getpid()
+        self._unhurried_pids: set[int] = set()  # exiting interpreters that may join their threads first
         self._statuses: dict[int, int] = {}  # wait statuses of interpreters and awaited children
         self._unkillable_pids: set[int] = set()  # other users' processes, which we cannot kill
         self._leftover_pids: set[int] = set()  # the children that `has_task_processes` last found
@@ -107,7 +108,10 @@ class ChildReaper:
         if not syscalls.LINUX:
             timeout_ms = _PARENT_POLL_MS if timeout_ms is None else min(timeout_ms, _PARENT_POLL_MS)
         if self.deadlines:
-            syscalls.send_signal(self.deadlines, syscalls.EXIT_SIGNAL)
+            joining = set(filter(syscalls.is_joining_threads, self.deadlines))
+            syscalls.send_signal(self.deadlines.keys() - joining, syscalls.EXIT_SIGNAL)
+            for pid in joining & self._unhurried_pids:
+                self.deadlines[pid] = syscalls.boottime_ms() + self.exit_grace_ms
             timeout_ms = _EXIT_POLL_MS if timeout_ms is None else min(timeout_ms, _EXIT_POLL_MS)
         readable = [fd for fd, _ in poll.poll(timeout_ms)]
         if self._wakeup_reader in readable:
@@ -127,9 +131,16 @@ class ChildReaper:
             self._exit_if_orphaned()
         return readable
 
-    def request_exit(self, pid: int) -> None:
-        """Start an idle interpreter's graceful shutdown without waiting for it. Idempotent."""
-        self.submitter_fds.pop(pid, None)
+    def request_exit(self, pid: int, *, waits_for_threads: bool = False) -> None:
+        """Start an idle interpreter's graceful shutdown without waiting for it. Idempotent.
+
+        With ``waits_for_threads``, the grace period begins after its threads have finished, or at a request without it.
+        """
+        if not waits_for_threads:
+            self.submitter_fds.pop(pid, None)
+            self._unhurried_pids.discard(pid)
+        elif pid not in self.deadlines:
+            self._unhurried_pids.add(pid)
         if pid not in self._statuses:
             self.deadlines.setdefault(pid, syscalls.boottime_ms() + self.exit_grace_ms)
 
@@ -177,6 +188,7 @@ class ChildReaper:
         """Kill a child and its process group, and reap the child."""
         self.submitter_fds.pop(pid, None)
         self.deadlines.pop(pid, None)
+        self._unhurried_pids.discard(pid)
         self.interpreter_pids.discard(pid)
         if self._statuses.pop(pid, None) is None and _is_child(pid):
             syscalls.send_signal((-pid, pid), signal.SIGKILL)

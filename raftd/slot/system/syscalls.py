@@ -536,15 +536,35 @@ STOP_SIGNAL = signal.SIGUSR2
 """Tells a slot to send SIGTERM to its attempt. The slot acknowledges it, so it must differ from an external SIGTERM."""
 
 EXIT_SIGNAL = getattr(signal, "SIGRTMAX", signal.SIGIO)
-"""Tells an idle interpreter to exit. Senders repeat it, because Python can miss a signal just before a system call."""
+"""Tells an idle interpreter to exit. Senders repeat it, because Python can miss a signal just before a system call.
+
+To one that `is_joining_threads`, it means instead that a client is still waiting.
+"""
 
 
-def stop_interpreters(processes: Sequence[ProcessId], grace_ms: int) -> None:
-    """Shut down idle interpreters and wait for them, killing any that exceed ``grace_ms``."""
+JOINING_NAME = "raftd-joining"
+"""An exiting interpreter's process name while it waits for non-daemon threads."""
+
+JOINING_POLL_S = 0.05
+
+
+def is_joining_threads(pid: int) -> bool:
+    """Return whether an exiting interpreter is waiting for its threads. Always False without /proc."""
+    return process_name(pid) == JOINING_NAME
+
+
+def stop_interpreters(processes: Sequence[ProcessId], grace_ms: int, waits_for_threads: bool = False) -> None:
+    """Shut down idle interpreters and wait for them, killing any that exceed ``grace_ms``.
+
+    With ``waits_for_threads``, the grace period restarts for as long as any of them `is_joining_threads`.
+    """
     deadline_ms = boottime_ms() + grace_ms
-    while boottime_ms() < deadline_ms and (pids := [proc[0] for proc in processes if is_running(proc)]):
-        send_signal(pids, EXIT_SIGNAL)
-        time.sleep(EXIT_POLL_S)
+    while boottime_ms() < deadline_ms and (pids := {proc[0] for proc in processes if is_running(proc)}):
+        joining = set(filter(is_joining_threads, pids))
+        send_signal(pids - joining, EXIT_SIGNAL)
+        time.sleep(JOINING_POLL_S if joining else EXIT_POLL_S)
+        if joining and waits_for_threads:
+            deadline_ms = boottime_ms() + grace_ms
     for process in processes:
         _kill_tree(process)
 

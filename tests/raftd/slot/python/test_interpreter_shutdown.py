@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from raftd.slot.python.interpreter_pool import MAX_IDLE
-from raftd.slot.system.syscalls import ProcessId, is_running, process_id
+from raftd.slot.system.syscalls import ProcessId, boottime_ms, is_running, process_id
+from raftd.spec.editions import Edition
 from tests.raftd.executor.fakes import WAIT_S
 from tests.raftd.slot.small_node import GETPID_TASK, SmallNode, as_function, as_program
 from tests.support.waiting import eventually
@@ -36,6 +37,16 @@ import atexit, time
 # Exit handlers run in reverse order.
 atexit.register(time.sleep, 600)
 atexit.register(open, {path!r}, "w")
+"""
+LEAVE_THREAD = """
+import os, threading, time
+
+def finish():
+    while not os.path.exists({path!r}):
+        time.sleep(0.01)
+    os.unlink({path!r})
+
+threading.Thread(target=finish).start()
 """
 
 
@@ -124,3 +135,30 @@ async def test_exiting_interpreter_gets_no_new_attempt(tmp_path: Path) -> None:
         await eventually(exit_started.exists, WAIT_S, "the first exit handler")
 
         assert await node.run_task(GETPID_TASK, submitter_id="a") != exiting_pid
+
+
+async def start_joining(node: SmallNode, gate: Path) -> ProcessId:
+    """Leave a thread that deletes `gate` once it exists. Return the idle interpreter."""
+    overrides = {"submitter_id": "a", "edition": Edition.V2}
+    await node.run_task(as_function(LEAVE_THREAD.format(path=str(gate))), **overrides)
+    return process_id(await node.run_task(GETPID_TASK, **overrides))
+
+
+async def test_shutdown_waits_for_threads_beyond_the_grace_period(tmp_path: Path) -> None:
+    gate, grace_ms = tmp_path / "gate", 1_000
+    async with SmallNode(tmp_path, stop_grace_ms=grace_ms) as node:
+        interpreter = await start_joining(node, gate)
+        node.executor.stop_interpreters("a", waits_for_threads=True)
+        await eventually(lambda: node.executor.is_joining_threads("a"), WAIT_S, "the exit to begin")
+
+        late_ms = boottime_ms() + 2 * grace_ms
+        await eventually(lambda: boottime_ms() > late_ms, WAIT_S, "the grace period to pass")
+        assert node.executor.stop_interpreters("a", waits_for_threads=True)
+        gate.touch()
+        await eventually(lambda: not is_running(interpreter), WAIT_S, "the interpreter to exit")
+        assert not gate.exists()
+
+
+async def test_terminated_interpreter_does_not_wait_for_threads(tmp_path: Path) -> None:
+    async with SmallNode(tmp_path, stop_grace_ms=200) as node:
+        await stop_on_request(node, await start_joining(node, tmp_path / "gate"))
