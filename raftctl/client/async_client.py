@@ -229,7 +229,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         try:
             valid = (item for position, item in enumerate(submissions) if position not in invalid)
             for item, message in zip(valid, messages, strict=True):
-                await self._add_content_digest(message, item, message.request_id)
+                await self._describe_files(message, item, message.request_id)
             if blobs:
                 await connection.blobs.store(blobs)
             outcomes = await connection.driver.submit(messages, timeout_s)
@@ -259,7 +259,8 @@ class AsyncClient(AsyncCaller, FileTransfers):
                 break
         return outcomes
 
-    async def _add_content_digest(self, message: pb.Submission, item: Submission, request_id: str) -> None:
+    async def _describe_files(self, message: pb.Submission, item: Submission, request_id: str) -> None:
+        self._connection.uploader.metadata.add_to(message, item)
         message.content_digest = await digest_content(
             self._connection.blobs, request_id, item.env, item.files
         )
@@ -276,7 +277,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         self._connection.blobs.invalidate(blobs)  # they may be lost, and a graph is too large to resend
         try:
             for item, message in zip(submissions, messages.values(), strict=True):
-                await self._add_content_digest(message, item, request.graph.request_id)
+                await self._describe_files(message, item, request.graph.request_id)
             await self._connection.blobs.store(blobs)
         except errors.Unavailable as failure:
             raise await self._sender.explain(failure) from failure
@@ -343,6 +344,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         overrides = pb.RetryItem(
             memory_mib=memory_mib, files=files, run_timeout_ms=run_timeout_ms, fresh=fresh, resume=resume
         )
+        overrides.file_stats = self._connection.uploader.metadata.join(files or {})
         replies = await self._retry(request_ids, overrides)
         for reply in replies:
             if reply.error is not None and not missing_ok:

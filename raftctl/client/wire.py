@@ -86,6 +86,8 @@ _SUBMISSION = ProtoMapper(
         "parent_id",
         "parent_attempt",
         "edition",
+        "file_stats",
+        "output_dirs",
         *(f"{name}_ms" for name in _DURATIONS),
     ],
 )

@@ -37,6 +37,8 @@ class AttemptStats(Struct, frozen=True, gc=False, array_like=True):
             project.
         storing_ms: how long it took to pack and store its output files.
         partial_files_error: why some or all of a failed attempt's output files were not stored.
+        input_digests: (name, digest) of a program's output files as they arrived in an input directory, so that a
+            download can tell whether the user's copy has changed.
     """
 
     exit_status: int | None = None
@@ -48,6 +50,7 @@ class AttemptStats(Struct, frozen=True, gc=False, array_like=True):
     staging_ms: int | None = None
     storing_ms: int | None = None
     partial_files_error: str = ""
+    input_digests: tuple[tuple[str, str], ...] = ()
 
     @property
     def may_have_output(self) -> bool:

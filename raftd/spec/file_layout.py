@@ -6,7 +6,8 @@ import struct
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from raftd.spec.encoding import Record
+from msgspec import Struct
+
 from raftd.spec.file_names import input_files
 
 PATH_ID_BYTES = 6
@@ -58,7 +59,7 @@ def split_stats(files: Iterable[tuple[str, str]], joined: bytes) -> dict[str, by
     return {name: stat for name, stat in pairs if stat != _UNKNOWN}
 
 
-class ArchiveSearch(Record):
+class ArchiveSearch(Struct, frozen=True):
     """An upstream archive, of which a task receives only the entries that match a pattern.
 
     Attributes:
@@ -76,7 +77,7 @@ class ArchiveSearch(Record):
     is_required: bool = False
 
 
-class FileLayout(Record):
+class FileLayout(Struct, frozen=True):
     """How to set up an attempt's directory.
 
     Attributes:

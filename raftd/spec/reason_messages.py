@@ -62,6 +62,12 @@ _CLAUSES: Mapping[str, list[str]] = {
             "files); let each task return its own directory, such as out/SAMPLE, and select 'out/*'"
         )
     ],
+    ReasonCode.INPUT_NAMES_COLLIDE: [
+        (
+            "several inputs are named {file!r}, so they would move into subdirectories, unlike {name!r}, which also "
+            "matches {pattern!r}; select them with separate patterns, or all by array index: 'JOB:*/{pattern}'"
+        )
+    ],
     ReasonCode.INPUT_LOST: [
         (
             "output file {file!r} of {source} is lost; resubmit that task and use the new id, "

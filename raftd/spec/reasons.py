@@ -97,6 +97,7 @@ class ReasonCode(StrEnum):
     OUTPUTS_NOT_STORED = auto()
     NO_DISK_SPACE = auto()
     WORKER_TIME_LIMIT = auto()
+    INPUT_NAMES_COLLIDE = auto()
 
 
 PROCESS_CRASH_CODES = (ReasonCode.PROCESS_DIED, ReasonCode.OUT_OF_MEMORY)

@@ -98,7 +98,10 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED | Step.API: ["client"],
         Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED: ["payload", "delay_ms", "complete_output"],
         Step.LOG | Step.STORAGE | Step.PACKED | Step.CLIENT: ["schedule_id", "scheduled_wall_ms", "paused"],
-        Step.LOG | Step.STORAGE | Step.PACKED: ["submitter_id", "shell", "payload_ref", "received", "edition"],
+        Step.LOG | Step.STORAGE | Step.PACKED: [
+            "submitter_id", "shell", "payload_ref", "received", "edition", "output_dirs", "received_details",
+            "file_stats",  # clients get those of the task's own files
+        ],
     },
     Task: {
         Step.STORAGE | Step.PACKED | Step.CLIENT: [
@@ -126,6 +129,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
             "exit_status", "usage", "stdout_bytes", "stderr_bytes", "undeclared_files_deleted",
             "staging_ms", "storing_ms", "partial_files_error",
         ],
+        Step.STORAGE | Step.PACKED | Step.API | Step.SDK: ["input_digests"],
         Step.STORAGE | Step.PACKED: ["killed_after_grace"],
     },
     model.Checkpoint: {
@@ -154,7 +158,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
     },
     model.PendingRetry: {
         Step.STORAGE: [
-            "request_id", "job_id", "owner", "memory_mib", "worklist", "files", "run_timeout_ms", "fresh",
+            "request_id", "job_id", "owner", "memory_mib", "worklist", "files", "run_timeout_ms", "fresh", "file_stats",
         ],
     },
     model.Node: {

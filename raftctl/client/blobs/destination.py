@@ -89,7 +89,7 @@ class Destination:
         root, *outputs = (from_utf8(fill(text, index, values)) for text in (into, *submission.outputs))
         if index is None:
             root = root.replace("{}", f"t{parse_id(task_id)}")  # only the number comes from the cluster
-        return cls(task_id, Path(root), outputs=outputs)
+        return cls(task_id, Path(root), outputs=list(filter(None, outputs)))
 
     def resolve_path(self, name: str) -> Path | None:
         """Return the local path for an output file or directory, or None if it was not requested.

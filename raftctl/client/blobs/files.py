@@ -8,10 +8,10 @@ import os
 import stat
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -19,9 +19,11 @@ from raftctl.base.arguments import validate_methods
 from raftctl.base.git_ignore import Listing
 from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.client import wire
+from raftctl.client.blobs.conflicts import ConflictGuard, conflict_error
 from raftctl.client.blobs.destination import Destination
-from raftctl.client.blobs.inputs import input_name, resolve_inputs
+from raftctl.client.blobs.inputs import input_name, is_renamed, resolve_inputs
 from raftctl.client.blobs.keepalive import BlobKeepalive
+from raftctl.client.blobs.metadata import UploadMetadata, read_stat
 from raftctl.client.blobs.progress import track, track_batch
 from raftctl.client.blobs.projects import list_project_files, options_entry, select_optional
 from raftctl.client.blobs.read_ahead import ReadAhead, write_order
@@ -36,9 +38,11 @@ from raftd.base.durability import sync_file_systems
 from raftd.base.paths import exists, is_file
 from raftd.base.replacing import replacing
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.file_layout import FileStat
 from raftd.spec.file_names import PROJECT, RUNTIME_ENV, without_index
 from raftd.spec.input_files import check_file_limits
 from raftd.tasks.files import (
+    INPUT_DIGEST_HEADER,
     TASK_DIR,
     archive_entries,
     expand_pattern,
@@ -46,6 +50,9 @@ from raftd.tasks.files import (
     unpack_to,
 )
 from raftd.tasks.projects import ProjectOptions
+
+if TYPE_CHECKING:
+    from tarfile import TarInfo
 
 _DEFAULT_OPTIONS = ProjectOptions()
 
@@ -77,7 +84,8 @@ class FileTransfers(ABC):
         such as ``data/a.csv``. Others keep only their base name: ``/tmp/b.csv`` becomes ``b.csv``, which the
         command must then use.
 
-        The cluster retains the files at least until this client submits a task that uses them, or is closed.
+        The cluster retains the files at least until this client submits a task that uses them, or is closed. Single
+        files keep their modes and mtimes only in this client's submissions, and under these names.
 
         Args:
             paths: files, directories (uploaded recursively) and glob patterns such as ``*.csv``.
@@ -122,7 +130,8 @@ class FileTransfers(ABC):
     ) -> list[Path]:
         """Download a task's output files and return their paths. Existing files are overwritten.
 
-        The files are synced to disk before this method returns.
+        If an input file has changed here since its upload, or a partial file differs from the existing one, both
+        versions are kept: the task's gets its id as a suffix. The files are synced to disk before this method returns.
 
         Args:
             task: a successful task, as a `Selector`. A name must be one of yours.
@@ -135,13 +144,18 @@ class FileTransfers(ABC):
             DataLost: a file is no longer stored on any node.
             DataLost: a file does not match the size and digest recorded in `task`.
             DataLost: the cluster was restored from a backup that omitted the files.
+            Rejected: both versions of a file were kept. The other files have been written.
             OSError: a file cannot be written.
         """
         task = await self._task_record(task, own_names=True)
         if partial:
             task = with_partial_files(task)
+        guard = ConflictGuard(task, Path(directory))
         async with ReadAhead(self._store, task) as downloads:
-            return await download_outputs(downloads, task, Destination(task.task_id, Path(directory)))
+            paths = await download_outputs(downloads, task, Destination(task.task_id, Path(directory)), guard)
+        if guard.conflicts:
+            raise conflict_error(guard.conflicts)
+        return paths
 
 
 def check_input_limits(names: Iterable[str], array: ArrayRange | None) -> None:
@@ -155,6 +169,7 @@ class Uploader:
     def __init__(self, store: BlobStore, keepalive: BlobKeepalive) -> None:
         self._store = store
         self._keepalive = keepalive
+        self.metadata = UploadMetadata()
 
     async def upload(
         self, files: Mapping[str, Path], options: ProjectOptions = _DEFAULT_OPTIONS
@@ -184,6 +199,9 @@ class Uploader:
 
         with track("listing the input files"):
             scans = [await asyncio.to_thread(_scan_input, name, path, options) for name, path in sources]
+            stats = await asyncio.to_thread(
+                lambda: {source: _read_stat(*source, options) for source in sources}
+            )
         for (_, path), (_, size_bytes) in zip(sources, scans, strict=True):
             await self._store.check_capacity(size_bytes, str(path))
         with track_batch("uploading", [size_bytes for _, size_bytes in scans], done_sizes):
@@ -193,7 +211,11 @@ class Uploader:
                     upload = group.create_task(put(name, path, listing, size_bytes))
                     # A callback also runs if the task is cancelled before it starts.
                     upload.add_done_callback(partial(release, size_bytes))
-        return {name: digests[without_index(name), path] for name, path in files.items()}
+        uploads = {name: digests[without_index(name), path] for name, path in files.items()}
+        self.metadata.record(
+            {(name, uploads[name]): stats[without_index(name), path] for name, path in files.items()}
+        )
+        return uploads
 
     async def _put_archive(
         self, name: str, entries: Mapping[str, Path], label: str, size_bytes: int
@@ -214,6 +236,12 @@ def _scan_input(name: str, path: Path, options: ProjectOptions) -> tuple[Listing
         listing = Listing(archive_entries(path, name) if name.endswith("/") else {name: path}, [])
     _reject_join_files(listing.files.values())
     return listing, sum(entry.stat().st_size for entry in listing.files.values())
+
+
+def _read_stat(name: str, path: Path, options: ProjectOptions) -> FileStat:
+    if name == PROJECT and options.script:  # the directory that its names are relative to
+        path = Path() if not is_renamed(path) else path.parent
+    return read_stat(path, is_directory=name.endswith("/"))
 
 
 def with_partial_files(task: Task) -> Task:
@@ -239,6 +267,7 @@ async def download_outputs(
     downloads: ReadAhead,
     task: Task,
     destination: Destination,
+    guard: ConflictGuard,
     check: Callable[[str], None] | None = None,
     unchanged: Container[str] = (),
 ) -> list[Path]:
@@ -266,10 +295,10 @@ async def download_outputs(
     for name in (name for name in write_order(task) if name in targets and name not in unchanged):
         with task_error_context(task.task_id):
             async with downloads.take(task.output_files[name]) as data:
-                await _write_output(downloads.store, task, name, data, targets[name], prepare)
+                await _write_output(downloads.store, task, name, data, targets[name], prepare, guard)
     if not destination.defer_sync:
         await asyncio.to_thread(sync_file_systems, destination.written_dirs)
-    return list(targets.values())
+    return [guard.conflicts.get(path, path) for path in targets.values()]
 
 
 async def _write_output(
@@ -279,25 +308,40 @@ async def _write_output(
     data: bytes | None,
     target: Path,
     prepare: Callable[[str], Path | None],
+    guard: ConflictGuard,
 ) -> None:
     ref = task.output_files[name]
     await asyncio.to_thread(os.makedirs, target if name == TASK_DIR else target.parent, exist_ok=True)
     if not name.endswith("/"):
-        # All files are synced together, after the last one.
-        with replacing(target, mode=ref.mode, modified_ns=ref.modified_ns, durable=False) as file:
+        install = partial(guard.install, mode=ref.mode, uploaded_digest=guard.find_uploaded_digest(name))
+        with ExitStack() as stack:
+            # All files are synced together, after the last one.
+            file = stack.enter_context(
+                replacing(target, mode=ref.mode, modified_ns=ref.modified_ns, durable=False, install=install)
+            )
             if data is None:
                 await store.receive(ref, file, name)
             else:
                 file.write(data)
+            await asyncio.to_thread(stack.pop_all().close)  # the guard may hash a large file
         return
+    prefix, label = name.removeprefix(TASK_DIR), f"directory {name!r} of {task.task_id}"
+
+    def install_entry(entry: TarInfo, temp_path: Path, path: Path) -> None:
+        digest = guard.find_uploaded_digest(
+            prefix + entry.name, entry.pax_headers.get(INPUT_DIGEST_HEADER, "")
+        )
+        guard.install(temp_path, path, mode=entry.mode, uploaded_digest=digest)
+
     with open_temp_file(name) if data is None else io.BytesIO(data) as archive:
         if data is None:
             with temp_dir_errors(name):
                 await store.receive(ref, archive, name)
                 archive.flush()
-        prefix, label = name.removeprefix(TASK_DIR), f"directory {name!r} of {task.task_id}"
         with track(f"unpacking {name}", ref.size_bytes, archive.tell):
-            await asyncio.to_thread(unpack_to, archive, lambda entry: prepare(prefix + entry), label)
+            await asyncio.to_thread(
+                unpack_to, archive, lambda entry: prepare(prefix + entry), label, install=install_entry
+            )
 
 
 @contextmanager

@@ -164,7 +164,8 @@ def _check_file_options(submission: Submission, local: LocalFiles) -> None:
             f"{submission.kind} is a file, not a task kind; --in takes one file or a quoted glob",
             "--in '*.csv', with quotes",
         )
-    for pattern in chain.from_iterable(_expand_template(text, submission) for text in submission.outputs):
+    patterns = chain.from_iterable(_expand_template(text, submission) for text in submission.outputs)
+    for pattern in filter(None, patterns):
         check_pattern(pattern)
     if local.stdin and local.stdin != "-":
         Path(local.stdin).stat()  # raises if it is missing

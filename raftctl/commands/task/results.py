@@ -20,6 +20,7 @@ from raftctl.cli import interrupts, output
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.conflicts import conflict_error
 from raftctl.client.blobs.files import with_partial_files
 from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.calls.maps.named_map import find_map_marker
@@ -279,6 +280,9 @@ async def save_outputs(
         ]
         all_paths = [path for paths in files.values() for path in paths]
         output.emit(options, output.unwrap_single(documents), all_paths, downloader.format_summary)
+        if downloader.conflicts:
+            error = conflict_error(downloader.conflicts)
+            raise TaskFailed(error.message, error.hint) if incomplete else error
     if with_partial:
         warn_missing_files(tasks)
     else:

@@ -17,10 +17,12 @@ from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.transfers import show_transfers
+from raftctl.client.blobs.conflicts import ConflictGuard, conflict_error
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.files import download_outputs, is_unchanged
 from raftctl.client.blobs.progress import track, track_batch
 from raftctl.client.blobs.read_ahead import ReadAhead
+from raftctl.client.calls.requests import is_generated_id
 from raftctl.client.models import Task, TaskState
 from raftctl.client.submission import Submission, get_array
 from raftctl.errors import CliError, format_error
@@ -54,6 +56,7 @@ class Downloader:
 
     Attributes:
         unchanged: by task id, the names and paths of the files that `skip_unchanged` found.
+        conflicts: see `ConflictGuard`.
     """
 
     def __init__(self, options: GlobalOptions, into: str, submission: Submission | None) -> None:
@@ -63,6 +66,8 @@ class Downloader:
         array = get_array(submission) if submission and into else None
         self._indexes = frozenset(array.indexes if array else [None])
         self.unchanged = defaultdict[str, dict[str, Path]](dict)
+        self.conflicts: dict[Path, Path] = {}
+        self._may_repeat = submission is None or not is_generated_id(submission.request_id)
         self._writers: dict[Path, str] = {}
         self._written_dirs: set[Path] = set()
         self._saved_tasks: list[Task] = []
@@ -105,10 +110,19 @@ class Downloader:
         done_sizes: list[int] = []
         with track_batch("checking", sizes, done_sizes):
             for task, name, path in candidates:
-                if await asyncio.to_thread(is_unchanged, path, ref := task.output_files[name]):
+                ref = task.output_files[name]
+                if await asyncio.to_thread(is_unchanged, path, ref) and not self._may_conflict(
+                    task, name, path
+                ):
                     self.unchanged[task.task_id][name] = path
                 done_sizes.append(ref.size_bytes)
         return list(map(self._without_unchanged, tasks))
+
+    def _may_conflict(self, task: Task, name: str, path: Path) -> bool:
+        """Return whether an uploaded file may have got an output's contents from another task."""
+        guard = ConflictGuard(task, self._resolve_destination(task).directory)
+        has_same_time = path.stat().st_mtime_ns == task.output_files[name].modified_ns
+        return not has_same_time and bool(guard.find_uploaded_digest(name))
 
     def _without_unchanged(self, task: Task) -> Task:
         unchanged = self.unchanged[task.task_id]
@@ -121,7 +135,11 @@ class Downloader:
         destination = self._resolve_destination(task)
         claim = partial(self._claim_path, task, destination.directory)
         destination.defer_sync = True
-        paths = await download_outputs(downloads, task, destination, claim, self.unchanged[task.task_id])
+        guard = ConflictGuard(task, destination.directory, may_repeat=self._may_repeat)
+        paths = await download_outputs(
+            downloads, task, destination, guard, claim, self.unchanged[task.task_id]
+        )
+        self.conflicts |= guard.conflicts
         self._written_dirs |= destination.written_dirs
         if skipped := destination.skipped:
             raise CliError(f"{task.task_id} returned {sanitize(min(skipped))}, which matches no --out")
@@ -179,13 +197,15 @@ class Downloader:
             ) from error
 
     async def finish(self) -> None:
-        """Sync the files and print a summary. Raises CliError if that or any `fetch` failed."""
+        """Sync the files and print a summary. Raises if that or any `fetch` failed, or after a conflict."""
         await self.sync()
         if self._saved_tasks:
             output.notify(self._options, self.format_summary())
         if task_id := self._deleted_files_task_id:
             text = f"the new files of {task_id} were deleted with its temporary directory"
             output.notify(self._options, f"note: {text}; to keep them, rerun it with --out NAME")
+        if self.conflicts:
+            raise conflict_error(self.conflicts)
         if self._failures:
             first, tasks = self._failures[0], pluralize(len(self._failures), "task")
             raise CliError(f"files of {tasks} were not written: {first.message}", first.hint)

@@ -210,6 +210,10 @@ def vacate_command(report: AttemptFinished) -> Vacate:
     stats = report.stats
     if stats.partial_files_error:
         stats = replace(stats, partial_files_error=stats.partial_files_error[:MAX_REASON_CHARS])
+    if stats.input_digests:  # a task can forge them
+        names = dict(report.output_files)
+        digests = {name: digest[:64] for name, digest in stats.input_digests if name in names}
+        stats = replace(stats, input_digests=tuple(digests.items()))
     return Vacate(
         task_id=report.task_id,
         attempt=report.attempt,
@@ -231,5 +235,5 @@ def vacate_bytes(command: Vacate) -> int:
     reason = encoded_bytes(command.reason) if command.reason else 0
     if command.stats.partial_files_error:
         reason += 4 * MAX_REASON_CHARS
-    files = sum(80 + 4 * len(name) for name, _ in command.output_files)
+    files = sum(80 + 4 * len(name) for name, _ in (*command.output_files, *command.stats.input_digests))
     return 256 + reason + result + files + sum(4 * len(name) for name in command.blob_locations)

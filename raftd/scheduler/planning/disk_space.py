@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from raftd.scheduler.rules.upstream_files import input_files
+from raftd.scheduler.rules.received_files import input_files
 from raftd.scheduler.state.attach import AttemptFinished, DiskSpace
 from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.model import AttemptOutcome, BlobRecord, Health, Task

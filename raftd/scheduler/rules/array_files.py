@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
 
 from msgspec.structs import replace
 
@@ -10,6 +11,7 @@ from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.rule_formats import Rule
 from raftd.spec.encoding import encoded_bytes
+from raftd.spec.file_layout import join_stats, split_stats
 from raftd.spec.input_files import File, group_files
 
 
@@ -23,7 +25,8 @@ class ArraySpecs:
     def __init__(self, state: State, spec: TaskSpec) -> None:
         is_grouped = state.follows(Rule.ARRAY_TASKS_LIST_ONLY_THEIR_FILES)
         shared, self.own_files = group_files(spec.files) if is_grouped else (spec.files, {})
-        self._shared = replace(spec, files=tuple(shared)) if self.own_files else spec
+        self._stats = _split_stats(spec) if self.own_files else {}
+        self._shared = self._replace_files(spec, tuple(shared)) if self.own_files else spec
 
     def at(self, index: int) -> TaskSpec:
         """Return the spec of the task with this array index."""
@@ -35,4 +38,12 @@ class ArraySpecs:
 
     def _with_files(self, files: Sequence[File]) -> TaskSpec:
         shared = self._shared
-        return replace(shared, files=tuple(sorted((*shared.files, *files)))) if files else shared
+        return self._replace_files(shared, tuple(sorted((*shared.files, *files)))) if files else shared
+
+    def _replace_files(self, spec: TaskSpec, files: tuple[File, ...]) -> TaskSpec:
+        return replace(spec, files=files, file_stats=join_stats(files, self._stats) if self._stats else b"")
+
+
+@lru_cache(maxsize=1)  # a large array needs them whenever it creates a task
+def _split_stats(spec: TaskSpec) -> Mapping[str, bytes]:
+    return split_stats(spec.files, spec.file_stats)

@@ -40,7 +40,13 @@ _UINT32 = range(1 << 32)
 
 def guard_spec(spec: TaskSpec) -> Rejection | None:
     """Check that a spec can be indexed, placed and sent to executors and clients."""
-    if spec.received or spec.schedule_id is not None or spec.scheduled_wall_ms or spec.paused:
+    if (
+        spec.received
+        or spec.received_details
+        or spec.schedule_id is not None
+        or spec.scheduled_wall_ms
+        or spec.paused
+    ):
         return Rejection("invalid_request", "schedule, pause and received-file fields are read-only")
     if spec.retries not in _UINT32 or spec.grace_ms not in _UINT32:
         return Rejection("invalid_request", "retries and the grace period must be unsigned 32-bit integers")

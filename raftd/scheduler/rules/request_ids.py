@@ -75,6 +75,8 @@ def normalize_spec(spec: TaskSpec) -> TaskSpec:
     """
     if spec.submitter_id or spec.shell or spec.edition:
         spec = replace(spec, submitter_id="", shell="", edition=Edition.V1)
+    if spec.file_stats or spec.output_dirs:  # a checkout or the first download may have changed them
+        spec = replace(spec, file_stats=b"", output_dirs=())
     if RUNTIME_ENV_VARIABLE not in dict(spec.env):
         return spec
     env = tuple([item for item in spec.env if item[0] != RUNTIME_ENV_VARIABLE])

@@ -18,6 +18,7 @@ from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.rule_formats import Rule
 from raftd.scheduler.state.tables import TaskSummary
+from raftd.spec.file_layout import join_stats, split_stats
 from raftd.spec.file_names import files_for, is_upload, without_index
 from raftd.spec.input_files import group_files
 from raftd.spec.limits import MAX_DURATION_MS
@@ -36,6 +37,7 @@ class Overrides:
     files: _Files = ()
     run_timeout_ms: int | None = None
     fresh: bool = False
+    file_stats: bytes = b""
 
     def apply(self, spec: TaskSpec) -> TaskSpec:
         """Return the changed spec. Files are never added and digests have one length, so they keep their size."""
@@ -46,8 +48,15 @@ class Overrides:
         if self.files:
             digests = dict(self.files)
             files = [(name, digests.get(without_index(name), digest)) for name, digest in spec.files]
-            spec = replace(spec, files=tuple(files))
+            spec = replace(spec, files=tuple(files), file_stats=spec.file_stats and self._replace_stats(spec))
         return spec
+
+    def _replace_stats(self, spec: TaskSpec) -> bytes:
+        digests, old = dict(self.files), split_stats(spec.files, spec.file_stats)
+        new = split_stats(self.files, self.file_stats)
+        stats = {name: stat for name, stat in old.items() if without_index(name) not in digests}
+        stats |= {name: new[without_index(name)] for name, _ in spec.files if without_index(name) in new}
+        return join_stats(spec.files, stats)
 
     def would_change(self, group: _Group) -> bool:
         """Return whether the tasks have another memory request, run timeout or version of one of the files."""

@@ -211,6 +211,7 @@ class Retry(Record, tag=11):
         run_timeout_ms: overrides the target's run timeout unless None; 0 removes it.
         fresh: drop the target's checkpoints.
         resume: keep them even though ``files`` replaces an input, which requires one of the two.
+        file_stats: as in ``TaskSpec``.
     """
 
     task_id: int | None
@@ -223,6 +224,7 @@ class Retry(Record, tag=11):
     run_timeout_ms: int | None = None
     fresh: bool = False
     resume: bool = False
+    file_stats: bytes = b""
 
     @property
     def has_overrides(self) -> bool:

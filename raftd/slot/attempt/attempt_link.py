@@ -115,6 +115,7 @@ class AttemptLink:
             array_index=request.array_index,
             payload=request.payload,
             files=request.files,
+            _layout=request.layout,
         )
         return self._context
 

@@ -124,6 +124,7 @@ class ProgramRunner:
                 )
                 return self._link.diagnose(failure, error)
             report.output_files = context._output_files
+            report.stats = replace(report.stats, input_digests=context.files._input_digests)
         return report
 
     def _allow_checkpoints(self, launch: Launch, private_dir: Path | None) -> None:

@@ -15,6 +15,7 @@ from raftd.spec.arrays import SLURM_TASK_ID
 from raftd.spec.attempt_stats import NO_STATS, AttemptStats
 from raftd.spec.checkpoints import ResumePoint
 from raftd.spec.editions import EDITION_VARIABLE, Edition
+from raftd.spec.file_layout import FileLayout
 from raftd.spec.reasons import Reason
 from raftd.spec.task_variables import (
     ATTEMPT_TOKEN_PREFIX,
@@ -69,7 +70,7 @@ class RunRequest(Frame, tag=1):
         exit_grace_ms: the grace period for an idle interpreter's shutdown.
         kept_dir: where to move ``outputs`` if they cannot be stored.
         resume_from: the task's checkpoint, if any.
-        keeps_partial_files, edition: as in ``Assignment``.
+        keeps_partial_files, layout, edition: as in ``Assignment``.
     """
 
     task_id: int
@@ -107,6 +108,7 @@ class RunRequest(Frame, tag=1):
     resume_from: ResumePoint | None = None
     keeps_partial_files: bool = False
     edition: Edition = Edition.V1
+    layout: FileLayout | None = None
 
     def environment(self, submitter_env: Mapping[bytes, bytes], token_file: str = "") -> dict[str, str]:
         """Return the variables to add to the attempt's runtime environment.

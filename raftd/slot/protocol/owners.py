@@ -38,6 +38,11 @@ class InterpreterOwner(NamedTuple):
     is_job: bool = False
 
 
+def _has_inputs(request: RunRequest) -> bool:
+    """Return whether a task has input files besides its project."""
+    return len(input_files(request.files)) > 1 or bool(request.layout and request.layout.searches)
+
+
 def interpreter_owner(request: RunRequest) -> InterpreterOwner:
     """Return the key of the interpreter that may run this attempt.
 
@@ -49,7 +54,7 @@ def interpreter_owner(request: RunRequest) -> InterpreterOwner:
     """
     project = request.files.get(PROJECT, "")
     is_dedicated = not request.submitter_id or (
-        project and (len(input_files(request.files)) > 1 or request.outputs or request.node_limit_bytes)
+        project and (_has_inputs(request) or request.outputs or request.node_limit_bytes)
     )
     token = request.token if is_dedicated else ""
     reloads = request.env.get(RELOADS_VARIABLE, "")

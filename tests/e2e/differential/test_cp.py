@@ -69,7 +69,11 @@ KNOWN_DIFFERENCES = {
         "700 644",
         "755 600",
     ),
-    "single file as input": ("touch -d @1000 f; copy_in f 'stat -c %a f; find f -mtime +9'", "644 f", "700"),
+    "single file as input": (
+        "touch -d @1000 f; copy_in f 'stat -c %a f; find f -mtime +9'",
+        "644 f",
+        "744 f",
+    ),
     "directory mtime as input": (
         "mkdir d; touch -d @1000 d/f d; copy_in d 'find d -mtime +9'",
         "d d/f",

@@ -82,6 +82,7 @@ from raftd.scheduler.validation.membership import validate_changes
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.attempt_stats import AttemptStats
 from raftd.spec.editions import Edition
+from raftd.spec.file_layout import FileStat, join_stats
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import Resources
@@ -368,6 +369,9 @@ class HistoryGenerator:
             spec = replace(spec, parent_id=parent_id, parent_attempt=attempt)
         if state.format >= 9 and rng.random() < 0.4:
             spec = replace(spec, files=self._uploads(state))
+            if spec.edition:
+                stats = {"script": FileStat(0o644, self._now_ms).pack()}
+                spec = replace(spec, file_stats=join_stats(spec.files, stats))
         array = None
         if rng.random() < 0.3:
             array = ArrayRange(

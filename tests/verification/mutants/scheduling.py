@@ -297,7 +297,7 @@ MUTANTS = (
         "rules depend on record equality, not on object identity",
         (
             Edit(UPSTREAM_FILES, "key = spec, expanded, ", "key = id(spec), spec, expanded, "),
-            Edit(UPSTREAM_FILES, "self._bind_patterns(*key)", "self._bind_patterns(*key[1:])"),
+            Edit(UPSTREAM_FILES, "self._bind_patterns(*key, ", "self._bind_patterns(*key[1:], "),
         ),
         checks=(TESTS,),
         tests=("tests/verification/generated/test_generated.py",),

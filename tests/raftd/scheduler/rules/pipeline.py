@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.scheduler.rules.upstream_files import input_files
+from raftd.scheduler.rules.received_files import input_files
 from raftd.scheduler.state.commands import (
     Command,
     Submit,

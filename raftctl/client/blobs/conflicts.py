@@ -1,0 +1,119 @@
+"""Keeps a download from destroying a local file's newer contents."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from raftctl.base.identifiers import parse_id
+from raftctl.base.text import pluralize, sanitize
+from raftctl.client.blobs.metadata import get_path_id
+from raftctl.client.models import Task, TaskState
+from raftd.base.digests import digest_of_file
+from raftd.base.paths import is_file, is_symlink
+from raftd.errors import Rejected
+from raftd.spec.file_layout import FileStat
+from raftd.spec.file_names import PROJECT
+from raftd.tasks.files import TASK_DIR
+
+_MAX_STEM_BYTES = 230  # NAME_MAX is 255
+
+
+class ConflictGuard:
+    """Installs one task's downloaded files, and keeps both versions instead of replacing:
+
+    - a file that was uploaded to the task, and has changed since;
+    - any file with other contents, if the task has failed.
+
+    Args:
+        directory: where the task's outputs go.
+        may_repeat: whether they may have been downloaded before.
+
+    Attributes:
+        conflicts: where the task's version went, by the path that was not replaced.
+    """
+
+    def __init__(self, task: Task, directory: Path, *, may_repeat: bool = True) -> None:
+        self._task, self._directory, self._may_repeat = task, directory, may_repeat
+        self.conflicts: dict[Path, Path] = {}
+
+    def find_uploaded_digest(self, name: str, archived_digest: str = "") -> str:
+        """Return the digest that an output's destination had when it was uploaded, or "" if it was not.
+
+        Args:
+            archived_digest: the entry's `INPUT_DIGEST_HEADER`, if the output is in an archive.
+        """
+        task, attempt = self._task, self._task.last_attempt
+        if name in task.files:
+            digest, sources = task.files[name], [name]
+        elif digest := archived_digest or (attempt._input_digests.get(name, "") if attempt else ""):
+            sources = [PROJECT, TASK_DIR, *(source for source in task.files if name.startswith(source))]
+        else:
+            return ""
+        for source in filter(task._file_stats.__contains__, sources):
+            path = self._directory if source == PROJECT else self._directory / source
+            if FileStat.unpack(task._file_stats[source]).path_id == get_path_id(
+                path, is_directory=source.endswith("/")
+            ):
+                return digest
+        return ""
+
+    def install(self, temp_path: Path, path: Path, *, mode: int, uploaded_digest: str) -> None:
+        """Rename a complete download to `path`, or next to it. `mode` is the one that it had in the task."""
+        is_partial = self._task.state is not TaskState.SUCCEEDED
+        if not (is_partial or uploaded_digest) or not is_file(path):
+            temp_path.replace(path)
+            return
+        with _locked(path.parent):  # concurrent commands must not both find the file unchanged
+            digest = _hash(path)
+            if is_partial:
+                is_safe = digest == _hash(temp_path)
+            else:
+                is_safe = digest == uploaded_digest or self._is_repeat(temp_path, path, digest)
+            if not is_safe:
+                stem = os.fsdecode(os.fsencode(path.name)[:_MAX_STEM_BYTES])
+                self.conflicts[path] = path.with_name(f"{stem}.t{parse_id(self._task.task_id)}")
+            elif not is_symlink(temp_path):
+                _keep_access(temp_path, path.stat(), mode)
+            temp_path.replace(self.conflicts.get(path, path))
+
+    def _is_repeat(self, temp_path: Path, path: Path, digest: str) -> bool:
+        """Return whether a file came from this task. Another task may have appended the same row, so compare mtimes."""
+        has_same_time = temp_path.lstat().st_mtime_ns == path.lstat().st_mtime_ns
+        return self._may_repeat and has_same_time and digest == _hash(temp_path)
+
+
+def conflict_error(conflicts: Mapping[Path, Path]) -> Rejected:
+    """Return the error for `ConflictGuard.conflicts`."""
+    path, sibling = (sanitize(str(path)) for path in next(iter(conflicts.items())))
+    others = f" (likewise {pluralize(len(conflicts) - 1, 'other file')})" if len(conflicts) > 1 else ""
+    return Rejected(
+        f"{path} was not replaced, because its contents would be lost; the task's version is {sibling}{others}",
+        "merge the two versions, or move one over the other",
+    )
+
+
+def _hash(path: Path) -> str:
+    with path.open("rb") as file:
+        return digest_of_file(file)
+
+
+def _keep_access(temp_path: Path, old: os.stat_result, mode: int) -> None:
+    """Give a file's new version the old one's group and permissions, which our umask may have removed."""
+    with suppress(PermissionError):  # with another group, the permissions would mean something else
+        os.chown(temp_path, -1, old.st_gid)
+        temp_path.chmod(mode & (old.st_mode | 0o700) & 0o777)
+
+
+@contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    with ExitStack() as cleanup:
+        with suppress(
+            OSError
+        ):  # NFS cannot lock a directory; only the moment of the comparison is then unprotected
+            cleanup.callback(os.close, descriptor := os.open(directory, os.O_RDONLY))
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
