@@ -62,6 +62,8 @@ os.environ.update(dict.fromkeys(("no_proxy", "NO_PROXY"), ",".join(filter(None, 
 # At the default threshold of 700, the collector keeps rescanning large test data such as test_tidy.py's ASTs.
 gc.set_threshold(50_000)
 
+Status = tuple[str, str, str]
+
 E2E_DIRECTORIES = {Path(__file__).parent / name for name in ("e2e", "external")}
 E2E_TIMEOUT_S = 400
 """Timeout per test, including cluster startup. Some tests run twenty commands that can take seconds each."""
@@ -103,6 +105,13 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     with asyncio.Runner(loop_factory=SteadyLoop if is_steady else None) as runner:
         runner.run(run_with_timeout())
     return True
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_report_teststatus(report: pytest.TestReport) -> Generator[None, Status, Status]:
+    """Name a failed test immediately, so that a long run can be interrupted. Ctrl-C prints the details."""
+    category, letter, word = yield
+    return category, f"{letter} {report.nodeid}\n" if report.failed else letter, word
 
 
 def pytest_collection_finish() -> None:
