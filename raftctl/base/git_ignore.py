@@ -144,9 +144,8 @@ class _Scope:
         # Lenient: git does not see an inaccessible repository either.
         is_root = os.path.lexists(directory / ".git")
         self.parent = None if is_root else parent
-        self.repository: _Repository | None = (
-            _Repository(directory) if is_root else parent and parent.repository
-        )
+        inherited = None if parent is None else parent.repository
+        self.repository: _Repository | None = _Repository(directory) if is_root else inherited
 
     @cached_property
     def real_directory(self) -> Path:

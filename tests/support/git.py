@@ -9,7 +9,7 @@ _SETTINGS = ("user.name=test", "user.email=test@example.org", "protocol.file.all
 
 def git(directory: Path, *args: str) -> str:
     """Run git in a directory, and return its output."""
-    argv = ("git", "-C", directory, *(arg for setting in _SETTINGS for arg in ("-c", setting)), *args)
+    argv = ("git", "-C", str(directory), *(arg for setting in _SETTINGS for arg in ("-c", setting)), *args)
     return subprocess.run(argv, capture_output=True, check=True, encoding="utf-8").stdout
 
 

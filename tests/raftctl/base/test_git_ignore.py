@@ -166,4 +166,4 @@ def test_imported_modules_are_listed(tmp_path: Path) -> None:
     )
     imported = {tmp_path / name for name in ("pkg", "pkg/_version.py", "vendor/lib")}
     files, ignored = GitIgnore(tmp_path).list_tree(tmp_path, imported=imported)
-    assert (files.keys(), set(ignored)) == (sent | {".gitignore"}, omitted)
+    assert (set(files), set(ignored)) == (sent | {".gitignore"}, omitted)
