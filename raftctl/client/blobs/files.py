@@ -45,7 +45,6 @@ from raftd.tasks.files import (
     INPUT_DIGEST_HEADER,
     TASK_DIR,
     archive_entries,
-    expand_pattern,
     pack,
     unpack_to,
 )
@@ -383,8 +382,3 @@ def resolve_project(
     return ProjectOptions(
         script, select_optional(path, "extra", extras), select_optional(path, "group", groups)
     )
-
-
-def glob_paths(pattern: str) -> list[str]:
-    """Return the sorted local paths that match a glob pattern, which may contain ``**``."""
-    return expand_pattern(pattern, Path())

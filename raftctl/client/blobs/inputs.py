@@ -55,11 +55,16 @@ def _expand_paths(paths: Iterable[_Path], array: ArrayRange | None) -> Iterator[
                 yield index, text
 
 
+def glob_paths(pattern: str) -> list[str]:
+    """Return the sorted local paths that match a glob pattern, which may contain ``**``."""
+    return expand_pattern(pattern, Path())
+
+
 def _expand_glob(text: str) -> list[Path]:
     """Return the matches of a glob pattern such as ``*.csv``, or the path itself if it is literal."""
     if exists(text) or not glob.has_magic(text):
         return [Path(text)]
-    names = expand_pattern(text, Path())
+    names = glob_paths(text)
     if not names:
         raise FileNotFoundError(2, "no file matches this pattern", text)
     return [Path(name) for name in names]

@@ -8,7 +8,7 @@ from functools import partial
 from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
-from raftctl.client.blobs.files import glob_paths
+from raftctl.client.blobs.inputs import glob_paths
 from raftctl.client.options.option_parsers import split_parameter
 from raftctl.client.options.placeholders import reject_placeholders, validate_templates
 from raftctl.client.options.value_checks import reject_empty_paths

@@ -21,7 +21,7 @@ from raftctl.cli.selectors import create_resolver
 from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import check_input_limits, resolve_project
-from raftctl.client.blobs.inputs import resolve_inputs
+from raftctl.client.blobs.inputs import is_renamed, resolve_inputs
 from raftctl.client.blobs.projects import list_project_files
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Condition
@@ -89,9 +89,8 @@ async def attach_files(
             list_project = partial(_list_project, local.project, project_options)
             names |= find_named_files(options, submission, names, list_project)
             check_input_limits({*uploads, *names}, get_array(submission))
-            check_renamed_inputs(
-                names, (word for command in iter_commands(submission) for word in command.words)
-            )
+            words = (word for command in iter_commands(submission) for word in command.words)
+            check_renamed_inputs(_as_input(local.project, project_options) | names, words)
     _warn_special_files(options, names)
     await _warn_failed_sources(options, client, submission)
     if not local.upload:
@@ -123,6 +122,13 @@ def _has_task_without_files(submission: Submission, names: Iterable[str]) -> boo
     """Return whether all of some task's ``--in`` options have expanded to nothing."""
     array, (shared, by_index) = get_array(submission), group_files(tuple((name, "") for name in names))
     return not shared and len(by_index) < (array.size if array else 1)
+
+
+def _as_input(project: str | None, options: ProjectOptions) -> dict[str, Path]:
+    """Return a project as an input by name, unless it is a directory that has no place relative to this one."""
+    if project is None or (is_renamed(project) and not options.script):
+        return {}
+    return {options.script or PROJECT: Path(project)}
 
 
 def _list_project(project: str | None, options: ProjectOptions) -> Container[str]:

@@ -14,8 +14,7 @@ from raftctl.base.git_ignore import GitIgnore
 from raftctl.base.text import sanitize
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
-from raftctl.client.blobs.files import glob_paths
-from raftctl.client.blobs.inputs import is_renamed
+from raftctl.client.blobs.inputs import glob_paths, is_renamed
 from raftctl.client.submission import Submission, get_array
 from raftctl.commands.submit.command_words import Word, split_command
 from raftctl.errors import UsageError
@@ -105,13 +104,21 @@ def _iter_missing(
     all_names = set(map(without_index, inputs))
     # A shared upload would replace these.
     renamed = {without_index(name): path for name, path in inputs.items() if is_renamed(path)}
+    shared, array = by_index.pop("", {}), get_array(submission)
+    has_own_inputs = array is not None and len(by_index) == array.size
+
+    def is_in_every_task(name: str) -> bool:
+        return name in list_project() or (
+            has_own_inputs and all(_is_supplied(name, own) for own in by_index.values())
+        )
+
     for command in iter_commands(submission):
         own = renamed if command.index is None else by_index.get(f"{command.index}{INDEX_SEPARATOR}", {})
-        names = ChainMap(own, by_index[""])
+        names = ChainMap(own, shared)
         for word in command.words:
             if files := list(_iter_literal_files(word)):
                 missing = [
-                    name for name in files if not _is_supplied(name, names) and name not in list_project()
+                    name for name in files if not _is_supplied(name, names) and not is_in_every_task(name)
                 ]
             elif word.is_glob:
                 missing = _expand(word.text, all_names if command.index is None else names, list_project)

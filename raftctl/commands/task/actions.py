@@ -14,7 +14,7 @@ from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.runner import stop_when_stdout_closes
 from raftctl.cli.selectors import IdKind, Ids, OptionalIds, resolve_ids, resolve_newest
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.files import glob_paths
+from raftctl.client.blobs.inputs import glob_paths
 from raftctl.client.reads import selectors
 from raftctl.client.wire import reject_redacted, reject_schedule
 from raftctl.commands.task.bulk import (

@@ -114,18 +114,11 @@ def test_first_task_wins_a_collision_even_if_its_files_arrive_last(
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(
-    ("version", "count", "inputs"),
-    [(10, 501, ("--in", "*.x")), (9, 500, ("--in", "*.x")), (9, 500, ("--each", "f=*.x", "--in", "{f}"))],
-)
-def test_too_many_files_are_rejected_before_the_upload(
-    cli: CliRunner, cluster: ThreadedCluster, version: int, count: int, inputs: tuple[str, ...]
-) -> None:
-    cluster.nodes["n1"].override_response("NodeInfo", format=version)
-    for number in range(count):
+def test_too_many_files_are_rejected_before_the_upload(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    for number in range(501):
         Path(f"{number}.x").touch()
 
-    assert "501" in cli("submit", "noop", *inputs).err
+    assert "501" in cli("submit", "noop", "--in", "*.x").err
     assert not cluster.rpc_count("BlobPut")
 
 

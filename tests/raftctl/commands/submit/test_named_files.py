@@ -58,6 +58,7 @@ def list_uploads(cluster: ThreadedCluster, task_id: str = "t1") -> list[str]:
         ("python count.py 'data/*.csv'", ["data/x.csv", "data/y.csv"]),
         ("--in a.txt 'cat *.txt'", ["a.txt"]),
         ("--in data 'cat data/x.csv */y.csv'", ["data/"]),
+        ("--each d=data --in {d} cat data/x.csv", ["data/"]),
         ("--in .env --out out.log tool .env out.log", [".env"]),
         ("--out b.txt cp a.txt b.txt", ["a.txt"]),
         ("'sort a.txt 2>out.log > b.txt; cat b.txt out.log # see .env'", ["a.txt"]),
@@ -93,6 +94,8 @@ def test_named_files_are_uploaded(
         ("--each f=TOP/ref/g.fa --in {f} cat {f//}/{f/}", ["try: g.fa"]),
         ("--in s.blend --in ../textures render s.blend", ["run from TOP with"]),
         ("--in ../textures render s.blend", ["run from TOP with"]),
+        ("--project . --in ../textures render", ["run from TOP with"]),
+        ("--project TOP/b.csv python TOP/b.csv", ["try: b.csv"]),
     ],
 )
 def test_command_that_would_lack_a_file_is_rejected(
