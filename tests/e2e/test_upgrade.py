@@ -363,7 +363,8 @@ def test_rolling_upgrade(
         use_mixed_cluster(cluster, old, new, leader="n1", executor="n2")
 
         # One old worker is enough to keep the old format.
-        new.raftctl("node", "restart", "n2", "n3", "--now")
+        new.raftctl("node", "restart", "n2", "--now")
+        new.raftctl("node", "restart", "n3", "--now")
         assert_versions(cluster, upgraded=MEMBERS)
         use_mixed_cluster(cluster, old, new, leader="n2", executor="w1")
 

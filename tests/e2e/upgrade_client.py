@@ -340,9 +340,12 @@ def retry_with_overrides() -> None:
 
 
 def _run_with_each_cli(script: str) -> Iterator[bytes]:
-    """Run a script, with a retry, for each installation's ``$raftctl``. Yield its results."""
+    """Run a script, with a retry, with this and the new version as ``$raftctl``. Yield its results.
+
+    The old CLI does not read the token file that a new client's tasks get.
+    """
     with Client() as client:
-        for python in sorted(Path(sys.prefix).parent.glob("*/bin/python")):
+        for python in {Path(sys.executable), Path(sys.prefix).with_name("new") / "bin/python"}:
             env = {"raftctl": f"{python} -m raftctl"}
             program = raftctl.Submission("shell", ("sh", "-ec", script), env=env, cwd="private", retries=1)
             yield client.result(client.submit(program))
@@ -351,7 +354,7 @@ def _run_with_each_cli(script: str) -> Iterator[bytes]:
 def nested_programs() -> None:
     """Run programs that submit programs and files with either version's CLI."""
     script = "echo sent >in; $raftctl run -q --in in --out out cp in out; cat out"
-    assert list(_run_with_each_cli(script)) == [b"sent\n"] * 2
+    assert set(_run_with_each_cli(script)) == {b"sent\n"}
 
 
 def checkpoints() -> None:
@@ -360,7 +363,7 @@ def checkpoints() -> None:
         $raftctl -q checkpoint restore
         if [ "$RAFTD_ATTEMPT" = 1 ]; then echo saved >state; $raftctl -q checkpoint save state; exit 1; fi
         cat state"""
-    assert list(_run_with_each_cli(script)) == [b"saved\n"] * 2
+    assert set(_run_with_each_cli(script)) == {b"saved\n"}
 
 
 def nested_schedule() -> None:
