@@ -143,6 +143,7 @@ class FrontEnds:
 
         message = pb.Submission()
         message.CopyFrom(new_requests[0].submissions[0])
+        message.ClearField("file_stats")  # --file names digests, and only an upload has a mode and an mtime
         if message.HasField("request_age_ms"):  # the id was generated, so it differs every time
             message.ClearField("request_id")
             message.ClearField("request_age_ms")
