@@ -328,6 +328,11 @@ def can_prompt() -> bool:
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
+def print_prompt(question: str) -> None:
+    """Print a question to stderr, and leave the cursor behind it."""
+    typer.echo(f"{sanitize(question)} ", err=True, nl=False)
+
+
 def is_interactive() -> bool:
     """Return whether stdout is a terminal that supports cursor movement."""
     return sys.stdout.isatty() and os.environ.get("TERM", "") != "dumb"

@@ -85,7 +85,7 @@ async def _describe_work(client: AsyncClient, *, stale: bool) -> list[str]:
 
 async def _ask(question: str) -> bool:
     """Ask a yes/no question on the terminal. A blocking read would ignore the first Ctrl-C."""
-    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    output.print_prompt(f"{question} [y/N]")
     loop, has_input, fd = asyncio.get_running_loop(), asyncio.Event(), sys.stdin.fileno()
     loop.add_reader(fd, has_input.set)
     try:

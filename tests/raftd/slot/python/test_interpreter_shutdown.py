@@ -4,6 +4,7 @@ Each submitter's calls share an interpreter. ``stop_interpreters(submitter_id)``
 interpreters, and returns whether it still has any.
 """
 
+import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -39,11 +40,10 @@ atexit.register(time.sleep, 600)
 atexit.register(open, {path!r}, "w")
 """
 LEAVE_THREAD = """
-import os, threading, time
+import os, threading
 
 def finish():
-    while not os.path.exists({path!r}):
-        time.sleep(0.01)
+    open({path!r}).close()
     os.unlink({path!r})
 
 threading.Thread(target=finish).start()
@@ -138,7 +138,8 @@ async def test_exiting_interpreter_gets_no_new_attempt(tmp_path: Path) -> None:
 
 
 async def start_joining(node: SmallNode, gate: Path) -> ProcessId:
-    """Leave a thread that deletes `gate` once it exists. Return the idle interpreter."""
+    """Leave a thread that deletes the pipe `gate` once it is opened. Return the idle interpreter."""
+    os.mkfifo(gate)
     overrides = {"submitter_id": "a", "edition": Edition.V2}
     await node.run_task(as_function(LEAVE_THREAD.format(path=str(gate))), **overrides)
     return process_id(await node.run_task(GETPID_TASK, **overrides))
@@ -154,7 +155,7 @@ async def test_shutdown_waits_for_threads_beyond_the_grace_period(tmp_path: Path
         late_ms = boottime_ms() + 2 * grace_ms
         await eventually(lambda: boottime_ms() > late_ms, WAIT_S, "the grace period to pass")
         assert node.executor.stop_interpreters("a", waits_for_threads=True)
-        gate.touch()
+        os.close(os.open(gate, os.O_WRONLY | os.O_NONBLOCK))
         await eventually(lambda: not is_running(interpreter), WAIT_S, "the interpreter to exit")
         assert not gate.exists()
 
