@@ -92,10 +92,10 @@ def _get_attempt_id() -> str:
 def _list_files(cluster: str) -> list[Path]:
     """Return the state files of this process and its ancestors, nearest first."""
     directory, suffix = state_home() / "_last", _get_host_suffix()
-    return [
-        directory / (_to_file_name(f"{process.pid}-{process.started}-{cluster}") + suffix)
-        for process in list_ancestry()
-    ]
+    names = {
+        process.pid: _to_file_name(f"{process.started}-{cluster}") + suffix for process in list_ancestry()
+    }
+    return [directory / f"{pid}-{name}" for pid, name in names.items()]
 
 
 def _get_host_suffix() -> str:
