@@ -626,8 +626,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         async with aclosing(paginate(self._sender, lambda s: s.scheduler.ListJobs, request, limit)) as pages:
             async for page in pages:
                 for message in page.jobs:
-                    if name in ("", message.name):  # a node that is not upgraded yet ignores the filter
-                        yield wire.decode_job(message, page.read)
+                    yield wire.decode_job(message, page.read)
 
     async def explain(self, task: Selector, *, stale: bool = False) -> Explanation:
         """Explain a task's scheduling: where it runs, or what it is waiting for and which nodes are eligible.

@@ -1,18 +1,22 @@
-"""A client's submissions before the format switch. ``tests/e2e/test_upgrade.py`` has real old nodes."""
+"""A client's requests before the format switch. ``tests/e2e/test_upgrade.py`` has real old nodes."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from google.protobuf.message import Message
 
 from raftctl import Client, Graph, Submission
 from raftd.errors import IncompatibleVersion
 from raftd.scheduler.state.model import TaskSpec
 from raftd.spec.editions import EDITION_VARIABLE, Edition
 from raftd.spec.resources import MAJOR_VERSION, VERSION_LABEL
+from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
+from tests.support.old_versions import FIXTURES, LAST_RELEASE
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster(3), pytest.mark.ci]
@@ -40,6 +44,44 @@ def list_specs(cluster: ThreadedCluster) -> list[TaskSpec]:
 @pytest.fixture
 def _brief_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftctl.client.routing.upgrade.MAX_WAIT_S", 0.01)
+
+
+def reject_new_fields(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the nodes reject the request fields that the last release lacks, as its nodes do."""
+    released = json.loads((FIXTURES / LAST_RELEASE / "wire.json").read_text())
+
+    def check(request: object, version: str) -> None:
+        if isinstance(request, Message):
+            for field, value in request.ListFields():
+                if not any(f" {field.name} = " in line for line in released[request.DESCRIPTOR.full_name]):
+                    raise IncompatibleVersion(f"unknown field {field.full_name}")
+                check(value, version)
+
+    monkeypatch.setattr("raftd.rpc.grpc_status.check_unknown_fields", check)
+
+
+@pytest.mark.cluster(1)
+@pytest.mark.usefixtures("task_runner")
+def test_commands_work_with_nodes_of_the_last_release(
+    cli: CliRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert cli("submit", "noop", "--name=sweep", "--array=1-2", "--wait").code == 0
+    reject_new_fields(monkeypatch)
+    assert cli("task", "list", "-q").out.split() == ["t1", "t2"]
+    for command in (
+        "status",
+        "task list sweep -o csv",
+        "task list --limit 1 -o json",
+        "task info t1",
+        "job list",
+        "wait sweep",
+        "logs sweep",
+        "result sweep",
+        "cancel sweep",
+        "node drain n1",
+    ):
+        result = cli(*command.split())
+        assert result.code == 0, (command, result.err)
 
 
 @pytest.mark.usefixtures("_brief_wait")
