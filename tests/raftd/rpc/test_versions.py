@@ -56,6 +56,16 @@ async def test_unknown_rpc_or_field_error_names_both_versions(tmp_path: Path) ->
         assert code is grpc.StatusCode.UNAVAILABLE
 
 
+async def test_1x_client_without_a_token_learns_of_the_token_file(tmp_path: Path) -> None:
+    host = make_host(tmp_path)
+    async with serving(host), channel_to(host.address, token="") as channel:
+        _, trailers = await rpc_failure(start_rpc(channel, "Submit", b"", ((VERSION_KEY, "1.3.0"),)))
+        code, _ = await rpc_failure(start_rpc(channel, "Submit", b"", NEWER_VERSION))
+    assert trailers["raftd-error"] == IncompatibleVersion.code
+    assert "RAFTCTL_TOKEN_FILE" in trailers["raftd-hint"]
+    assert code is grpc.StatusCode.UNAUTHENTICATED
+
+
 async def test_rpc_from_0_5_0_is_rejected_without_being_decoded(tmp_path: Path) -> None:
     host = make_host(tmp_path)
     async with serving(host), channel_to(host.address) as channel:
