@@ -38,6 +38,7 @@ from raftd.base.paths import exists, is_dir, is_file
 from raftd.base.text_files import decode_text
 from raftd.base.tree_removal import remove_tree
 from raftd.slot.program import uv_cache
+from raftd.spec.editions import EDITION_VARIABLE
 from raftd.tasks.context import AttemptFailed
 from raftd.tasks.files import check_name
 from raftd.tasks.projects import (
@@ -178,6 +179,8 @@ def _with_index_strategy(run: Runner, project: _Project, env: Mapping[bytes, byt
 
     Otherwise, uv stops at the first index that has a package's name, which guards against dependency confusion.
     """
+    if EDITION_VARIABLE.encode() not in env:  # a task of `Edition.V1` keeps that guard
+        return run
     inputs = (file for file in _build_inputs(project) if file.suffix != ".whl")
     text = b"\n".join(map(Path.read_bytes, inputs)).replace(b"\0", b"")  # PowerShell writes UTF-16
     is_chosen = b"UV_INDEX_STRATEGY" in env or b"index-strategy" in text

@@ -59,14 +59,22 @@ def test_environment_is_rebuilt_only_if_its_inputs_change(
     assert (environments[0] != environments[1]) is is_new
 
 
+V2_ENV = {b"RAFTD_EDITION": b"V2"}
+
+
 @pytest.mark.parametrize(
     ("files", "env", "expected"),
     [
-        ({"requirements.txt": "--extra-index-url https://example.org\na"}, {}, True),
-        ({"requirements.txt": "-r b.txt", "b.txt": "--extra-index-url=https://example.org"}, {}, True),
-        ({"requirements.txt": "# --extra-index-url https://example.org\na"}, {}, False),
-        ({"requirements.txt": "--extra-index-url x"}, {b"UV_INDEX_STRATEGY": b"first-index"}, False),
-        ({"requirements.txt": "--extra-index-url x", "uv.toml": 'index-strategy = "first-index"'}, {}, False),
+        ({"requirements.txt": "--extra-index-url https://example.org\na"}, V2_ENV, True),
+        ({"requirements.txt": "-r b.txt", "b.txt": "--extra-index-url=https://example.org"}, V2_ENV, True),
+        ({"requirements.txt": "# --extra-index-url https://example.org\na"}, V2_ENV, False),
+        ({"requirements.txt": "--extra-index-url x"}, V2_ENV | {b"UV_INDEX_STRATEGY": b"first-index"}, False),
+        (
+            {"requirements.txt": "--extra-index-url x", "uv.toml": 'index-strategy = "first-index"'},
+            V2_ENV,
+            False,
+        ),
+        ({"requirements.txt": "--extra-index-url x"}, {}, False),
     ],
 )
 def test_uv_searches_all_indexes_only_for_extra_index_url(
