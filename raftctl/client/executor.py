@@ -136,7 +136,7 @@ class RaftExecutor(concurrent.futures.Executor):
             address: see `Client`.
             token: see `Client`.
             max_tasks_per_child: replace each interpreter after this many calls, or chunks with ``chunksize``. As in
-                ``ProcessPoolExecutor``, this implies "spawn". The nodes must be newer than 1.0.0rc1.
+                ``ProcessPoolExecutor``, this implies "spawn".
             unreachable_timeout: seconds without a response from any node after which the executor breaks.
             cancel_on_disconnect: cancel all calls, including named ones, on Ctrl-C or if this process dies. The
                 cluster detects a dead client after ``client_timeout_ms``, one minute by default.

@@ -203,10 +203,7 @@ def set_up() -> None:
 def set_max_tasks_per_child(
     count: int, initializer: Callable[..., object] | None, initargs: tuple[Any, ...]
 ) -> object:
-    """Limit this interpreter to `count` tasks, then call the executor's initializer, which may be ``async``.
-
-    The limit is sent as an initializer because an older node cannot load that, but would ignore a field of ``Setup``.
-    """
+    """Limit this interpreter to `count` tasks, then call the executor's initializer, which may be ``async``."""
     SETUP.max_tasks = count
     return None if initializer is None else invoke(initializer, *initargs)
 
