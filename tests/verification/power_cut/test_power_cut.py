@@ -8,6 +8,7 @@ import compileall
 import itertools
 import math
 import os
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -104,3 +105,17 @@ def test_on_cgroup_v2(tmp_path: Path, file: str) -> None:
     machine.create(disk_count=1)
     # The kernel refuses an allocation that exceeds all its memory, instead of killing the process later.
     print(machine.run("cgroup_v2", f"tests/{file}", kernel_options=["mem=3G"]))
+
+
+@pytest.mark.requires("modprobe", "mount.nfs", "rpc.nfsd", "uv")
+def test_home_on_nfs(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    machine.create(disk_count=1)
+    print(machine.run("nfs_home", os.path.dirname(str(shutil.which("uv")))))
+
+
+@pytest.mark.requires("dbus-daemon", "systemd-run", files=["/usr/lib/systemd/user/dbus.socket"])
+def test_cluster_in_a_terminals_scope(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    machine.create(disk_count=1)
+    print(machine.run("terminal"))
