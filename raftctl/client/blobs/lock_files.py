@@ -12,7 +12,7 @@ import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 from raftd.base.paths import is_file
 from raftd.errors import InvalidRequest
@@ -23,7 +23,8 @@ _Table = Mapping[str, Any]
 _REQUIREMENT = re.compile(r"\s*([\w.-]*)\s*(?:\[([^\]]*)\])?\s*(?:@\s*(\S+))?([^;]*)")
 """Captures the name, extras, URL and version specifier."""
 
-_SOURCE_KEYS = {"directory", "editable", "git", "path", "url", "virtual"}
+_LOCATION_KEYS = ("directory", "editable", "git", "path", "url", "virtual")
+_CONDITION_KEYS = {"extra", "group", "marker"}
 
 _FALSE_MARKER = "python_version < '0'"
 """What uv makes of a contradictory marker. It does not say which extra the requirement is in."""
@@ -57,25 +58,26 @@ def _iter_differences(project: Path, lock: _Table) -> Iterator[str]:
     """Compare each list of requirements, and yield its difference or ""."""
     if not is_file(file := project / "pyproject.toml"):
         return
-    settings = _read_toml(file, "correct it").get("tool", {}).get("uv", {})
+    root = _read_toml(file, "correct it")
+    settings = root.get("tool", {}).get("uv", {})
+    # The root's sources also apply to workspace members, but not to other local packages. A list is not compared.
+    inherited: _Table = {name: [] for name in _get_sources(root)}
     for kind in ("override", "constraint"):
         declared = [text for text in settings.get(f"{kind}-dependencies", ()) if isinstance(text, str)]
         if declared:  # otherwise, the lock file's may come from uv.toml
-            yield _compare(declared, lock.get("manifest", {}).get(f"{kind}s", ()), {})
+            yield _compare(declared, lock.get("manifest", {}).get(f"{kind}s", ()), inherited)
     for package in lock.get("package", ()):
         for kind, directory in package.get("source", {}).items():
             file = project / str(directory) / "pyproject.toml"
             if kind in ("editable", "directory", "virtual") and is_file(file):
-                yield from _compare_package(_read_toml(file, "correct it"), package)
+                pyproject = _read_toml(file, "correct it")
+                own = {} if settings.get("no-sources") else _get_sources(pyproject)
+                yield from _compare_package(pyproject, package, {**inherited, package["name"]: [], **own})
 
 
-def _compare_package(pyproject: _Table, package: _Table) -> Iterator[str]:
+def _compare_package(pyproject: _Table, package: _Table, sources: _Table) -> Iterator[str]:
     """Compare a local package's dependencies, extras and groups with its entry in the lock file."""
-    project, metadata, sources = (
-        pyproject.get("project"),
-        package.get("metadata", {}),
-        _get_sources(pyproject),
-    )
+    project, metadata = pyproject.get("project"), package.get("metadata", {})
     if project is None or ("dependencies" in package and not metadata):  # Poetry's tables, or an early uv
         return
     if {"dependencies", "optional-dependencies"}.isdisjoint(project.get("dynamic", ())):
@@ -116,7 +118,7 @@ def _compare(declared: Sequence[str], locked: Sequence[_Table], sources: _Table)
     for text in declared:
         name = _parse_name(text)
         if not any(entry["name"] == name and _matches(text, entry, sources.get(name)) for entry in locked):
-            return f"it does not have {text!r}" + (" from its source" if name in sources else "")
+            return f"it does not have {text!r}" + (" from its source" if sources.get(name) else "")
     removed = {entry["name"] for entry in locked}.difference(map(_parse_name, declared))
     return f"it still has {min(removed)!r}" if removed else ""
 
@@ -126,14 +128,33 @@ def _matches(requirement: str, entry: _Table, source: Any) -> bool:
     _, extras, url, specifier = _REQUIREMENT.findall(requirement)[0]
     if set(map(normalize_name, re.findall(r"[\w.-]+", extras))) != set(entry.get("extras", ())):
         return False
-    if entry.keys().isdisjoint(_SOURCE_KEYS):
-        return not url and _parse_bounds(entry.get("specifier", "")) == _parse_bounds(specifier)
-    # Such an entry has no version specifier, but may have a git revision.
-    pins = re.findall(r"[^/]/[^@]*@([^#;]+)", url.partition("://")[2]) if url.startswith("git+") else []
-    pins = pins if source is None else [source[key] for key in ("rev", "tag", "branch") if key in source]
-    return all(
-        re.search(rf"={re.escape(unquote(pin))}(&|#|$)", unquote(entry.get("git", ""))) for pin in pins
-    )
+    # An entry with a location has no version specifier.
+    location = next((entry[key] for key in _LOCATION_KEYS if key in entry), None)
+    if location is None and _parse_bounds(entry.get("specifier", "")) != _parse_bounds(specifier):
+        return False
+    if source is None:
+        source = {"url": url} if url else {}
+    if isinstance(source, list) or not _CONDITION_KEYS.isdisjoint(source):  # it may not apply to this entry
+        return True
+    if not source or "index" in source:
+        return location is None and (not source or "index" in entry)
+    return location is not None and _identify_source(source) <= set(_split_location(location))
+
+
+def _identify_source(source: _Table) -> set[str]:
+    """Return the components of a source's location that uv records unchanged. It rewrites the others."""
+    url = source.get("git") or source.get("url", "")
+    path = url if url.startswith("file:") else source.get("path", "")
+    components = _split_location(path)[-1:] if path else _split_location(urlsplit(url).path)
+    for key in ("rev", "tag", "branch"):
+        components += _split_location(source.get(key, ""))
+    return {component for component in components if "$" not in component}  # uv expands variables
+
+
+def _split_location(location: str) -> list[str]:
+    """Split a path or URL into its directories, file name and git revision."""
+    components = (text.removesuffix(".git") for text in re.split(r"[/?&#=@]", unquote(location).lower()))
+    return [component for component in components if component.strip(".")]
 
 
 def _parse_name(requirement: str) -> str:
@@ -146,7 +167,9 @@ def _parse_bounds(specifier: str) -> set[tuple[str, ...]]:
     for operator, release, rest in re.findall(r"([<>=!~]+)\s*v?(\d+(?:[.!]\d+)*)([^,)]*)", specifier.lower()):
         parts = re.findall(r"[a-z]+|\d+|\*", re.sub(r"^-(?=\d)", "post", rest))
         suffix = (_SPELLINGS.get(part, part.lstrip("0")) for part in parts)
-        bounds.add((operator, re.sub(r"(\.0+)+$|\b0+(?=\d)", "", release), *filter(None, suffix)))
+        is_prefix = operator == "~=" or "*" in rest  # trailing zeros then narrow the range
+        numbers = release if is_prefix else re.sub(r"(\.0+)+$", "", release)
+        bounds.add((operator, re.sub(r"\b0+(?=\d)", "", numbers), *filter(None, suffix)))
     return bounds
 
 

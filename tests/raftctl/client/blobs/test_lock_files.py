@@ -12,14 +12,20 @@ from tests.support.git import write_files
 PYPROJECT = """
 [project]
 name = "app"
-dependencies = ["libx==1.0", "Lib_Y[Fast] >= 2.0-RC1, <3 ; os_name == 'posix'", "common", "tool", "z @ git+ssh://git@h/z@v1"]
+dependencies = [
+    "libx==1.0", "Lib_Y[Fast] >= 2.0-RC1, <3 ; os_name == 'posix'", "common", "tool", "z @ git+ssh://git@h/z@v1",
+    "wheel", "model @ https://h/model-1.whl", "series==2.*",
+]
 optional-dependencies = { Plot = ["plots>=3"], all = ["app[plot]"] }
 [dependency-groups]
 dev = ["linter", { include-group = "test" }]
 test = ["runner~=8.0"]
 [tool.uv]
 override-dependencies = ["pinned==4+cpu"]
-sources = { common = { workspace = true }, tool = { git = "https://h/tool", tag = "v1" } }
+[tool.uv.sources]
+common = { workspace = true }
+tool = { git = "https://h/upstream/tool", tag = "v1" }
+wheel = { path = "wheels/wheel-1.whl" }
 """
 
 LOCK = """
@@ -35,7 +41,10 @@ requires-dist = [
     { name = "lib-y", extras = ["fast"], marker = "os_name == 'posix'", specifier = ">=2.0rc1,<3" },
     { name = "libx", specifier = "==1.0" },
     { name = "plots", marker = "extra == 'plot'", specifier = ">=3" },
-    { name = "tool", git = "https://h/tool?tag=v1" },
+    { name = "model", url = "https://h/model-1.whl" },
+    { name = "series", specifier = "==2.*" },
+    { name = "tool", git = "https://h/upstream/tool?tag=v1" },
+    { name = "wheel", path = "wheels/wheel-1.whl" },
     { name = "z", git = "ssh://git@h/z?rev=v1" },
 ]
 [package.metadata.requires-dev]
@@ -44,12 +53,12 @@ test = [{ name = "runner", specifier = "~=8.0" }]
 [[package]]
 name = "common"
 source = { editable = "libs/common" }
-metadata = { requires-dist = [{ name = "inner", specifier = ">=5" }] }
+metadata = { requires-dist = [{ name = "inner", specifier = ">=5" }, { name = "wheel", path = "wheels/wheel-1.whl" }] }
 """
 
 FILES = {
     "pyproject.toml": PYPROJECT,
-    "libs/common/pyproject.toml": 'project = { name = "common", dependencies = ["inner>=5"] }',
+    "libs/common/pyproject.toml": 'project = { name = "common", dependencies = ["inner>=5", "wheel"] }',
 }
 
 
@@ -75,6 +84,16 @@ def list_after_edit(project: Path, old: str, new: str) -> set[str]:
         ('tag = "v1"', 'tag = "v10"'),
         ("z@v1", "z@v2"),
         ("inner>=5", "inner>=6"),
+        ("runner~=8.0", "runner~=8.0.0"),
+        ("series==2.*", "series==2.0.*"),
+        ("model-1.whl", "model-2.whl"),
+        ("wheel-1.whl", "wheel-2.whl"),
+        ("upstream/tool", "fork/tool"),
+        ("z @ git+ssh://git@h/z@v1", "z==2.0"),
+        ('tool = { git = "https://h/upstream/tool", tag = "v1" }', ""),
+        ("[tool.uv.sources]", '[tool.uv.sources]\nlibx = { git = "https://h/libx" }'),
+        ("[tool.uv.sources]", '[tool.uv.sources]\nlibx = { path = "libs/x" }'),
+        ("[tool.uv.sources]", '[tool.uv.sources]\nlibx = { index = "cuda" }'),
     ],
 )
 def test_outdated_lock_is_rejected(tmp_path: Path, old: str, new: str) -> None:
@@ -88,8 +107,14 @@ def test_outdated_lock_is_rejected(tmp_path: Path, old: str, new: str) -> None:
     [
         ("libx==1.0", "LibX == 1.0.0"),
         ("RC1", "c1"),
+        ("upstream/tool", "upstream/tool.git"),
+        ("wheels/wheel-1.whl", "./wheels/wheel-1.whl"),
+        (
+            "[tool.uv.sources]",
+            """[tool.uv.sources]\nlibx = { path = "libs/x", marker = "os_name == 'nt'" }""",
+        ),
         ("[tool.uv]", "[tool.ruff]\nline-length = 100\n[tool.uv]"),
-        ('dependencies = ["inner>=5"]', 'dynamic = ["dependencies"]'),
+        ('dependencies = ["inner>=5", "wheel"]', 'dynamic = ["dependencies"]'),
         ('project = { name = "common",', 'tool.poetry = { name = "common",'),
     ],
 )

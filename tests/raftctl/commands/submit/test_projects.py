@@ -177,6 +177,7 @@ def test_script_with_an_outdated_lock_is_rejected(cli: CliRunner, dependency: st
     six = '{name = "six", extras = ["all"], specifier = ">=1.10,<2"}'
     lock = f'[manifest]\nrequirements = [{six}, {{name = "mine", directory = "a"}}]'
     dependencies = ["six[all]>=1.10,<2", "mine", dependency]
-    write_files(Path(), {"a.py": format_script(f"dependencies = {dependencies}"), "a.py.lock": lock})
+    metadata = f'dependencies = {dependencies}\ntool.uv.sources.mine = {{ path = "a" }}'
+    write_files(Path(), {"a.py": format_script(metadata), "a.py.lock": lock})
     result = cli("submit", "--project=a.py", "shell", "true")
     assert (result.code, "uv lock --script" in result.err) == (ExitCode.USAGE * is_outdated, is_outdated)

@@ -14,6 +14,7 @@ from raftd.spec.reason_messages import describe_reason
 from raftd.tasks.projects import ProjectOptions
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.projects import format_script, with_project, write_files, write_options
+from tests.support.git import git
 
 pytestmark = [pytest.mark.check("projects"), pytest.mark.requires("uv")]
 
@@ -220,15 +221,34 @@ async def test_indirect_sdk_requirement_is_not_requested_from_an_index(tmp_path:
         [tool.uv]
         conflicts = [[{ extra = "a" }, { extra = "b" }]]
         sources = { common = [{ path = "common" }] }""",
+        """dependencies = ["common", "six"]
+        [tool.uv]
+        override-dependencies = ["common"]
+        sources = { common = { path = "./common/", editable = true } }""",
+        """dependencies = ["common>=0.1", "six"]
+        [tool.uv]
+        workspace = { members = ["common"] }
+        sources = { common = { workspace = true } }""",
+        """dependencies = ["six"]
+        [tool.uv]
+        no-sources = true
+        sources = { six = { path = "common" } }""",
+        """dependencies = ["common @ file:///${PROJECT_ROOT}/common", "six"]""",
+        """dependencies = ["common @ git+file://REPOSITORY@feature/a", "six"]""",
+        """dependencies = ["common", "six"]
+        [tool.uv.sources]
+        common = { git = "file://REPOSITORY/", branch = "feature/a" }""",
     ],
 )
 def test_fresh_lock_is_accepted_until_a_dependency_changes(tmp_path: Path, declarations: str) -> None:
     header = '[project]\nname = "{}"\nversion = "0.1"\nrequires-python = ">=3.11"\n'
     files = {
-        "pyproject.toml": header.format("app") + declarations,
+        "pyproject.toml": header.format("app") + declarations.replace("REPOSITORY", str(tmp_path / "common")),
         "common/pyproject.toml": header.format("common"),
     }
     write_files(tmp_path, files)
+    for args in (("init", "-b", "feature/a"), ("add", "."), ("commit", "-m", "start")):
+        git(tmp_path / "common", *args)
     run_shell("uv lock -q", tmp_path)
     assert "uv.lock" in list_project_files(tmp_path, ProjectOptions()).files
     run_shell("sed -i s/six/toml/I pyproject.toml", tmp_path)
