@@ -28,6 +28,16 @@ _NEVER_SENT = {".git", ".venv", "__pycache__", LOST_AND_FOUND}
 _ANY_NAME = "\x01"
 """A file name that only a catch-all pattern such as ``data/*`` matches."""
 
+_CHARACTER_CLASSES = {
+    "[:alnum:]": "0-9A-Za-z",
+    "[:alpha:]": "A-Za-z",
+    "[:digit:]": "0-9",
+    "[:lower:]": "a-z",
+    "[:upper:]": "A-Z",
+    "[:xdigit:]": "0-9A-Fa-f",
+}
+"""Git has these, but pathspec does not."""
+
 
 class Listing(NamedTuple):
     """The files to upload by relative name, and the names that git ignores. Those of directories end with a slash."""
@@ -58,6 +68,7 @@ class _Rule:
 
     def matches(self, path: str, is_directory: bool) -> bool:
         name = f"{path.removeprefix(self.base)}/\0{'d' if is_directory else 'f'}"  # see `_read_rules`
+        name = name.replace("\n", _ANY_NAME)  # pathspec's ``**`` stops at a newline
         return self.pattern.match_file(name.lower() if self.folds_case else name) is not None
 
 
@@ -77,7 +88,9 @@ def _read_rules(file: Path, base: Path, folds_case: bool) -> Iterator[_Rule]:
             continue
         glob = f"/{glob.removeprefix('/')}" if "/" in glob else f"**/{glob}"
         glob += "/*" if glob.endswith("/**") else ""
-        with suppress(ValueError):  # in git, an invalid pattern matches nothing
+        for name, characters in _CHARACTER_CLASSES.items():
+            glob = glob.replace(name, characters)
+        with suppress(ValueError, re.error):  # in git, an invalid pattern matches nothing
             pattern = GitIgnoreSpecPattern(f"{glob}/\0{'d' if line.endswith('/') else '?'}")
             yield _Rule(os.path.join(base, ""), pattern, line.startswith("!"), folds_case)
 
@@ -178,7 +191,12 @@ class GitIgnore:
         origin = origin.resolve()
         if self.is_ignored(origin):
             entries = [(directory, True) for directory in reversed(origin.parents[:-1])]
-            entries.append((origin, True) if is_dir(origin) else (origin.with_name(_ANY_NAME), False))
+            if is_dir(origin):
+                entries.append((origin, True))
+            elif (
+                self._scope(origin.parent).parent is not None
+            ):  # in a repository's root, ``*`` starts an allowlist
+                entries.append((origin.with_name(_ANY_NAME), False))
             for entry in entries:
                 while rule := self._find_rule(*entry):
                     self._disabled.add(rule)

@@ -158,6 +158,19 @@ def test_other_patterns_that_match_the_script_count(tmp_path: Path, rules: str, 
     assert GitIgnore(tmp_path / "src/main.py").is_ignored(tmp_path / "src/passwords.py")
 
 
+def test_allowlist_of_a_repository_counts_for_a_new_script_in_its_root(tmp_path: Path) -> None:
+    write_files(tmp_path, {".gitignore": "/*\n!/lib.py", "try.py": "", "lib.py": "", "passwords.py": ""})
+    git(tmp_path, "init")
+    assert list_names(tmp_path, tmp_path / "try.py") == {"lib.py"}
+
+
+def test_unusual_patterns_and_names_match_as_in_git(tmp_path: Path) -> None:
+    names = ("key.1", "key.py", "two\nlines/.env", "two\nlines/a")
+    write_files(tmp_path, {".gitignore": "[z-a]\nkey.[[:digit:]]\n.env", **dict.fromkeys(names, "")})
+    git(tmp_path, "init")
+    assert list_names(tmp_path) == list_with_git(tmp_path) == {".gitignore", "key.py", "two\nlines/a"}
+
+
 def test_imported_modules_are_listed(tmp_path: Path) -> None:
     sent = {"pkg/__init__.py", "pkg/_version.py", "vendor/lib/__init__.py", "vendor/lib/fast.so"}
     omitted = {"pkg/local.py", "vendor/other.py", "vendor/lib/.env"}
