@@ -17,12 +17,15 @@ from raftd.spec.file_names import PROJECT
 from raftd.spec.shells import SHELLS
 
 _SETS_VARIABLES = r"""(?x)
-    (?: ^ | [;&|({\n] | \b(?:if|then|else|do)\s ) \s*
+    (?: ^ | [;&|({\n'"\\] | \b(?:if|then|else|do)\s ) \s*
     (?: (?: source | \. | eval | module | ml | spack | conda | mamba | micromamba ) \s | export \s+ "? [$`] )"""
 """Matches a command that sets variables without naming them."""
 
 _OPTIONAL = r"\$\{(\w+):?[-=+?]"
 """Matches an expansion that handles an unset variable, such as ``${NAME:-default}``."""
+
+_EXTENDED_PATH = r'\b(\w+)="?\$\{?\1\}?:'
+"""Matches ``NAME=$NAME:dir``, which also works if the search path is unset."""
 
 _SET_BY_SHELL = r"_|E?UID|HOST(NAME)?|(HOST|MACH|OS)TYPE|(OLD)?PWD|PATH|SHELL|SHLVL|TERM|COLUMNS|LINES"
 _SET_BY_PROJECT = r"PYTHONPATH|VIRTUAL_ENV"
@@ -33,9 +36,11 @@ def find_required_variables(submission: Submission) -> tuple[str, ...]:
     line = _find_line(submission)
     if "$" not in line or re.search(_SETS_VARIABLES, line) or current_edition() is Edition.V1:
         return ()
-    args = [re.sub(_OPTIONAL, r" \1 ", arg) for arg in submission.args]  # a bare word counts as set
+    args = submission.args[: submission.args.index(line) + 1]
+    for pattern in (_OPTIONAL, _EXTENDED_PATH):
+        args = [re.sub(pattern, r" \1 ", arg) for arg in args]  # a bare word counts as set
     provided = f"{_SET_BY_SHELL}|{_SET_BY_PROJECT}" if PROJECT in submission.files else _SET_BY_SHELL
-    names = find_unset_variables(args[: submission.args.index(line) + 1])
+    names = find_unset_variables(args)
     return tuple(sorted(name for name in names if os.environ.get(name) and not re.fullmatch(provided, name)))
 
 
