@@ -682,7 +682,7 @@ def _pick_name(directory: ClusterDirectory, record: ClusterRecord, name: str, wo
     limit, existing = (MAX_WORKERS, record.workers) if worker else (MAX_SIZE, record.members)
     if len(existing) >= limit:
         noun = "workers" if worker else "nodes"
-        raise Rejected(f"raftctl manages at most {limit} {noun} in a cluster")
+        raise Rejected(f"a cluster from `cluster up` has at most {limit} {noun}")
     if not name:
         prefix, last_number = ("w", record.worker_numbers_given) if worker else ("n", record.numbers_given)
         # Skip removed nodes whose files were kept.

@@ -40,9 +40,9 @@ async def confirm_deletion(options: GlobalOptions, directory: ClusterDirectory) 
     else:
         return
     if not output.can_prompt():
-        keep = "" if work is None else f"; to keep them: raftctl cluster stop {name}"
         target = "--all" if "--all" in options.argv else name
-        raise Rejected(problem, f"to delete them: raftctl cluster down {target} --yes{keep}")
+        hint = f"to delete them: raftctl cluster down {target} --yes"
+        raise Rejected(problem, f"{hint}; to keep them: raftctl cluster stop {name}" if work else hint)
     output.print_error(output.wrap_at_spaces(problem, stderr=True))
     if not await _ask(f"Delete {name} permanently?"):
         raise Rejected("nothing was deleted", f"to stop it and keep its data: raftctl cluster stop {name}")
