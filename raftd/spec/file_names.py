@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from typing import TypeVar
+
+T = TypeVar("T")
 
 STDIN = "-"
 """The input file that holds a task's stdin when it is too large to inline."""
@@ -56,11 +59,11 @@ def is_upload(name: str) -> bool:
     return name not in (STDIN, PROJECT) and not name.startswith(PINNED_PREFIX)
 
 
-def files_for(files: Iterable[tuple[str, str]], array_index: int | None) -> dict[str, str]:
+def files_for(files: Iterable[tuple[str, T]], array_index: int | None) -> dict[str, T]:
     """Return a task's file digests by name: the shared files, plus those scoped to its array index.
 
     Args:
-        files: (name, digest) pairs, as in ``TaskSpec.files``.
+        files: (name, digest) pairs, as in ``TaskSpec.files``, or other values by such names.
         array_index: None if the task is not in an array.
     """
     digests = dict(files)

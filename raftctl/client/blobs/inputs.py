@@ -43,7 +43,7 @@ def resolve_inputs(paths: Iterable[_Path], array: ArrayRange | None = None) -> d
 
 def _expand_paths(paths: Iterable[_Path], array: ArrayRange | None) -> Iterator[tuple[int | None, str]]:
     """Expand placeholders, yielding ``(index, path)`` per array task, or ``(None, path)`` for a shared path."""
-    for path in filter(None, map(os.fspath, paths)):
+    for path in filter(None, [os.fspath(path) for path in paths]):
         if array is None or not has_placeholder(path, array):
             yield None, path
             continue

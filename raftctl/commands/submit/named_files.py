@@ -29,7 +29,7 @@ MAX_CHECKED_TASKS = 100_000
 class Command(NamedTuple):
     """Either the words and outputs that all tasks share, or those of one array index, with placeholders expanded."""
 
-    index: int | None
+    array_index: int | None
     words: Sequence[Word]
     outputs: Sequence[str]
 
@@ -76,7 +76,7 @@ def find_named_files(
                 raise UsageError(
                     f"{word.text} is not an input file, and the task runs in a private directory", hint
                 )
-            if not word.is_glob and not (has_warned and command.index is not None):
+            if not word.is_glob and not (has_warned and command.array_index is not None):
                 notify(
                     options,
                     f"note: the task directory will not contain {sanitize(name)}; to upload it: {hint}",
@@ -88,9 +88,9 @@ def find_named_files(
                 f"{hint} if the task reads it, or {hint.replace('--in', '--out', 1)} if it writes it",
             )
         elif name not in found:
-            found[check_name(name) if command.index is None else name_for_index(command.index, name)] = Path(
-                name
-            )
+            found[
+                check_name(name) if command.array_index is None else name_for_index(command.array_index, name)
+            ] = Path(name)
     return found
 
 
@@ -113,7 +113,11 @@ def _iter_missing(
         )
 
     for command in iter_commands(submission):
-        own = renamed if command.index is None else by_index.get(f"{command.index}{INDEX_SEPARATOR}", {})
+        own = (
+            renamed
+            if command.array_index is None
+            else by_index.get(f"{command.array_index}{INDEX_SEPARATOR}", {})
+        )
         names = ChainMap(own, shared)
         for word in command.words:
             if files := list(_iter_literal_files(word)):
@@ -121,7 +125,9 @@ def _iter_missing(
                     name for name in files if not _is_supplied(name, names) and not is_in_every_task(name)
                 ]
             elif word.is_glob:
-                missing = _expand(word.text, all_names if command.index is None else names, list_project)
+                missing = _expand(
+                    word.text, all_names if command.array_index is None else names, list_project
+                )
             else:
                 continue
             yield from ((command, word, name) for name in missing)
