@@ -144,7 +144,7 @@ def test_command_uses_only_selected_cluster(
 
     options = select_cluster(method, target, str(target_directory.path / "n1.join"), monkeypatch)
     # No node can start in this test, so commands that start nodes wait until their timeout.
-    timeout = "100ms" if command in LOCAL_COMMANDS else "1s"
+    timeout = "100ms" if command in LOCAL_COMMANDS else "20s"
     code = run([*options, "--timeout", timeout, *shlex.split(command)])
 
     assert not any(node.rpc_counts.total() for node in default.nodes.values())

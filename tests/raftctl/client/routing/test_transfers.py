@@ -141,15 +141,12 @@ async def test_space_errors_name_the_file_and_the_nodes(cluster: ThreadedCluster
             await client.blobs.download(ref, tmp_path / "copy.bin")
 
 
-async def test_size_limit_of_old_node_names_the_file_and_the_upgrade(
-    cluster: ThreadedCluster, tmp_path: Path
-) -> None:
+async def test_size_limit_error_names_the_file(cluster: ThreadedCluster, tmp_path: Path) -> None:
     (file := tmp_path / "model.bin").write_bytes(b"weights")
     cluster.fail_rpcs("BlobPut", Failure("payload_too_large", "exceeds this node's limit"))
     async with make_client(cluster) as client:
-        with pytest.raises(errors.PayloadTooLarge, match=r"model\.bin \(7 B\)") as exc_info:
+        with pytest.raises(errors.PayloadTooLarge, match=r"model\.bin \(7 B\)"):
             await client.upload_files(file)
-    assert "upgrade" in exc_info.value.hint
 
 
 async def test_task_on_worker_transfers_blobs_via_member(

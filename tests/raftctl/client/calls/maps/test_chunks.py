@@ -13,6 +13,7 @@ import itertools
 import os
 import sys
 import threading
+import time
 import tracemalloc
 import weakref
 from collections.abc import Iterator
@@ -136,6 +137,8 @@ def test_items_cost_few_bytes_and_tasks(
     monkeypatch.setattr(chunk_core, "STARTUP_S", float("inf"))
     # Each interval can send a stripe of partial chunks, so the number of tasks would depend on the elapsed time.
     monkeypatch.setattr(chunk_core, "WINDOW_DOUBLING_S", 3600)
+    # On a busy machine, the calls' wall time would make them too long for chunks.
+    monkeypatch.setattr(chunks, "time", SimpleNamespace(monotonic=time.thread_time))
     count = 50_000
     assert sum(executor.map(bool, range(count), buffersize=buffersize)) == count - 1
     assert len(cluster.tasks) < count / 50
