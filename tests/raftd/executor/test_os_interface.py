@@ -3,6 +3,7 @@
 import os
 import signal
 import time
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,6 +14,7 @@ from raftd.base.config import NodeConfig
 from raftd.executor.config import ExecutorConfig
 from raftd.slot.program.programs import ProgramRunner
 from raftd.slot.system import syscalls
+from raftd.slot.system.children import ChildReaper
 from raftd.slot.system.resource_limits import status_reason
 from raftd.slot.system.syscalls import descendants_in_order
 from raftd.spec.reason_messages import describe_reason
@@ -30,6 +32,7 @@ def test_slot_signals_a_shell_before_its_child(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(syscalls, "process_table", lambda: {15: 1, 16: 15})
     monkeypatch.setattr(syscalls, "send_signal", lambda pids, _: signalled.extend(pids))
     children: Any = SimpleNamespace(task_roots=lambda _: {15})
+    children.list_task_processes = partial(ChildReaper.list_task_processes, children)
     link: Any = None
 
     ProgramRunner(link, children)._signal_all(signal.SIGTERM)
