@@ -34,8 +34,12 @@ class Word(NamedTuple):
 
 def split_command(args: Sequence[str]) -> list[Word]:
     """Return a command's words, without the files that it overwrites with ``>`` before it reads them."""
-    words = (_make_word(arg, "", is_program=position == 0) for position, arg in enumerate(args))
-    return list(dict.fromkeys(_split_scripts(words)))
+    return list(dict.fromkeys(iter_words(args)))
+
+
+def iter_words(args: Sequence[str]) -> Iterator[Word]:
+    """Yield the words of `split_command` in order, including repeated ones."""
+    return _split_scripts(_make_word(arg, "", is_program=position == 0) for position, arg in enumerate(args))
 
 
 def _make_word(text: str, unquoted: str, *, is_program: bool) -> Word:

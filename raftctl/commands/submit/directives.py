@@ -2,19 +2,23 @@
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator
 from itertools import takewhile
 
 from raftctl.base.text import sanitize
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.client.submission import Submission, get_array
+from raftctl.commands.submit.command_words import Word, iter_words
 from raftctl.errors import UsageError
 from raftd.spec.arrays import SLURM_TASK_ID
 from raftd.spec.shells import SHELLS
 
 _HEADER_BYTES = 16 * 1024
 _DIRECTIVE = r"(?m)^(#(?:SBATCH|HQ|PBS|BSUB|\$))([ \t]+-[^#\n]*)"
+
+_BEFORE_SCRIPT = r"(?s)-.*|\w+=.*|pipefail|env|exec|nice|nohup|time"
+"""Matches the options, assignments and wrappers that may precede a script's name."""
 
 _ARRAY_OPTIONS = {
     "#SBATCH": r"(?:--array|-a)[= \t]*",
@@ -28,27 +32,40 @@ _ARRAY_OPTIONS = {
 
 def check_directives(options: GlobalOptions, submission: Submission) -> None:
     """Reject a job array's script that would run once, without an index. Warn about other directives."""
-    script = _find_script(submission.args) if submission.kind == "shell" else ""
-    directives = re.findall(_DIRECTIVE, _read_header(os.path.join(submission.cwd, script)))
-    has_index = get_array(submission) is not None or SLURM_TASK_ID in submission.env
-    for prefix, arguments in () if has_index else directives:
+    words = list(iter_words(submission.args)) if submission.kind == "shell" else []
+    has_index = (
+        get_array(submission) is not None
+        or SLURM_TASK_ID in submission.env
+        or any(word.text.startswith(f"{SLURM_TASK_ID}=") for word in words)
+    )
+    for script in dict.fromkeys(_iter_scripts(words)):
+        directives = re.findall(_DIRECTIVE, _read_header(os.path.join(submission.cwd, script)))
+        if not has_index:
+            _reject_array(script, directives)
+        if directives:
+            ignored = f"{directives[0][0]} directives in {sanitize(script)} are ignored"
+            notify(options, f"note: {ignored}; use raftctl's options")
+
+
+def _reject_array(script: str, directives: Iterable[tuple[str, str]]) -> None:
+    for prefix, arguments in directives:
         if match := re.search(rf"""\s{_ARRAY_OPTIONS[prefix]}["']?([0-9][-0-9,:%]*)""", arguments):
             variable = "" if prefix == "#SBATCH" else ", and read the index from $RAFTD_ARRAY_INDEX"
             raise UsageError(
                 f"{sanitize(script)} is a job array, but {prefix} directives have no effect",
                 f"--array {match[1]}{variable}",
             )
-    if directives:
-        ignored = f"{directives[0][0]} directives in {sanitize(script)} are ignored"
-        notify(options, f"note: {ignored}; use raftctl's options")
 
 
-def _find_script(args: Sequence[str]) -> str:
-    """Return the file that a command runs, directly or through a shell."""
-    if len(args) > 2 and os.path.basename(args[0]) in SHELLS and args[1] == "-c":
-        args = re.findall(r"""[^\s;&|<>()'"]+""", args[2])
-    operands = (arg for arg in args if not re.match(r"-|\w+=", arg))
-    return next((arg for arg in operands if os.path.basename(arg) not in SHELLS), "")
+def _iter_scripts(words: Iterable[Word]) -> Iterator[str]:
+    """Yield the files that a command runs, directly or through a shell."""
+    expects_script = False
+    for word in words:
+        is_shell = os.path.basename(word.text) in SHELLS
+        expects_script |= word.is_program or is_shell
+        if expects_script and not is_shell and not re.fullmatch(_BEFORE_SCRIPT, word.text):
+            yield word.text
+            expects_script = False
 
 
 def _read_header(script: str) -> str:
