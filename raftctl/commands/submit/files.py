@@ -34,7 +34,7 @@ from raftctl.commands.submit.command_words import QUOTED
 from raftctl.commands.submit.named_files import MAX_CHECKED_TASKS, find_named_files, iter_commands
 from raftctl.commands.submit.renamed_inputs import check_renamed_inputs, use_staged_names
 from raftctl.commands.submit.retry_hints import find_retry_target
-from raftctl.commands.submit.stdin import reject_input, spool_stdin
+from raftctl.commands.submit.stdin import read_blank_input, spool_stdin
 from raftctl.commands.submit.task_options import LocalFiles
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError
@@ -97,7 +97,7 @@ async def attach_files(
         return submission
     files = {}
     if local.stdin_must_be_empty:
-        reject_input(options)
+        submission = replace(submission, stdin=read_blank_input(options))
     elif local.stdin is not None:
         with spool_stdin(options, local.stdin) as stdin:
             if isinstance(stdin, Path):

@@ -25,6 +25,7 @@ from raftd.spec.limits import MAX_PAYLOAD_BYTES
 
 _NOTICE_DELAY_S = 2.0
 _DRAIN_TIMEOUT_S = 1.0
+_MAX_BLANK_BYTES = 1024
 
 
 def may_be_shared(*, detach: bool) -> bool:
@@ -44,11 +45,20 @@ def is_regular_file(stream: TextIO) -> bool:
         return False
 
 
-def reject_input(options: GlobalOptions) -> None:
-    """Raise UsageError unless our stdin is empty, as it is under cron."""
+def read_blank_input(options: GlobalOptions) -> bytes:
+    """Return our stdin if it is empty, as under cron, or only the blank end of a script that a shell reads from it.
+
+    Raises:
+        UsageError: it has other data.
+    """
+    data = b""
     with _explain_wait(options, "standard input"), attach_filename(Path("-")):
-        if not next(iter_chunks(sys.stdin.buffer, options.explicit_timeout_s), b""):
-            return
+        for chunk in iter_chunks(sys.stdin.buffer, options.explicit_timeout_s):
+            data += chunk
+            if data.strip() or len(data) > _MAX_BLANK_BYTES:
+                break
+        else:
+            return data
     # Drain it to end the loop. Otherwise the loop would submit only its last line, and succeed.
     with suppress(CliError):
         read_prefix(iter_chunks(sys.stdin.buffer, _DRAIN_TIMEOUT_S), MAX_STREAM_BYTES)

@@ -79,7 +79,11 @@ def test_detached_run_takes_piped_input_only_on_request(
     assert run("list").code == 0
     assert run(open_pipe(b"")).code == 0  # as under cron
     assert run(os.devnull).code == 0
-    assert [submission.stdin for submission in submissions] == [b"b\na\n", b"c\n", b"", b""]
+    assert (
+        run(open_pipe(b"\n")).code == 0
+    )  # the end of a script that `at` or `ssh host bash` feeds to a shell
+    assert run(open_pipe(b"\na")).code == ExitCode.USAGE
+    assert [submission.stdin for submission in submissions] == [b"b\na\n", b"c\n", b"", b"", b"\n"]
 
 
 def test_usage_error_exit_code_depends_on_detach(cli: CliRunner, submissions: list[Submission]) -> None:
