@@ -36,7 +36,7 @@ def find_required_variables(submission: Submission) -> tuple[str, ...]:
     line = _find_line(submission)
     if "$" not in line or re.search(_SETS_VARIABLES, line) or current_edition() is Edition.V1:
         return ()
-    args = submission.args[: submission.args.index(line) + 1]
+    args = list(submission.args[: submission.args.index(line) + 1])
     for pattern in (_OPTIONAL, _EXTENDED_PATH):
         args = [re.sub(pattern, r" \1 ", arg) for arg in args]  # a bare word counts as set
     provided = f"{_SET_BY_SHELL}|{_SET_BY_PROJECT}" if PROJECT in submission.files else _SET_BY_SHELL

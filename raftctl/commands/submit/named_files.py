@@ -70,7 +70,8 @@ def find_named_files(
         patterns = [os.path.normpath(pattern) for pattern in command.outputs if pattern]
         if name in patterns or any(fnmatchcase(name, pattern) for pattern in upstream):
             continue
-        hint = f"--in {sanitize(shlex.quote(name))}"
+        quoted = sanitize(shlex.quote(name))
+        hint = f"--in {quoted}"
         if upstream or is_output(name, patterns):  # the local file may be a stale copy
             if word.is_program:
                 raise UsageError(
@@ -85,7 +86,7 @@ def find_named_files(
         elif problem := _describe_private(name, get_ignore):
             raise UsageError(
                 f"the command names {sanitize(name)}, which is not uploaded automatically: {problem}",
-                f"{hint} if the task reads it, or {hint.replace('--in', '--out', 1)} if it writes it",
+                f"{hint} if the task reads it, or --out {quoted} if it writes it",
             )
         elif name not in found:
             found[
