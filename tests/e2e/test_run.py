@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -144,10 +145,9 @@ def wait_for_exit(process: "subprocess.Popen[bytes]") -> tuple[int, bytes, str]:
     return process.returncode, out, err.decode()
 
 
-def last_task_state(cluster: ProcessCluster) -> str:
-    """Return the state of the newest task."""
-    state: str = cluster.task("last")["state"]
-    return state
+def newest_task(cluster: ProcessCluster) -> dict[str, Any]:
+    """Return the newest task. To `cluster.run`, ``last`` means only what it has submitted itself."""
+    return cluster.task(cluster.run("task", "list", "-q", "--limit", "1").stdout.strip())
 
 
 def test_streams_and_exit_status_match_local_execution(cluster: ProcessCluster) -> None:
@@ -170,7 +170,9 @@ def test_streams_and_exit_status_match_local_execution(cluster: ProcessCluster) 
     assert result.stdout.decode() == expected_output
     assert result.stderr.decode() == ""
     wait_until(
-        lambda: last_task_state(cluster) == "cancelled", timeout_s=30, what="the broken pipe cancels `yes`"
+        lambda: newest_task(cluster)["state"] == "cancelled",
+        timeout_s=30,
+        what="the broken pipe cancels `yes`",
     )
 
 
@@ -208,7 +210,7 @@ def test_interrupted_task_is_not_retried(cluster: ProcessCluster) -> None:
     assert code == 128 + signal.SIGINT
     assert stdout == b""
     assert stderr == ""
-    assert last_task_state(cluster) == "cancelled"
+    assert newest_task(cluster)["state"] == "cancelled"
 
 
 def test_program_survives_client_termination(cluster: ProcessCluster, tmp_path: Path) -> None:
@@ -218,7 +220,7 @@ def test_program_survives_client_termination(cluster: ProcessCluster, tmp_path: 
 
     # SIGTERM ends only the client, which explains how to reattach.
     terminated = start_run(cluster, "sh", "-c", script)
-    task_id = cluster.task("last")["task_id"]
+    task_id = newest_task(cluster)["task_id"]
     terminated.send_signal(signal.SIGTERM)
     code, stdout, stderr = wait_for_exit(terminated)
     assert code == 128 + signal.SIGTERM
@@ -236,9 +238,7 @@ def test_program_survives_client_termination(cluster: ProcessCluster, tmp_path: 
     assert os.waitstatus_to_exitcode(wait_status) == 128 + signal.SIGHUP
 
     (tmp_path / "go").touch()
-    # `last` is tracked per terminal, so it does not refer to the second task.
-    second_task_id = cluster.run("task", "list", "-q", "--limit", "1").stdout.strip()
-    for detached_task in (task_id, second_task_id):
+    for detached_task in (task_id, newest_task(cluster)["task_id"]):
         assert cluster.run("logs", "-f", detached_task).stdout == "ready\ndone\n"
 
 
@@ -252,7 +252,7 @@ def test_program_reruns_after_node_failure_without_duplicate_output(
     )
     process = start_run(cluster, "sh", "-c", script)
 
-    node = cluster.task("last")["attempts"][-1]["node"]
+    node = newest_task(cluster)["attempts"][-1]["node"]
     cluster.run("kill", node)
     wait_until(
         lambda: len((tmp_path / "runs").read_text().split()) == 2, timeout_s=60, what="the second attempt"

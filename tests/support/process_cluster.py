@@ -22,7 +22,6 @@ from tests.support.forkserver import run_command
 from tests.support.waiting import wait_until
 
 COMMAND_TIMEOUT_S = 180.0
-EXIT_TIMEOUT_S = 30.0
 LOG_LINES = 25
 
 _STABLE_LEADER_FILE = Path(__file__).with_name("stable_leader.toml")
@@ -247,7 +246,7 @@ def tear_down(home: Path) -> None:
     """Tear down every cluster in a state directory, and fail if a process leaks."""
     cluster = ProcessCluster("test", home)
     result = cluster.run("cluster", "down", "--all", "--purge", code=None)
-    survivors = wait_for_exit(cluster.processes(), EXIT_TIMEOUT_S)
+    survivors = wait_for_exit(cluster.processes(), 5)
     for identity in survivors:
         send_signal(identity, signal.SIGKILL)
     assert result.code == 0, result
