@@ -4,6 +4,7 @@ Every submitter's tasks can read a node's environment, so these are allowlists.
 """
 
 import re
+from collections.abc import Mapping
 
 from raftd.base.capacity import THREAD_VARIABLES
 
@@ -28,13 +29,23 @@ _MACHINE_ALLOWLIST = re.compile(r"""(?x)
 _SECRET = re.compile(r"(?i)JWT|TOKEN|SECRET|PASS|KEY|CRED|AUTH")
 """Matches names to withhold even if they are allowlisted, such as SLURM_JWT."""
 
+_URL_CREDENTIALS = re.compile(r"(?<=://)[^/\s]*@|^[^/\s:]+:[^/\s]*@")
+"""Matches the user and password of an index or proxy URL. A proxy's need not have a scheme."""
+
 
 def is_for_pool_worker(name: str) -> bool:
     """Return whether a pool's workers, which run on other machines, inherit a variable."""
     return bool(_WORKER_ALLOWLIST.fullmatch(name)) and not _SECRET.search(name)
 
 
-def is_for_local_node(name: str) -> bool:
-    """Return whether the nodes of a local cluster inherit a variable."""
+def select_for_local_node(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that the nodes of a local cluster inherit.
+
+    A URL loses only its credentials. Without the whole variable, uv would look for private packages on PyPI.
+    """
+    return {name: _URL_CREDENTIALS.sub("", value) for name, value in env.items() if _is_for_local_node(name)}
+
+
+def _is_for_local_node(name: str) -> bool:
     is_setting = name in THREAD_VARIABLES or bool(_MACHINE_ALLOWLIST.fullmatch(name))
     return is_for_pool_worker(name) or (is_setting and not _SECRET.search(name))

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftctl.cluster.node_variables import is_for_local_node
+from raftctl.cluster.node_variables import select_for_local_node
 from raftctl.cluster.ports import metrics_address
 from raftctl.cluster.resource_split import NodeResources
 from raftctl.discovery import slow_elections
@@ -99,7 +99,7 @@ def build_run_args(
 
 def build_environment(mark: str) -> dict[str, str]:
     """Return a node's environment: only the variables that every submitter's tasks may see."""
-    env = {name: value for name, value in os.environ.items() if is_for_local_node(name)}
+    env = select_for_local_node(os.environ)
     search_path = build_python_path(env.get("PYTHONPATH", ""))
     if search_path:
         env["PYTHONPATH"] = search_path

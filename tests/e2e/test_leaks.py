@@ -17,7 +17,13 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.requires("git")
 
-OPERATOR_VARIABLES = {"OPERATOR_SECRET": "tiger", "UV_PUBLISH_TOKEN": "tiger", "CUDA_HOME": "/opt/cuda"}
+OPERATOR_VARIABLES = {
+    "OPERATOR_SECRET": "tiger",
+    "UV_PUBLISH_TOKEN": "tiger",
+    "CUDA_HOME": "/opt/cuda",
+    "UV_INDEX": "a=https://tiger@a.invalid/simple https://ops:tiger@b.invalid/@x",
+    "ALL_PROXY": "ops:tiger@proxy.invalid:3128",
+}
 
 REMOTE_PROGRAM = """
 import importlib, raftctl, settings
@@ -71,6 +77,7 @@ def test_task_environment_has_neither_operator_secrets_nor_token(
     assert "tiger" not in result.stdout
     assert "attempt-" not in result.stdout
     assert "CUDA_HOME=/opt/cuda" in result.stdout
+    assert "UV_INDEX=a=https://a.invalid/simple https://b.invalid/@x\n" in result.stdout
     assert "\n-rw-------" in result.stdout
     assert not list(cluster.directory.rglob("*.token"))
 
