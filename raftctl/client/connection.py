@@ -111,6 +111,7 @@ class Connection:
             sender,
             self.watcher,
             self.fork_guard,
+            self.uploader.metadata,
             self._record_map,
             max_in_flight,
         )

@@ -156,6 +156,24 @@ def test_download_keeps_a_file_that_changed_since_its_upload(
     assert other.read_text() == "0\n1\n"
 
 
+@pytest.mark.parametrize("is_background", [False, True])
+def test_download_of_a_function_call_keeps_local_edits(client: Client, is_background: bool) -> None:
+    def append_row() -> None:
+        from raftd.tasks.context import current_context
+
+        Path("r.csv").write_text(current_context().files["r.csv"].read_text() + "1\n")
+
+    path = write("r.csv", "0\n")
+    caller = client.with_options(files=client.upload_files("r.csv"), outputs="r.csv")
+    [task] = client.wait(caller.enqueue(append_row) if is_background else caller.call(append_row))
+    client.download_files(task, ".")
+    assert path.read_text() == "0\n1\n"
+    path.write_text("edited")
+    with pytest.raises(Rejected):
+        client.download_files(task, ".")
+    assert (path.read_text(), Path(f"r.csv.{task.task_id}").read_text()) == ("edited", "0\n1\n")
+
+
 def test_new_output_of_an_uploaded_directory_is_replaced(client: Client) -> None:
     write("input")
     for task in [run(client, f"echo {number} > model", ["."], outputs="model") for number in (1, 2)]:

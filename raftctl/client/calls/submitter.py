@@ -37,7 +37,7 @@ from raftctl.client.serialization.parts import NO_CALL, pickle_call
 from raftctl.client.submission import OPTIONS, CallOptions, EnqueueOptions, Submission, reject_unknown
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
-from raftd.spec.file_names import PROJECT
+from raftd.spec.file_names import PROJECT, is_upload
 from raftd.spec.resources import MAJOR_VERSION, VERSION_LABEL
 from raftd.spec.task_variables import SINGLE_CALL_VARIABLE
 from raftd.tasks.python.reporting.call_warnings import issue_once
@@ -308,6 +308,8 @@ class CallSubmitter:
         message = wire.encode_submission(replace(self.template, priority=priority))
         message.name = name  # not validated: a function may be called `all` or `t1`
         env.add_to(message)
+        if self.template.outputs or any(map(is_upload, self.template.files)):  # a download may replace them
+            self.maps.upload_metadata.add_to(message, self.template)
         if not env.submitter_id:
             owner = None if self.template.owner == DEFAULT_TEMPLATE.owner else self.template.owner
             message.submitter_id = self.runtime_env.shared_submitter_id(owner)

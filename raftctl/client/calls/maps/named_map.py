@@ -18,6 +18,7 @@ from typing import Any
 
 from raftctl.base.record import Record
 from raftctl.client import wire
+from raftctl.client.blobs.metadata import UploadMetadata
 from raftctl.client.calls import futures
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
 from raftctl.client.calls.futures import Future
@@ -78,6 +79,7 @@ class MapRegistry:
     """A client's named maps and the components that they share.
 
     Attributes:
+        upload_metadata: describes the files that the client has uploaded.
         on_accepted: called when the cluster accepts a map.
         runners: the background task for each unfinished map.
         is_closing: whether the client is waiting to close. The unreachable timeout then applies to unaccepted maps.
@@ -91,6 +93,7 @@ class MapRegistry:
         sender: Sender,
         watcher: Watcher,
         fork_guard: ForkGuard,
+        upload_metadata: UploadMetadata,
         on_accepted: Callable[[Accepted, pb.Submission], None],
         max_in_flight: int,
     ) -> None:
@@ -98,6 +101,7 @@ class MapRegistry:
         self.canceller = canceller
         self.sender = sender
         self.fork_guard = fork_guard
+        self.upload_metadata = upload_metadata
         self.on_accepted = on_accepted
         self.watcher = watcher
         self.max_running = 0 if max_in_flight >= MAX_IN_FLIGHT else max_in_flight
