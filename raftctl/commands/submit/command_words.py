@@ -4,6 +4,7 @@ import glob
 import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 from raftd.spec.shells import SHELLS
@@ -14,6 +15,13 @@ _TOKEN = rf"(?s)#[^\n]*|(?P<word>(?:{QUOTED}|\{{[^\s{{}}][^{{}};]*\}}|[^\s;&|<>(
 """Matches a comment, a word or an operator. A placeholder may contain spaces."""
 
 _SEPARATORS = ";&|(`\n"
+
+_WORKING_DIRECTORY = r"\$PWD\b|\$\{PWD\}|\$\(pwd\)"
+
+_BRACES = r"(?<!\$)\{(?:(?P<first>\d{1,9})\.\.(?P<last>\d{1,9})|(?P<items>[^{},]*,[^{}]*))\}"
+"""Matches a shell's brace expansion: ``{1..3}`` or ``{a,b}``."""
+
+_MAX_BRACE_WORDS = 10_000
 
 _FILE_PATTERN = r"[^-].*(\w/.*|\.\w+)"
 """A quoted glob that a program probably expands itself: ``*.csv`` or ``data/*``, but not the regex ``.*``."""
@@ -61,15 +69,35 @@ def _split_scripts(words: Iterable[Word]) -> Iterator[Word]:
 def _split_line(line: str) -> Iterator[Word]:
     overwritten: set[str] = set()
     operator = ";"
-    for token in re.finditer(_TOKEN, line):
+    for token in re.finditer(_TOKEN, re.sub(_WORKING_DIRECTORY, os.curdir, line)):
         if token["word"] is None:
             operator = token[0]
             continue
         text = re.sub(QUOTED, lambda match: match[0][1:-1] if match[0][0] != "\\" else match[0][1], token[0])
         if operator in (">", ">|", ">&"):
-            overwritten.add(text)
+            overwritten.add(os.path.normpath(text))
         elif '"' in token[0] and re.search(r"\$\(|`", text):  # "$(cat a.txt)"
             yield from _split_line(text)
-        elif text not in overwritten:
-            yield _make_word(text, re.sub(QUOTED, "", token[0]), is_program=operator in _SEPARATORS)
+        elif os.path.normpath(text) not in overwritten:
+            unquoted = re.sub(QUOTED, "", token[0])
+            texts = _expand_braces(text) if re.search(_BRACES, unquoted) else [text]
+            for expansion in islice(texts, _MAX_BRACE_WORDS):
+                yield _make_word(expansion, unquoted, is_program=operator in _SEPARATORS)
         operator = " "
+
+
+def _expand_braces(text: str) -> Iterator[str]:
+    """Yield the words that Bash makes of ``r{1,2}.fq`` or ``part{01..10}``."""
+    match = re.search(_BRACES, text)
+    if match is None:
+        yield text
+        return
+    items: Iterable[str]
+    if match["items"]:
+        items = match["items"].split(",")
+    else:
+        low, high = sorted(match.group("first", "last"), key=int)
+        width = max(len(low), len(high)) if re.match(r"0\d", low) else 0
+        items = (f"{number:0{width}}" for number in range(int(low), int(high) + 1))
+    for item in items:
+        yield from _expand_braces(text[: match.start()] + item + text[match.end() :])

@@ -89,8 +89,9 @@ async def attach_files(
             list_project = partial(_list_project, local.project, project_options)
             names |= find_named_files(options, submission, names, list_project)
             check_input_limits({*uploads, *names}, get_array(submission))
-            words = (word for command in iter_commands(submission) for word in command.words)
-            check_renamed_inputs(_as_input(local.project, project_options) | names, words)
+            words = (word.text for command in iter_commands(submission) for word in command.words)
+            inputs = _as_input(local.project, project_options) | names
+            check_renamed_inputs(inputs, chain(words, submission.env.values()))
     _warn_special_files(options, names)
     await _warn_failed_sources(options, client, submission)
     if not local.upload:

@@ -14,14 +14,13 @@ from msgspec.structs import replace
 from raftctl.base.text import sanitize
 from raftctl.client.blobs.inputs import base_name, is_renamed
 from raftctl.client.submission import Submission
-from raftctl.commands.submit.command_words import Word
 from raftctl.errors import UsageError
 from raftd.spec.arrays import ArrayRange, Parameter
 from raftd.spec.file_names import without_index
 from raftd.spec.placeholders import MODIFIERS, placeholder_regex, placeholders
 
-_DELIMITERS = r"""[\s=,:;@'"()]+"""
-"""Surround a path within a word, as in ``--ref=/data/g.fa`` or ``open("/data/g.fa")``."""
+_DELIMITERS = r"""^-[a-zA-Z]|[\s=,:;@'"()]+"""
+"""Surround a path within a word, as in ``-I/data``, ``--ref=/data/g.fa`` or ``open("/data/g.fa")``."""
 
 
 def use_staged_names(submission: Submission) -> Submission:
@@ -37,7 +36,7 @@ def use_staged_names(submission: Submission) -> Submission:
         name, modifier = definitions[placeholder]
         values = next((parameter.values for parameter in sweep.parameters if parameter.name == name), ())
         paths = [value and MODIFIERS[modifier](value) for value in values]
-        staged = [base_name(path) if is_renamed(path) else path for path in paths]
+        staged = list(map(_get_staged_path, paths))
         if staged == paths:
             continue
         if staged == [MODIFIERS[f"/{modifier}"](value) for value in values if modifier in ("", ".")]:
@@ -55,6 +54,11 @@ def use_staged_names(submission: Submission) -> Submission:
     return replace(submission, each=sweep, args=args, outputs=outputs)
 
 
+def _get_staged_path(path: str) -> str:
+    """Return an input's path in the task. A trailing slash stays, for commands such as ``cat {dir}a.txt``."""
+    return base_name(path) + ("/" if path.endswith("/") else "") if is_renamed(path) else path
+
+
 def _add_column(sweep: ArrayRange, after: str, values: Iterable[str]) -> tuple[ArrayRange, str]:
     """Return a sweep with a parameter that advances in lockstep with `after`, and that parameter's name."""
     name = f"{after}_staged".removeprefix("_")
@@ -65,16 +69,16 @@ def _add_column(sweep: ArrayRange, after: str, values: Iterable[str]) -> tuple[A
     return replace(sweep, parameters=tuple(parameters)), name
 
 
-def check_renamed_inputs(inputs: Mapping[str, Path], words: Iterable[Word]) -> None:
+def check_renamed_inputs(inputs: Mapping[str, Path], words: Iterable[str]) -> None:
     """Raise UsageError if a task would look for a renamed input in its old place.
 
     Args:
         inputs: see `resolve_inputs`.
-        words: the words of all tasks, with their placeholders expanded.
+        words: the words of all tasks, with their placeholders expanded, and the values of ``--env``.
     """
     renamed = {name: path for name, path in inputs.items() if is_renamed(path)}
     if renamed:
-        paths = {path for word in words for path in _iter_paths(word.text)}
+        paths = {path for word in words for path in _iter_paths(word)}
         _reject_old_paths(renamed, sorted(filter(is_renamed, paths)))
         _reject_moved_siblings(inputs, {path for path in paths if not is_renamed(path)})
 

@@ -23,6 +23,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 _FILES = (
     "work/a.txt", "work/b.txt", "work/c d.csv", "work/run.sh", "work/sort", "work/.env", "work/out.log",
     "work/data/x.csv", "work/data/y.csv", "work/s.blend", "textures/wood.png", "b.csv", "ref/g.fa", "ref/v2/h.fa",
+    "work/p09", "work/p10",
 )  # fmt: skip
 
 
@@ -56,6 +57,15 @@ def list_uploads(cluster: ThreadedCluster, task_id: str = "t1") -> list[str]:
         ("""'sort <a.txt; echo "$(cat c\\ d.csv)" >>b.txt'""", ["a.txt", "b.txt", "c d.csv"]),
         ("bash -ec 'wc data/*'", ["data/x.csv", "data/y.csv"]),
         ("python count.py 'data/*.csv'", ["data/x.csv", "data/y.csv"]),
+        ("'cat {a,b}.txt data/{x,z}* | wc -l'", ["a.txt", "b.txt", "data/x.csv"]),
+        ("'cat p{8..999999999}'", ["p10"]),
+        ("'cat p{09..10}'", ["p09", "p10"]),
+        ("""'echo "{a,b}.txt"'""", []),
+        ("""'cat $PWD/a.txt "$(pwd)"/b.txt | wc -l'""", ["a.txt", "b.txt"]),
+        ("--in TOP/work/data 'docker run -v $PWD/data:/data tool'", ["data/"]),
+        ("'date > out.log; cat ./out.log'", []),
+        ("--in a.txt --in ../ref cc -Iref a.txt", ["a.txt", "ref/"]),
+        ("--in a.txt --in ../ref --env REF=ref --env ROOT=TOP tool", ["a.txt", "ref/"]),
         ("--in a.txt 'cat *.txt'", ["a.txt"]),
         ("--in data 'cat data/x.csv */y.csv'", ["data/"]),
         ("--each d=data --in {d} cat data/x.csv", ["data/"]),
@@ -87,6 +97,8 @@ def test_named_files_are_uploaded(
         ("cat outside", ["symlink", "--in outside"]),
         ("--out '*' ./run.sh", ["--in run.sh"]),
         ("--in TOP/ref/g.fa cat TOP/ref/g.fa", ["try: g.fa"]),
+        ("--in TOP/ref/g.fa --env REF=TOP/ref/g.fa tool", ["try: g.fa"]),
+        ("--in TOP/ref cc -ITOP/ref/v2", ["try: ref/v2"]),
         ("--in ../b.csv 'wc --files=../b.csv'", ["try: b.csv"]),
         ("""--in TOP/ref python -c 'open("TOP/ref/v2/h.fa")'""", ["try: ref/v2/h.fa"]),
         ("--in 'TOP/ref/*.fa' 'cat TOP/ref/*.fa'", ["try: *.fa"]),
@@ -131,7 +143,7 @@ def test_project_supplies_its_own_files(cli: CliRunner, cluster: ThreadedCluster
     [
         (["TOP/ref/g.fa", "../b.csv"], ["g.fa", "b.csv"]),
         (["TOP/ref/g.fa", "data/x.csv"], ["g.fa", "data/x.csv"]),
-        (["TOP/ref/v2/", "TOP/current.fa"], ["v2", "current.fa"]),
+        (["TOP/ref/v2/", "TOP/current.fa"], ["v2/", "current.fa"]),
     ],
 )
 def test_placeholder_that_is_a_whole_input_stands_for_the_staged_file(
@@ -143,7 +155,7 @@ def test_placeholder_that_is_a_whole_input_stands_for_the_staged_file(
     assert result.code == 0, result.err
     for task_id, value, name in zip(("t1", "t2"), values, names, strict=True):
         task = cluster.tasks[task_id]
-        assert [upload.removesuffix("/") for upload in list_uploads(cluster, task_id)] == [name]
+        assert list_uploads(cluster, task_id) == [name]
         assert task.args[-1].endswith(f"gzip -1 {name}")
         assert cluster.start_task(task_id).outputs == (f"{name}.gz",)
         assert task.values[0].text == value.replace("TOP", str(Path.cwd().parent))
