@@ -14,7 +14,7 @@ VALUES_LIMIT = f"a job holds at most {MAX_VALUES_BYTES // 1_000_000} MB of value
 
 # In these patterns, NUL stands for an empty value, and quotes have been removed.
 _PATH_CHANGE = r"[/*?]\0|\0(?:[/*?]|\[\w)"
-_DIRECTORY_CHANGE = r"(?<![^\s;&|(`])(?:cd|pushd)(?: +-\S+)* +\0+(?![^\s;&|)`])"
+_DIRECTORY_CHANGE = r"(?<![^\s;&|(`])(?:cd|pushd)(?: +-\S+)* +\0+(?![^\s;&|<>)`])"
 
 
 def validate_size(sweep: ArrayRange) -> None:

@@ -131,8 +131,10 @@ def _split_foreign_list(field: str, *, is_alone: bool) -> list[str]:
         return field.splitlines()
     if not is_alone:
         return []
-    if re.fullmatch(r"\[[^][]*,[^][]*\]|\([^()]*,[^()]*\)|\[\[.*\]\]", field):  # ['a','b']
-        return field[1:-1].replace("'", "").split(",")
+    if re.fullmatch(
+        r"\[[^][]*,[^][]*\]|\([^()]*,[^()]*\)|\{[\w.+-]+(, *[\w.+-]+)+\}|\[\[.*\]\]", field
+    ):  # ['a','b']
+        return re.split(", *", field[1:-1].replace("'", ""))
     items = re.split(_SEPARATORS, field.strip("[]() "))
     # Words with spaces or bars between them are ordinary: a prompt, or a regular expression.
     item = (

@@ -29,7 +29,13 @@ _MAX_STORED_COLUMNS = 16
 _MAX_UNUSED_CHARS = 500
 """An unreferenced column is not stored if it has a longer cell."""
 
-_LOCALE_NUMBER = re.compile(r"[-+]?(\d+|\d{1,3}([. \xa0\u202f]\d{3})+)(,\d+)?([eE][-+]?\d+)?( ?%)?")
+_NUMBER = re.compile(r"[-+]?(\d+|\d{1,3}([. \xa0\u202f]\d{3})+)([.,]\d+)?([eE][-+]?\d+)?( ?%)?")
+_UNIT = re.compile(
+    r"""(?x) [(\[] [^\d(\[] .* [)\]] | -{3,} | [%°].? | min | sec | h
+    | [kcmunMG\xb5\u03bc]? ([msglLVAWBMK] | Hz | Pa | bp) (/\w+)?"""
+)
+"""Matches ``(mm)``, ``kg`` or ``m/s``, and the rule that SQL clients print below a header."""
+
 _TOTAL = re.compile(r"(Grand )?(Totals?|TOTALS?|Sum|SUM):? *")
 _SPLIT_HINT = "split it into several files, each with the header, and submit each"
 
@@ -170,6 +176,11 @@ class _Table:
                 raise self._error(row, f"the table is too long: {VALUES_LIMIT}", _SPLIT_HINT)
         if not lines:
             raise NoValues(f"{self.source} has no rows")
+        if not self._builtin and _starts_with_units(cells.values()):
+            raise UsageError(
+                f"{self.source}, line {lines[0]}: this looks like a row of units",
+                "'# ' before it to skip it, or double quotes around its cells to run it",
+            )
         for name in self.used:
             self._validate_column(name, dict(zip(lines, cells[name], strict=True)))
         return _drop_bulky(
@@ -239,11 +250,12 @@ class _Table:
     def _validate_column(self, name: str, cells: dict[int, str]) -> None:
         """Raise for ambiguous values in a column that the command uses. `cells` are keyed by line number."""
         values = {line: cell.strip() for line, cell in cells.items() if cell.strip()}
-        are_numbers = all(_LOCALE_NUMBER.fullmatch(value) or is_quoted(value) for value in values.values())
+        numeric = (value for value in values.values() if re.search(r"\d", value))  # not NA or auto
+        are_numbers = all(_is_number(value) or is_quoted(value) for value in numeric)
         for line, value in values.items():
             if has_invalid_bytes(value) and not self._builtin:
                 raise UsageError(f"{self.source}, line {line}: column {name} is not UTF-8 text", SAVE_AS_UTF8)
-            if are_numbers and not is_quoted(value) and re.search("[,\xa0\u202f]", value):
+            if are_numbers and re.search("[,\xa0\u202f]", value) and _is_number(value):
                 digits = re.sub(r"[.\s]", "", value)
                 number = digits.replace(",", ".")
                 if re.fullmatch(r"[-+]?[1-9]\d{0,2},\d{3}", value):
@@ -255,6 +267,21 @@ class _Table:
 
     def _error(self, row: Row, problem: str, hint: str) -> UsageError:
         return UsageError(f"{self.source}, line {row.line}: {problem}", hint)
+
+
+def _is_number(cell: str) -> bool:
+    """Return whether a cell is an unquoted number in any locale."""
+    return _NUMBER.fullmatch(cell.strip()) is not None
+
+
+def _starts_with_units(columns: Collection[Sequence[str]]) -> bool:
+    """Return whether the first row has no number, and a unit above a column of numbers."""
+    if any(_is_number(column[0]) for column in columns):
+        return False
+    return any(
+        _UNIT.fullmatch(unit.strip()) and any(cells) and all(map(_is_number, filter(None, cells)))
+        for unit, *cells in columns
+    )
 
 
 def _drop_bulky(columns: dict[str, list[str]], used: Collection[str]) -> dict[str, Sequence[str]]:

@@ -12,7 +12,7 @@ from raftctl.client.options.value_checks import MAX_VALUES_BYTES, VALUES_LIMIT
 from raftctl.errors import UsageError
 from raftd.base.text_files import SAVE_AS_UTF8, has_invalid_bytes
 
-COMMENT = re.compile(r"\s*(#+(\s|!|$)|```\w*\s*$)")
+COMMENT = re.compile(r"\s*(#+(\s|!|$)|//\s|```\w*\s*$)")
 """Matches the start of a comment, or a Markdown code fence. ``#text`` may be a value too."""
 
 COLOUR = re.compile(r"#[0-9a-fA-F]{6}")
@@ -64,7 +64,7 @@ def _iter_lines(options: GlobalOptions, text: str, source: str) -> Iterator[tupl
     """Yield the numbers and values of the lines that are neither blank nor comments."""
     comments = []
     for number, terminated in enumerate(io.StringIO(text, newline=None), 1):
-        line = terminated.removesuffix("\n")
+        line = terminated.removesuffix("\n").removeprefix("\ufeff")  # concatenated files have several marks
         value, is_comment = line.strip(), COMMENT.match(line)
         # Lenient: a line that names no local file is text.
         if (is_comment or value != line) and os.path.lexists(line):

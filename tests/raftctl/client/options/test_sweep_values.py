@@ -61,6 +61,7 @@ def test_ordinary_value_is_literal(value: str) -> None:
         ),
         *((text, "FIRST..LAST") for text in ("node[01-04]", "s{1..3}.fq", "$(seq 5)", "linspace(0,1,5)")),
         *((text, "x=1,2,3") for text in ("1 2 3", "1;2;3", "1\n2\n3", "[1,2,3]", "(1 2 3)", "{1,2,3}")),
+        ("{1, 2, 3}", "x=1,2,3"),
         ("a.fq b.fq", "x=a.fq,b.fq"),
         ("adam;sgd", "x=adam,sgd"),
         ("r{1,2}.fq", "x=r1.fq,r2.fq"),
@@ -99,7 +100,7 @@ def validate_line(line: str, outputs: str | tuple[()] = ()) -> None:
             "rm -r {dir}{x}",
             "rm -r a/{x/.}",
         ),
-        *("cd {x} && make", "true;cd -P '{x}'", "(pushd {x})"),
+        *("cd {x} && make", "true;cd -P '{x}'", "(pushd {x})", "cd {x}>/dev/null"),
     ],
 )
 def test_empty_value_must_not_select_other_files(line: str) -> None:
