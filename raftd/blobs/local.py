@@ -138,7 +138,7 @@ class BlobReader:
 
     async def aclose(self) -> None:
         """Close the blob, after waiting for any read in progress."""
-        if self._download is not None and not self._download.closed:
+        if self._download is not None and not self._download.try_close():
             await asyncio.shield(asyncio.to_thread(self._download.close))
 
 
