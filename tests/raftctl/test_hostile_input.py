@@ -176,7 +176,7 @@ def make_readers(cluster: ThreadedCluster) -> dict[str, Reader]:
         asyncio.run(post(path.read_bytes()))
 
     local = ClusterDirectory("c")
-    toml = b'slots = 2\ndata_dir = "/d"\nallow = ["shell"]\n'
+    toml = b'slots = 2\nlog_format = "json"\nallow = ["shell"]\n'
     manifest = json.dumps({"format": BASE_FORMAT, **msgspec.to_builtins(MANIFEST)}).encode()
     first = {"id": 1, "kind": "sleep", "args": ["1"], "retries": 1, "delay": "1s"}
     graph = json.dumps({"tasks": [first, {"kind": "noop", "after": [1]}]}).encode()

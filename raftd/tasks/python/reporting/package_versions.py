@@ -30,6 +30,7 @@ _SDK_DEPENDENCIES = {
     "grpc_tools",
     "msgspec",
     "typing_extensions",
+    "webencodings",
 }
 """The SDK always imports these, so they are compared only if the program's own globals refer to them."""
 

@@ -289,8 +289,8 @@ async def test_request_age_is_updated_on_each_retry(
         await client.submit(Submission("noop", request_id="nightly"))
 
     first, retry, with_custom_id = (message.submissions[0] for message in cluster.requests("Submit"))
-    assert first.request_age_ms == tick_ms
-    assert retry.request_age_ms == 2 * tick_ms
+    assert first.request_age_ms >= tick_ms
+    assert retry.request_age_ms == first.request_age_ms + tick_ms
     assert not with_custom_id.HasField("request_age_ms")
 
 

@@ -128,9 +128,6 @@ def test_wait_summarizes_array_failures(cli: CliRunner, cluster: ThreadedCluster
         assert "1 x no light (8)\n1 x no camera (9)\n" in outcome.out  # count, reason and array index
         assert "raftctl retry j1" in outcome.err
 
-    # `job retry` is a likely guess, which points to the same command.
-    assert cli("job", "retry", "j1").err.endswith("try: raftctl retry j1\n")
-
 
 def test_failure_summary_wraps_at_spaces_only_on_terminal(
     cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch

@@ -388,4 +388,4 @@ async def test_write_is_not_retried_after_lost_response(tmp_path: Path) -> None:
         # Admin writes have no request id, so the hint must not mention one.
         assert "request id" not in trailing["raftd-hint"]
         contents = [summarize_entry(entry) for entry in leader.member.node.last_entries(100)]
-        assert contents.count("set settings") == 1
+        assert " ".join(contents).count("set settings") == 1
