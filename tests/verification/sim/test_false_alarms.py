@@ -5,7 +5,9 @@ alarm. If they no longer occur, write a ``Scenario`` for them, or find another s
 """
 
 import pytest
+from msgspec.structs import replace
 
+from raftd.leader.attach.manager import SessionManager
 from raftd.scheduler.rules.request_ids import request_digest
 from raftd.scheduler.state.commands import SetSettings, Submit
 from raftd.scheduler.state.model import TaskSpec
@@ -27,6 +29,10 @@ def test_checker_accepts_valid_history(seed: int, monkeypatch: pytest.MonkeyPatc
     # Stay in the format in which the seeds were found. The switch and newer features would change their runs.
     monkeypatch.setattr("raftd.leader.leadership.FORMAT", 8)
     monkeypatch.setattr("raftd.scheduler.state.replicated.State.next_format", 8)
+    assign = SessionManager._assignment
+    monkeypatch.setattr(
+        SessionManager, "_assignment", lambda *args: replace(assign(*args), keeps_partial_files=False)
+    )
     outcome = run(generate_plan(seed))
     outcome.check()
     for event in EVENTS_BY_SEED[seed]:
