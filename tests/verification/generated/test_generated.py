@@ -20,7 +20,8 @@ HISTORY_COUNT = 40
 HISTORY_LENGTH = 60
 
 INTERNAL_FIELDS = {
-    (TaskSpec, name) for name in ("received", "schedule_id", "scheduled_wall_ms", "paused")
+    (TaskSpec, name)
+    for name in ("received", "received_details", "schedule_id", "scheduled_wall_ms", "paused")
 } | declared_fields(ReceivedFile)
 """Fields that only the rules may set. A command that sets one is rejected."""
 
