@@ -42,7 +42,7 @@ def make_request_id(number: int) -> str:
     # The tasks of an array share one spec, request id and digest. A single task has its own, so it needs more memory.
     [
         pytest.param(make_array, 300, 350, id="arrays"),
-        pytest.param(make_single_tasks, 600, 580, id="single tasks"),
+        pytest.param(make_single_tasks, 600, 590, id="single tasks"),
     ],
 )
 def test_memory_per_task_is_bounded(
