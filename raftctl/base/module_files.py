@@ -2,9 +2,10 @@
 
 import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from importlib.machinery import EXTENSION_SUFFIXES, SOURCE_SUFFIXES
 from pathlib import Path
+from types import ModuleType
 
 from raftctl.base.git_ignore import GitIgnore, Listing
 from raftd.base.paths import is_dir, is_file
@@ -19,21 +20,28 @@ def _is_excluded(path: Path) -> bool:
     return path.name.startswith((".", "__pycache__")) or not os.access(path, os.R_OK)
 
 
-def find_imported_paths() -> set[Path]:
-    """Return the real paths of the files and directories of the program's imported modules, except installed ones."""
-    modules = own_modules(sys.modules).values()
+def find_imported_paths(local_modules: Mapping[str, ModuleType] | None = None) -> set[Path]:
+    """Return the real paths of the files and directories of the program's imported modules, except installed ones.
+
+    Args:
+        local_modules: the result of ``own_modules``, to avoid another scan of ``sys.modules``.
+    """
+    modules = (own_modules(sys.modules) if local_modules is None else local_modules).values()
     paths = (path for module in modules for path in (*own_places(module), module_file(module)) if path)
     return {Path(os.path.realpath(path)) for path in paths}
 
 
-def list_modules(locations: Iterable[tuple[str, Path]], ignore: GitIgnore | None) -> Listing:
+def list_modules(
+    locations: Iterable[tuple[str, Path]], ignore: GitIgnore | None, imported: set[Path]
+) -> Listing:
     """List module files and packages with their data. Skip those that git ignores, unless they are imported.
 
     Args:
         locations: each file or directory, with its name in the listing.
         ignore: None skips nothing.
+        imported: the result of `find_imported_paths`.
     """
-    listing, imported = Listing({}, []), find_imported_paths()
+    listing = Listing({}, [])
     for name, path in locations:
         if not (is_file(path) or is_dir(path)):
             continue

@@ -137,7 +137,8 @@ def _list_script_files(script: Path) -> Listing:
         *(directory / name for name in _UV_SETTINGS),
         *(Path(path) for _, path in iter_importable(str(directory))),
     ]
-    listing = list_modules(((path.name, path) for path in paths if path != script), ignore)
+    locations = ((path.name, path) for path in paths if path != script)
+    listing = list_modules(locations, ignore, find_imported_paths())
     sources = metadata.get("tool", {}).get("uv", {}).get("sources", {}).values()
     # These are sent even if git ignores them. Otherwise, the script would run with other versions.
     for name in (f"{script.name}.lock", ".python-version", *_iter_source_paths(sources)):

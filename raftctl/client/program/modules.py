@@ -12,7 +12,7 @@ import os
 import struct
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import cache
 from importlib import import_module
 from importlib.machinery import SourceFileLoader
@@ -20,7 +20,7 @@ from pathlib import Path
 from types import ModuleType
 
 from raftctl.base.git_ignore import GitIgnore, Listing
-from raftctl.base.module_files import MODULE_SUFFIXES, iter_importable, list_modules
+from raftctl.base.module_files import MODULE_SUFFIXES, find_imported_paths, iter_importable, list_modules
 from raftd.base.digests import digest_of
 from raftd.base.paths import is_dir, is_file
 from raftd.errors import InvalidRequest
@@ -308,17 +308,18 @@ def _list_module_files() -> Listing:
     except FileNotFoundError:  # it was deleted
         origin = Path("/")
     # Inside a call, the modules are those that its caller has selected.
-    files, ignored = list_modules(_iter_locations(), GitIgnore(origin) if entered()[1] is None else None)
+    ignore = GitIgnore(origin) if entered()[1] is None else None
+    modules = own_modules(sys.modules)
+    files, ignored = list_modules(_iter_locations(modules), ignore, find_imported_paths(modules))
     files = {name: path for name, path in files.items() if is_file(path)}
     if script is not None and _get_spec(main) is None:  # its name need not be importable
         files[script.name] = script  # remote functions need it to start `multiprocessing` children
     return Listing(files, [name for name in ignored if name not in files])
 
 
-def _iter_locations() -> Iterator[tuple[str, Path]]:
+def _iter_locations(modules: Mapping[str, ModuleType]) -> Iterator[tuple[str, Path]]:
     """Yield the name and path of each top-level module's file, and of each package's directories."""
-    modules = own_modules(sys.modules).items()
-    locations = {name: own_places(module) for name, module in modules if "." not in name}
+    locations = {name: own_places(module) for name, module in modules.items() if "." not in name}
     for directory in own_path():
         if not is_installed(os.path.abspath(directory)):
             for name, module_path in iter_importable(directory or os.curdir):

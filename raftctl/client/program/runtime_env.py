@@ -15,7 +15,7 @@ import os
 import shutil
 import sys
 import threading
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import cache
 from pathlib import Path
@@ -179,15 +179,22 @@ def _extract_options(submission: Submission) -> _Options:
     return _Options(kind, **values)
 
 
-def _find_programs(submission: Submission, which: Callable[[str], str | None]) -> tuple[bytes, ...]:
-    """Return the file that our ``PATH`` finds for a command's first word, if the task searches the same directories."""
+def _find_programs(submission: Submission, found: dict[str, str | None]) -> tuple[bytes, ...]:
+    """Return the file that our ``PATH`` finds for a command's first word, if the task searches the same directories.
+
+    `found` memoizes the lookups of one batch.
+    """
     args, is_overridden = submission.args, "PATH" in submission.env or PROJECT in submission.files
     inherits_path = any(fnmatchcase("PATH", pattern) for pattern in submission.inherit_env)
     if submission.kind != "shell" or not inherits_path or is_overridden:
         return ()
     words = args[-1].split(maxsplit=1) if tuple(args[-3:-1]) == ("sh", "-c") else args
-    files = (which(name) for name in words[:1] if "/" not in name)
-    return tuple(os.fsencode(file) for file in files if file and os.path.isabs(file))
+    if not words or "/" in (name := words[0]):
+        return ()
+    if name not in found:
+        found[name] = shutil.which(name)
+    file = found[name]
+    return (os.fsencode(file),) if file and os.path.isabs(file) else ()
 
 
 def _validate_cwd(cwd: str, submission: Submission) -> None:
@@ -376,7 +383,7 @@ class RuntimeEnvPacker:
         blobs: dict[str, bytes] = {}
         errors: dict[int, InvalidRequest] = {}
         groups: dict[_Options, dict[int, _Variables]] = {}
-        which = cache(shutil.which)
+        found: dict[str, str | None] = {}
         for position, message in messages.items():
             if not _needs_runtime_env(submission := submissions[position]):
                 message.submitter_id = current_submitter_id()
@@ -388,7 +395,7 @@ class RuntimeEnvPacker:
             else:
                 env = (*_array_variables(submission), *options.env)
                 programs = (
-                    _find_programs(submission, which) if options.inherit_env and not self.is_local else ()
+                    _find_programs(submission, found) if options.inherit_env and not self.is_local else ()
                 )
                 required = () if self.is_local else find_required_variables(submission)
                 common = replace(options, env=(), programs=programs, required_variables=required)
