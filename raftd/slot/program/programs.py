@@ -75,7 +75,8 @@ class ProgramRunner:
         request, context = launch.request, launch.context
         if shell := launch.env.pop(SHELL_VARIABLE.encode(), b""):
             argv = with_shell(argv, os.fsdecode(shell), search_path(launch.env))
-        if not context.files and not request.outputs:  # staged file names use the node's encoding
+        has_files = request.files and context.files  # most programs can skip the imports of `context.files`
+        if not has_files and not request.outputs:  # staged file names use the node's encoding
             argv = list(map(launch.recode, argv))
         if not request.files and not request.outputs:
             directory = launch.directory()
