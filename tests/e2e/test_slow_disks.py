@@ -26,14 +26,15 @@ def test_leader_steps_down_only_when_its_disk_alone_is_slow(make_cluster: Cluste
     # Doctor suggests a longer election timeout.
     assert "election_ticks" in cluster.run("doctor", code=None).stdout
 
-    (cluster.directory / "fsync-delay").unlink()
     (cluster.home / "go").touch()
     cluster.run("task", "wait", running_task, *tasks, "--timeout", "60s")
     assert all(len(cluster.task(task)["attempts"]) == 1 for task in (running_task, *tasks))
     assert cluster.raft_status()[leader]["term"] == term
 
-    # Only the leader's disk hangs.
+    # Only the leader's disk hangs. No healthy phase comes first: disks recover at different times, as their pending
+    # fsyncs return, and a leader whose disk is the last to recover rightly steps down.
     (cluster.directory / leader / "fsync-delay").write_text("3600")
+    (cluster.directory / "fsync-delay").unlink()
     cluster.submit("noop")
     wait_until(lambda: cluster.leader() != leader, timeout_s=30, what="a new leader")
     wait_for_log(cluster.directory / leader / "raftd.log", "the disk is stalled")
