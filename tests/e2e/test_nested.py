@@ -226,14 +226,18 @@ def test_failed_item_spares_the_calls_of_its_chunk(cluster: ProcessCluster) -> N
     def process(is_valid: bool) -> None:
         if not is_valid:
             raise KeyError
-        Client().with_options(delay=1).call(os.mkdir, directory)
+        Client().with_options(delay=1).call(os.makedirs, directory)
 
     with Client(cluster.endpoints()) as client:
         caller = client.with_options(require={"at": "n1"})
         invalid, valid = caller.map(process, [False, True], chunksize=2)
         assert isinstance(invalid.exception(60), KeyError)
         assert valid.exception(60) is None
-        wait_until(directory.exists, 20, "the successful item's call has run")
+        [call] = client.tasks(name="makedirs")  # acknowledged before the chunk finished
+        assert call.parent_id is None
+        [call] = client.wait(call.task_id, timeout=60)
+        assert call.state == "succeeded", call.reason
+        assert directory.exists()
         assert caller.call(os.getenv, "RAFTD_ATTEMPT_ID").result(60)
 
 
