@@ -229,7 +229,7 @@ class GitIgnore:
         """List a directory for an implicit upload, including its submodules and symlinked directories.
 
         Args:
-            skip: returns whether to leave out an entry, regardless of git.
+            skip: returns whether to omit an entry, regardless of git.
             imported: the real paths of modules and packages to include even if git ignores them. A package that is
                 ignored as a whole is included as a whole.
 

@@ -28,7 +28,7 @@ def test_missing_module(error: str, expected: str | None) -> None:
     ("error", "expected"),
     [
         ("cat: 'data/*.csv': No such file or directory", ["data/"]),
-        ("FileNotFoundError: [Errno 2] No such file or directory: '/work/t1/.env'", [".env"]),
+        ("FileNotFoundError: [Errno 2] No such file or directory: '/tasks/t1/.env'", [".env"]),
         ("FileNotFoundError: no samples", ["data/", "vendor/"]),
         ("sh: 1: gcc: not found", None),
         ("bash: gcc: command not found", None),
