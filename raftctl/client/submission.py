@@ -276,6 +276,14 @@ class Submission(_PositionalFields, kw_only=True):
             details="This is ``--out``. The task fails if a pattern matches nothing.",
         ),
     ] = _NO_ITEMS
+    no_keep: Annotated[
+        bool,
+        Option(
+            parsers.parse_flag,
+            "Store no undeclared files, and let the results expire even if nobody collects them.",
+            Panel.FILES,
+        ),
+    ] = False
 
     stdin: Annotated[
         Coerced[bytes, str],
@@ -513,6 +521,7 @@ class CallOptions(TypedDict, total=False):
     files: Mapping[str, str]
     inputs: _Paths
     outputs: _Paths
+    no_keep: bool
     stdout: _Path
     stderr: _Path
     complete_output: bool

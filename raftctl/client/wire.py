@@ -203,6 +203,8 @@ def validate_name(name: str, array: ArrayRange | None = None) -> None:
 def _to_message(submission: Submission) -> pb.Submission:
     message = _SUBMISSION.to_message(submission)
     message.edition = pb.Edition.ValueType(current_edition())
+    if submission.no_keep and not message.edition:  # that edition never keeps anything
+        message.no_keep = False
     if submission.run_timeout or submission.queue_timeout or submission.delay or submission.grace:
         for name in _DURATIONS:
             if duration := getattr(submission, name):

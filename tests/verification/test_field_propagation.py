@@ -93,7 +93,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED | Step.CLIENT: [
             "kind", "args", "env", "name", "priority", "retries", "run_timeout_ms", "queue_timeout_ms",
             "require", "slots", "owner", "files", "outputs", "inputs", "backoff", "resources", "grace_ms",
-            "cron", "timezone", "stdout", "stderr", "parent_id", "parent_attempt",
+            "cron", "timezone", "stdout", "stderr", "parent_id", "parent_attempt", "no_keep",
         ],
         Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED | Step.API: ["client"],
         Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED: ["payload", "delay_ms", "complete_output"],

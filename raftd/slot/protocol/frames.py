@@ -70,7 +70,7 @@ class RunRequest(Frame, tag=1):
         exit_grace_ms: the grace period for an idle interpreter's shutdown.
         kept_dir: where to move ``outputs`` if they cannot be stored.
         resume_from: the task's checkpoint, if any.
-        keeps_partial_files, layout, edition: as in ``Assignment``.
+        keeps_partial_files, keeps_undeclared_files, layout, edition: as in ``Assignment``.
     """
 
     task_id: int
@@ -109,6 +109,7 @@ class RunRequest(Frame, tag=1):
     keeps_partial_files: bool = False
     edition: Edition = Edition.V1
     layout: FileLayout | None = None
+    keeps_undeclared_files: bool = False
 
     def environment(self, submitter_env: Mapping[bytes, bytes], token_file: str = "") -> dict[str, str]:
         """Return the variables to add to the attempt's runtime environment.

@@ -74,6 +74,7 @@ EXAMPLES = {
     "files": Example(f"data.txt={DIGEST}", {"data.txt": DIGEST}, argv="--in data.txt"),
     "inputs": Example("train:v2:model.bin", ["t1:model.bin"]),
     "outputs": Example("*.png", ["*.png"]),
+    "no_keep": Example(True, True),
     "stdin": Example("data", "data", argv="--stdin data.txt"),
     "stdout": Example("/dev/null", "/dev/null", invalid=("%j.out",)),
     "stderr": Example("/dev/null", "/dev/null", invalid=("{}.err",)),
