@@ -1,6 +1,7 @@
 """Text and JSON formatting. Control characters are escaped to prevent terminal injection."""
 
 import json
+import os
 import re
 from collections.abc import Sequence
 from typing import Any
@@ -13,6 +14,7 @@ _UNSAFE = (
 )
 _UNSAFE_IN_TEXT = f"[\x00-\x1f{_UNSAFE}]"
 _UNSAFE_IN_JSON = f"[{_UNSAFE}]"  # json.dumps already escapes the C0 controls
+_RAW_MARKER = os.urandom(16).hex()  # random, so that no user's text equals it
 
 
 def sanitize(text: str) -> str:
@@ -20,10 +22,26 @@ def sanitize(text: str) -> str:
     return re.sub(_UNSAFE_IN_TEXT, lambda match: match[0].encode("unicode_escape").decode("ascii"), text)
 
 
+class RawJson:
+    """Valid JSON that `to_json` copies verbatim, such as the number ``1e-3``."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+
 def to_json(value: Any, *, indent: int | None = None, compact: bool = False) -> str:
     """Serialize a value as JSON, losslessly escaping all control characters."""
     separators = (",", ":") if compact else None
-    text = json.dumps(value, ensure_ascii=False, indent=indent, separators=separators)
+    fragments: list[str] = []
+
+    def defer(raw: object) -> str:
+        if not isinstance(raw, RawJson):
+            raise TypeError(f"{type(raw).__name__} is not JSON serializable")
+        fragments.append(raw.text)
+        return _RAW_MARKER
+
+    text = json.dumps(value, ensure_ascii=False, indent=indent, separators=separators, default=defer)
+    text = "".join(map(str.__add__, text.split(f'"{_RAW_MARKER}"'), [*fragments, ""]))
     return re.sub(_UNSAFE_IN_JSON, lambda match: json.dumps(match[0])[1:-1], text)
 
 

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
         raft,
         raft_events,
         raft_log,
+        result_table,
         status,
         style,
         tasks,
