@@ -46,7 +46,7 @@ STDOUT = "stdout"
 STDERR = "stderr"
 STREAMS = (STDOUT, STDERR)
 
-_ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|.)?")
+_ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]?|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[ -/]*.)?")
 _MAX_LINE = 200
 _RECHECK_S = 0.25  # how often a blocked ArrayOutput checks its group's backlog and stall timeout
 CLIENT_TIMEOUT_S = 600.0
@@ -79,6 +79,7 @@ class AttemptOutput:
     __slots__ = (
         "_changed",
         "_failed",
+        "_last_stream",
         "_limit",
         "_store",
         "_tails",
@@ -94,6 +95,7 @@ class AttemptOutput:
         self._limit = limit_bytes
         self._writers: dict[str, SegmentWriter] = {}
         self._tails: dict[str, bytes] = {}
+        self._last_stream = STDOUT
         self._failed = False
         self._changed: asyncio.Event | None = None
 
@@ -130,6 +132,7 @@ class AttemptOutput:
     def write(self, stream: str, data: bytes) -> None:
         """Append to a stream. Disk errors are logged, not raised."""
         self._tails[stream] = (self.tail(stream) + data[-STDOUT_RESULT_BYTES:])[-STDOUT_RESULT_BYTES:]
+        self._last_stream = stream
         try:
             self._writer(stream).write(data)
         except OSError as error:
@@ -144,6 +147,11 @@ class AttemptOutput:
     def tail(self, stream: str) -> bytes:
         """Return a stream's last 4 KiB, from memory, so that disk errors do not affect it."""
         return self._tails.get(stream, b"")
+
+    def latest_line(self) -> str:
+        """Return the `last_line` of the most recently written stream that has one, skipping binary data."""
+        tails = map(self.tail, STREAMS if self._last_stream == STDOUT else reversed(STREAMS))
+        return next(filter(None, (last_line(tail) for tail in tails if b"\0" not in tail)), "")
 
     def end(self) -> None:
         """Close both streams and wake any readers."""
@@ -640,12 +648,12 @@ def _remove_files(paths: list[Path]) -> None:
         remove_or_warn(path)
 
 
-def last_line(stderr: bytes) -> str:
-    """Return the last non-blank line, which usually explains a failure, or an empty string.
+def last_line(output: bytes) -> str:
+    """Return the last non-blank line, or an empty string. A carriage return also ends a line.
 
     Escape sequences and control characters are stripped, and the line is truncated to 200 characters.
     """
-    for line in reversed(_ESCAPE_SEQUENCE.sub("", stderr.decode("utf-8", "replace")).splitlines()):
+    for line in reversed(_ESCAPE_SEQUENCE.sub("", output.decode("utf-8", "replace")).splitlines()):
         text = " ".join("".join(char if char.isprintable() else " " for char in line).split())
         if text:
             return text if len(text) <= _MAX_LINE else text[: _MAX_LINE - 3] + "..."

@@ -8,7 +8,9 @@ from msgspec import Struct
 
 # The progress messages of a program that is busy with its files. Leaders and clients match them.
 STAGING = "staging inputs"
+BUILDING = "building environment"
 STORING = "storing outputs"
+PHASES = (STAGING, BUILDING, STORING)
 
 
 class Usage(Struct, frozen=True, gc=False, array_like=True):

@@ -86,6 +86,7 @@ class AttemptLink:
         self._is_storing_partial = False
         self._context: TaskContext | None = None
         self._workdir = workdir or WorkDir(run_dir)
+        self._phase = ""
         self._interruptible = False
         self._sigterm_pending = False
         self._progress_at, self._done_sent = 0.0, False
@@ -139,12 +140,14 @@ class AttemptLink:
 
     @contextmanager
     def announce_phase(self, phase: str) -> Iterator[None]:
-        """Tell raftd that the block is ``STAGING`` or ``STORING``. Interrupts must be disabled."""
+        """Tell raftd that the block is one of the ``PHASES``, which may nest. Interrupts must be disabled."""
+        outer_phase, self._phase = self._phase, phase
         self.channel.send(FilePhase(phase))
         try:
             yield
         finally:
-            self.channel.send(FilePhase(""))
+            self._phase = outer_phase
+            self.channel.send(FilePhase(outer_phase))
 
     def store_outputs(self, request: RunRequest, context: TaskContext) -> None:
         """Store the declared outputs of a task whose code has succeeded, or else keep them on this node.

@@ -37,7 +37,7 @@ from raftd.slot.system.resource_limits import (
     shell_status,
     status_reason,
 )
-from raftd.spec.attempt_stats import STAGING, STORING, AttemptStats, Usage
+from raftd.spec.attempt_stats import BUILDING, STAGING, STORING, AttemptStats, Usage
 from raftd.spec.file_names import PROJECT, STDIN, from_utf8
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.task_variables import SHELL_VARIABLE
@@ -194,7 +194,8 @@ class ProgramRunner:
                 print(f"raftd: {report.killed}", file=sys.stderr)
 
         cache = self._link.run_dir.parent.parent / "environments"
-        variables = stack.enter_context(projects.environment(cache, directory, uv, build, launch.env))
+        with self._link.announce_phase(BUILDING):  # or waiting for another task to build it
+            variables = stack.enter_context(projects.environment(cache, directory, uv, build, launch.env))
         path = os.pathsep.join((f"{variables['VIRTUAL_ENV']}/bin", search_path(launch.env)))
         return variables | {"PATH": path}
 

@@ -214,7 +214,7 @@ class ProgressReport(Frame, tag=17):
 
 
 class FilePhase(Frame, tag=26):
-    """The running attempt has begun ``STAGING`` or ``STORING``, or has ended it if ``name`` is empty."""
+    """The running attempt has begun one of the ``PHASES``, or has ended it if ``name`` is empty."""
 
     name: str
 

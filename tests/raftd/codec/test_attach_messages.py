@@ -64,7 +64,7 @@ ASSIGNMENT = Assignment(task_id=17, attempt=1, token=TOKEN, slot=0, kind="noop",
         AttachUp(
             heartbeat=Heartbeat(
                 sequence=1,
-                progress=(AttemptProgress(TOKEN, fraction=-1.0, message="soon"),),
+                progress=(AttemptProgress(TOKEN, fraction=-1.0, message="soon", output_line="epoch 3"),),
                 out_of_memory=True,
                 disk_space=DiskSpace(2**40, has_reflinks=True),
             )

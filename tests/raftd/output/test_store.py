@@ -233,3 +233,24 @@ def test_output_is_dropped_when_disk_is_full(tmp_path: Path, caplog: pytest.LogC
 )
 def test_last_line_of_stderr_is_short_plain_text(stderr: bytes, line: str) -> None:
     assert last_line(stderr) == line
+
+
+@pytest.mark.parametrize(
+    ("writes", "line"),
+    [
+        ([], ""),
+        ([("stdout", b"loading\n"), ("stderr", b"\r 10%"), ("stderr", b"\r 20%\x1b[A")], "20%"),
+        ([("stderr", b"\r100%\n"), ("stdout", b"\x1b[32mloss 0.1\x1b(B\x1b[m\n\x1b[3")], "loss 0.1"),
+        ([("stdout", b"loading\n"), ("stderr", b"\r   \r")], "loading"),
+        ([("stderr", b"packing\n"), ("stdout", b"\x1f\x8b\x08\x00abc")], "packing"),
+    ],
+    ids=["no output", "progress bar", "colours", "erased bar", "binary stdout"],
+)
+def test_latest_line_comes_from_the_stream_written_last(
+    tmp_path: Path, writes: list[tuple[str, bytes]], line: str
+) -> None:
+    output = OutputStore(tmp_path, 1024).begin(1, 1)
+    for stream, data in writes:
+        output.write(stream, data)
+    assert output.latest_line() == line
+    output.end()

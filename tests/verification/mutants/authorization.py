@@ -9,10 +9,12 @@ CERTIFICATE_AUTH = "raftd/rpc/authentication/certificate_auth.py"
 MUTANTS = (
     Mutant(
         "show the usage of redacted tasks",
-        "a submitter cannot see the CPU and memory usage of another owner's task",
+        "a submitter cannot see the usage or the last output line of another owner's task",
         (
             Edit(
-                "raftd/services/scheduler/status.py", "usage = None if is_redacted(task.spec) else", "usage ="
+                "raftd/services/scheduler/status.py",
+                "is_reporting and not is_redacted(task.spec)",
+                "is_reporting",
             ),
         ),
         checks=(TESTS,),

@@ -386,6 +386,7 @@ class SimulatedNode:
             self.pool.core,
             machine.clock.boottime_ms,
             machine.supervisor.set_lease,
+            output_line=self.pool.output_line,
         )
         self.pool.health = HealthMonitor(machine.name, self._probe, self.attach, self.pool.core)
         self.pool.space = SpaceMonitor(machine.name, self._measure_space, self.attach, self.pool.core)

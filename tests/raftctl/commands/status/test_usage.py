@@ -1,4 +1,4 @@
-"""Reporting of live CPU and memory usage."""
+"""Reporting of live CPU and memory usage, and of the last output line."""
 
 import pytest
 
@@ -56,6 +56,21 @@ def test_usage_is_hidden_from_other_submitters(cluster: ThreadedCluster) -> None
     for name, expected in (("anna", USAGE), ("bob", UNKNOWN)):
         with Client(cluster.invite(name, "submitter")) as client:
             assert read_usage(client) == expected
+
+
+def test_output_line_follows_the_permissions_of_the_output(cluster: ThreadedCluster) -> None:
+    def read_line(name: str, role: str) -> str:
+        with Client(cluster.invite(name, role)) as client:
+            return client.status().executing[0].output_line
+
+    index = cluster.index
+    cluster.write_output("t1", stdout=b"epoch 1\nepoch 2\n")
+    cluster.call(cluster.nodes["n1"].slots.attach.on_progress)
+    with Client(cluster.endpoints) as client:
+        wait_until(lambda: client.status().executing[0].output_line == "epoch 2", WAIT_S, "the line")
+    assert cluster.index == index, "the line is not logged"
+    assert read_line("anna", "submitter") == read_line("vera", "viewer") == "epoch 2"
+    assert read_line("bob", "submitter") == ""
 
 
 def test_stale_sample_is_dropped(cluster: ThreadedCluster) -> None:

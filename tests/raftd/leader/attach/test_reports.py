@@ -62,7 +62,7 @@ async def test_progress_reports_are_limited_in_number_and_size() -> None:
         unknown_tokens = [FencingToken(epoch=9, counter=number) for number in range(1000)]
         fractions = [math.nan, math.inf, -math.inf, 0.5]
         progress = [
-            AttemptProgress(token, fraction, "m" * 10_000)
+            AttemptProgress(token, fraction, "m" * 10_000, output_line="o" * 10_000)
             for token, fraction in zip(tokens, fractions, strict=True)
         ]
         progress += [AttemptProgress(token, fraction=0.5, message="") for token in unknown_tokens]
@@ -74,6 +74,7 @@ async def test_progress_reports_are_limited_in_number_and_size() -> None:
         # Fractions are clamped, and -1 means unknown.
         assert [session.progress[token].fraction for token in tokens] == [-1.0, 1.0, -1.0, 0.5]
         assert {len(report.message) for report in session.progress.values()} == {MAX_PROGRESS_CHARS}
+        assert {len(report.output_line) for report in session.progress.values()} == {MAX_PROGRESS_CHARS}
         assert len(session.progress) == 4
 
         executor.send(AttachUp(heartbeat=Heartbeat(sequence=3)))

@@ -17,11 +17,13 @@ from msgspec.structs import replace
 
 from raftctl.client.serialization.pickling import dump_call
 from raftd.scheduler.state.model import AttemptOutcome
+from raftd.spec.attempt_stats import BUILDING
 from raftd.spec.reason_messages import describe_reason
 from raftd.tasks.builtin import PYTHON_VERSION
-from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
+from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment
 from tests.raftd.slot.projects import LOCK, with_project, write_files, write_options
 from tests.support.fake_uv import UV
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.ci
 
@@ -73,6 +75,25 @@ async def test_project_packages_are_installed_once(tmp_path: Path) -> None:
         report = await harness.run(await with_project(harness, project, make_assignment(3, "shell", "true")))
         assert report.outcome is AttemptOutcome.FAILED
         assert "exit status 1: a bad package" in describe_reason(report.reason)
+
+
+async def test_heartbeats_report_a_slow_build_and_then_the_last_line(tmp_path: Path) -> None:
+    write_files(tmp_path, {"project/requirements.txt": ""})
+    variables, uv, released = install_fake_uv(tmp_path), tmp_path / "bin/uv", tmp_path / "released"
+    uv.rename(tmp_path / "fast")
+    uv.write_text(f'#!/bin/sh\nuntil [ -e {released} ]; do sleep 0.1; done\nexec {tmp_path}/fast "$@"')
+    uv.chmod(0o755)
+    task = make_assignment(1, "shell", "sh", "-c", r"printf '\r10%%\r\033[32m20%%' >&2; exec sleep 600")
+
+    def list_reports() -> list[tuple[str, str]]:
+        beats = harness.leader.heartbeats[-1:]
+        return [(item.message, item.output_line) for beat in beats for item in beat.progress]
+
+    async with ExecutorHarness(tmp_path / "node", task_env=variables) as harness:
+        harness.leader.start(await with_project(harness, tmp_path / "project", task))
+        await eventually(lambda: list_reports() == [(BUILDING, "")], WAIT_S, "the build")
+        released.touch()
+        await eventually(lambda: list_reports() == [("", "20%")], WAIT_S, "the progress bar")
 
 
 async def test_calls_in_same_project_share_interpreter(tmp_path: Path) -> None:
