@@ -20,6 +20,7 @@ if TYPE_CHECKING:
         raft_events,
         raft_log,
         result_table,
+        result_text,
         status,
         style,
         tasks,

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from raftctl.base.text import RawJson, to_json
+from raftctl.base.text import RawJson, natural_key, to_json
 from raftctl.client.models import Task, TaskState
 from raftctl.views.data import RESULT_COLUMNS, dump_value_cells
 from raftd.base.digests import digest_of
@@ -32,7 +32,7 @@ class ResultTable(NamedTuple):
         rows: the cells by task id and column, including ``task_id`` and ``state``. A missing value has no cell.
         parameters: the columns of the sweep's parameters.
         version: the column for the version of the uploads; empty if all tasks have the same.
-        metrics: the column of each key, in order of appearance. There may be more than `MAX_METRICS`.
+        metrics: the column of each key, in order of appearance by task id. There may be more than `MAX_METRICS`.
     """
 
     rows: dict[str, dict[str, str]]
@@ -87,7 +87,7 @@ def build_table(tasks: Sequence[Task]) -> ResultTable:
     versions = find_versions(tasks)
     taken = {"", *RESULT_COLUMNS, *parameters}
     version = _claim_column("version", "upload.", taken) if versions else ""
-    keys = dict.fromkeys(key for members in metrics.values() for key in members)
+    keys = dict.fromkeys(key for task_id in sorted(metrics, key=natural_key) for key in metrics[task_id])
     columns = {key: _claim_column(key, "result.", taken) for key in keys}
     for task in tasks:
         row = rows[task.task_id]

@@ -88,7 +88,8 @@ def _builtin_columns(header: Row) -> tuple[str, ...]:
     names = tuple(map(unquote, header.cells))
     if names[:3] == views.data.CSV_COLUMNS[:3]:
         return views.data.CSV_COLUMNS
-    return views.data.RESULT_COLUMNS if (names[0], *names[-2:]) == views.data.RESULT_COLUMNS else ()
+    fixed = (names[0], *names[names.index("state") :]) if "state" in names else ()  # including any metrics
+    return fixed if fixed[:3] == views.data.RESULT_COLUMNS else ()
 
 
 def _parse_header(row: Row, wanted: set[str]) -> list[str | None]:

@@ -15,6 +15,7 @@ from raftctl.cli.runner import stop_when_stdout_closes
 from raftctl.cli.selectors import IdKind, Ids, OptionalIds, resolve_ids, resolve_newest
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.inputs import glob_paths
+from raftctl.client.models import TaskState
 from raftctl.client.reads import selectors
 from raftctl.client.wire import reject_redacted, reject_schedule
 from raftctl.commands.task.bulk import (
@@ -25,7 +26,15 @@ from raftctl.commands.task.bulk import (
     show_requeued,
     warn_reused,
 )
-from raftctl.commands.task.results import print_results, print_table, save_image, save_outputs, wants_image
+from raftctl.commands.task.metrics import print_metrics, sort_tasks, wants_table
+from raftctl.commands.task.results import (
+    print_results,
+    print_table,
+    require_results,
+    save_image,
+    save_outputs,
+    wants_image,
+)
 from raftctl.commands.task.reused_names import report_reused_name
 from raftctl.commands.waiting.bulk_read import describe_missing, raise_if_missing, read_tasks
 from raftctl.commands.waiting.follow import follow_logs
@@ -72,11 +81,16 @@ async def result(
         bool, typer.Option("--partial", help="With --into: also the files that failed tasks left.")
     ] = False,
     tag: Annotated[bool, typer.Option("--tag", help="Prefix each line with the task's values.")] = False,
+    sort: Annotated[
+        str, typer.Option("--sort", metavar="KEY", help="Order by a column; -KEY for descending.")
+    ] = "",
 ) -> None:
     """Print task results, or download output files.
 
     If some tasks have failed, print the results of the others, and exit with code 5.
-    With -o csv, print one row per task: its id, parameters, state and result.
+    A JSON object on the last line of stdout holds a task's metrics. A terminal shows a job's metrics as a table.
+    With -o csv, print one row per task: its id, parameters, state, result and metrics.
+    With --sort and -q, print only the ids of the successful tasks.
     With -o FILE, write the result of one task to a file. --into skips files that are already up to date.
     If a task is unfinished, exit with code 1; -o csv and --into first deliver what is finished.
     A colour terminal shows render tiles as an image, and -o FILE.png or FILE.exr assembles a job's tiles.
@@ -84,15 +98,10 @@ async def result(
     Examples:
       raftctl result last
       raftctl result j2 -o csv
+      raftctl result j2 --sort loss
       raftctl result j3 --into frames
     """
-    is_csv = options.format is OutputFormat.CSV
-    if into and (options.output_file or is_csv):
-        raise UsageError(f"-o {'csv' if is_csv else 'FILE'} cannot be used with --into", "omit one of them")
-    if tag and (into or options.output_file or options.for_scripts):
-        raise UsageError("--tag cannot be used with --into or -o", "omit one of them")
-    if partial and not into:
-        raise UsageError("--partial requires --into", f"{prog()} result ID --into DIR --partial")
+    _check_result_options(options, into=into, partial=partial, tag=tag, sort=sort)
     resolutions = await resolve_newest(options, client, ids, runs=True, own_names=bool(into))
     for resolution in resolutions.values():
         if resolution.name:
@@ -107,11 +116,22 @@ async def result(
         return
     for task in tasks:
         reject_schedule(task)
+    if sort:
+        tasks = sort_tasks(tasks, sort)
+        task_ids = list(dict.fromkeys([*(task.task_id for task in tasks), *task_ids]))
+    lists_ids = options.format is OutputFormat.NAME or (options.quiet and not options.for_scripts)
     try:
         if into:
             await save_outputs(options, client, tasks, into, with_partial=partial)
-        elif is_csv:
-            await print_table(client, task_ids, tasks)
+        elif options.format is OutputFormat.CSV:
+            await print_table(options, client, task_ids, tasks)
+        elif sort and lists_ids and not (tag or file):
+            ids = [task.task_id for task in tasks if task.state is TaskState.SUCCEEDED]
+            output.emit(options, ids, ids, lambda: "")
+            require_results(tasks)
+        elif is_frame and not tag and wants_table(options, tasks):
+            print_metrics(options, tasks)
+            require_results(tasks)
         else:
             await print_results(options, client, tasks, tag=tag)
     except (TaskFailed, CliError):
@@ -119,6 +139,19 @@ async def result(
             output.print_error(f"warning: {missing}")
         raise
     raise_if_missing(task_ids, tasks)
+
+
+def _check_result_options(options: GlobalOptions, *, into: str, partial: bool, tag: bool, sort: str) -> None:
+    is_csv = options.format is OutputFormat.CSV
+    if into and (options.output_file or is_csv):
+        raise UsageError(f"-o {'csv' if is_csv else 'FILE'} cannot be used with --into", "omit one of them")
+    if tag and (into or options.output_file or options.for_scripts):
+        raise UsageError("--tag cannot be used with --into or -o", "omit one of them")
+    if sort and into:
+        hint = f"{prog()} result $({prog()} result ID --sort KEY -q | head -n 1) --into DIR"
+        raise UsageError("--sort cannot be used with --into", hint)
+    if partial and not into:
+        raise UsageError("--partial requires --into", f"{prog()} result ID --into DIR --partial")
 
 
 @app.command()

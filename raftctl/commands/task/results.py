@@ -29,10 +29,12 @@ from raftctl.client.models import Task, TaskResult, TaskState
 from raftctl.client.serialization.pickling import load_plain
 from raftctl.commands.render import image
 from raftctl.commands.task.listing import print_csv
+from raftctl.commands.task.metrics import warn_omitted
 from raftctl.commands.waiting.bulk_read import format_subject, read_each
 from raftctl.commands.waiting.downloads import Downloader, mention_partial_files, warn_missing_files
 from raftctl.commands.waiting.task_output import format_tag
 from raftctl.errors import CliError, UsageError
+from raftctl.views.result_table import build_table, find_versions, parse_metrics
 from raftd.base.durability import sync_in_place
 from raftd.errors import DataLost, TaskFailed
 from raftd.tasks.render.frame import TileRect
@@ -64,17 +66,18 @@ async def print_results(
     """
     _raise_if_unfinished(tasks)
     if len(tasks) > 1 and all(map(find_map_marker, tasks)):
-        problem, hint = "a map's results are pickled Python objects", _suggest_sdk_call(tasks[0])
-        if options.format is OutputFormat.JSON:
-            output.notify(options, f"note: {problem}; read them {hint}")
-        elif not options.for_scripts and (options.output_file or not sys.stdout.isatty()):
-            raise UsageError(problem, hint)
+        _check_map_format(options, tasks[0])
     if (file := options.output_file) is not None and len(tasks) > 1:
         raise UsageError(f"-o {file} requires a single task, got {len(tasks)}", _suggest_file(tasks[0], file))
     # For a single failed task, let `client.result` raise with the failure reason.
     readable = [task for task in tasks if task.state is TaskState.SUCCEEDED or len(tasks) == 1]
-    results, tiles = {}, []
-    async for task, content in read_each(readable, client.result):
+    results, tiles, lost = {}, [], []
+    async for task, content in read_each(readable, partial(_read_result, client)):
+        if isinstance(content, DataLost):
+            if options.format is not OutputFormat.JSON or not parse_metrics(task):
+                raise content
+            lost.append(content)  # the record still has the metrics
+            continue
         with interrupts.interruptible():  # writing may block on a slow reader
             if file is not None:
                 _write_result(task, content, file)
@@ -88,6 +91,38 @@ async def print_results(
                 tiles.append(image.read_tile(content))
             else:
                 _print_result(task, content)
+    _draw_tiles(options, tasks, tiles)
+    if options.for_scripts:
+        versions = find_versions(tasks)
+        values = [_dump_result(task, results.get(task.task_id), versions.get(task.task_id)) for task in tasks]
+        with interrupts.interruptible():
+            output.emit(options, output.unwrap_single(values), results, lambda: "")
+    if lost:
+        raise lost[0]
+    _raise_if_failed(tasks, _NO_RESULT)
+
+
+def _check_map_format(options: GlobalOptions, task: Task) -> None:
+    problem, hint = "a map's results are pickled Python objects", _suggest_sdk_call(task)
+    if options.format is OutputFormat.JSON:
+        output.notify(options, f"note: {problem}; read them {hint}")
+    elif not options.for_scripts and (options.output_file or not sys.stdout.isatty()):
+        raise UsageError(problem, hint)
+
+
+def _dump_result(task: Task, result: object, version: str | None) -> dict[str, object]:
+    return {
+        "task_id": task.task_id,
+        "array_index": task.array_index,
+        "state": str(task.state),
+        "values": views.data.dump_values(task),
+        "result": result,
+        "metrics": {key: metric.json for key, metric in parse_metrics(task).items()} or None,
+        "version": version,
+    }
+
+
+def _draw_tiles(options: GlobalOptions, tasks: Sequence[Task], tiles: Sequence[image.Tile]) -> None:
     for frame, group in groupby(tiles, lambda tile: tile.frame):
         bounds = tiles[0].rect if len(tasks) == 1 else TileRect(0, 0, frame.width, frame.height)
         canvas = views.canvas.Canvas(bounds)
@@ -95,39 +130,23 @@ async def print_results(
         output.make_console().print(canvas)
     if tiles and len(tasks) == 1:
         output.notify(options, _format_caption(tasks[0], tiles[0]))
-    if options.for_scripts:
-        values = [
-            {
-                "task_id": task.task_id,
-                "array_index": task.array_index,
-                "state": str(task.state),
-                "values": views.data.dump_values(task),
-                "result": results.get(task.task_id),
-            }
-            for task in tasks
-        ]
-        with interrupts.interruptible():
-            output.emit(options, output.unwrap_single(values), results, lambda: "")
-    _raise_if_failed(tasks, _NO_RESULT)
 
 
-async def print_table(client: AsyncClient, task_ids: Sequence[str], tasks: Sequence[Task]) -> None:
+async def _read_result(client: AsyncClient, task: Task) -> bytes | DataLost:
+    try:
+        return await client.result(task)
+    except DataLost as error:
+        return error
+
+
+async def print_table(
+    options: GlobalOptions, client: AsyncClient, task_ids: Sequence[str], tasks: Sequence[Task]
+) -> None:
     """Print a CSV row per id, even if it has no record among `tasks`. Then raise like `print_results`."""
-    rows: dict[str, dict[str, object]] = {task_id: {"task_id": task_id} for task_id in task_ids}
-    parameters: dict[str, object] = {}
-    for task in tasks:
-        cells = views.data.dump_value_cells(task, views.data.RESULT_COLUMNS)
-        if not cells and task.array_index is not None:
-            cells = {"{}": task.array_index}
-        parameters |= cells
-        rows[task.task_id] |= {**cells, "state": str(task.state)}
-
-    async def read(task: Task) -> bytes | DataLost:
-        try:
-            return await client.result(task)
-        except DataLost as error:
-            return error
-
+    table, read = build_table(tasks), partial(_read_result, client)
+    rows: dict[str, dict[str, object]] = {
+        task_id: {"task_id": task_id, **table.rows.get(task_id, {})} for task_id in task_ids
+    }
     lost: dict[str, DataLost] = {}
     binary: list[Task] = []
     async for task, content in read_each([task for task in tasks if task.state is TaskState.SUCCEEDED], read):
@@ -138,8 +157,12 @@ async def print_table(client: AsyncClient, task_ids: Sequence[str], tasks: Seque
         else:
             rows[task.task_id]["result"] = re.sub(rb"\r?\n\Z", b"", content).decode(errors="surrogateescape")
     with interrupts.interruptible():
-        print_csv(list(rows.values()), ["task_id", *parameters, *views.data.RESULT_COLUMNS])
+        print_csv(
+            list(rows.values()),
+            ["task_id", *table.parameters, *views.data.RESULT_COLUMNS, *table.extra_columns],
+        )
         sys.stdout.flush()  # before the warnings
+    warn_omitted(options, tasks, table)
     if lost:
         output.print_error(f"warning: {format_subject(list(lost))} an empty cell for an incomplete result")
     _raise_if_unfinished(tasks)
@@ -301,6 +324,12 @@ async def save_outputs(
         _raise_if_failed(tasks, "not succeeded, and no partial files were kept")
     else:
         _raise_if_failed(tasks, "no output files, because only successful tasks return files")
+
+
+def require_results(tasks: Sequence[Task]) -> None:
+    """Raise like `print_results` unless all tasks have succeeded."""
+    _raise_if_unfinished(tasks)
+    _raise_if_failed(tasks, _NO_RESULT)
 
 
 def _raise_if_unfinished(tasks: Sequence[Task]) -> None:
