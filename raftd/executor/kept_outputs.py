@@ -1,4 +1,4 @@
-"""Expires the outputs that slots kept because they could not be stored (``raftd.slot.attempt.outputs``).
+"""Keeps and expires the outputs that could not be stored (``raftd.slot.attempt.outputs``).
 
 Each attempt has one directory in ``<data>/kept``. Its mtime is when it was kept, so a restart loses no state.
 """
@@ -12,9 +12,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raftd.base.expendable import skip_on_error
-from raftd.base.paths import list_names
+from raftd.base.paths import is_dir, list_names
 from raftd.base.tree_removal import remove_tree
 from raftd.executor.config import ExecutorConfig
+from raftd.slot.attempt.outputs import MARKER_SUFFIX, keep_outputs, read_marker
 from raftd.spec.reasons import Reason, ReasonCode
 
 log = logging.getLogger(__name__)
@@ -32,6 +33,17 @@ def add_location(reason: Reason | None, config: ExecutorConfig, directory: Path)
     return reason.with_fields(
         node=config.name, path=path, local_cluster="yes" if config.node.cluster_dir else ""
     )
+
+
+def keep_interrupted(run_dir: Path) -> None:
+    """Keep the outputs that a slot was storing when it died. Its processes must have exited. Blocks."""
+    with skip_on_error(run_dir):
+        for marker in (*run_dir.glob(f"*{MARKER_SUFFIX}"), *run_dir.glob(f"python-*/*{MARKER_SUFFIX}")):
+            workdir, names = read_marker(marker)
+            if is_dir(workdir) and run_dir.resolve() in workdir.parents:  # a task can write a marker
+                destination = run_dir.parent.parent / KEPT_DIRECTORY / marker.stem
+                keep_outputs(workdir, names, destination)
+                log.warning("storing outputs was interrupted; keeping them in %s", destination)
 
 
 def probe_with_eviction(directory: Path, probe: Callable[[], None], has_headroom: Callable[[], bool]) -> None:

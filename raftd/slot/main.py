@@ -204,7 +204,7 @@ class Slot:
         if self._link.stopped:
             report.outcome, report.result, report.only_status = "stopped", "none", False
         report.started_at_ms = started_at_ms
-        if self._link.has_partial_files(report):
+        if self._programs.has_outputs and self._link.has_partial_files(report):
             report.finished_at_ms = syscalls.boottime_ms()
             self._programs.store_partial_files(request, self._link.diagnose(report))
         self._programs.clean_up(report)

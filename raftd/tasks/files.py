@@ -22,7 +22,7 @@ import os
 import re
 import stat
 import time
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import cached_property, partial
@@ -41,14 +41,12 @@ from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_FILES
 from raftd.tasks.archive_search import find_matches
 from raftd.tasks.failure import AttemptFailed, reading_input
 from raftd.tasks.staging import SpaceClaim, clone, copy_stream, has_space
+from raftd.tasks.undeclared_files import Baseline, FileState, file_state, find_undeclared, scan_directory
 
 if TYPE_CHECKING:
     import tarfile
 
 TASK_DIR = "./"
-
-FileState: TypeAlias = tuple[int, int, int, int]
-"""(inode, size, mtime, ctime), used to detect whether a task has modified a file."""
 
 Installer: TypeAlias = Callable[["tarfile.TarInfo", Path, Path], object]
 """Renames an entry's complete temporary file, its second argument, to its destination."""
@@ -567,7 +565,7 @@ def _mtime_ns(member: tarfile.TarInfo) -> int:
 
 
 def find_outputs(
-    patterns: Sequence[str], directory: Path, baseline: Mapping[Path, FileState] = MappingProxyType({})
+    patterns: Sequence[str], directory: Path, baseline: Baseline = MappingProxyType({})
 ) -> dict[str, Path]:
     """Return the files and directories that match the output patterns, by name. Directory names end in ``/``.
 
@@ -588,9 +586,9 @@ def find_outputs(
             raise AttemptFailed(f"no output file matches {pattern!r}; {_describe_contents(directory)}")
         files: dict[str, Path] = {}
         for name, path in matches.items():
-            files |= list_files(path, name) if path in baseline and is_dir(path) else {name: path}
+            files |= list_files(path, name) if str(path) in baseline and is_dir(path) else {name: path}
         changed = {
-            name: path for name, path in files.items() if baseline.get(path) != file_state(path.stat())
+            name: path for name, path in files.items() if baseline.get(str(path)) != file_state(path.stat())
         }
         if not changed:
             raise AttemptFailed(f"the task did not create or modify any file matching {pattern!r}")
@@ -598,13 +596,26 @@ def find_outputs(
     return outputs
 
 
-def scan_baseline(patterns: Sequence[str], directory: Path) -> dict[Path, FileState]:
-    """Recursively record the state of everything that matches the patterns before the task starts."""
-    states: dict[Path, FileState] = {}
+def list_outputs(patterns: Sequence[str], directory: Path, baseline: Baseline) -> dict[str, Path]:
+    """Like ``find_outputs`` for a task that may not have written them all. Without patterns, list undeclared files."""
+    if not patterns:
+        return find_undeclared(directory, baseline)
+    outputs: dict[str, Path] = {}
+    for pattern in patterns:
+        with suppress(AttemptFailed):
+            outputs |= find_outputs([pattern], directory, baseline)
+    return outputs
+
+
+def scan_baseline(patterns: Sequence[str], directory: Path) -> dict[str, FileState]:
+    """Recursively record the state of everything that could become an output, before the task starts."""
+    if not patterns:
+        return scan_directory(directory)
+    states: dict[str, FileState] = {}
     for pattern in filter(None, patterns):
         for path in _find_matches(pattern, directory).values():
             for entry in (path, *list_files(path).values()):
-                states[entry] = file_state(entry.stat())
+                states[str(entry)] = file_state(entry.stat())
     return states
 
 
@@ -621,9 +632,24 @@ def _find_matches(pattern: str, directory: Path) -> dict[str, Path]:
     return matches
 
 
-def file_state(status: os.stat_result) -> FileState:
-    """Return the parts of a file's status that a modification changes."""
-    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+def _needs_archive(names: Collection[str], *, is_declared: bool) -> bool:
+    """Return whether outputs are stored as one archive. Only that can hold an undeclared file with an invalid name."""
+    try:
+        for name in () if is_declared else names:
+            check_name(name)
+    except InvalidArguments:
+        return True
+    return len(names) > _ARCHIVE_THRESHOLD
+
+
+def _hash_entries(archive: Path, prefix: str, names: Container[str]) -> Iterator[tuple[str, str]]:
+    """Yield (name, digest) for these files of an input archive. `prefix` is the directory that it was extracted to."""
+    import tarfile
+
+    with tarfile.open(archive, "r:") as tar:
+        for member in tar:
+            if prefix + member.name in names and (file := tar.extractfile(member)):
+                yield prefix + member.name, digest_of_file(file)
 
 
 def _describe_contents(directory: Path) -> str:
@@ -690,7 +716,7 @@ class TaskFiles(Mapping[str, Path]):
         self._unpacked: dict[str, Path] = {}
         self._outputs: dict[str, tuple[str, int, int, int]] = {}
         """The digest, size, mode and mtime of each output file added so far."""
-        self._baseline: dict[Path, FileState] = {}
+        self._baseline: dict[str, FileState] = {}
         self._baseline_digests: dict[str, str] = {}
         """The contents of the baseline's files that came in an archive, by name."""
 
@@ -768,8 +794,8 @@ class TaskFiles(Mapping[str, Path]):
             OSError: a blob does not exist.
             AttemptFailed: see ``find_matches``.
         """
-        digests = dict(self._inputs.values())
-        names = sorted(digests, key=lambda name: (name != PROJECT, name != TASK_DIR, name))
+        digests = self._sort_inputs()
+        names = list(digests)
         targets = {name: directory / check_name(TASK_DIR if name == PROJECT else name) for name in names}
         directory.mkdir(parents=True, exist_ok=True)
         sources = {}
@@ -790,6 +816,11 @@ class TaskFiles(Mapping[str, Path]):
                     targets[name].parent.mkdir(parents=True, exist_ok=True)
                     _copy_input(source, targets[name], claim.before_write, self._stats.get(name))
         self._extract_matches(directory)
+
+    def _sort_inputs(self) -> dict[str, str]:
+        """Return the inputs' digests by name, outermost first."""
+        items = self._inputs.values()
+        return dict(sorted(items, key=lambda item: (item[0] != PROJECT, item[0] != TASK_DIR, item[0])))
 
     def add(self, path: str | os.PathLike[str], name: str = "") -> None:
         """Add a file or directory to the outputs, which the submitter receives if the task succeeds.
@@ -817,11 +848,11 @@ class TaskFiles(Mapping[str, Path]):
             self._store(source, name.removesuffix("/"))
 
     def _record_baseline(self, patterns: Sequence[str], directory: Path) -> None:
-        """Create the output directories, and record the baseline, so that ``_add_matching`` skips unmodified files."""
+        """Create the output directories, and record the baseline, so that ``_find_outputs`` skips unmodified files."""
         for name in self._layout.output_dirs:
             _make_public_dirs(directory, check_pattern(name))
         self._baseline = scan_baseline(patterns, directory)
-        for path in filter(is_file, self._baseline) if self._keeps_modes else ():
+        for path in filter(is_file, map(Path, self._baseline)) if self._keeps_modes and patterns else ():
             if (name := str(path.relative_to(directory))) not in self._inputs:
                 with path.open("rb") as file:
                     self._baseline_digests[name] = digest_of_file(file)
@@ -831,21 +862,39 @@ class TaskFiles(Mapping[str, Path]):
         """See ``AttemptStats.input_digests``."""
         return tuple(sorted(item for item in self._baseline_digests.items() if item[0] in self._outputs))
 
-    def _add_matching(
-        self, patterns: Sequence[str], directory: Path, announce: Callable[[Iterable[Path]], object] = id
+    def _find_outputs(self, patterns: Sequence[str], directory: Path) -> dict[str, Path]:
+        """Return the outputs of a task that has succeeded. See ``find_outputs`` for errors."""
+        find = find_outputs if patterns else list_outputs
+        return find(patterns, directory, self._baseline)
+
+    def _add_all(
+        self,
+        outputs: Mapping[str, Path],
+        *,
+        is_declared: bool = True,
+        announce: Callable[[Iterable[Path]], object] = id,
     ) -> None:
-        """Add the matching files that the task created or modified. See ``find_outputs`` and ``add`` for errors.
+        """Add the result of ``_find_outputs``. See ``add`` for errors.
 
         Args:
             announce: receives the paths first, if they will be stored separately.
         """
-        outputs = find_outputs(patterns, directory, self._baseline)
-        if len(outputs) <= _ARCHIVE_THRESHOLD:
-            announce(outputs.values())
-            for name, path in outputs.items():
-                self.add(path, name)
-        else:
+        if not is_declared:
+            self._hash_originals(outputs)
+        if _needs_archive(outputs, is_declared=is_declared):
             self._store_as_one(outputs)
+            return
+        announce(outputs.values())
+        for name, path in outputs.items():
+            self.add(path, name)
+
+    def _hash_originals(self, outputs: Mapping[str, Path]) -> None:
+        """Fill ``_baseline_digests`` for undeclared files. Hashing beforehand would read every input of every task."""
+        edited = {name for name, path in outputs.items() if str(path) in self._baseline} - self._inputs.keys()
+        for source, digest in self._sort_inputs().items():
+            prefix = "" if source in (PROJECT, TASK_DIR) else source
+            if source.endswith("/") and any(name.startswith(prefix) for name in edited):
+                self._baseline_digests.update(_hash_entries(self._fetch(digest), prefix, edited))
 
     def _store_as_one(self, outputs: Mapping[str, Path]) -> None:
         files: dict[str, Path] = {}
@@ -859,11 +908,8 @@ class TaskFiles(Mapping[str, Path]):
         Files come before directories, and small before large, because the caller's time is limited.
         """
         self._outputs = {}
-        outputs: dict[str, Path] = {}
-        for pattern in patterns:
-            with suppress(AttemptFailed):  # the task did not get that far
-                outputs |= find_outputs([pattern], directory, self._baseline)
-        if len(outputs) > _ARCHIVE_THRESHOLD:
+        outputs = list_outputs(patterns, directory, self._baseline)
+        if _needs_archive(outputs, is_declared=bool(patterns)):
             self._store_as_one(outputs)
             return
         for name in sorted(outputs, key=lambda name: (name.endswith("/"), outputs[name].stat().st_size)):
@@ -875,7 +921,7 @@ class TaskFiles(Mapping[str, Path]):
                 yield ""
 
     def _store_archive(self, files: Mapping[str, Path], name: str) -> None:
-        archive = self._workdir() / f".{len(self._outputs)}.tar"
+        archive = make_temp_path(self._workdir() / "outputs.tar")
         # Packing until the disk is full would take a log's headroom, and evict kept outputs.
         size_bytes = sum(path.stat().st_size for path in files.values() if stat.S_ISREG(path.lstat().st_mode))
         if not has_space(archive.parent, size_bytes):

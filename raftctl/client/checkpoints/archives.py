@@ -14,8 +14,9 @@ from raftd import errors
 from raftd.base.paths import exists, is_dir, is_file, is_symlink, lexists
 from raftd.spec.file_names import from_utf8
 from raftd.tasks import files
+from raftd.tasks.undeclared_files import FileState, file_state
 
-_Scan = dict[str, files.FileState | None]
+_Scan = dict[str, FileState | None]
 """Each entry's state by name. A directory has none, since its entries show what has changed."""
 
 
@@ -117,7 +118,7 @@ def _scan(names: Iterable[str], root: Path) -> _Scan:
                 pending += [f"{name}/{child}" for child in os.listdir(path)]
                 entries[name] = None
             else:
-                entries[name] = files.file_state(path.stat() if is_file(path) else status)
+                entries[name] = file_state(path.stat() if is_file(path) else status)
         except FileNotFoundError:
             raise _changed_error(name) from None
     return entries

@@ -339,7 +339,8 @@ class SessionManager:
         assignment = replace(
             assignment,
             attempt_id=format_attempt_id(state.cluster_id, task.id, assignment.attempt),
-            keeps_partial_files=bool(assignment.outputs) and assignment.is_last_attempt,
+            keeps_partial_files=assignment.is_last_attempt
+            and (assignment.keeps_undeclared_files or bool(assignment.outputs)),
         )
         if assignment.grace_ms and (node := state.nodes.get(session.hello.name)):
             assignment = replace(assignment, early_stop_ms=early_stop_ms(node, classify(task.spec)))

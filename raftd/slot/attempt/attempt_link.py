@@ -14,7 +14,7 @@ import stat
 import time
 from _thread import allocate_lock, get_ident
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from raftd.base.tree_removal import remove_tree
@@ -51,7 +51,7 @@ _FDS_CLOSED = "the task closed its slot's file descriptors"
 
 
 class OutputsNotStored(AttemptFailed):
-    """The task's code succeeded, but storing its declared outputs raised this exception's ``__cause__``."""
+    """The task's code succeeded, but storing its outputs raised this exception's ``__cause__``."""
 
 
 class AttemptLink:
@@ -150,7 +150,7 @@ class AttemptLink:
             self.channel.send(FilePhase(outer_phase))
 
     def store_outputs(self, request: RunRequest, context: TaskContext) -> None:
-        """Store the declared outputs of a task whose code has succeeded, or else keep them on this node.
+        """Store the outputs of a task whose code has succeeded, or else keep them on this node.
 
         After a run timeout, the attempt fails anyway, so they are left to ``store_partial_files``.
 
@@ -159,15 +159,20 @@ class AttemptLink:
             OutputsNotStored: they cannot be stored.
             AttemptCancelled: the attempt was stopped.
         """
+        from raftd.slot.attempt.outputs import StoringMarker  # lazy: most tasks have no outputs
+
         self.disable_interrupts()  # blob requests still notice a stop request
         if self._keeps_partial_files and (self.stopped or self._has_pending_timeout()):
             self.consume_stop()  # sets `stopped`, so that the attempt cannot succeed without its outputs
             self._has_complete_outputs = True
             context._output_files.clear()
             return
-        with self.announce_phase(STORING):
+        files, kept_name = context.files, os.fsdecode(os.path.basename(request.kept_dir))
+        with StoringMarker(self.run_dir, kept_name, context.workdir) as marker, self.announce_phase(STORING):
             try:
-                context.files._add_matching(request.outputs, context.workdir, self._start_storing)
+                outputs = files._find_outputs(request.outputs, context.workdir)
+                marker.set_outputs(outputs)
+                files._add_all(outputs, is_declared=bool(request.outputs), announce=self._start_storing)
             except AttemptFailed:
                 raise
             except AttemptCancelled as error:
@@ -196,7 +201,7 @@ class AttemptLink:
         return self._keeps_partial_files and is_failure and not report.output_files
 
     def store_partial_files(self, request: RunRequest, report: AttemptReport) -> None:
-        """Store the declared outputs that exist. raftd bounds the time, and uses ``report`` whatever happens."""
+        """Store the outputs that exist. raftd bounds the time, and uses ``report`` whatever happens."""
         context = self._context
         assert context is not None
         self._is_storing_partial = True
@@ -217,11 +222,14 @@ class AttemptLink:
 
     def _keep_outputs(self, request: RunRequest, context: TaskContext) -> str:
         """Move the outputs out of the working directory. Return a note if that fails, or else ""."""
-        from raftd.slot.attempt.outputs import keep_outputs  # lazy: rarely needed
+        from raftd.slot.attempt.outputs import keep_outputs  # lazy: most tasks have no outputs
 
         self._keeps_partial_files = False  # another upload would fail in the same way
+        names = None
+        with suppress(OSError, AttemptFailed, RecursionError):
+            names = context.files._find_outputs(request.outputs, context.workdir)
         try:
-            keep_outputs(context.files, request.outputs, context.workdir, Path(os.fsdecode(request.kept_dir)))
+            keep_outputs(context.workdir, names, Path(os.fsdecode(request.kept_dir)))
         except OSError as error:
             return f"; the outputs could not be kept either: {error}"
         self.channel.send(OutputsKept())

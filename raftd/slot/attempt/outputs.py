@@ -3,34 +3,75 @@
 from __future__ import annotations
 
 import os
-import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Self
 
 from raftd.base.paths import is_symlink
-from raftd.tasks.failure import AttemptFailed
-from raftd.tasks.files import TaskFiles, archive_entries, find_outputs
+from raftd.tasks.files import archive_entries
+
+MARKER_SUFFIX = ".storing"
 
 
-def keep_outputs(files: TaskFiles, patterns: Sequence[str], workdir: Path, destination: Path) -> None:
-    """Delete everything but the declared outputs from a working directory, and move it. Raises ``OSError``.
+class StoringMarker:
+    """A file that tells raftd what to keep if the slot dies while it stores outputs.
+
+    It holds NUL-terminated strings: the working directory, the output names once they are known, and an empty one.
+    Write errors are ignored, because storing may still succeed.
+
+    Args:
+        name: that of the attempt's directory in ``kept/``.
+    """
+
+    def __init__(self, run_dir: Path, name: str, workdir: Path) -> None:
+        self._path, self._workdir = run_dir / f"{name}{MARKER_SUFFIX}", workdir
+
+    def __enter__(self) -> Self:
+        self._append([os.path.relpath(self._workdir, self._path.parent)])
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with suppress(OSError):
+            self._path.unlink()
+
+    def set_outputs(self, names: Iterable[str]) -> None:
+        """Limit what is kept to these outputs."""
+        self._append([*names, ""])
+
+    def _append(self, texts: Iterable[str]) -> None:
+        with suppress(OSError), self._path.open("ab") as file:
+            file.write(os.fsencode("".join(f"{text}\0" for text in texts)))
+
+
+def read_marker(path: Path) -> tuple[Path, list[str] | None]:
+    """Return a `StoringMarker`'s working directory, and its output names unless the list is incomplete."""
+    workdir, *names = os.fsdecode(path.read_bytes()).split("\0")
+    return (path.parent / workdir).resolve(), names[:-2] if names[-2:] == ["", ""] else None
+
+
+def keep_outputs(workdir: Path, names: Collection[str] | None, destination: Path) -> None:
+    """Delete everything but these outputs from a working directory, and move it. Raises ``OSError``.
 
     One rename needs no free space, preserves relative symlinks, and never moves a file that is outside the directory.
+
+    Args:
+        names: None to keep everything.
     """
-    with suppress(OSError, AttemptFailed, RecursionError):  # if they cannot be listed, keep everything
-        _prune(workdir.resolve(), find_outputs(patterns, workdir, files._baseline))
+    import shutil  # lazy: slow, and rarely needed
+
+    if names is not None:
+        with suppress(OSError, RecursionError):  # if they cannot be listed, keep everything
+            _prune(workdir.resolve(), names)
     workdir.chmod(0o700)
     os.utime(workdir)  # the start of the retention period
     destination.parent.mkdir(0o700, exist_ok=True)
     shutil.move(workdir, destination)
 
 
-def _prune(workdir: Path, outputs: Mapping[str, Path]) -> None:
+def _prune(workdir: Path, outputs: Collection[str]) -> None:
     """Delete the files and directories that no output consists of. Symlinks stay, since they may lead to one."""
-    needed = {
-        entry.resolve() for name, path in outputs.items() for entry in archive_entries(path, name).values()
-    }
+    needed = {entry.resolve() for name in outputs for entry in archive_entries(workdir / name, name).values()}
     for parent, directories, names in os.walk(workdir, topdown=False):
         for remove, entries in ((os.unlink, names), (os.rmdir, directories)):
             for path in (Path(parent, name) for name in entries):

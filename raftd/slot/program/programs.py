@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
@@ -41,7 +41,7 @@ from raftd.spec.attempt_stats import BUILDING, STAGING, STORING, AttemptStats, U
 from raftd.spec.file_names import PROJECT, STDIN, from_utf8
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.task_variables import SHELL_VARIABLE
-from raftd.tasks.context import AttemptFailed
+from raftd.tasks.context import AttemptFailed, TaskContext
 from raftd.tasks.projects import read_import_hints
 
 _INTERRUPT_GRACE_MS = 500
@@ -49,13 +49,20 @@ _INTERRUPT_GRACE_MS = 500
 
 _NO_LOG_FILES = LogFiles({})
 
+_UNDECLARED_HINT = "; if these are scratch files, write them to $TMPDIR or submit with --no-keep"
+
 
 class ProgramRunner:
-    """Runs a slot's programs, one at a time."""
+    """Runs a slot's programs, one at a time.
+
+    Attributes:
+        has_outputs: whether the current attempt has declared outputs, or has written undeclared ones.
+    """
 
     def __init__(self, link: AttemptLink, children: ChildReaper) -> None:
         self._link = link
         self._children = children
+        self.has_outputs = False
         self._submitter_limits: object = None
         """The rlimits submitted with the previous program."""
         self._limits: Mapping[int, tuple[int, int]] = {}
@@ -73,6 +80,7 @@ class ProgramRunner:
             BuildFailed: the project's dependencies could not be installed.
         """
         request, context = launch.request, launch.context
+        self.has_outputs = bool(request.outputs)
         if shell := launch.env.pop(SHELL_VARIABLE.encode(), b""):
             argv = with_shell(argv, os.fsdecode(shell), search_path(launch.env))
         has_files = request.files and context.files  # most programs can skip the imports of `context.files`
@@ -86,7 +94,8 @@ class ProgramRunner:
                     return self.execute(argv, launch, directory, logs=logs)
                 workdir = self._link.make_workdir()
                 self._allow_checkpoints(launch, None if launch.has_directory else workdir)
-                return _flag_new_files(self.execute(argv, launch, workdir, logs=logs), workdir, set())
+                report = self.execute(argv, launch, workdir, logs=logs)
+            return self._finish_files(report, launch, workdir, set())
         workdir = self._link.make_workdir()
         is_private = context.files or request.outputs or not launch.has_directory  # on every node
         directory = None if is_private else launch.directory()
@@ -99,27 +108,39 @@ class ProgramRunner:
                 payload_file = context.payload_file
                 logs = stack.enter_context(open_log_files(launch, directory))
                 variables = self.enter_project(launch, workdir, stack) if PROJECT in request.files else {}
-                if request.outputs:
+                inputs: set[str] = set()
+                if request.outputs or (request.keeps_undeclared_files and has_files):
                     context.files._record_baseline(request.outputs, workdir)
-                inputs = None if request.outputs or directory else set(visible_files(workdir))
+                elif has_files:
+                    inputs.update(visible_files(workdir))
             report = self.execute(argv, launch, directory or workdir, variables, logs, payload_file)
             if variables and report.only_status:
                 report.import_hints = read_import_hints(variables["VIRTUAL_ENV"])
                 report.git_ignored = () if launch.runtime is None else launch.runtime.git_ignored
-        if inputs is not None:
-            with self._measure(STAGING) if has_inputs else nullcontext():
-                return _flag_new_files(report, workdir, inputs)
-        if report.outcome == "succeeded" and request.outputs:
+        return report if directory else self._finish_files(report, launch, workdir, inputs)
+
+    def _finish_files(
+        self, report: AttemptReport, launch: Launch, workdir: Path, inputs: set[str]
+    ) -> AttemptReport:
+        """Store the outputs that a successful program left in its private directory."""
+        request, context = launch.request, launch.context
+        if not request.outputs:
+            with self._measure(STAGING) if self._times_ms else nullcontext():
+                if not request.keeps_undeclared_files:
+                    return _flag_new_files(report, workdir, inputs)
+                self.has_outputs = _has_undeclared_files(report, context, workdir)
+        if report.outcome == "succeeded" and self.has_outputs:
             try:
                 with self._measure(STORING):
                     self._link.store_outputs(request, context)
             except AttemptFailed as error:  # possibly because a leftover process was killed
                 is_unstored = isinstance(error, OutputsNotStored)
                 code = ReasonCode.OUTPUTS_NOT_STORED if is_unstored else ReasonCode.TASK_ERROR
+                hint = "" if request.outputs else _UNDECLARED_HINT
                 failure = AttemptReport(
                     request.token,
                     "failed",
-                    Reason.of(code, shorten(str(error))),
+                    Reason.of(code, shorten(str(error)) + hint),
                     killed=report.killed,
                     stats=AttemptStats(usage=report.stats.usage),
                 )
@@ -404,8 +425,26 @@ def _exec_failure(token: str, error: OSError, message: str) -> AttemptReport:
     return AttemptReport(token, "failed", reason, stats=AttemptStats(exit_status=exec_error_status(error)))
 
 
+def _has_undeclared_files(report: AttemptReport, context: TaskContext, workdir: Path) -> bool:
+    """Return whether the program wrote files that can be stored, and warn on its stderr if some cannot."""
+    with suppress(OSError):  # the full scan handles errors
+        if not os.listdir(workdir):
+            return False
+    from raftd.tasks.undeclared_files import find_undeclared  # lazy: most programs write no files
+
+    skipped: list[str] = []
+    try:
+        files = find_undeclared(workdir, context.files._baseline, skipped.append)
+    except OSError:
+        return True  # `store_outputs` reports the error, and keeps the directory
+    if skipped and report.outcome == "succeeded":  # a failure's reason quotes the last line
+        names = ", ".join(repr(os.path.relpath(path, workdir)) for path in sorted(skipped))
+        os.write(2, f"raftd: warning: unreadable, and therefore not stored: {shorten(names)}\n".encode())
+    return bool(files)
+
+
 def _flag_new_files(report: AttemptReport, workdir: Path, inputs: set[str]) -> AttemptReport:
-    """Record in the report whether the program created files that will be lost with its temporary directory."""
+    """Record in the report whether a program that keeps no undeclared files created any besides its `inputs`."""
     if report.outcome == "succeeded" and not inputs.issuperset(visible_files(workdir)):
         report.stats = replace(report.stats, undeclared_files_deleted=True)
     return report

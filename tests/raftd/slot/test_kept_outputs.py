@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -117,6 +118,47 @@ async def test_storing_has_no_run_timeout_but_can_be_stopped(
 
     assert report.outcome is AttemptOutcome.CANCELLED
     assert read_tree(kept_dir(report)) == EXPECTED
+
+
+async def start_storing(harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch, task: Assignment) -> None:
+    """Run a task until it waits for an upload that never ends."""
+    is_storing = asyncio.Event()
+
+    async def put_file(*_: object, **__: object) -> BlobRef:
+        is_storing.set()
+        return await never_store()
+
+    monkeypatch.setattr(harness.store, "put_file", put_file)
+    harness.leader.start(task)
+    await asyncio.wait_for(is_storing.wait(), WAIT_S)
+
+
+@each_kind
+async def test_killing_the_slot_while_storing_keeps_the_outputs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, make_task: Callable[[], Assignment]
+) -> None:
+    async with ExecutorHarness(tmp_path, kinds=KINDS) as harness:
+        await start_storing(harness, monkeypatch, make_task())
+        slot = harness.executor._pool._links[0]
+        harness.executor.supervisor.kill(slot.serial)  # as the supervisor does when the lease expires
+        kept = kept_dir(await harness.leader.wait_for_report(token(1)))
+        await eventually(kept.exists, WAIT_S, "the kept outputs")
+
+    assert read_tree(kept) == EXPECTED
+
+
+@each_kind
+async def test_restart_after_a_crash_while_storing_keeps_the_outputs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, make_task: Callable[[], Assignment]
+) -> None:
+    async with ExecutorHarness(tmp_path / "live", kinds=KINDS) as harness:
+        await start_storing(harness, monkeypatch, make_task())
+        shutil.copytree(tmp_path / "live/work", tmp_path / "crashed/work", symlinks=True)
+        harness.leader.stop(token(1))
+    async with ExecutorHarness(tmp_path / "crashed"):
+        [kept] = (tmp_path / "crashed/kept").iterdir()
+
+    assert read_tree(kept) == EXPECTED
 
 
 async def test_checkpoint_is_kept_if_storing_outlasts_the_grace_period(

@@ -4,7 +4,7 @@ A name that ends in "/" is a directory, which travels as a tar archive; "./" is 
 The names "-" (stdin) and "blob:..." (a pinned blob) are reserved and are not files.
 
 Some tests take the slot's role and call the private methods of ``TaskFiles``. Before a task runs, ``_write_to`` copies
-its inputs and ``_record_baseline`` notes their state. Afterwards, ``_add_matching`` collects files in ``_outputs``.
+its inputs and ``_record_baseline`` notes their state. Afterwards, ``_add_all`` collects files in ``_outputs``.
 """
 
 import errno
@@ -277,7 +277,7 @@ def test_many_outputs_are_packed_into_one_archive(tmp_path: Path) -> None:
     slot = LocalSlot(tmp_path / "slot")
     files = make_task_files(slot, {})
     (task_dir / "empty").mkdir()
-    files._add_matching(["frame_*", "parts", "empty"], task_dir)
+    files._add_all(files._find_outputs(["frame_*", "parts", "empty"], task_dir))
 
     assert list(files._outputs) == ["./"]
     digest, size_bytes, *_ = files._outputs["./"]
@@ -308,7 +308,7 @@ def collect_outputs(tmp_path: Path, pattern: str) -> list[str]:
     (task_dir / "results/changed.csv").write_text("changed")
     (task_dir / "model").write_text("MODEL")  # same size as before
 
-    files._add_matching([pattern], task_dir)
+    files._add_all(files._find_outputs([pattern], task_dir))
     return sorted(files._outputs)
 
 

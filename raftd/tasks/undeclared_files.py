@@ -1,0 +1,75 @@
+"""Finds the files that a program without ``outputs`` has created or changed in its private directory."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import TypeAlias
+
+FileState: TypeAlias = tuple[int, int, int, int]
+"""(inode, size, mtime, ctime), used to detect whether a task has modified a file."""
+
+Baseline: TypeAlias = Mapping[str, FileState]
+"""The state of a task's inputs before it starts, by path."""
+
+_CACHE_NAMES = frozenset(("__pycache__", ".cache", "node_modules"))
+_CACHE_MARKERS = frozenset(("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"))
+"""The entries by which a virtual environment or a cache identifies itself."""
+
+
+def file_state(status: os.stat_result) -> FileState:
+    """Return the parts of a file's status that a modification changes."""
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def scan_directory(directory: Path) -> dict[str, FileState]:
+    """Return a directory's baseline, without reading any file."""
+    return {path: file_state(status) for path, status in _iter_files(str(directory), id)}
+
+
+def find_undeclared(
+    directory: Path, baseline: Baseline, on_skipped: Callable[[str], object] = id
+) -> dict[str, Path]:
+    """Return the new or modified files by name. A symlink counts only if it leads to one of them.
+
+    Args:
+        on_skipped: receives the path of each file or directory that cannot be read.
+    """
+    files, links = [], []
+    for path, status in _iter_files(str(directory), on_skipped):
+        if baseline.get(path) == file_state(status):
+            continue
+        if stat.S_ISLNK(status.st_mode):
+            links.append(path)
+        elif os.access(path, os.R_OK):
+            files.append(path)
+        else:
+            on_skipped(path)
+    start = len(str(directory)) + 1
+    if links:
+        targets = {os.path.realpath(directory) + path[start - 1 :] for path in files}
+        files += (link for link in links if os.path.realpath(link) in targets)
+    return {path[start:]: Path(path) for path in sorted(files)}
+
+
+def _iter_files(root: str, on_skipped: Callable[[str], object]) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield a tree's regular files and symlinks, except in virtual environments and caches."""
+    pending = [root]
+    while pending:
+        path = pending.pop()
+        try:
+            status = os.lstat(path)
+            if stat.S_ISDIR(status.st_mode):
+                names = os.listdir(path)
+                if path == root or _CACHE_MARKERS.isdisjoint(names):
+                    pending += [f"{path}/{name}" for name in names if name not in _CACHE_NAMES]
+            elif stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode):
+                yield path, status
+        except OSError as error:
+            if error.errno in (errno.EACCES, errno.ENAMETOOLONG):
+                on_skipped(path)
+            elif error.errno not in (errno.ENOENT, errno.ENOTDIR):  # a running program may delete files
+                raise
