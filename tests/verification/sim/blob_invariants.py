@@ -77,10 +77,11 @@ class BlobInvariants:
 
     def check_locations(self) -> None:
         """Check that every location still has its replica."""
+        stores = {machine.name: machine.blob_disk.local for machine in self._world.machines}
         for record in self.records:
             digest = record.ref.digest
             for name in record.locations:
-                local = self._world.by_name(name).blob_disk.local
+                local = stores[name]
                 is_missing = local.stat(digest) is None and not local.is_unreadable(digest)
                 if is_missing and (name, digest) not in self._destroyed_at_s:
                     self._world.checker.fail("NoBlobLoss", f"{name} deleted its replica of blob {digest}")
