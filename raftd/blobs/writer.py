@@ -153,10 +153,17 @@ class BlobWriter:
             raise OSError(errno.EINVAL, f"not a regular file (mode {mode:o})", str(path))
         with await asyncio.to_thread(path.open, "rb") as file:
             size_bytes = os.fstat(file.fileno()).st_size
-            frames = _read_frames(file, size_bytes)
-            # This node's copy of a partial file becomes a replica only if it is admitted like any other.
-            ingestion = self._local.receive(frames, None, size_bytes, pinned=not is_partial)
-            return await self._publish(ingestion, task_id, is_partial=is_partial)
+            return await self.put_frames(
+                _read_frames(file, size_bytes), size_bytes, task_id, is_partial=is_partial
+            )
+
+    async def put_frames(
+        self, frames: AsyncIterator[bytes], size_bytes: int, task_id: int, *, is_partial: bool = False
+    ) -> BlobRef:
+        """Like ``put_file``, but for a stream."""
+        # This node's copy of a partial file becomes a replica only if it is admitted like any other.
+        ingestion = self._local.receive(frames, None, size_bytes, pinned=not is_partial)
+        return await self._publish(ingestion, task_id, is_partial=is_partial)
 
     async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:
         """Like ``put``, but a file that is too large for a pack becomes the local replica."""

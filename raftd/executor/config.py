@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -42,6 +42,7 @@ class ExecutorConfig:
         result_limit_bytes: an attempt with a larger result fails.
         heartbeat_ms, lease_ms: defaults until a leader sends its own values.
         fetch_timeout_ms: how long to retry a blob fetch while no replica is reachable.
+        report_timeout_ms: how long the leader may take to store the stdout in a report, before the attempt fails.
         reconnect_max_ms: the maximum reconnect backoff, and the retry interval on a full disk.
         progress_ms: the minimum interval between progress updates.
         task_env: the base environment for tasks. None inherits raftd's, minus RAFTD_* and RAFTCTL_*.
@@ -63,6 +64,7 @@ class ExecutorConfig:
     heartbeat_ms: int = 2_000
     lease_ms: int = 6_000
     fetch_timeout_ms: int = 10_000
+    report_timeout_ms: int = 3_600_000
     reconnect_max_ms: int = 500
     progress_ms: int = 500
     task_env: Mapping[str, str] | None = None
@@ -127,6 +129,10 @@ class BlobSink(Protocol):
 
     async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:
         """Like ``put``, but a file that is too large for a pack becomes the local replica."""
+        ...
+
+    async def put_frames(self, frames: AsyncIterator[bytes], size_bytes: int, task_id: int) -> BlobRef:
+        """Like ``put``, but for a stream."""
         ...
 
     def upload_progress(self, task_id: int) -> UploadProgress:

@@ -62,6 +62,7 @@ class ReportQueue:
             sent_ms = self._sent_at_ms.get(token)
             if sent_ms is None or sent_ms < resend_before_ms:
                 size_bytes += len(report.result) if isinstance(report.result, bytes) else 0
+                size_bytes += sum(map(len, report.inline_blobs))
                 if batch and (len(batch) == MAX_REPORTS_PER_MESSAGE or size_bytes > MAX_BATCH_BYTES):
                     self.is_due = True
                     break

@@ -11,11 +11,11 @@ An attempt starts in UNSENT and is dropped once it reaches FINISHED (``slot_stat
                  stopped, discarded, or queued behind a waiting attempt    FINISHED
                  the node becomes unhealthy or requires a restart          FINISHED
     SENT         drained from the queue                                    UNSENT
-                 stopped or timed out: SIGTERM, later SIGKILL              SENT
+                 stopped, failed or timed out: SIGTERM, later SIGKILL      SENT
                  discarded: SIGKILL                                        SENT
                  it has failed, and the slot stores its partial files      SENT
                  report: terminated by an external SIGTERM                 INTERRUPTED
-                 report: the result is in a file and still needed          STORING
+                 report: the result file or stdout must be uploaded        STORING
                  any other report, or the process exits                    FINISHED
     INTERRUPTED  SIGTERM_WAIT_MS elapse: the report is applied             STORING or FINISHED
                  stopped or discarded                                      FINISHED
@@ -136,7 +136,7 @@ class SlotPort(Protocol):
         """Let the slot process outlive the node lease until ``deadline_ms``; 0 revokes the extension."""
 
     def has_backlog(self) -> bool:
-        """Return whether a message has yet to reach the supervisor's socket. See ``SlotCore.on_backlog_cleared``."""
+        """Return whether too many reports are waiting, or a message has yet to reach the supervisor's socket."""
 
     def continue_slot(self, slot: int) -> None:
         """Unblock a slot process that is waiting for permission to dequeue its next attempt."""
@@ -478,7 +478,7 @@ class SlotCore:
                     )
 
     def on_backlog_cleared(self) -> None:
-        """Resume sending attempts to idle slots, now that all messages have reached the supervisor's socket."""
+        """Resume sending attempts to idle slots, once ``SlotPort.has_backlog`` may have become false."""
         for slot in self._slots:
             if not slot.sent:
                 self._send(slot)
@@ -492,8 +492,8 @@ class SlotCore:
             slot.process = SlotProcessState.DYING
             self._port.kill(index)
 
-    def on_stored(self, attempt: AttemptState, result: BlobRef | str) -> None:
-        """Complete ``SlotPort.store_result`` with the stored blob, or with the message of a permanent error."""
+    def on_stored(self, attempt: AttemptState, result: bytes | BlobRef | str) -> None:
+        """Complete ``SlotPort.store_result`` with the result to record, or with the message of a permanent error."""
         report = attempt.report
         assert report is not None
         if isinstance(result, str):
@@ -504,6 +504,12 @@ class SlotCore:
             )
         else:
             self._finish(attempt, REPORT_OUTCOMES[report.outcome], report.reason, result)
+
+    def fail(self, attempt: AttemptState, reason: Reason) -> None:
+        """Stop a started attempt, or end its upload, and report it as failed. No-op if it is stopping or finished."""
+        if attempt.phase is not Phase.FINISHED:
+            with self._drained_queues([attempt]):
+                self._begin_stop(attempt, AttemptOutcome.FAILED, reason, self._grace_period_ms(attempt))
 
     def signal(self, token: FencingToken, signum: int) -> bool:
         """Send a signal to an attempt's program. Return False if it is not running."""
@@ -792,12 +798,12 @@ class SlotCore:
         """Finish an attempt according to its report, first uploading the result if it is large."""
         stop = attempt.stop_outcome
         is_stopped = stop is not None and (report.outcome == "stopped" or report.sigterm)
-        has_file = report.result == "file"
-        if has_file and (is_stopped or attempt.discarded):
+        needs_upload = report.result in ("file", "stdout")
+        if needs_upload and (is_stopped or attempt.discarded):
             self._port.remove_result(report.path)
         if stop is not None and is_stopped:
             self._finish(attempt, stop, attempt.stop_reason or report.reason)
-        elif has_file and not attempt.discarded:
+        elif needs_upload and not attempt.discarded:
             self._detach(attempt, Phase.STORING)
             self._port.store_result(attempt, report.path)
             if stop is not None:

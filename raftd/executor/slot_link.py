@@ -1,7 +1,7 @@
 """raftd's connection to one slot process: control frames, output pipes and blob transfers.
 
-Once a task exceeds its output retention limit, reads are throttled to one pipe buffer per ``_THROTTLE_S`` and the
-excess is dropped. This keeps the event loop responsive without blocking or killing the task.
+Once a task exceeds its output retention limit, reads are throttled to one pipe buffer per ``_THROTTLE_S``.
+This keeps the event loop responsive without blocking or killing the task.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import math
 import os
 import select
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Protocol, TypeVar
@@ -372,6 +372,14 @@ class BlobTransfers:
             attempt.disk_error = True
             return f"cannot read the result: {error}"
         return await self._put(source, attempt)
+
+    async def store_frames(
+        self, read: Callable[[], AsyncIterator[bytes]], size_bytes: int, task_id: int
+    ) -> BlobRef:
+        """Upload a stream, which ``read`` starts anew for each try. Raises ``RaftdError`` and the stream's errors."""
+        return await _retry(
+            lambda: self._sink.put_frames(read(), size_bytes, task_id), f"storing {size_bytes} bytes"
+        )
 
     def remove_file(self, path: bytes) -> None:
         """Delete an unneeded result file. No-op for an empty path."""

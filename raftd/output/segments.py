@@ -1,5 +1,6 @@
 """Rotating segment files, which retain the head and tail of an output stream."""
 
+import asyncio
 import errno
 import logging
 import math
@@ -7,6 +8,7 @@ import os
 import re
 from bisect import bisect_right
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +19,8 @@ log = logging.getLogger(__name__)
 
 TAIL_SEGMENTS = 2
 _MAX_LINE_BYTES = 4096
+_MAX_SEGMENT_BYTES = 16 * 1024 * 1024
+"""Segments grow with the pinned backlog up to this size, which keeps their number small."""
 _NAME = re.compile(r"t([0-9]+)\.([0-9]+)\.(stdout|stderr)(?:\.([0-9]+))?")
 
 
@@ -85,28 +89,58 @@ class SegmentWriter:
     """Writes a stream to rotating segment files, retaining only the head and tail.
 
     Args:
-        limit_bytes: the maximum total size on disk.
+        limit_bytes: the maximum total size on disk, apart from what is retained or pinned.
         segments: segments recovered from a previous run.
 
     Attributes:
         segments: the segments on disk, in order. Readers share this list.
         position: the stream length so far, including dropped bytes.
+        last_errno: why a write last dropped data; None if none has.
     """
 
-    __slots__ = ("_fd", "_limit", "_path", "_retain_from", "position", "segments")
+    __slots__ = (
+        "_capacity", "_fd", "_limit", "_pinned_from", "_retain_from", "last_errno", "path", "position", "segments",
+    )  # fmt: skip
 
     def __init__(self, path: SegmentPath, limit_bytes: int, segments: list[Segment] | None = None) -> None:
         self.segments = segments or []
         self.position = self.segments[-1].end if self.segments else 0
-        self._path = path
+        self.path = path
+        self.last_errno: int | None = None
         self._limit = limit_bytes
-        self._retain_from = math.inf
+        self._capacity = 0  # of the open segment
+        self._retain_from = self._pinned_from = math.inf
         self._fd = -1
 
     def retain_from(self, position: float) -> None:
         """Retain everything from ``position`` on, even beyond ``limit_bytes``. Infinity restores normal rotation."""
         self._retain_from = position
         self._rotate()
+
+    def pin(self, position: float) -> None:
+        """Like ``retain_from``, for a second consumer. The earlier position counts."""
+        self._pinned_from = position
+        self._rotate()
+
+    def shrink(self) -> None:
+        """Cut a finished stream's tail down to its share of the limit, since pinned segments may have grown."""
+        tail_bytes = self._limit // 2
+        if sum(segment.size for segment in self.segments[1:]) <= tail_bytes:
+            return
+        start = self.segments[-1].end - tail_bytes
+        index = bisect_right(self.segments, start, key=lambda segment: segment.end)
+        cut, kept = self.segments[index], self.segments[index + 1 :]
+        if cut.start >= start:
+            kept.insert(0, cut)
+        else:
+            with suppress(OSError):  # on a full disk, the tail is shorter
+                data = read_range(self.path(cut.start), start - cut.start, cut.end - start)
+                if data := data[data.find(b"\n", 0, _MAX_LINE_BYTES) + 1 :]:
+                    with open(self._create(cut.end - len(data)), "wb") as file:
+                        file.write(data)
+                    kept.insert(0, Segment(cut.end - len(data), len(data)))
+        self._remove([segment for segment in self.segments[1:] if segment not in kept])
+        self.segments[1:] = kept
 
     def write(self, data: bytes) -> None:
         """Append to the stream.
@@ -118,7 +152,8 @@ class SegmentWriter:
         while start < len(data):
             try:
                 size, is_full = self._append(data, start)
-            except OSError:
+            except OSError as error:
+                self.last_errno = error.errno
                 self.position += len(data) - start
                 self.close()
                 raise
@@ -129,14 +164,33 @@ class SegmentWriter:
             self._rotate()
 
     def _rotate(self) -> None:
-        while len(self.segments) > 1 + TAIL_SEGMENTS and self.segments[1].end <= self._retain_from:
-            remove_or_warn(self._path(self.segments.pop(1).start))
+        end, needed_from = 1, min(self._retain_from, self._pinned_from)
+        while end < len(self.segments) - TAIL_SEGMENTS and self.segments[end].end <= needed_from:
+            end += 1
+        if end > 1:
+            self._remove(self.segments[1:end])
+            del self.segments[1:end]
+
+    def _remove(self, segments: list[Segment]) -> None:
+        paths = [self.path(segment.start) for segment in segments]
+        if (
+            sum(segment.size for segment in segments) > 4 * _MAX_SEGMENT_BYTES
+        ):  # it could stall the event loop
+            asyncio.get_running_loop().run_in_executor(None, remove_files, paths)
+        else:
+            remove_files(paths)
+
+    def _create(self, start: int) -> int:
+        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW
+        return os.open(self.path(start), flags, 0o600)
 
     def _append(self, data: bytes, start: int) -> tuple[int, bool]:
         """Write as much of ``data[start:]`` as fits in the current segment. Returns the same as ``_split``."""
         if self._fd < 0:
-            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW
-            self._fd = os.open(self._path(self.position), flags, 0o600)
+            self._fd = self._create(self.position)
+            backlog_bytes = int(self.position - min(self._pinned_from, self.position))
+            share_bytes = self._limit // (2 * TAIL_SEGMENTS if self.segments else 2)
+            self._capacity = max(share_bytes, min(backlog_bytes // 4, _MAX_SEGMENT_BYTES))
             self.segments.append(Segment(self.position))
         size, is_full = self._split(data, start)
         written = os.write(self._fd, memoryview(data)[start : start + size])
@@ -152,7 +206,7 @@ class SegmentWriter:
         os.close(self._fd)
         self._fd = -1
         if not self.segments[-1].size:
-            remove_or_warn(self._path(self.segments.pop().start))
+            remove_or_warn(self.path(self.segments.pop().start))
 
     def _split(self, data: bytes, start: int) -> tuple[int, bool]:
         """Return how many bytes fit in the current segment, and whether they fill it.
@@ -160,8 +214,7 @@ class SegmentWriter:
         A full segment is extended to the next line break, so that rotation drops only whole lines.
         """
         slack = min(_MAX_LINE_BYTES, self._limit // 16)
-        capacity = self._limit // (2 if len(self.segments) == 1 else 2 * TAIL_SEGMENTS) - slack
-        free = capacity - self.segments[-1].size
+        free = self._capacity - slack - self.segments[-1].size
         if len(data) - start <= free:
             return len(data) - start, False
         low, high = start + max(free - 1, 0), start + free + slack
@@ -170,6 +223,12 @@ class SegmentWriter:
             if index >= 0:
                 return index + 1 - start, True
         return min(high, len(data)) - start, high <= len(data)
+
+
+def remove_files(paths: list[Path]) -> None:
+    """Delete segment files. Errors are logged."""
+    for path in paths:
+        remove_or_warn(path)
 
 
 def parse_segment_name(name: str) -> tuple[AttemptKey, str, int] | None:

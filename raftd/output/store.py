@@ -2,7 +2,7 @@
 
 A running attempt writes each stream to segment files, which are named after their stream offset
 (``t17.2.stdout.524288``). Rotation retains the first segment and the newest two, so long output is truncated in the
-middle. An attempt with no output has no files.
+middle. A program's stdout is exempt until it is stored (``program_stdout``). An attempt with no output has no files.
 
 Segment files survive a crash of raftd, but not a power failure. ``OutputStore.sync`` therefore moves finished output
 into shared batch files (group commit). There is no index file: ``OutputStore.load`` scans the directory.
@@ -18,7 +18,7 @@ import re
 import shutil
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
@@ -27,6 +27,7 @@ from raftd.base.config import OUTPUT_RETENTION_ATTEMPTS, OUTPUT_RETENTION_BYTES
 from raftd.base.expendable import remove_or_warn, skip_on_error
 from raftd.errors import OutputLost
 from raftd.output.batches import BatchStore, make_batches
+from raftd.output.program_stdout import ProgramStdout
 from raftd.output.reader import OutputReader
 from raftd.output.recovery import sync_segments
 from raftd.output.segments import (
@@ -37,6 +38,7 @@ from raftd.output.segments import (
     SegmentWriter,
     StoredOutput,
     parse_segment_name,
+    remove_files,
 )
 from raftd.spec.limits import STDOUT_RESULT_BYTES
 
@@ -56,6 +58,9 @@ The timeout is generous because gRPC drops a client that was suspended with Ctrl
 a client machine may be asleep or offline for several minutes.
 """
 
+ACK_WAIT_S = 2.0
+"""How long a finished program waits for its client's next acknowledgement, before the rest of its stdout is stored."""
+
 ARRAY_STALL_S = 60.0
 """How long a group's tasks may be blocked on this node while their client reads none of them. See ``ArrayOutput``."""
 
@@ -74,7 +79,11 @@ ClientGroup = int | str
 
 
 class AttemptOutput:
-    """The output sink for a running attempt, created by ``OutputStore.begin``. Files are opened lazily."""
+    """The output sink for a running attempt, created by ``OutputStore.begin``. Files are opened lazily.
+
+    Attributes:
+        stdout: set between ``retain_stdout`` and ``release_stdout``.
+    """
 
     __slots__ = (
         "_changed",
@@ -86,11 +95,13 @@ class AttemptOutput:
         "_writers",
         "finished",
         "key",
+        "stdout",
     )
 
     def __init__(self, store: OutputStore, key: AttemptKey, limit_bytes: int) -> None:
         self.key = key
         self.finished = False
+        self.stdout: ProgramStdout | None = None
         self._store = store
         self._limit = limit_bytes
         self._writers: dict[str, SegmentWriter] = {}
@@ -129,6 +140,25 @@ class AttemptOutput:
         """Register a reader for the duration of the block. See ``CompleteOutput``."""
         return nullcontext()
 
+    @property
+    def has_client(self) -> bool:
+        """Whether output is buffered for a client. See ``CompleteOutput``."""
+        return False
+
+    async def wait_for_client(self) -> None:
+        """Wait while a client is taking stdout that then needs no copy. See ``CompleteOutput``."""
+
+    def retain_stdout(self, on_overflow: Callable[[], None], *, is_redirected: bool) -> None:
+        """Treat stdout as a program's result. See ``ProgramStdout``."""
+        self.stdout = ProgramStdout(self._writer(STDOUT), on_overflow, is_redirected=is_redirected)
+
+    def release_stdout(self) -> None:
+        """Treat a finished program's stdout as a log again."""
+        if self.stdout is not None:
+            self.stdout.unpin()
+            self.stdout = None
+            self._finalize()
+
     def write(self, stream: str, data: bytes) -> None:
         """Append to a stream. Disk errors are logged, not raised."""
         self._tails[stream] = (self.tail(stream) + data[-STDOUT_RESULT_BYTES:])[-STDOUT_RESULT_BYTES:]
@@ -137,11 +167,13 @@ class AttemptOutput:
             self._writer(stream).write(data)
         except OSError as error:
             self._log_failure(error)
+        if self.stdout is not None and stream == STDOUT:
+            self.stdout.on_written(self._store.free_bytes, has_client=self.has_client)
         if self._changed is not None:
             self._changed.set()
 
     def is_over_limit(self, stream: str) -> bool:
-        """Return whether this stream exceeds the retention limit and is being truncated."""
+        """Return whether this stream exceeds the retention limit, so that reading it is throttled."""
         return stream in self._writers and self._writers[stream].position > self._limit
 
     def tail(self, stream: str) -> bytes:
@@ -166,8 +198,11 @@ class AttemptOutput:
         self._finalize()
 
     def _finalize(self) -> None:
-        """Hand the output to the store for normal retention."""
-        self._store.on_finished(self)
+        """Hand the output to the store for normal retention, unless its stdout has yet to be stored."""
+        if self.stdout is None:
+            for writer in self._writers.values():
+                writer.shrink()
+            self._store.on_finished(self)
 
     def _writer(self, stream: str) -> SegmentWriter:
         writer = self._writers.get(stream)
@@ -255,6 +290,22 @@ class CompleteOutput(AttemptOutput):
         return self._has_client and self.needs_ack
 
     @property
+    def has_client(self) -> bool:
+        """See ``AttemptOutput.has_client``."""
+        return self._has_client
+
+    async def wait_for_client(self) -> None:
+        """See ``AttemptOutput.wait_for_client``."""
+        stdout, acked = self.stdout, asyncio.Event()
+        with suppress(TimeoutError):
+            while (
+                stdout and stdout.may_skip and stdout.size_bytes and self._has_client and not self._released
+            ):
+                acked.clear()
+                self._waiters.append(acked.set)
+                await asyncio.wait_for(acked.wait(), ACK_WAIT_S)
+
+    @property
     def has_reader(self) -> bool:
         """Whether a client is currently connected."""
         return self._reader_count > 0
@@ -273,7 +324,7 @@ class CompleteOutput(AttemptOutput):
         )
 
     def is_over_limit(self, stream: str) -> bool:
-        """Return whether this stream is being truncated."""
+        """See ``AttemptOutput.is_over_limit``."""
         return not (self._has_client and stream in self._acked) and super().is_over_limit(stream)
 
     def pause_if_full(self, callback: Callable[[], None]) -> bool:
@@ -309,6 +360,8 @@ class CompleteOutput(AttemptOutput):
             self._acked[stream] = offset
             if self._has_client:
                 writer.retain_from(offset)
+            if self.stdout is not None and stream == STDOUT:
+                self.stdout.on_acked(offset)
         self._finalize()
 
     def release(self) -> None:
@@ -332,7 +385,7 @@ class CompleteOutput(AttemptOutput):
         callbacks, self._waiters = self._waiters, []
         for callback in callbacks:
             callback()
-        if not self.finished or self._finalized:
+        if not self.finished or self._finalized or self.stdout is not None:
             return
         if self._needs_buffer:
             self._store.enforce_unread_limits()
@@ -478,12 +531,15 @@ class OutputStore:
                 segments.sort(key=lambda segment: segment.start)
             output, batched = self._in_segment_files(key, streams), self.batches.get(key)
             if batched is not None and batched.size_bytes >= output.size_bytes:
-                _remove_files(output.paths)
-            elif any(len(segments) > 1 + TAIL_SEGMENTS for segments in streams.values()):
-                # Rotation would have deleted the extra segments, unless a client still needed them.
+                remove_files(output.paths)
+            elif any(map(self._exceeds_limit, streams.values())):
+                # Rotation would have deleted the excess, unless it was retained for a client or to be stored.
                 self._running[key] = CompleteOutput(self, key, self._limit, streams)
             else:
                 self._add_unsynced(key, streams)
+
+    def _exceeds_limit(self, segments: list[Segment]) -> bool:
+        return len(segments) > 1 + TAIL_SEGMENTS or sum(segment.size for segment in segments) > self._limit
 
     def begin(
         self,
@@ -497,7 +553,7 @@ class OutputStore:
         """Create the output sink for an attempt that is about to start. See ``CompleteOutput`` for the options."""
         key = (task_id, attempt)
         if key in self._unsynced:
-            _remove_files(self._pop_unsynced(key).paths)
+            remove_files(self._pop_unsynced(key).paths)
         if complete and group is not None:
             self._running[key] = ArrayOutput(self, key, self._limit, group, redirected)
         elif complete:
@@ -549,10 +605,14 @@ class OutputStore:
 
     def disk_is_nearly_full(self) -> bool:
         """Return whether the remaining disk space is reserved for other data, such as the Raft log."""
+        return self.free_bytes() < RESERVED_BYTES
+
+    def free_bytes(self) -> int:
+        """Return the free disk space, or 0 if it is unknown."""
         try:
-            return self._free_bytes(self.directory) < RESERVED_BYTES
+            return self._free_bytes(self.directory)
         except OSError:  # the health probe recreates the directory, or reports the disk
-            return True
+            return 0
 
     def enforce_unread_limits(self) -> None:
         """Enforce the limits on finished, unread output by dropping disconnected clients, oldest first."""
@@ -601,7 +661,7 @@ class OutputStore:
             if data := await asyncio.to_thread(batch.read):
                 await self.batches.add(data)
             moved = [self._pop_unsynced(key) for key in batch.completed if key in self._unsynced]
-            await asyncio.to_thread(_remove_files, [path for output in moved for path in output.paths])
+            await asyncio.to_thread(remove_files, [path for output in moved for path in output.paths])
 
     async def _sync_unread(self, final: bool) -> None:
         """Sync buffers that await a client in place, because they may be too large to copy.
@@ -635,17 +695,12 @@ class OutputStore:
         output = self._unsynced[key] = self._in_segment_files(key, segments)
         self._unsynced_bytes += output.size_bytes
         while len(self._unsynced) > self._max_attempts or self._unsynced_bytes > self._max_bytes:
-            _remove_files(self._pop_unsynced(next(iter(self._unsynced))).paths)
+            remove_files(self._pop_unsynced(next(iter(self._unsynced))).paths)
 
     def _pop_unsynced(self, key: AttemptKey) -> StoredOutput:
         output = self._unsynced.pop(key)
         self._unsynced_bytes -= output.size_bytes
         return output
-
-
-def _remove_files(paths: list[Path]) -> None:
-    for path in paths:
-        remove_or_warn(path)
 
 
 def last_line(output: bytes) -> str:

@@ -18,7 +18,10 @@ MAX_INLINE_RESULT_BYTES = 4_096
 """Maximum size of a result in the task record. Larger results are blobs."""
 
 STDOUT_RESULT_BYTES = MAX_INLINE_RESULT_BYTES
-"""A program's result is the tail of its stdout, up to this size."""
+"""A program's record keeps the tail of its stdout, up to this size."""
+
+ALWAYS_STORED_STDOUT_BYTES = 1024 * 1024
+"""Beyond this length, stdout that an attached client has received or that went to a file is not stored."""
 
 MAX_LOG_CURSORS = 1_000
 """Maximum number of attempts whose output one ``Logs`` request reads."""

@@ -96,7 +96,8 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
             "cron", "timezone", "stdout", "stderr", "parent_id", "parent_attempt", "no_keep",
         ],
         Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED | Step.API: ["client"],
-        Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED: ["payload", "delay_ms", "complete_output"],
+        Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED: ["payload", "delay_ms"],
+        Step.LOG | Step.DIGEST | Step.STORAGE | Step.PACKED | Step.API | Step.SDK: ["complete_output"],
         Step.LOG | Step.STORAGE | Step.PACKED | Step.CLIENT: ["schedule_id", "scheduled_wall_ms", "paused"],
         Step.LOG | Step.STORAGE | Step.PACKED: [
             "submitter_id", "shell", "payload_ref", "received", "edition", "output_dirs", "received_details",
@@ -109,7 +110,9 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
             "attempts", "failures", "crashes", "result", "reason", "output_files", "values", "spec",
             "schedule", "checkpoint", "partial_files",
         ],
-        Step.STORAGE | Step.PACKED | Step.API | Step.SDK: ["changed_index", "first_checkpoint_attempt"],
+        Step.STORAGE | Step.PACKED | Step.API | Step.SDK: [
+            "changed_index", "first_checkpoint_attempt", "stored_stdout",
+        ],
         Step.STORAGE | Step.CLIENT: ["not_before_ms", "after"],
         Step.STORAGE | Step.PACKED: [
             "uncharged_attempts", "upstream_failed", "attempts_before_retry", "input_waits", "oom_limits",

@@ -124,15 +124,19 @@ async def read_stdout(router: Router, task: Task) -> bytes:
         async with contextlib.aclosing(logs):
             async for chunk in logs:
                 if chunk.stream is OutputStream.STDOUT:
+                    if chunk.gap_bytes:
+                        break
                     stdout += chunk.data
                 if len(stdout) == attempt.stdout_bytes:
                     return bytes(stdout)
-    hint = f"{prog()} logs {task.task_id} for what remains; rerun it with a stdout file to keep everything"
-    raise errors.OutputLost(
-        f"the cluster has only part of the stdout of {task.task_id}",
-        f"its stdout file, {task.stdout}" if task.stdout else hint,
-        parameter="stdout",
-    )
+    message = f"the cluster has only part of the stdout of {task.task_id}"
+    if task.stdout:
+        raise errors.OutputLost(f"{message}: it went to a file", f"read {task.stdout} on {attempt.node}")
+    hint = f"{prog()} logs {task.task_id} for what remains"
+    if task._complete_output:  # noqa: SLF001  # hidden only from users
+        message += ": the rest went to the client that was attached to it"
+        hint += "; to store all of it, run it detached"
+    raise errors.OutputLost(message, hint)
 
 
 async def read_updates(

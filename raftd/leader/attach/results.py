@@ -7,14 +7,15 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from raftd.blobs.ref import SMALL_BLOB_BYTES, find_full_nodes
+from raftd.base.digests import digest_of
+from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref, find_full_nodes
 from raftd.errors import InvalidArguments, RaftdError
 from raftd.leader.attach.session import COMMIT_TIMEOUT_S, Session, split_batches
 from raftd.node.member_context import MemberContext
 from raftd.scheduler.planning.disk_space import DiskTable
 from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.rules.occupy_vacate import validate_outputs, validate_result
-from raftd.scheduler.state.attach import AttachDown, AttachUp, AttemptFinished, Waiting
+from raftd.scheduler.state.attach import MAX_REPORTED_BYTES, AttachDown, AttachUp, AttemptFinished, Waiting
 from raftd.scheduler.state.commands import SetWaiting, Vacate
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.scheduler.state.released_formats import reset_newer_fields
@@ -90,7 +91,7 @@ class ResultRecorder:
     async def _store_results(
         self, session: Session, finished: Sequence[AttemptFinished]
     ) -> Sequence[AttemptFinished]:
-        """Move results that are too large for the log into small blobs.
+        """Move results that are too large for the log into small blobs, and store ``inline_blobs`` with them.
 
         On failure the affected reports are omitted, and the executor resends them a few seconds later.
         """
@@ -100,18 +101,20 @@ class ResultRecorder:
             if isinstance(report.result, bytes)
             and MAX_INLINE_RESULT_BYTES < len(report.result) <= SMALL_BLOB_BYTES
         }
-        if not results:
+        tokens = {report.token for report in finished if report.inline_blobs}.union(results)
+        if not tokens:
             return finished
+        contents = [*results.values(), *(data for report in finished for data in report.inline_blobs)]
         try:
-            refs, locations = await self._member.blobs.writer.store(results.values())
+            refs, locations = await self._member.blobs.writer.store(contents)
         except RaftdError as error:
-            log.warning("failed to store %d results: %s", len(results), error.message)
-            session.full_nodes |= dict.fromkeys(results, find_full_nodes(error))
-            return [report for report in finished if report.token not in results]
-        stored = dict(zip(results, refs, strict=True))
+            log.warning("failed to store %d results: %s", len(tokens), error.message)
+            session.full_nodes |= dict.fromkeys(tokens, find_full_nodes(error))
+            return [report for report in finished if report.token not in tokens]
+        stored = dict(zip(results, refs[: len(results)], strict=True))
         return [
-            replace(report, result=stored[report.token], blob_locations=locations)
-            if report.token in stored
+            replace(report, result=stored.get(report.token, report.result), blob_locations=locations)
+            if report.token in tokens
             else report
             for report in finished
         ]
@@ -170,33 +173,42 @@ def to_cluster_time(report: AttemptFinished, clock_ms: int, now_ms: int) -> Atte
 
 
 def _verify_blobs(report: AttemptFinished, state: State) -> AttemptFinished:
-    """Check that a report references only blobs stored by its task, and fail the attempt otherwise."""
+    """Check that a report references only blobs that it carries or its task has stored, or fail the attempt."""
     report = replace(report, blob_locations=())  # the locations of an executor's blobs are already in the log
-    if not report.output_files and not isinstance(report.result, BlobRef):
+    has_result_blob = isinstance(report.result, BlobRef)
+    if not (report.output_files or has_result_blob or report.stored_stdout or report.inline_blobs):
         return report
+    # `blob_locations` would be recorded for a result that the leader has not stored.
+    if report.inline_blobs and (has_result_blob or sum(map(len, report.inline_blobs)) > MAX_REPORTED_BYTES):
+        return _without_result(report, Reason.of(ReasonCode.INVALID_RESULT))
+    inline = {ref.digest: ref for ref in map(compute_ref, report.inline_blobs)}
     # Only these blobs are guaranteed to exist until the Vacate is applied.
     stored = set(state.tasks[report.task_id].pinned_blobs)
 
     def verify(ref: BlobRef) -> BlobRef:
         record = state.blob(ref.digest) if ref.digest in stored else None
-        if record is None:
+        if (known := record.ref if record else inline.get(ref.digest)) is None:
             raise InvalidArguments(f"returned blob {ref.digest[:12]!r} was never stored")
-        return replace(ref, size_bytes=record.ref.size_bytes)
+        return replace(ref, size_bytes=known.size_bytes)
 
     if reason := validate_outputs(report.output_files):
         return _without_result(report, reason)
     try:
         files = tuple([(check_file_name(name), verify(ref)) for name, ref in report.output_files])
         result = verify(report.result) if isinstance(report.result, BlobRef) else report.result
+        stdout = report.stored_stdout and verify(report.stored_stdout)
     except InvalidArguments as error:
         return _without_result(report, Reason.of(ReasonCode.INVALID_RESULT, error.message))
-    return replace(report, result=result, output_files=files)
+    # Keep one copy of each blob that is referenced, so that their number is bounded.
+    needed = {ref.digest for _, ref in files} | ({stdout.digest} if stdout else set())
+    blobs = tuple(data for data in dict.fromkeys(report.inline_blobs) if digest_of(data) in needed)
+    return replace(report, result=result, output_files=files, stored_stdout=stdout, inline_blobs=blobs)
 
 
 def _without_result(report: AttemptFinished, reason: Reason) -> AttemptFinished:
     if report.outcome is AttemptOutcome.SUCCEEDED:
         report = replace(report, outcome=AttemptOutcome.FAILED, reason=reason)
-    return replace(report, result=None, output_files=())
+    return replace(report, result=None, output_files=(), stored_stdout=None, inline_blobs=())
 
 
 def vacate_command(report: AttemptFinished) -> Vacate:
@@ -226,6 +238,8 @@ def vacate_command(report: AttemptFinished) -> Vacate:
         finished_at_ms=report.finished_at_ms,
         output_files=report.output_files,
         stats=stats,
+        stored_stdout=report.stored_stdout,
+        new_blobs=tuple(map(compute_ref, report.inline_blobs)),
     )
 
 
@@ -236,4 +250,6 @@ def vacate_bytes(command: Vacate) -> int:
     if command.stats.partial_files_error:
         reason += 4 * MAX_REASON_CHARS
     files = sum(80 + 4 * len(name) for name, _ in (*command.output_files, *command.stats.input_digests))
+    if command.stored_stdout is not None or command.new_blobs:
+        files += 80 * (1 + len(command.new_blobs))
     return 256 + reason + result + files + sum(4 * len(name) for name in command.blob_locations)

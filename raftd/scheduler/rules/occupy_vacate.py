@@ -30,6 +30,7 @@ from raftd.scheduler.rules.crashes import (
 from raftd.scheduler.rules.parents import record_if_failed
 from raftd.scheduler.state.capacity import free_capacity
 from raftd.scheduler.state.commands import Occupy, OccupyNew, Vacate
+from raftd.scheduler.state.indexes import blob_key, result_blobs
 from raftd.scheduler.state.model import (
     Attempt,
     AttemptOutcome,
@@ -417,13 +418,14 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
             "stale_token", f"attempt {command.attempt} of t{task.id} with token {command.token} is stale"
         )
     outcome, reason, result = command.outcome, command.reason, command.result
-    outputs = command.output_files
+    outputs, stdout = command.output_files, command.stored_stdout
     error = validate_result(result) or (validate_outputs(outputs) if outputs else None)
+    error = error or (validate_result(stdout) if stdout else None)
     if error:
         # Rejecting the command would leak the slot, so end the attempt and discard the invalid result and files.
         if outcome is AttemptOutcome.SUCCEEDED:
             outcome, reason = AttemptOutcome.FAILED, error
-        result, outputs = None, ()
+        result, outputs, stdout = None, (), None
     stats = command.stats
     if stats.exit_status is not None and not 0 <= stats.exit_status < 256:
         stats = replace(stats, exit_status=None)
@@ -437,15 +439,25 @@ def vacate(ctx: ApplyContext, command: Vacate) -> Reply:
     times_ms = None
     if command.started_at_ms:
         times_ms = slots.record_run(attempt.slots, command.started_at_ms, command.finished_at_ms, ctx.now_ms)
-    finished = finish_attempt(ctx, task, outcome, reason, result, outputs, times_ms, stats)
+    finished = finish_attempt(ctx, task, outcome, reason, result, outputs, times_ms, stats, stdout)
     if stats.usage is not None and task.job_id is not None:
         _add_usage(ctx, task.job_id, stats.usage)
     if isinstance(finished.result, BlobRef):
         record_locations(state, finished.result, command.blob_locations)
+    if command.new_blobs:
+        _record_new_blobs(state, finished, command)
     if attempt.node in state.under_replicated_output and command.started_at_ms and stats.may_have_output:
         state.under_replicated_output[attempt.node] += 1  # the member may be removed before its next handoff
     slots.remove(attempt.slots, task.id)
     return Vacated(task.id, finished.state)
+
+
+def _record_new_blobs(state: State, task: Task, command: Vacate) -> None:
+    """Record the locations of the blobs that the leader has stored for a report, if the task refers to them."""
+    keys = result_blobs(task)
+    for ref in command.new_blobs:
+        if is_valid_ref(ref) and blob_key(ref.digest) in keys:
+            record_locations(state, ref, command.blob_locations)
 
 
 def _is_valid_usage(usage: Usage) -> bool:
@@ -518,6 +530,7 @@ def finish_attempt(
     output_files: tuple[tuple[str, BlobRef], ...] = (),
     times_ms: tuple[int, int] | None = None,
     stats: AttemptStats = NO_STATS,
+    stored_stdout: BlobRef | None = None,
 ) -> Task:
     """End a running or prefetched attempt and return the updated task. The caller frees the slot.
 
@@ -547,6 +560,12 @@ def finish_attempt(
             settled = replace(settled, output_files=output_files)
         elif settled.state is TaskState.FAILED and state.follows(Rule.FAILED_TASK_KEEPS_PARTIAL_FILES):
             settled = replace(settled, partial_files=output_files)
+    if (
+        stored_stdout
+        and outcome is AttemptOutcome.SUCCEEDED
+        and stored_stdout.size_bytes <= (stats.stdout_bytes or 0)
+    ):
+        settled = replace(settled, stored_stdout=stored_stdout)
     state.replace_task(task, settled)
     if state.indexes.children:
         record_if_failed(state, task.id, attempt.number)

@@ -319,7 +319,11 @@ class DeleteNode(Record, tag=17):
 
 
 class Vacate(Record, tag=4):
-    """Record an attempt's outcome and free its slots. Rejected unless the attempt is current and its token matches."""
+    """Record an attempt's outcome and free its slots. Rejected unless the attempt is current and its token matches.
+
+    Attributes:
+        blob_locations: the nodes that store ``new_blobs`` and the result, if the leader has stored them.
+    """
 
     task_id: int
     attempt: int
@@ -332,6 +336,8 @@ class Vacate(Record, tag=4):
     finished_at_ms: int = 0
     output_files: tuple[tuple[str, BlobRef], ...] = ()
     stats: AttemptStats = NO_STATS
+    stored_stdout: BlobRef | None = None
+    new_blobs: tuple[BlobRef, ...] = ()
 
 
 class Cancel(Record, tag=5):

@@ -32,6 +32,7 @@ from raftd.slot.protocol.frames import (
     ProcessExited,
     ProgressReport,
     RunRequest,
+    RunsProgram,
     SignalRequest,
     SlotReady,
     SpaceClaimed,
@@ -70,6 +71,7 @@ _decoder = msgspec.msgpack.Decoder(
     | AttemptReport
     | StoringPartial
     | PartialFiles
+    | RunsProgram
     | Idle
     | CommandLine
     | Isolated

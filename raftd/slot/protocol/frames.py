@@ -219,6 +219,10 @@ class FilePhase(Frame, tag=26):
     name: str
 
 
+class RunsProgram(Frame, tag=29):
+    """The running attempt's third-party kind has produced a command line, so its stdout is its result."""
+
+
 class OutputsKept(Frame, tag=28):
     """The running attempt's outputs were not stored, and are now in ``RunRequest.kept_dir``."""
 
@@ -295,7 +299,7 @@ class AttemptReport(Frame, tag=21):
     Attributes:
         reason: why it did not succeed, or a note on its success. The text is one line.
         result: the result's location: ``none``, ``inline`` (in ``data``), ``file`` (at ``path``, which raftd
-            deletes) or ``stdout`` (the tail of the output that raftd captured).
+            deletes) or ``stdout`` (the output that raftd captured).
         started_at_ms, finished_at_ms: in ``syscalls.boottime_ms``; both 0 if the attempt never started.
         sigterm: the attempt received SIGTERM, from raftd or elsewhere.
         sigkill: the process, or the program that its shell ran, died of a SIGKILL unrelated to a limit.

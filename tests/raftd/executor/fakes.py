@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, contextmanager
 from pathlib import Path
 from types import TracebackType
@@ -229,6 +229,9 @@ class FakeStore:
 
     async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:
         return await self.put_file(source.path, task_id)
+
+    async def put_frames(self, frames: AsyncIterator[bytes], size_bytes: int, task_id: int) -> BlobRef:
+        return await self.put(b"".join([frame async for frame in frames]), task_id)
 
     async def put_file(self, path: Path, task_id: int, *, is_partial: bool = False) -> BlobRef:
         if is_partial:

@@ -161,6 +161,9 @@ class NodeBlobs:
     async def adopt(self, source: OwnedFile, task_id: int) -> BlobRef:
         return await self.cluster.writer.adopt(source, task_id)
 
+    async def put_frames(self, frames: AsyncIterator[bytes], size_bytes: int, task_id: int) -> BlobRef:
+        return await self.put(b"".join([frame async for frame in frames]), task_id)
+
     async def put_file(self, path: Path, task_id: int, *, is_partial: bool = False) -> BlobRef:
         ingestion = self.local.ingest(file_content(bytes(path)))
         return await self.cluster.writer._publish(ingestion, task_id, is_partial=is_partial)

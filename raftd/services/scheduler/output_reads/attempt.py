@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftd.codec.api import encode_rejection, task_name
-from raftd.errors import OutputLost, PeerUnreachable, RaftdError
+from raftd.errors import BlobNotFound, OutputLost, PeerUnreachable, RaftdError
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.model import Attempt, AttemptOutcome, Task, TaskState
 from raftd.scheduler.state.replies import Rejection
-from raftd.services.scheduler.output_reads.merge import StreamMerge
+from raftd.services.scheduler.output_reads.merge import STORED, StreamMerge
 
 _NEVER_RAN = (AttemptOutcome.NOT_STARTED, AttemptOutcome.RETRACTED)
 
@@ -46,6 +46,7 @@ class AttemptRead:
 
     Attributes:
         is_done: whether the last update has been returned.
+        stored_stdout: the task's, if this is its last attempt. It is read only where the logs have holes.
     """
 
     def __init__(
@@ -61,9 +62,12 @@ class AttemptRead:
         self._unreadable: set[str] = set()
         self._removed: set[str] = set()
         self._is_ack_optional = False
+        self._stored_error: RaftdError | None = None
         stats, tail = attempt.stats, _stdout_tail(task, attempt)
+        self.stored_stdout = task.stored_stdout if attempt is task.attempts[-1] else None
+        stored_bytes = 0 if self.stored_stdout is None else self.stored_stdout.size_bytes
         self._stdout = StreamMerge(
-            pb.LOG_STREAM_STDOUT, cursor.stdout_offset, stats.stdout_bytes, nodes, tail
+            pb.LOG_STREAM_STDOUT, cursor.stdout_offset, stats.stdout_bytes, nodes, tail, stored_bytes
         )
         self._stderr = StreamMerge(pb.LOG_STREAM_STDERR, cursor.stderr_offset, stats.stderr_bytes, nodes)
 
@@ -79,6 +83,8 @@ class AttemptRead:
 
     def advance(self) -> tuple[str | None, pb.LogUpdate | None]:
         """Return the next node to ask, if any, and an update to send first. Call this while no node is responding."""
+        if self._stored_error is not None:
+            return None, self._finish([])
         may_recover = bool(self._unreachable or self._unreadable)
         chunks = self._stdout.bridge(may_recover=may_recover) + self._stderr.bridge(may_recover=may_recover)
         for node in self._nodes:
@@ -86,6 +92,9 @@ class AttemptRead:
                 self._stdout.begin(node)
                 self._stderr.begin(node)
                 return node, self._update(chunks) if chunks else None
+        if self._stdout.may_continue(STORED):
+            self._stdout.begin(STORED)
+            return STORED, self._update(chunks) if chunks else None
         return None, self._finish(chunks)
 
     def on_update(self, node: str, update: pb.LogUpdate) -> pb.LogUpdate | None:
@@ -109,6 +118,11 @@ class AttemptRead:
         """Record that a node failed before it had sent its whole copy. A removed node is not worth waiting for."""
         self._locations.discard(node)
         (self._removed if is_removed else self._unreachable).add(node)
+
+    def on_stored_error(self, error: RaftdError) -> None:
+        """Record that ``stored_stdout`` cannot be read. If it is lost for good, the client gets a gap instead."""
+        if not isinstance(error, BlobNotFound):
+            self._stored_error = error
 
     @property
     def _is_complete(self) -> bool:
@@ -142,6 +156,8 @@ class AttemptRead:
         attempt = self.attempt
         if self._is_complete:
             return None
+        if self._stored_error is not None:
+            return self._stored_error
         if attempt.stats.stdout_bytes is None and self._locations - self._unreadable:
             return None  # without lengths, a copy that was read to its end is the best there is
         task = task_name(self._task.id)

@@ -24,11 +24,13 @@ from raftd.services import ownership
 from raftd.services.member_service import ServingMember
 from raftd.services.scheduler.output_reads.attempt import AttemptRead, encode_error, task_status
 from raftd.services.scheduler.output_reads.local import (
+    CHUNK_BYTES,
     STREAM_NAMES,
     batch_updates,
     check_request,
     read_local,
 )
+from raftd.services.scheduler.output_reads.merge import STORED
 from raftd.transport.peer_client import Purpose, RpcFailed
 from raftd.wire.proto_mapper import parse_id
 
@@ -201,7 +203,26 @@ class LogsRead:
         for response in batch_updates(filter(None, map(advance, reads))):
             yield response
         for node, group in groups.items():
-            self._add_source(self._read_from(node, group))
+            self._add_source(self._read_stored(group) if node == STORED else self._read_from(node, group))
+
+    async def _read_stored(self, reads: list[AttemptRead]) -> Responses:
+        """Continue reads from their tasks' stored stdout, then dispatch those that need more."""
+        for read in reads:
+            ref, end = read.stored_stdout, read.attempt.stats.stdout_bytes
+            assert ref is not None
+            assert end is not None
+            offset = end - ref.size_bytes
+            try:
+                async with aclosing(await self._member.blobs.fetcher.open(ref.digest)) as blob:
+                    while data := await blob.read(CHUNK_BYTES):
+                        chunk = pb.LogChunk(stream=pb.LOG_STREAM_STDOUT, offset=offset, data=data)
+                        offset += len(data)
+                        if update := read.on_update(STORED, pb.LogUpdate(chunks=[chunk])):
+                            yield pb.LogsResponse(updates=[update])
+            except RaftdError as error:
+                read.on_stored_error(error)
+        if remaining := [read for read in reads if not read.is_done]:
+            self._add_source(self._dispatch(remaining))
 
     async def _read_from(self, node: str, reads: list[AttemptRead]) -> Responses:
         """Continue reads from one node's copies, then dispatch those that need more."""

@@ -11,6 +11,9 @@ from collections.abc import Iterable
 
 from raftd.pb import scheduler_pb2 as pb
 
+STORED = ""
+"""Stands for a node's name if the copy is ``Task.stored_stdout``."""
+
 
 class StreamMerge:
     """Turns chunks from several nodes into one contiguous stream, with a gap for each range that no node has.
@@ -22,6 +25,7 @@ class StreamMerge:
         offset: where to start.
         length: the recorded length, or None if it is unknown.
         nodes: the nodes that may have a copy.
+        stored_bytes: how much of the stream's end the source ``STORED`` has.
         tail: the stream's last bytes, if the task record has them.
     """
 
@@ -32,6 +36,7 @@ class StreamMerge:
         length: int | None,
         nodes: Iterable[str],
         tail: bytes = b"",
+        stored_bytes: int = 0,
     ) -> None:
         self.offset = offset
         self._stream = stream
@@ -39,6 +44,7 @@ class StreamMerge:
         self._tail = tail
         # Each node has nothing between `offset` and this position.
         self._resumes_at: dict[str, float] = dict.fromkeys(nodes, 0)
+        self._resumes_at[STORED] = self._end - stored_bytes if stored_bytes else math.inf
 
     @property
     def is_complete(self) -> bool:
