@@ -840,7 +840,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
             WaitTimedOut: the timeout expired. The task continues.
             DataLost: the result blob has no intact replica.
             DataLost: the cluster was restored from a backup without this result.
-            DataLost: the result is a program's stdout, and only part of it was kept. `Task.result` has its last 4 KiB.
+            DataLost: a program's stdout exceeds 1 MiB, and went to a consumer or a file. `Task.result` has its end.
 
         Example:
             >>> from raftctl import Submission
@@ -859,6 +859,10 @@ class AsyncClient(AsyncCaller, FileTransfers):
         if record.kind == "shell" and (note := describe_resume(record)):
             log.warning("note: %s", note)
         if record.stdout_tail:
+            with task_error_context(record.task_id):
+                stored = record._stored_stdout  # noqa: SLF001  # hidden only from users
+                if stored is not None and stored.size_bytes == record.attempts[-1].stdout_bytes:
+                    return await self.blobs.get(stored)
             return await read_stdout(self._router, record)
         if record.result is None:
             return b""

@@ -49,7 +49,7 @@ def not_stored_reason(text: str) -> Reason:
 
 class _WaitingReport(NamedTuple):
     output: AttemptOutput
-    kept_dir: Path
+    attempt: AttemptState
     timer: asyncio.TimerHandle
 
 
@@ -57,14 +57,20 @@ class StdoutStorage:
     """Stores the stdout of a node's programs.
 
     Args:
+        kept_dir: returns an attempt's directory in ``kept/``.
         replace_report: reports another outcome for an attempt whose report is still unacknowledged.
     """
 
     def __init__(
-        self, config: ExecutorConfig, blobs: BlobTransfers, replace_report: Callable[[AttemptFinished], None]
+        self,
+        config: ExecutorConfig,
+        blobs: BlobTransfers,
+        kept_dir: Callable[[AttemptState], Path],
+        replace_report: Callable[[AttemptFinished], None],
     ) -> None:
         self._config = config
         self._blobs = blobs
+        self._kept_dir = kept_dir
         self._replace_report = replace_report
         self._waiting: dict[FencingToken, _WaitingReport] = {}
 
@@ -110,18 +116,18 @@ class StdoutStorage:
         return None
 
     def on_finished(
-        self, attempt: AttemptState, finished: AttemptFinished | None, output: AttemptOutput, kept_dir: Path
+        self, attempt: AttemptState, finished: AttemptFinished | None, output: AttemptOutput
     ) -> None:
         """Release a program's stdout once nothing needs it, and keep it if the program's work was not stored."""
         if finished is not None and finished.inline_blobs:
             timeout_s = self._config.report_timeout_ms / 1000
             timer = asyncio.get_running_loop().call_later(timeout_s, self._give_up, finished)
-            self._waiting[finished.token] = _WaitingReport(output, kept_dir, timer)
+            self._waiting[finished.token] = _WaitingReport(output, attempt, timer)
             return
         has_succeeded = finished is not None and finished.outcome is AttemptOutcome.SUCCEEDED
         was_storing = attempt.file_phase == STORING and attempt.report and not attempt.is_storing_partial
         if not has_succeeded and (was_storing or attempt.has_kept_outputs):
-            attempt.has_kept_outputs |= _keep(output, kept_dir)
+            attempt.has_kept_outputs |= _keep(output, self._kept_dir(attempt))
         output.release_stdout()
 
     def on_acknowledged(self, tokens: Iterable[FencingToken]) -> None:
@@ -134,15 +140,15 @@ class StdoutStorage:
     def close(self) -> None:
         """Keep the stdout of the reports that remain unacknowledged."""
         for waiting in self._waiting.values():
-            _keep(waiting.output, waiting.kept_dir)
+            _keep(waiting.output, self._kept_dir(waiting.attempt))
         self.on_acknowledged(list(self._waiting))
 
     def _give_up(self, finished: AttemptFinished) -> None:
         waiting = self._waiting[finished.token]
         minutes = self._config.report_timeout_ms / 60_000
         reason = not_stored_reason(f"stdout: the leader has not stored it for {minutes:g} minutes")
-        if _keep(waiting.output, waiting.kept_dir):
-            reason = add_location(reason, self._config, waiting.kept_dir)
+        if _keep(waiting.output, kept_dir := self._kept_dir(waiting.attempt)):
+            reason = add_location(reason, self._config, kept_dir)
         self.on_acknowledged([finished.token])
         failed = replace(finished, outcome=AttemptOutcome.FAILED, reason=reason, result=None)
         self._replace_report(replace(failed, stored_stdout=None, inline_blobs=()))

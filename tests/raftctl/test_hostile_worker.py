@@ -30,6 +30,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.rules.guards import MAX_KINDS
 from raftd.scheduler.rules.nodes import MAX_KNOWN_KINDS
 from raftd.scheduler.state import commands
+from raftd.scheduler.state.attach import MAX_REPORTED_BYTES
 from raftd.scheduler.state.model import TaskState
 from raftd.security.attempt_tokens import SECRET_BYTES
 from raftd.services.worker import WorkerService
@@ -238,6 +239,8 @@ def test_missing_or_invalid_output_fails_attempt(attacker: HostileWorker) -> Non
     for fields, reason in (
         ({"result": pb.TaskResult(blob=MISSING_BLOB), "blob_locations": ["n1"]}, "was never stored"),
         ({"output_files": {"a": MISSING_BLOB}}, "was never stored"),
+        ({"stored_stdout": MISSING_BLOB, "inline_blobs": [b"something else"]}, "was never stored"),
+        ({"inline_blobs": [bytes(MAX_REPORTED_BYTES + 1)]}, "invalid"),
         ({"output_files": {"../a": MISSING_BLOB}}, "relative path"),
         ({"output_files": {str(number): MISSING_BLOB for number in range(501)}}, "501 files"),
     ):

@@ -45,6 +45,8 @@ class FakeSlotPool(SlotPool):
             del self.running[task_id]
             # A zero duration keeps command output deterministic.
             report.started_at_ms = report.finished_at_ms = self.now_ms()
+            if report.result == "stdout":
+                self._add_stdout(attempt, report)
             self.core.on_report(attempt.assignment.slot, report)
 
     # --- called by the core -----------------------------------------------------------------------------------------

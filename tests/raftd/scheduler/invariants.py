@@ -368,6 +368,13 @@ def _check_task(task: Task) -> None:
         task.state.name,
     )
     _require(
+        task.stored_stdout is None or task.state is TaskState.SUCCEEDED,
+        "TasksConserved",
+        "t{} has stored stdout, but is {}",
+        task.id,
+        task.state.name,
+    )
+    _require(
         not task.partial_files or (task.state is TaskState.FAILED and not task.output_files),
         "TasksConserved",
         "t{} has partial files, but is {}",

@@ -52,6 +52,11 @@ KILLED = 9
 """Wait status of a process killed by SIGKILL."""
 
 
+def printed_by(token: str) -> bytes:
+    """Return the stdout of an attempt that acts as a program. Every other one is too large for a report."""
+    return token.encode().ljust(70_000 if int(token[-1]) % 2 else 5_000)
+
+
 class RunningAttempts:
     """Ground truth: every attempt that is running in the cluster, even if no node knows about it.
 
@@ -258,7 +263,10 @@ class SlotProcess(FakeProcess):
                 self._supervisor.trace.count("output file returned")
                 report.stats = AttemptStats(staging_ms=0, storing_ms=report.finished_at_ms - self._started_ms)
             if request.kind != "noop" and rng.random() < self._supervisor.blobs:
-                if rng.random() < 0.3:
+                if request.edition and request.task_id % 2:
+                    report.result = "stdout"
+                    self._supervisor.trace.count("stdout returned")
+                elif rng.random() < 0.3:
                     report.data += bytes(5_000)  # too large for the log, so the leader stores it
                 else:
                     report.result = "file"

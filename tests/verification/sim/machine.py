@@ -388,6 +388,7 @@ class SimulatedNode:
             machine.supervisor.set_lease,
             output_line=self.pool.output_line,
         )
+        self.attach.on_acknowledged = self.pool.on_acknowledged
         self.pool.health = HealthMonitor(machine.name, self._probe, self.attach, self.pool.core)
         self.pool.space = SpaceMonitor(machine.name, self._measure_space, self.attach, self.pool.core)
 

@@ -5,7 +5,7 @@ After each event, ``SimulatedPool`` checks that the node correctly tracks every 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import cycle
 from pathlib import Path
@@ -20,15 +20,17 @@ from raftd.executor.slot_link import BlobTransfers, SlotLink
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.slot_priority import SlotPriority
 from raftd.executor.slot_states import AttemptState
-from raftd.output.store import OutputStore
+from raftd.output.program_stdout import ProgramStdout
+from raftd.output.segments import SegmentWriter
+from raftd.output.store import STDOUT, OutputStore
 from raftd.scheduler.state.attach import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.protocol.frames import Frame, RunRequest
+from raftd.slot.protocol.frames import AttemptReport, Frame, RunRequest
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import BlobRef, FencingToken
 from tests.raftd.executor.slot_world import check_agreement
 from tests.verification.sim.blobs import NodeBlobs, file_content
-from tests.verification.sim.executor import SlotProcess, Supervisor
+from tests.verification.sim.executor import SlotProcess, Supervisor, printed_by
 from tests.verification.sim.loop import Process, sleep
 
 P = ParamSpec("P")
@@ -44,6 +46,8 @@ EVENTS = (
     "set_restart_required",
     "replace_if_idle",
     "on_stored",
+    "fail",
+    "on_backlog_cleared",
 )
 """Core events that come from neither a slot process nor a timer."""
 
@@ -136,6 +140,24 @@ class SimulatedResults(BlobTransfers):
         """Do nothing: there is no file."""
 
 
+class SimulatedStdout(ProgramStdout):
+    """A finished program's stdout, in memory instead of in segment files."""
+
+    def __init__(self, writer: SegmentWriter, data: bytes) -> None:
+        super().__init__(writer, lambda: None, is_redirected=False)
+        writer.position = len(data)
+        self._data = data
+
+    def read(self) -> bytes:
+        return self._data
+
+    async def frames(self, start: int) -> AsyncIterator[bytes]:
+        yield self._data[start:]
+
+    def link_into(self, directory: Path) -> None:
+        """Do nothing: there are no files."""
+
+
 class FakeOomMonitor(OomMonitor):
     """Blames every other SIGKILL on the OOM killer. The real monitor would inspect the machine that runs the test."""
 
@@ -220,6 +242,11 @@ class SimulatedPool(SlotPool):
                 await sleep(duration_s)
         except (StaleToken, TooManyWaiting):  # already finished, or too many are waiting
             return
+
+    def _add_stdout(self, attempt: AttemptState, report: AttemptReport) -> None:
+        output = self._outputs[attempt]
+        output.stdout = SimulatedStdout(output._writer(STDOUT), printed_by(report.token))
+        super()._add_stdout(attempt, report)
 
     # Checks.
 

@@ -108,6 +108,7 @@ EXPECTED_EVENTS = (
     "started from a compacted log",
     "started from a snapshot",
     "states compared",
+    "stdout returned",
     "step-down after disk stall",
     "step-down without quorum",
     "stopped by a drain",
