@@ -41,6 +41,9 @@ MAX_LABELS = 64
 
 MAX_FILE_NAME_CHARS = 255
 
+MAX_PROJECT_CHANGES = 100
+"""Maximum paths that a retry lists as changed in a project. Each checkpoint record stores them."""
+
 MAX_FILES = 500
 """Maximum input files per task, and likewise output files. A directory counts as one file."""
 

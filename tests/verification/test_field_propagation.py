@@ -162,6 +162,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
     model.PendingRetry: {
         Step.STORAGE: [
             "request_id", "job_id", "owner", "memory_mib", "worklist", "files", "run_timeout_ms", "fresh", "file_stats",
+            "project_changes",
         ],
     },
     model.Node: {

@@ -212,6 +212,8 @@ class Retry(Record, tag=11):
         fresh: drop the target's checkpoints.
         resume: keep them even though ``files`` replaces an input, which requires one of the two.
         file_stats: as in ``TaskSpec``.
+        replaces_project: whether ``files`` includes the project. All overrides then apply to pending tasks too.
+        project_changes: its changed files, or their directories, for ``Checkpoint.replaced_inputs``.
     """
 
     task_id: int | None
@@ -225,6 +227,8 @@ class Retry(Record, tag=11):
     fresh: bool = False
     resume: bool = False
     file_stats: bytes = b""
+    replaces_project: bool = False
+    project_changes: tuple[str, ...] = ()
 
     @property
     def has_overrides(self) -> bool:
