@@ -66,6 +66,29 @@ def test_files_pass_from_the_client_through_both_nodes_and_back(farm: SharedNoth
     assert (farm.client.home / "results/my data/numbers").read_text() == text
 
 
+def test_files_are_kept_without_out(farm: SharedNothingCluster) -> None:
+    farm.write("undeclared/a.txt", "pear\napple\n")
+    farm.write("undeclared/data/b.txt", "fig\n")
+    directory = farm.client.home / "undeclared"
+
+    def run(line: str, code: int = 0) -> str:
+        return farm.client.run(f"cd undeclared && raftctl {line}", code=code)
+
+    job = run("run -dq --each n=1,2 --in a.txt 'sort a.txt > sorted_{n}.txt'").strip()
+    assert f"result {job} --into" in run(f"wait {job}")
+    run(f"result {job} --into .")
+    assert (directory / "sorted_2.txt").read_text() == "apple\npear\n"
+
+    assert "--into" in run("run --name edit --in data sed -i 's/pear/plum/; s/fig/lime/' a.txt data/b.txt")
+    assert (directory / "a.txt").read_text() == "pear\napple\n"
+    run("result edit --into .")
+    assert [(directory / name).read_text() for name in ("a.txt", "data/b.txt")] == ["plum\napple\n", "lime\n"]
+
+    assert "--partial" in run("run 'echo half > log; exit 3'", code=3)
+    assert "--into" in run("run --array 1-2 'touch {}'")
+    assert "--into" not in run("run --no-keep touch scratch")
+
+
 def test_command_line_does_not_run_without_an_exported_variable(farm: SharedNothingCluster) -> None:
     run, line = "DATASET=march raftctl run", "'echo /data/$DATASET; test -d $HOME'"
     output = farm.client.run(f"{run} {line} 2>&1 || echo rejected")

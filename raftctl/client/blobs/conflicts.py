@@ -26,7 +26,8 @@ class ConflictGuard:
     """Installs one task's downloaded files, and keeps both versions instead of replacing:
 
     - a file that was uploaded to the task, and has changed since;
-    - any file with other contents, if the task has failed.
+    - any other file with different contents, if the task did not declare it as an output;
+    - any file with different contents, if the task has failed.
 
     Args:
         directory: where the task's outputs go.
@@ -64,12 +65,13 @@ class ConflictGuard:
     def install(self, temp_path: Path, path: Path, *, mode: int, uploaded_digest: str) -> None:
         """Rename a complete download to `path`, or next to it. `mode` is the one that it had in the task."""
         is_partial = self._task.state is not TaskState.SUCCEEDED
-        if not (is_partial or uploaded_digest) or not is_file(path):
+        is_undeclared = self._task.kind == "shell" and not self._task.outputs
+        if not (is_partial or is_undeclared or uploaded_digest) or not is_file(path):
             temp_path.replace(path)
             return
         with _locked(path.parent):  # concurrent commands must not both find the file unchanged
             digest = _hash(path)
-            if is_partial:
+            if is_partial or not uploaded_digest:
                 is_safe = digest == _hash(temp_path)
             else:
                 is_safe = digest == uploaded_digest or self._is_repeat(temp_path, path, digest)

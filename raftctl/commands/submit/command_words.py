@@ -16,6 +16,8 @@ _TOKEN = rf"(?s)#[^\n]*|(?P<word>(?:{QUOTED}|\{{[^\s{{}}][^{{}};]*\}}|[^\s;&|<>(
 
 _SEPARATORS = ";&|(`\n"
 
+_APPENDERS = ("tee -a ", "tee --append ")
+
 _WORKING_DIRECTORY = r"\$PWD\b|\$\{PWD\}|\$\(pwd\)"
 
 _BRACES = r"(?<!\$)\{(?:(?P<first>\d{1,9})\.\.(?P<last>\d{1,9})|(?P<items>[^{},]*,[^{}]*))\}"
@@ -33,11 +35,15 @@ class Word(NamedTuple):
     Attributes:
         is_glob: whether it stands for the files that it matches.
         is_program: whether it is the first word of a command.
+        is_input: whether the command certainly needs the file's contents, as after ``<`` or ``>>``.
+        is_overwritten: whether ``>`` replaces the file before the command uses this word.
     """
 
     text: str
     is_glob: bool = False
     is_program: bool = False
+    is_input: bool = False
+    is_overwritten: bool = False
 
 
 def split_command(args: Sequence[str]) -> list[Word]:
@@ -47,6 +53,11 @@ def split_command(args: Sequence[str]) -> list[Word]:
 
 def iter_words(args: Sequence[str]) -> Iterator[Word]:
     """Yield the words of `split_command` in order, including repeated ones."""
+    return (word for word in iter_all_words(args) if not word.is_overwritten)
+
+
+def iter_all_words(args: Sequence[str]) -> Iterator[Word]:
+    """Like `iter_words`, but include the overwritten files."""
     return _split_scripts(_make_word(arg, "", is_program=position == 0) for position, arg in enumerate(args))
 
 
@@ -59,7 +70,7 @@ def _split_scripts(words: Iterable[Word]) -> Iterator[Word]:
     """Replace the operand of ``sh -c`` with its words."""
     has_shell, previous = False, ""
     for word in words:
-        if has_shell and re.fullmatch(r"-[a-z]*c", previous):
+        if has_shell and not word.is_overwritten and re.fullmatch(r"-[a-z]*c", previous):
             yield from _split_scripts(_split_line(word.text))
         else:
             yield word
@@ -68,21 +79,26 @@ def _split_scripts(words: Iterable[Word]) -> Iterator[Word]:
 
 def _split_line(line: str) -> Iterator[Word]:
     overwritten: set[str] = set()
-    operator = ";"
+    operator, command = ";", ""
     for token in re.finditer(_TOKEN, re.sub(_WORKING_DIRECTORY, os.curdir, line)):
         if token["word"] is None:
             operator = token[0]
             continue
         text = re.sub(QUOTED, lambda match: match[0][1:-1] if match[0][0] != "\\" else match[0][1], token[0])
+        is_program = operator in _SEPARATORS
+        command = text if is_program else f"{command} {text}"
         if operator in (">", ">|", ">&"):
             overwritten.add(os.path.normpath(text))
+        if os.path.normpath(text) in overwritten:
+            yield Word(text, is_overwritten=True)
         elif '"' in token[0] and re.search(r"\$\(|`", text):  # "$(cat a.txt)"
             yield from _split_line(text)
-        elif os.path.normpath(text) not in overwritten:
+        else:
             unquoted = re.sub(QUOTED, "", token[0])
+            is_input = operator in ("<", ">>", "<>") or command.startswith(_APPENDERS)
             texts = _expand_braces(text) if re.search(_BRACES, unquoted) else [text]
             for expansion in islice(texts, _MAX_BRACE_WORDS):
-                yield _make_word(expansion, unquoted, is_program=operator in _SEPARATORS)
+                yield _make_word(expansion, unquoted, is_program=is_program)._replace(is_input=is_input)
         operator = " "
 
 

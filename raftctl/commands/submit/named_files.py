@@ -16,7 +16,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.client.blobs.inputs import glob_paths, is_renamed
 from raftctl.client.submission import Submission, get_array
-from raftctl.commands.submit.command_words import Word, split_command
+from raftctl.commands.submit.command_words import Word, iter_all_words, split_command
 from raftctl.errors import UsageError
 from raftd.spec.file_names import INDEX_SEPARATOR, from_utf8, name_for_index, without_index
 from raftd.spec.placeholders import fill, has_placeholder
@@ -66,13 +66,23 @@ def find_named_files(
     get_ignore = cache(lambda: GitIgnore(Path()))
     found: dict[str, Path] = {}
     has_warned = False
+    all_words = [word.text for word in iter_all_words(submission.args)]
+    supplied = set(map(without_index, inputs))
     for command, word, name in _iter_missing(submission, inputs, cache(list_project)):
         patterns = [os.path.normpath(pattern) for pattern in command.outputs if pattern]
-        if name in patterns or any(fnmatchcase(name, pattern) for pattern in upstream):
+        if (name in patterns and not word.is_input) or any(fnmatchcase(name, text) for text in upstream):
             continue
         quoted = sanitize(shlex.quote(name))
         hint = f"--in {quoted}"
-        if upstream or is_output(name, patterns):  # the local file may be a stale copy
+        covering = [pattern for pattern in patterns if is_output(name, [pattern])]
+        if covering and word.is_input:
+            may_be_stale = False  # without the upload, its download would replace the contents
+        elif covering and not upstream and not _describe_private(name, get_ignore):
+            others = set(_fill_words(all_words, submission, command.array_index)) - {word.text}
+            may_be_stale = not any(_names_output(text, name, covering, supplied) for text in others)
+        else:
+            may_be_stale = bool(covering or upstream)
+        if may_be_stale:
             if word.is_program:
                 raise UsageError(
                     f"{word.text} is not an input file, and the task runs in a private directory", hint
@@ -86,13 +96,27 @@ def find_named_files(
         elif problem := _describe_private(name, get_ignore):
             raise UsageError(
                 f"the command names {sanitize(name)}, which is not uploaded automatically: {problem}",
-                f"{hint} if the task reads it, or --out {quoted} if it writes it",
+                hint if covering else f"{hint} if the task reads it, or --out {quoted} if it writes it",
             )
         elif name not in found:
             found[
                 check_name(name) if command.array_index is None else name_for_index(command.array_index, name)
             ] = Path(name)
     return found
+
+
+def _fill_words(texts: Sequence[str], submission: Submission, index: int | None) -> Sequence[str]:
+    if index is None or (array := get_array(submission)) is None:
+        return texts
+    return [from_utf8(fill(text, index, array.values_at(index))) for text in texts]
+
+
+def _names_output(text: str, name: str, patterns: Sequence[str], inputs: Container[str]) -> bool:
+    """Return whether a word stands for a file other than `name` that the output patterns could be meant for."""
+    other = os.path.normpath(text.partition("=")[2] or text)
+    # Lenient: the word need not be a path.
+    is_other_file = other != name and not os.path.isdir(other) and not _is_supplied(other, inputs)
+    return is_other_file and is_output(other, patterns)
 
 
 def _iter_missing(

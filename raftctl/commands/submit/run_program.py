@@ -23,7 +23,7 @@ from raftctl.client.models import AttemptOutcome, Task, TaskState
 from raftctl.client.submission import Submission
 from raftctl.commands.submit.retry_hints import find_retry_target
 from raftctl.commands.submit.send import prepare_for_wait, send
-from raftctl.commands.waiting.downloads import Downloader, mention_partial_files
+from raftctl.commands.waiting.downloads import Downloader, mention_files, mention_partial_files
 from raftctl.commands.waiting.follow import TaskWatch, follow_task, open_transcript, watch_task
 from raftctl.commands.waiting.messages import format_submitted, post_submit_error, timeout_error
 from raftctl.commands.waiting.oom_warnings import warn_oom_kill_after_output
@@ -68,19 +68,24 @@ class AttachedProgram:
             await self._download(downloader)  # the files are exact, whatever happened to stdout
             raise
         await self._download(downloader)
-        if self._finished_task is not None and status and submission.outputs:
+        if self._finished_task is not None and status:
             mention_partial_files(self._options, [self._finished_task])
+        if self._finished_task is not None and status and submission.outputs:
             await self._suggest_retry(self._finished_task, downloader)
         return status
 
     async def _download(self, downloader: Downloader) -> None:
-        if self._finished_task is not None:  # signal handlers are restored, so Ctrl-C aborts a long download
-            async with (
-                show_transfers(self._options),
-                ReadAhead(get_connection(self._client).blobs, self._finished_task) as downloads,
-            ):
-                await downloader.fetch(self._finished_task, downloads)
-            await downloader.finish()
+        if (task := self._finished_task) is None:
+            return
+        if not downloader.should_fetch(task):
+            mention_files(self._options, [task.task_id] if task.output_files else [])
+            return
+        async with (  # signal handlers are restored, so Ctrl-C aborts a long download
+            show_transfers(self._options),
+            ReadAhead(get_connection(self._client).blobs, task) as downloads,
+        ):
+            await downloader.fetch(task, downloads)
+        await downloader.finish()
 
     async def _suggest_retry(self, task: Task, downloader: Downloader) -> None:
         """Suggest retrying the task, or the dependency that cancelled it, which requeues both."""

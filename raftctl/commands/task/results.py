@@ -276,8 +276,9 @@ async def save_outputs(
     incomplete = [with_partial_files(task) for task in tasks if with_partial and task.partial_files]
     if sources := succeeded + incomplete:
         has_files = any(task.output_files or task.partial_files for task in tasks)
-        if not has_files and not any(task.outputs for task in unfinished):
-            raise CliError(f"{succeeded[0].task_id} has no output files", "resubmit it with --out FILE")
+        if not has_files and not unfinished:
+            hint = "look in the directory that it ran in, or resubmit it with --out FILE"
+            raise CliError(f"{succeeded[0].task_id} has no output files", hint)
         downloader = Downloader(options, into, None)
         for task in sources:  # validate before writing anything
             downloader.validate(task)

@@ -31,6 +31,12 @@ from raftd.errors import RaftdError
 from raftd.tasks.files import TASK_DIR
 
 
+def mention_files(options: GlobalOptions, ids: Sequence[str]) -> None:
+    """Explain how to download the output files of these tasks and jobs, if there are any."""
+    if ids:
+        output.notify(options, f"to download the output files: {prog()} result {' '.join(ids)} --into DIR")
+
+
 def mention_partial_files(options: GlobalOptions, tasks: Sequence[Task], into: str = "") -> None:
     """Explain how to download the files that failed tasks left, and warn of those that were not kept."""
     warn_missing_files(tasks)
@@ -72,7 +78,6 @@ class Downloader:
         self._written_dirs: set[Path] = set()
         self._saved_tasks: list[Task] = []
         self._failures: list[CliError] = []
-        self._deleted_files_task_id = ""
 
     def _resolve_destination(self, task: Task) -> Destination:
         if self._submission is None:
@@ -154,8 +159,6 @@ class Downloader:
 
     async def fetch(self, task: Task, downloads: ReadAhead) -> None:
         """Download a finished task's files. Errors are deferred to `finish`, since other tasks are still running."""
-        if task.last_attempt and task.last_attempt.undeclared_files_deleted:
-            self._deleted_files_task_id = task.task_id
         if not self.should_fetch(task):
             return
         hint = self._format_command(task.job_id or task.task_id)
@@ -201,9 +204,6 @@ class Downloader:
         await self.sync()
         if self._saved_tasks:
             output.notify(self._options, self.format_summary())
-        if task_id := self._deleted_files_task_id:
-            text = f"the new files of {task_id} were deleted with its temporary directory"
-            output.notify(self._options, f"note: {text}; to keep them, rerun it with --out NAME")
         if self.conflicts:
             raise conflict_error(self.conflicts)
         if self._failures:

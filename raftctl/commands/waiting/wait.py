@@ -21,7 +21,7 @@ from raftctl.client.reads import selectors
 from raftctl.client.submission import Submission
 from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.bulk_read import describe_missing, format_subject, raise_if_missing
-from raftctl.commands.waiting.downloads import mention_partial_files
+from raftctl.commands.waiting.downloads import mention_files, mention_partial_files
 from raftctl.commands.waiting.follow import follow_task, open_transcript, watch_task
 from raftctl.commands.waiting.messages import (
     format_cancelled,
@@ -41,6 +41,9 @@ from raftctl.commands.waiting.progress import show_progress
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag, suggest_timeout_flag
 from raftd.base.cancellation import task_group
 from raftd.errors import ExitCode, RaftdError, TaskFailed, TaskNotFound
+
+_FILE_SAMPLE_TASKS = 100
+"""How many of an array's programs ``wait`` checks for files. Without ``--out``, only some may have written any."""
 
 MAX_CONCURRENT_WATCHES = 16
 """The limit on concurrent job watches, each of which needs its own stream."""
@@ -70,15 +73,14 @@ async def wait_for_selectors(
 
 
 async def _suggest_download(options: GlobalOptions, client: AsyncClient, items: Sequence[Task | Job]) -> None:
-    """Explain how to download the ``--out`` files of finished tasks and jobs, if they have any."""
+    """Explain how to download the output files of finished tasks and jobs, if they have any."""
     ids = [item.task_id for item in items if isinstance(item, Task) and item.output_files]
     for job in (item for item in items if isinstance(item, Job)):
-        limit = None if job.graph else 1  # an array's tasks all have the same --out
+        limit = None if job.graph else _FILE_SAMPLE_TASKS if job.kind == "shell" else 1
         tasks = client.tasks(job=job.job_id, states=[TaskState.SUCCEEDED], limit=limit)
         if [task async for task in tasks if task.output_files]:
             ids.append(job.job_id)
-    if ids:
-        output.notify(options, f"to download the output files: {prog()} result {' '.join(ids)} --into DIR")
+    mention_files(options, ids)
 
 
 async def _warn_older_failure(
@@ -222,6 +224,9 @@ async def _follow(
         finished[ident] = job = await client.wait_job(ident)
     await _summarize(options, client, job, stderr=True)
     warn_oom_kills(printed)
+    if (downloader := printer.downloader) is not None:
+        has_files = any(task.output_files and not downloader.should_fetch(task) for task in printed)
+        mention_files(options, [ident] if has_files else [])
     unsuccessful = [task.task_id for task in printed if task.state is not TaskState.SUCCEEDED]
     if unsuccessful and printer.downloader is not None:
         printer.downloader.suggest_download(ident)

@@ -294,7 +294,7 @@ class Client:
         )
         host = self._world.machines[self._target - 1].host
         if self._client_id % 2 and host is not None and host.state.format >= 12:
-            spec = replace(spec, edition=Edition.V2, output_dirs=spec.outputs)
+            spec = replace(spec, edition=Edition.V2, output_dirs=spec.outputs, no_keep=kind == "noop")
         if self._world.plan.shared_resources:
             resources = rng.choice(RESOURCE_REQUESTS) if rng.random() < 0.5 else None
             spec = replace(spec, resources=resources, owner=f"c{self._client_id}")

@@ -71,6 +71,18 @@ def list_uploads(cluster: ThreadedCluster, task_id: str = "t1") -> list[str]:
         ("--each d=data --in {d} cat data/x.csv", ["data/"]),
         ("--in .env --out out.log tool .env out.log", [".env"]),
         ("--out b.txt cp a.txt b.txt", ["a.txt"]),
+        ("--out b.txt 'tool -o b.txt && cat b.txt'", []),
+        ("--out b.txt 'tool > b.txt; date >> b.txt'", []),
+        ("--out b.txt 'echo 1 >> b.txt'", ["b.txt"]),
+        ("--out b.txt 'echo 1 | tee -a b.txt'", ["b.txt"]),
+        ("--out b.txt 'sort < b.txt > new; mv new b.txt'", ["b.txt"]),
+        ("--out '*.txt' 'cat a.txt | wc -l > n.txt'", ["a.txt"]),
+        ("--out '*.txt' 'cat *.txt | wc -l > n'", []),
+        ("--out '*.txt' 'cat *.txt | wc -l > n.txt'", ["a.txt", "b.txt"]),
+        ("--out '*.txt' sort --output=n.txt a.txt", ["a.txt"]),
+        ("--out data 'wc data/x.csv > data/n'", ["data/x.csv"]),
+        ("--each f=a.txt --out '*.txt' 'wc {f} > {f.}.n.txt'", ["a.txt"]),
+        ("--array 1-2 --out '*.txt' 'wc a.txt > n{}.txt'", ["a.txt"]),
         ("'sort a.txt 2>out.log > b.txt; cat b.txt out.log # see .env'", ["a.txt"]),
         ("ls data . TOP/work/.env ../b.csv missing", []),
         ("""'grep ".*" a.txt; expr 2 \\* 3'""", ["a.txt"]),
@@ -95,6 +107,7 @@ def test_named_files_are_uploaded(
         ("cat .env", ["--in .env", "--out .env"]),
         ("'cat *.log'", ["git ignores", "--in out.log", "--out out.log"]),
         ("cat outside", ["symlink", "--in outside"]),
+        ("--out out.log 'date >> out.log'", ["git ignores", "--in out.log"]),
         ("--out '*' ./run.sh", ["--in run.sh"]),
         ("--in TOP/ref/g.fa cat TOP/ref/g.fa", ["try: g.fa"]),
         ("--in TOP/ref/g.fa --env REF=TOP/ref/g.fa tool", ["try: g.fa"]),
@@ -118,6 +131,24 @@ def test_command_that_would_lack_a_file_is_rejected(
     for text in expected:
         assert text.replace("TOP", str(Path.cwd().parent)) in result.err
     assert not cluster.tasks
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("--out '*.txt' tool --output=b.txt", []),
+        ("--in a.txt --out '*.txt' convert a.txt b.txt", ["a.txt"]),
+        ("--out data 'mkdir -p data && tool -o data/x.csv'", []),
+        ("--each n=x,y --out 'data/*' tool -o data/{n}.csv", []),
+        ("--out '*.log' tool --log out.log --trace other.log", []),
+    ],
+)
+def test_rerun_does_not_upload_its_earlier_output(
+    cli: CliRunner, cluster: ThreadedCluster, line: str, expected: list[str]
+) -> None:
+    result = cli(*split(line))
+    assert result.code == 0, result.err
+    assert list_uploads(cluster) == expected
 
 
 def test_nothing_is_uploaded_to_a_shared_directory(cli: CliRunner, cluster: ThreadedCluster) -> None:

@@ -117,6 +117,51 @@ def test_only_a_last_attempt_keeps_partial_files(cluster: ThreadedCluster) -> No
     assert [request.keeps_partial_files for request in requests] == [False, True]
 
 
+@pytest.mark.ci
+def test_undeclared_files_replace_only_unchanged_uploads(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    for name in ("input", "own", "same"):
+        Path(name).write_text("mine")
+    cli("run", "-d", "--in", "input", "true")
+    cluster.finish_task("t1", files={"input": b"edited", "own": b"other", "same": b"mine", "new": b"new"})
+
+    assert cli("result", "t1", "--into", ".").code
+    assert read_tree(".") == {
+        "input": "edited",
+        "own": "mine",
+        "own.t1": "other",
+        "same": "mine",
+        "new": "new",
+    }
+
+
+@pytest.mark.ci
+def test_wait_mentions_files_that_only_a_later_task_wrote(cli: CliRunner, cluster: ThreadedCluster) -> None:
+    cli("run", "-d", "--array", "1-2", "true")
+    cluster.finish_task("t1")
+    cluster.finish_task("t2", files={"hit": b"1"})
+
+    assert "result j1 --into" in cli("wait", "j1").err
+    assert "--into" not in cli("wait", "t1").err
+
+
+@pytest.mark.ci
+def test_undeclared_files_are_inputs_unless_their_task_may_share_a_directory(
+    cli: CliRunner, cluster: ThreadedCluster
+) -> None:
+    Path("input").touch()
+    for options in (("--in", "input"), ("--in", "input", "--no-keep"), ()):
+        cli("run", "-d", *options, "true")
+
+    def is_accepted(task_id: str) -> bool:
+        return not cli("run", "-d", "--in", f"{task_id}:model", "true").code
+
+    assert list(map(is_accepted, ("t1", "t2", "t3"))) == [True, False, False]
+    cluster.finish_task("t1", files={"model": b"1"})
+    cluster.finish_task("t2")
+    cluster.finish_task("t3", files={"model": b"1"})
+    assert is_accepted("t3")
+
+
 def test_task_without_output_files_is_reported(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("submit", "noop")
     cluster.finish_task("t1")
