@@ -12,22 +12,19 @@ Example::
         return total
 
 A task has one checkpoint: either an object or files. It restores once at its start, and saves whenever its state is
-consistent. Threads, signal handlers and child processes may save too, except one that was forked with an open client.
+consistent. Each save also includes the task's output files and a program's stdout, which a restore rewinds.
+Threads, signal handlers and child processes may save too, except one that was forked with an open client.
 During an outage, all functions wait. Outside a task, they only warn.
 """
 
 from __future__ import annotations
 
 import os
-import pickle
 import warnings
-from functools import partial
-from typing import Any, BinaryIO
+from typing import Any
 
 # Not lazy: a signal handler could interrupt the import, and then need the same modules.
-from raftctl.client.checkpoints import archives, transfer
 from raftctl.client.checkpoints.attempt import OUTSIDE_TASK, AttemptCheckpoint, is_in_task
-from raftd.spec.checkpoints import ResumePoint
 
 __all__ = ["restore", "restore_files", "save", "save_files"]
 
@@ -36,19 +33,20 @@ def restore(default: Any = None) -> Any:
     """Return the object that this task saved last, or `default` if it has no checkpoint.
 
     Raises:
-        Rejected: this attempt has already restored or saved, in any of its processes; the checkpoint holds files; or
-            the call shares its task with others, as in a chunk of a ``map``.
+        Rejected: this attempt has already restored or saved, in any of its processes; the checkpoint holds files, or
+            cannot be unpickled; or the call shares its task with others, as in a chunk of a ``map``.
         DataLost: the checkpoint is lost. ``raftctl retry --fresh`` starts the task over.
     """
     if not _check_in_task():
         return default
-    loaded = []
-    AttemptCheckpoint(is_object=True).restore(lambda file, _: loaded.append(pickle.load(file)))
+    loaded = AttemptCheckpoint(is_object=True).restore()
     return loaded[0] if loaded else default
 
 
 def save(state: object) -> None:
     """Replace this task's checkpoint with an object, and return once a majority of the members has it.
+
+    It first flushes stdout and this process's open files.
 
     Args:
         state: anything that the standard `pickle` module accepts. No other thread may change it meanwhile.
@@ -60,29 +58,21 @@ def save(state: object) -> None:
         RaftdError: another attempt has replaced this one.
     """
     if _check_in_task():
-        AttemptCheckpoint(is_object=True).save(partial(pickle.dump, state, protocol=5))
+        AttemptCheckpoint(is_object=True).save(state)
 
 
 def restore_files() -> bool:
     """Write the files that this task saved last to its private directory. Return whether it has a checkpoint.
 
-    They overwrite input files of the same names, except those that a retry has replaced since.
+    They overwrite input files of the same names, except those that a retry has replaced since. Other files in a saved
+    directory are deleted.
 
     Raises:
         Rejected: the task has no private directory, the checkpoint holds an object, or one of its files is also in a
             directory that a retry has replaced. See also `restore`.
         DataLost: see `restore`.
     """
-    if not _check_in_task():
-        return False
-    checkpoint = AttemptCheckpoint(is_object=False)
-
-    def unpack(archive: BinaryIO, point: ResumePoint) -> None:
-        wait_for_space = partial(transfer.wait_for_space, checkpoint.root)
-        for name in archives.unpack(archive, checkpoint.root, point.replaced_inputs, wait_for_space):
-            transfer.notify(f"not restoring {name}: a retry has replaced that input")
-
-    return checkpoint.restore(unpack)
+    return _check_in_task() and bool(AttemptCheckpoint(is_object=False).restore())
 
 
 def save_files(*paths: str | os.PathLike[str]) -> None:
@@ -96,12 +86,11 @@ def save_files(*paths: str | os.PathLike[str]) -> None:
     Raises:
         InvalidRequest: there is no file; or a path is the private directory itself, is outside it, or is a special file
             or any other link to a directory.
-        Rejected: a file changed meanwhile, or the task has no private directory. See also `save`.
+        Rejected: one of these files changed meanwhile, or the task has no private directory. See also `save`.
         OSError: a path is missing or unreadable.
     """
     if _check_in_task():
-        checkpoint = AttemptCheckpoint(is_object=False)
-        checkpoint.save(partial(archives.pack, paths, checkpoint.root))
+        AttemptCheckpoint(is_object=False).save(paths=paths)
 
 
 def _check_in_task() -> bool:

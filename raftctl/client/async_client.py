@@ -828,7 +828,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
     async def result(self, task: Selector, *, timeout: Duration | None = None) -> bytes:
         """Wait for a task to finish and return its result as bytes.
 
-        A program's result is its last attempt's stdout. Logs a warning if that attempt resumed from a checkpoint.
+        A program's result is its stdout. Logs a warning if it resumed from a checkpoint that lacks the earlier part.
 
         Args:
             task: a task, a task id, or a name, which selects its newest submission.
@@ -876,7 +876,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
         Args:
             task: a task, a task id, or one of your names, which selects its newest submission.
-            directory: a new or empty directory. It receives the saved files, or an object as ``checkpoint.pickle``.
+            directory: a new or empty directory. It receives the saved files, and an object as ``checkpoint.pickle``.
 
         Raises:
             NotFound: the task has saved no checkpoint, or has succeeded.

@@ -95,7 +95,7 @@ _ARRAY = ProtoMapper(ArrayRange, pb.Array)
 _RESOURCES = ProtoMapper(Resources, pb.Resources)
 _GRAPH = ProtoMapper(Graph, pb.Graph, only_record=["tasks"], only_message=["tasks", "request_age_ms"])
 _EDGE = ProtoMapper(Edge, pb.GraphEdge)
-ProtoMapper(m.Checkpoint, pb.Checkpoint, only_message=["number", "replaced_inputs"])
+ProtoMapper(m.Checkpoint, pb.Checkpoint, only_message=["number", "replaced_inputs", "has_stdout"])
 _TASK = ProtoMapper(m.Task, pb.Task, only_record=["read"], only_message=["client"])
 _AFFECTED = ProtoMapper(
     m.Affected, pb.Affected, only_record=["error", "_is_lower_bound"], only_message=["error"]

@@ -20,7 +20,7 @@ app = CommandGroup("Save a task's state, so that its next attempt continues from
 
 @app.command()
 async def restore(options: GlobalOptions) -> None:
-    """In a task: write the files that it saved last, if any.
+    """In a task: rewind its files and stdout to its last save, if any.
 
     Run it once, at the start. It succeeds if there is no checkpoint yet, so every failure must end the task. The task
     needs a private directory: --cwd private, --in, --out or --project. Outside a task, this only warns.
@@ -41,7 +41,7 @@ async def save(
     """In a task: replace its checkpoint with these files.
 
     Returns once a majority of the members has them, and waits during an outage. The files must not change meanwhile.
-    Outside a task, this only warns.
+    The task's other output files and its stdout are saved too. Outside a task, this only warns.
 
     Examples:
       raftctl checkpoint save model.pt optimizer.pt || exit
@@ -69,7 +69,7 @@ async def download(
 ) -> None:
     """Download a running, failed or cancelled task's checkpoint.
 
-    An object that Python saved becomes DIR/checkpoint.pickle.
+    It includes the output files. An object that Python saved becomes DIR/checkpoint.pickle.
 
     Examples:
       raftctl checkpoint download last --into snapshot

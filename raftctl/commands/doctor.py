@@ -470,7 +470,10 @@ async def _measure_retained_files(client: AsyncClient) -> tuple[int, list[str]]:
     sizes: dict[str, int] = {}  # by digest, because tasks share identical files
     task_sizes: Counter[str] = Counter()
     async for task in client.tasks(states=[TaskState.FAILED, TaskState.CANCELLED]):
-        if refs := [*task.partial_files.values(), *([task.checkpoint.blob] if task.checkpoint else [])]:
+        if refs := [
+            *task.partial_files.values(),
+            *([task.checkpoint.blob, *task.checkpoint.parts] if task.checkpoint else []),
+        ]:
             sizes |= {ref.digest: ref.size_bytes for ref in refs}
             task_sizes[task.task_id] = sum(ref.size_bytes for ref in refs)
     return sum(sizes.values()), [task_id for task_id, _ in task_sizes.most_common()]

@@ -77,8 +77,8 @@ class BackupCreator:
     ) -> AsyncGenerator[bytes, None]:
         """Stream a backup that reflects every write acknowledged before this call.
 
-        Runtime environments can contain passwords, so they are included only for unfinished tasks, and for those that
-        a pending retry may requeue.
+        Runtime environments can contain passwords, so they are included only for unfinished tasks, for those that
+        can resume from a checkpoint, and for those that a retry of these, or a pending one, may requeue.
 
         Args:
             allow_missing: skip unavailable blobs instead of failing.
@@ -209,7 +209,7 @@ def _build_manifest(state: State, *, without_results: bool) -> Manifest:
 def _find_checkpoints(state: State) -> dict[str, BlobRecord]:
     """Return the blob records of all checkpoints, by digest."""
     checkpoints = filter(None, (state.tasks[task_id].checkpoint for task_id in state.indexes.checkpointed))
-    records = filter(None, (state.blob(checkpoint.blob.digest) for checkpoint in checkpoints))
+    records = filter(None, (state.blob(ref.digest) for checkpoint in checkpoints for ref in checkpoint.refs))
     return {record.ref.digest: record for record in records}
 
 
@@ -222,7 +222,7 @@ async def _without_results(state: State, frozen: FrozenState) -> FrozenState:
     """Strip the blobs that are referenced only as results of finished tasks.
 
     The output files of an unfinished job are kept if it has dependents, which may receive them as inputs. So are
-    those that a pending retry's tasks take. ``state`` must not have changed since it was frozen.
+    those that ``find_retried_specs`` take. ``state`` must not have changed since it was frozen.
     """
     indexes = state.indexes
     needed_jobs = {job_id for job_id in indexes.unfinished_jobs if indexes.has_dependents(state.jobs[job_id])}

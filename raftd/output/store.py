@@ -74,6 +74,9 @@ UNREAD_FACTOR = 4
 RESERVED_BYTES = 1024 * 1024 * 1024
 """Free disk space that ``CompleteOutput`` buffers must leave untouched."""
 
+MAX_HELD_BYTES = 32 * 1024 * 1024
+"""Bounds ``AttemptOutput.held_stdout``."""
+
 ClientGroup = int | str
 """Identifies the tasks that one client reads: a job id, or the submitter id of Python calls outside a job."""
 
@@ -83,6 +86,7 @@ class AttemptOutput:
 
     Attributes:
         stdout: set between ``retain_stdout`` and ``release_stdout``.
+        held_stdout, has_restored_stdout: see ``raftd.output.resumed_stdout``.
     """
 
     __slots__ = (
@@ -94,6 +98,8 @@ class AttemptOutput:
         "_tails",
         "_writers",
         "finished",
+        "has_restored_stdout",
+        "held_stdout",
         "key",
         "stdout",
     )
@@ -102,6 +108,8 @@ class AttemptOutput:
         self.key = key
         self.finished = False
         self.stdout: ProgramStdout | None = None
+        self.held_stdout: bytearray | None = None
+        self.has_restored_stdout = False
         self._store = store
         self._limit = limit_bytes
         self._writers: dict[str, SegmentWriter] = {}
@@ -159,8 +167,19 @@ class AttemptOutput:
             self.stdout = None
             self._finalize()
 
+    def write_held(self) -> None:
+        """Write the held stdout, if any, because no restore will replace it."""
+        data, self.held_stdout = self.held_stdout, None
+        if data:
+            self.write(STDOUT, bytes(data))
+
     def write(self, stream: str, data: bytes) -> None:
         """Append to a stream. Disk errors are logged, not raised."""
+        if self.held_stdout is not None and stream == STDOUT:
+            self.held_stdout += data
+            if len(self.held_stdout) > MAX_HELD_BYTES:
+                self.write_held()
+            return
         self._tails[stream] = (self.tail(stream) + data[-STDOUT_RESULT_BYTES:])[-STDOUT_RESULT_BYTES:]
         self._last_stream = stream
         try:

@@ -179,6 +179,16 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.SetCheckpointRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.SetCheckpointResponse.FromString,
                 _registered_method=True)
+        self.ReadStdout = channel.unary_unary(
+                '/raftd.v2.Scheduler/ReadStdout',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.ReadStdoutRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ReadStdoutResponse.FromString,
+                _registered_method=True)
+        self.RestoreStdout = channel.unary_unary(
+                '/raftd.v2.Scheduler/RestoreStdout',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.RestoreStdoutRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.RestoreStdoutResponse.FromString,
+                _registered_method=True)
         self.Attach = channel.stream_stream(
                 '/raftd.v2.Scheduler/Attach',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.AttachUp.SerializeToString,
@@ -392,6 +402,21 @@ class SchedulerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadStdout(self, request, context):
+        """Returns a range of the calling program's stdout, which its node keeps whole from then on. Call that node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RestoreStdout(self, request, context):
+        """Replaces what the calling program has printed with its checkpoint's stdout, piece by piece. Idempotent. Call its
+        node, which waits while an attached client is behind.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Attach(self, request_iterator, context):
         """The stream between an executor and the leader; see docs/internals/attach.md. Nodes only.
         """
@@ -546,6 +571,16 @@ def add_SchedulerServicer_to_server(servicer, server):
                     servicer.SetCheckpoint,
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.SetCheckpointRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.SetCheckpointResponse.SerializeToString,
+            ),
+            'ReadStdout': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadStdout,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.ReadStdoutRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.ReadStdoutResponse.SerializeToString,
+            ),
+            'RestoreStdout': grpc.unary_unary_rpc_method_handler(
+                    servicer.RestoreStdout,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.RestoreStdoutRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.RestoreStdoutResponse.SerializeToString,
             ),
             'Attach': grpc.stream_stream_rpc_method_handler(
                     servicer.Attach,
@@ -1336,6 +1371,60 @@ class Scheduler(object):
             '/raftd.v2.Scheduler/SetCheckpoint',
             raftd_dot_pb_dot_scheduler__pb2.SetCheckpointRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.SetCheckpointResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadStdout(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v2.Scheduler/ReadStdout',
+            raftd_dot_pb_dot_scheduler__pb2.ReadStdoutRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.ReadStdoutResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreStdout(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v2.Scheduler/RestoreStdout',
+            raftd_dot_pb_dot_scheduler__pb2.RestoreStdoutRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.RestoreStdoutResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -88,6 +88,12 @@ class SchedulerStub:
     """Makes a stored blob the checkpoint of the calling attempt's task. Idempotent. Fails with `rejected` if the attempt
     has set one with a higher number.
     """
+    ReadStdout: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ReadStdoutRequest, _scheduler_pb2.ReadStdoutResponse]
+    """Returns a range of the calling program's stdout, which its node keeps whole from then on. Call that node."""
+    RestoreStdout: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.RestoreStdoutRequest, _scheduler_pb2.RestoreStdoutResponse]
+    """Replaces what the calling program has printed with its checkpoint's stdout, piece by piece. Idempotent. Call its
+    node, which waits while an attached client is behind.
+    """
     Attach: _aio.StreamStreamMultiCallable[_scheduler_pb2.AttachUp, _scheduler_pb2.AttachDown]
     """The stream between an executor and the leader; see docs/internals/attach.md. Nodes only."""
 
@@ -326,6 +332,24 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_scheduler_pb2.SetCheckpointResponse]:
         """Makes a stored blob the checkpoint of the calling attempt's task. Idempotent. Fails with `rejected` if the attempt
         has set one with a higher number.
+        """
+
+    @_abc_1.abstractmethod
+    def ReadStdout(
+        self,
+        request: _scheduler_pb2.ReadStdoutRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.ReadStdoutRequest, _abc.Awaitable[_scheduler_pb2.ReadStdoutResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.ReadStdoutResponse]:
+        """Returns a range of the calling program's stdout, which its node keeps whole from then on. Call that node."""
+
+    @_abc_1.abstractmethod
+    def RestoreStdout(
+        self,
+        request: _scheduler_pb2.RestoreStdoutRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.RestoreStdoutRequest, _abc.Awaitable[_scheduler_pb2.RestoreStdoutResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.RestoreStdoutResponse]:
+        """Replaces what the calling program has printed with its checkpoint's stdout, piece by piece. Idempotent. Call its
+        node, which waits while an attached client is behind.
         """
 
     @_abc_1.abstractmethod

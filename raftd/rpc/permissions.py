@@ -60,6 +60,8 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Scheduler/KeepAlive": _SUBMITTERS,
     "Scheduler/DeclareWaiting": (AccessRole.ATTEMPT,),
     "Scheduler/SetCheckpoint": (AccessRole.ATTEMPT,),
+    "Scheduler/ReadStdout": (AccessRole.ATTEMPT,),
+    "Scheduler/RestoreStdout": (AccessRole.ATTEMPT,),
     # Blobs have no owner. A digest is enough to read one, so only operators may list them.
     "Blobs/Get": (*_VIEWERS, AccessRole.WORKER),
     "Blobs/Stat": (*_VIEWERS, AccessRole.WORKER),

@@ -15,6 +15,12 @@ CHECKPOINT_VARIABLE = "RAFTD_CHECKPOINT"
 IN_CHUNK = "chunk"
 """The task runs several calls, which must not share a checkpoint."""
 
+RESTORED_MARKER = "restored"
+"""Exists in ``CheckpointContext.scratch_dir`` once the attempt has restored its checkpoint completely."""
+
+BASELINE_FILE = "baseline"
+"""Holds a program's ``scan_baseline`` in that directory, as MessagePack with bytes for paths, unless it is empty."""
+
 
 class ResumePoint(Struct, frozen=True):
     """The checkpoint that earlier attempts have left. See ``raftd.scheduler.state.model.Checkpoint``."""
@@ -22,6 +28,8 @@ class ResumePoint(Struct, frozen=True):
     blob: BlobRef
     is_object: bool
     replaced_inputs: tuple[str, ...] = ()
+    has_stdout: bool = False
+    restore_bytes: int = 0
 
 
 class CheckpointContext(Struct, frozen=True, omit_defaults=True):
@@ -32,9 +40,17 @@ class CheckpointContext(Struct, frozen=True, omit_defaults=True):
         private_dir: the working directory in which the attempt started; empty if it would share that with others on
             this or any other node.
         is_project_call: whether it shares the directory with the other calls of a project.
+        output_dir: the private directory that holds its outputs; empty if a checkpoint includes none.
+        outputs: the patterns of declared outputs. Without any, the outputs are the undeclared files.
+        node_address: the node that has its stdout; empty if a checkpoint does not include that.
+        stdout_path: the regular file that receives stdout; empty if the node does.
     """
 
     scratch_dir: bytes
     private_dir: bytes = b""
     is_project_call: bool = False
     resume_from: ResumePoint | None = None
+    output_dir: bytes = b""
+    outputs: tuple[str, ...] = ()
+    node_address: str = ""
+    stdout_path: bytes = b""

@@ -652,6 +652,12 @@ def _hash_entries(archive: Path, prefix: str, names: Container[str]) -> Iterator
                 yield prefix + member.name, digest_of_file(file)
 
 
+def is_program(path: Path) -> bool:
+    """Return whether a regular file is a script or holds machine code."""
+    with path.open("rb") as file:
+        return file.read(4).startswith(_EXECUTABLE_MAGIC)
+
+
 def _describe_contents(directory: Path) -> str:
     names = sorted(os.listdir(directory))
     if not names:
@@ -953,8 +959,7 @@ class TaskFiles(Mapping[str, Path]):
             return original.mode
         has_input_mode = (mode & 0o711 if self._keeps_modes else mode) == _INPUT_MODE
         if has_input_mode and self._has_added_execute_bit:
-            with path.open("rb") as file:
-                return mode if file.read(4).startswith(_EXECUTABLE_MAGIC) else mode & ~stat.S_IXUSR
+            return mode if is_program(path) else mode & ~stat.S_IXUSR
         return mode
 
     @cached_property

@@ -19,13 +19,15 @@ from tests.support.waiting import wait_until
 RETRIES = ("--retries", "2", "--backoff", "10ms..10ms")
 
 ROWS = """
+echo start
 raftctl checkpoint restore || exit
 for ((i = $(cat next 2>/dev/null || echo 1); i <= 4; i++)); do
-    echo "row $i"; echo $((i + 1)) > next; raftctl checkpoint save next || exit
-    if [ $RAFTD_ATTEMPT$i = 12 ]; then exit 9; fi
+    echo "row $i" | tee -a rows.csv
+    if [ $RAFTD_ATTEMPT$i = 13 ]; then exit 9; fi
+    echo $((i + 1)) > next; raftctl checkpoint save next >/dev/null || exit
 done
 """
-ALL_ROWS = "row 1\nrow 2\nrow 3\nrow 4\n"
+ALL_ROWS = "start\nrow 1\nrow 2\nrow 3\nrow 4\n"
 
 
 @pytest.fixture
@@ -46,14 +48,10 @@ def test_shell_recipe(home: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.main_path
-def test_run_appends_a_resumed_attempts_output(cluster: ProcessCluster) -> None:
+def test_resumed_attempt_has_the_whole_stdout(cluster: ProcessCluster) -> None:
     # The submitter's PATH has no raftctl.
     result = cluster.run("run", *RETRIES, "--in", "rows.sh", "--env", "PATH=/usr/bin:/bin", "bash", "rows.sh")
-    assert result.stdout == ALL_ROWS
-    assert "--attempt 1" in result.stderr
-    result = cluster.run("result", "last")
-    assert result.stdout == "row 3\nrow 4\n"
-    assert "--attempt 1" in result.stderr
+    assert result.stdout == cluster.run("result", "last").stdout == ALL_ROWS
     assert not list(cluster.directory.glob("*/work/**/*.checkpoint"))
 
 
@@ -64,13 +62,38 @@ def test_stdout_file_has_all_rows_until_a_fresh_retry(cluster: ProcessCluster, t
         cluster.run("retry", "last", *flags)
         cluster.run("wait", "last", code=ExitCode.TASK_FAILED)
         assert log.read_text() == ALL_ROWS
-        assert cluster.run("logs", "last").stdout == (ALL_ROWS if flags else "row 3\nrow 4\n")
+        assert cluster.run("logs", "last").stdout == ALL_ROWS
 
 
-def test_job_array_does_not_pass_a_part_off_as_its_output(cluster: ProcessCluster) -> None:
-    result = cluster.run("run", *RETRIES, "--array", "1-2", "--in", "rows.sh", "bash", "rows.sh", code=None)
-    assert result.code == ExitCode.NOT_RUN, result
-    assert result.stderr.count("--attempt 1") == 2
+def test_job_array_prints_each_resumed_tasks_whole_stdout(cluster: ProcessCluster) -> None:
+    result = cluster.run("run", *RETRIES, "--array", "1-2", "--in", "rows.sh", "bash", "rows.sh")
+    assert result.stdout == 2 * ALL_ROWS
+
+
+def test_output_file_that_no_save_names_keeps_its_rows(cluster: ProcessCluster, tmp_path: Path) -> None:
+    cluster.run(
+        "run", *RETRIES, "--in", "rows.sh", "--out", "rows.csv", "--into", str(tmp_path), "bash rows.sh"
+    )
+    assert (tmp_path / "rows.csv").read_text() == ALL_ROWS.removeprefix("start\n")
+
+
+def test_object_checkpoint_in_a_shared_directory_has_stdout_but_no_files(cluster: ProcessCluster) -> None:
+    program = """
+        import os
+        from raftctl import checkpoint
+
+        for row in range(checkpoint.restore(1), 5):
+            print(str(row) * 400_000, file=open("shared.csv", "a"))
+            print(str(row) * 400_000)
+            if (row, os.environ["RAFTD_ATTEMPT"]) == (4, "1"):
+                raise SystemExit(9)
+            checkpoint.save(row + 1)
+    """
+    (cluster.home / "loop.py").write_text(textwrap.dedent(program))
+    expected = "".join(str(row) * 400_000 + "\n" for row in range(1, 5))
+    assert cluster.run("run", *RETRIES, "python", "loop.py").stdout == expected
+    assert cluster.run("result", "last").stdout == expected
+    assert [line[0] for line in (cluster.home / "shared.csv").read_text().split()] == list("12344")
 
 
 def test_files_are_rejected_in_the_submitters_directory(cluster: ProcessCluster) -> None:
@@ -117,13 +140,24 @@ def test_call_resumes_an_object_of_the_scripts_class_and_its_files(cluster: Proc
             checkpoint.save_files("n")
             os._exit(1)
 
+        def append():
+            with open("rows.csv", "a") as file:
+                for row in range(first := checkpoint.restore(0), 3):
+                    file.write(str(row))
+                    checkpoint.save(row + 1)
+                    if not first:
+                        os._exit(1)
+            return pathlib.Path("rows.csv").read_text()
+
         logging.disable()  # the crashes are announced
         with RaftExecutor(cwd="private") as executor:
             rng = random.Random(7)
             print(executor.submit(walk).result() == (2, [rng.random() for _ in range(4)][-1]))
             print(executor.submit(write).result())
+        with RaftExecutor(outputs=["rows.csv"]) as executor:
+            print(executor.submit(append).result())
     """
-    assert run_script(cluster, source).split() == ["True", "5"]
+    assert run_script(cluster, source).split() == ["True", "5", "012"]
 
 
 def test_calls_that_share_a_task_or_a_setup_cannot_restore(cluster: ProcessCluster) -> None:
@@ -249,7 +283,7 @@ def test_checkpoint_may_exceed_tmpdir_but_not_the_disk(tmp_path: Path) -> None:
             try:
                 checkpoint.save_files("model")
             except Unavailable as error:
-                print(error.code, flush=True)
+                print(error.code, file=sys.stderr)
         sys.exit(1)
     """
     with network("m1", directory=tmp_path) as hosts:
@@ -260,5 +294,14 @@ def test_checkpoint_may_exceed_tmpdir_but_not_the_disk(tmp_path: Path) -> None:
             root.run(f"mkdir {name} && mount -t tmpfs -o size={size},uid={user.uid},mode=700 tmpfs {name}")
         user.variables.update(XDG_STATE_HOME=str(user.home / "disk"), TMPDIR=str(user.home / "tmp"))
         user.run("raftctl cluster up -n 1")
-        output = user.run("raftctl run --retries 1 --in train.py python train.py 2>/dev/null", timeout_s=240)
-        assert output.splitlines() == ["disk_full", "disk_full", "resumed with 20"]
+        output = user.run("raftctl run --retries 1 --in train.py python train.py", timeout_s=240)
+        assert output.splitlines().count("disk_full") == 2
+        assert "resumed with 20" in output
+
+        # The next attempt starts only once its checkpoint fits.
+        user.run("! raftctl run --name again --in train.py python train.py", timeout_s=240)
+        user.run("fallocate -l $(($(df --output=avail -B1 disk | tail -1) - (80 << 20))) disk/filler")
+        user.run("raftctl retry again")
+        wait_until(lambda: "disk space" in user.run("raftctl task explain again"), 60, "the refusal")
+        user.run("rm disk/filler && raftctl wait again", timeout_s=120)
+        assert user.run("raftctl result again").strip() == "resumed with 20"

@@ -1,4 +1,7 @@
-"""``raftctl.checkpoint`` and the commands around it. The test process plays each attempt of t1."""
+"""``raftctl.checkpoint`` and the commands around it. The test process plays each attempt of t1.
+
+t1 has ``Edition.V1``, so it saves only what it names. test_checkpoint_outputs.py covers the rest.
+"""
 
 import asyncio
 import os
@@ -88,8 +91,9 @@ class Unloadable:
 def test_failed_restore_does_not_permit_a_save(attempts: Attempts) -> None:
     checkpoint.save(Unloadable())
     attempts.restart()
-    with pytest.raises(ValueError, match="not a number"):
+    with pytest.raises(errors.Rejected, match="not a number") as caught:
         checkpoint.restore()
+    assert "retry --fresh t1" in caught.value.hint
     with pytest.raises(errors.Rejected):
         checkpoint.save("from zero")
 
@@ -271,6 +275,20 @@ def test_save_gives_up_on_full_disks_and_the_checkpoint_stays(
             checkpoint.save(bytes(2_000))
     attempts.restart()
     assert checkpoint.restore() == 1
+
+
+def test_save_on_a_worker_names_the_full_members(
+    cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    cluster.start_worker("w1")
+    cluster.submit(kind="shell", args=("train",))
+    cluster.start_task("t1", on="w1")
+    Attempts(cluster, monkeypatch, tmp_path).begin()
+    checkpoint.restore()
+    monkeypatch.setattr(transfer, "GIVE_UP_S", 0.0)
+    cluster.fail_rpcs("BlobPut", Failure("disk_full"))
+    with pytest.raises(errors.DiskFull, match="on n1"):
+        checkpoint.save(1)
 
 
 def test_replacing_a_checkpoint_spares_an_upload_of_the_same_object(

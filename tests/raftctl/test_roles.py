@@ -44,7 +44,7 @@ SUBMITTER = VIEWER | rpc_names(
     "StopInterpreters",
     Blobs="Put Record Name",
 )
-ATTEMPT_ONLY = rpc_names(Scheduler="DeclareWaiting SetCheckpoint")
+ATTEMPT_ONLY = rpc_names(Scheduler="DeclareWaiting SetCheckpoint ReadStdout RestoreStdout")
 NODE_ONLY = rpc_names(
     Scheduler="Attach ReplicateOutput",
     Admin="IssueCertificate",

@@ -26,10 +26,13 @@ from pathlib import Path
 from time import sleep
 from raftctl import checkpoint
 from raftctl.client.blobs.store import BlobStore
+from raftctl.client.checkpoints.contents import Contents
 
 # Reach the members directly, as a task that has already saved does, even if its own node is frozen.
 os.environ["RAFTCTL_ADDRESS"] = "m1:7411,m2:7411,m3:7411"
 restore, save, send = checkpoint.restore, checkpoint.save, BlobStore.send
+measure_stdout = Contents.measure_stdout
+Contents.measure_stdout = lambda self: None if step == 700 else measure_stdout(self)  # that node has the stdout
 step = 0
 
 def record(event):

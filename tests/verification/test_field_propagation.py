@@ -136,8 +136,8 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         Step.STORAGE | Step.PACKED: ["killed_after_grace"],
     },
     model.Checkpoint: {
-        Step.STORAGE | Step.PACKED | Step.CLIENT: ["blob", "is_object", "attempt", "saved_at_ms"],
-        Step.STORAGE | Step.PACKED | Step.API: ["number", "replaced_inputs"],
+        Step.STORAGE | Step.PACKED | Step.CLIENT: ["blob", "is_object", "attempt", "saved_at_ms", "parts"],
+        Step.STORAGE | Step.PACKED | Step.API: ["number", "replaced_inputs", "has_stdout"],
     },
     Dependency: {
         Step.LOG | Step.DIGEST | Step.STORAGE | Step.CLIENT: ["target", "job", "condition"],

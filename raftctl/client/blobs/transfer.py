@@ -52,6 +52,7 @@ class Transfers:
         self._cluster_dir = router.endpoints.state if router.endpoints.owns_state else None
         self._frame_sizes: defaultdict[str, AdaptiveFrameSize] = defaultdict(AdaptiveFrameSize)
         self._progress_at_s: defaultdict[str, float] = defaultdict(lambda: -inf)
+        self._workers: set[str] = set()  # by address
 
     async def get(
         self, digest: str, file: BinaryIO, timeout_s: float, size_bytes: int = 0, max_bytes: float = inf
@@ -170,7 +171,7 @@ class Transfers:
                 return await self._put_to(address, header, file, failover, timeout_s)
             except (errors.Unavailable, errors.StorageError) as error:
                 failure = self._name_disks(error, failover.address, disk_errors)
-                if failure is not error and disk_errors.keys() >= set(self._router.nodes.addresses):
+                if disk_errors and self._workers.union(disk_errors).issuperset(self._router.nodes.addresses):
                     raise failure from None
                 await failover.on_failure(failure)
 
@@ -178,9 +179,13 @@ class Transfers:
         self, error: errors.RaftdError, address: str, disk_errors: dict[str, errors.RaftdError]
     ) -> errors.RaftdError:
         """Add a disk error to `disk_errors`, and return one that lists them by node. Other errors pass through."""
-        if not isinstance(error, errors.DiskFull | errors.StorageError):
+        if isinstance(error, errors.DiskFull | errors.StorageError):
+            disk_errors[address] = error
+        elif address not in self._workers:
             return error
-        disk_errors[address] = error
+        elif not disk_errors:
+            return errors.NodeUnreachable(error.message)  # unlike NotLeader, it hides no member's error
+        error = next(reversed(disk_errors.values()))
         by_name = {self._router.nodes.name_of(node): cause for node, cause in disk_errors.items()}
         return type(error)(describe_failures(by_name), error.hint)
 
@@ -273,5 +278,6 @@ class Transfers:
             return address
         info = await self._router.probe(address, min(failover.remaining_s, failover.probe_s))
         if info.raft_role == "worker":
+            self._workers.add(address)
             raise errors.NotLeader(f"{info.name} is a worker; only members serve blobs")
         return address

@@ -1,11 +1,15 @@
-"""The tar archive of a checkpoint of files. Names are relative to the attempt's private directory, the *root*."""
+"""The files that a save names, and the tar archive in which a task of ``Edition.V1`` stores them.
+
+Names are relative to the attempt's private directory, the *root*.
+"""
 
 from __future__ import annotations
 
 import os
 import stat
 import tarfile  # noqa: F401  # a signal handler could interrupt the lazy import in `files`
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
@@ -20,69 +24,107 @@ _Scan = dict[str, FileState | None]
 """Each entry's state by name. A directory has none, since its entries show what has changed."""
 
 
-def pack(paths: Sequence[str | os.PathLike[str]], root: Path, archive: BinaryIO) -> None:
-    """Write these files and directories to an archive.
+class NamedFiles:
+    """The files and directories that a save names.
+
+    Attributes:
+        names: they, and everything in them.
+        links: the symlinks that stay links.
 
     Raises:
         InvalidArguments: there is no file, or a path cannot be restored as it is.
-        Rejected: a file changed meanwhile.
         OSError: a path is missing or unreadable.
     """
-    root = root.resolve()
-    names = [_relative_name(path, root) for path in paths]
-    for name in names:
-        (root / name).lstat()
-    before = _scan(names, root)
-    try:
-        links = _find_links(before, root)
-        if not any(is_file(root / name) for name in before):
+
+    def __init__(self, paths: Sequence[str | os.PathLike[str]], root: Path) -> None:
+        self._root = root = root.resolve()
+        self._arguments = [_relative_name(path, root) for path in paths]
+        for name in self._arguments:
+            (root / name).lstat()
+        self._states = _scan(self._arguments, root)
+        self.names = self._states.keys()
+        self.links = _find_links(self._states, root)
+        if not any(is_file(root / name) for name in self.names):
             raise errors.InvalidArguments(
                 "no files to save", "name at least one file, or a directory with one"
             )
-        files.pack({name: root / name for name in before}, archive, directory_times=True, links=links)
-    except OSError:
-        _reject_changes(before, _scan(names, root))  # a file that shrinks or disappears also causes an error
-        raise
-    _reject_changes(before, _scan(names, root))
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Raise ``Rejected`` if a file has changed by the end of the block."""
+        try:
+            yield
+        except OSError:
+            self._reject_changes()  # a file that shrinks or disappears also causes an error
+            raise
+        self._reject_changes()
+
+    def _reject_changes(self) -> None:
+        if changed := self._states.items() ^ _scan(self._arguments, self._root).items():
+            raise _changed_error(min(name for name, _ in changed))
 
 
-def unpack(
-    archive: BinaryIO,
-    root: Path,
-    replaced_inputs: Iterable[str] = (),
-    before_write: Callable[[int], None] = lambda _: None,
-) -> list[str]:
-    """Extract an archive into a directory, overwriting existing files.
+class ReplacedInputs:
+    """The inputs that a retry has replaced since a checkpoint was saved. See ``Checkpoint.replaced_inputs``.
 
-    Args:
-        replaced_inputs: as in ``Checkpoint``. The files of these names stay.
-        before_write: see ``files.unpack_to``.
-
-    Returns:
-        The names that were skipped for that reason.
-
-    Raises:
-        Rejected: the archive would overwrite a file in a replaced directory. It could be a fix, or the initial state.
-        OSError: the archive is corrupt, or a write failed.
+    Attributes:
+        skipped: the names that `may_overwrite` has protected.
     """
-    protected = [Path(from_utf8(name)) for name in replaced_inputs]
-    skipped = []
 
-    def resolve(name: str) -> Path | None:
-        path = root / name
-        if name.endswith("/") or not any(map(Path(name).is_relative_to, protected)) or not lexists(path):
-            return path
-        if Path(name) not in protected:
+    def __init__(self, names: Iterable[str] = ()) -> None:
+        self._paths = {Path(from_utf8(name)) for name in names}
+        self.skipped: list[str] = []
+
+    def may_overwrite(self, name: str) -> bool:
+        """Return whether a restore may overwrite an input file.
+
+        Raises:
+            Rejected: it is in a replaced directory. It could be a fix, or the initial state.
+        """
+        if Path(name) in self._paths:
+            self.skipped.append(name)
+            return False
+        if self._paths and not self._paths.isdisjoint(Path(name).parents):
             raise errors.Rejected(
                 f"{name} is both in the checkpoint and in a directory that a retry has replaced",
                 f"remove it from that directory, then {prog()} retry ID --in DIR --resume; "
                 f"to start over: {prog()} retry --fresh ID",
             )
-        skipped.append(name)
-        return None
+        return True
+
+    def may_delete(self, name: str) -> bool:
+        """Return whether a file or directory is unrelated to all replaced inputs."""
+        return not any(path.is_relative_to(name) or Path(name).is_relative_to(path) for path in self._paths)
+
+
+def pack(paths: Sequence[str | os.PathLike[str]], root: Path, archive: BinaryIO) -> None:
+    """Write these files and directories to an archive. See `NamedFiles` for errors."""
+    named = NamedFiles(paths, root)
+    with named.reading():
+        members = {name: root / name for name in named.names}
+        files.pack(members, archive, directory_times=True, links=named.links)
+
+
+def unpack(
+    archive: BinaryIO,
+    root: Path,
+    may_overwrite: Callable[[str], bool] = lambda _: True,
+    before_write: Callable[[int], None] = lambda _: None,
+) -> None:
+    """Extract an archive into a directory.
+
+    Args:
+        may_overwrite: whether the existing file of that name gives way. It may raise.
+        before_write: see ``files.unpack_to``.
+
+    Raises:
+        OSError: the archive is corrupt, or a write failed.
+    """
+
+    def resolve(name: str) -> Path | None:
+        return root / name if name.endswith("/") or not lexists(root / name) or may_overwrite(name) else None
 
     files.unpack_to(archive, resolve, "the checkpoint", before_write=before_write, any_links=True)
-    return skipped
 
 
 def _relative_name(path: str | os.PathLike[str], root: Path) -> str:
@@ -143,13 +185,8 @@ def _find_links(entries: Mapping[str, object], root: Path) -> set[str]:
     return links
 
 
-def _reject_changes(before: _Scan, after: _Scan) -> None:
-    if changed := before.items() ^ after.items():
-        raise _changed_error(min(name for name, _ in changed))
-
-
 def _changed_error(name: str) -> errors.Rejected:
     return errors.Rejected(
         f"{name} changed while it was being saved; the stored checkpoint is unchanged",
-        "save only after all writes have finished, and omit live logs",
+        "save only after all writes have finished, and do not name a file that keeps growing",
     )

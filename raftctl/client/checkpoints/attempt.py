@@ -5,6 +5,8 @@ The attempt's processes coordinate through a directory that its node provides::
     kind        a symlink to "an object" or "files", created by the first restore or save
     restored    exists once the task's checkpoint has been restored completely
     counter     grows by one byte per save
+    baseline    the state of the input files, from the node
+    parts       the parts of the last save or restore, which the next save may reuse
 
 Each step is one atomic system call. A lock would deadlock a signal handler that interrupts a save.
 """
@@ -13,18 +15,24 @@ from __future__ import annotations
 
 import io
 import os
+import pickle
 import tempfile
-from collections.abc import Callable
+from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from msgspec import json
 
 from raftctl.base.hints import prog
-from raftctl.client.checkpoints import transfer
+from raftctl.client.checkpoints import archives, transfer
+from raftctl.client.checkpoints.contents import Contents
+from raftctl.client.process.edition import current_edition
 from raftd import errors
 from raftd.base.paths import exists
-from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, IN_CHUNK, CheckpointContext, ResumePoint
+from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, IN_CHUNK, RESTORED_MARKER, CheckpointContext
+from raftd.spec.editions import Edition
 from raftd.tasks.environment.runtime_env import SETUP
 
 OUTSIDE_TASK = "checkpoints have no effect outside a task"
@@ -44,9 +52,6 @@ class AttemptCheckpoint:
     Args:
         is_object: whether the caller handles an object, rather than files.
 
-    Attributes:
-        root: the directory that files are relative to. Meaningless for an object.
-
     Raises:
         Rejected: this task cannot have a checkpoint of that kind.
         IncompatibleVersion: the process lacks the node's checkpoint variable.
@@ -55,17 +60,18 @@ class AttemptCheckpoint:
     def __init__(self, *, is_object: bool) -> None:
         self._task_id = os.environ["RAFTD_TASK_ID"]
         self._is_object = is_object
-        context = _read_context(self._task_id)
+        self._context = context = _read_context(self._task_id)
         if not is_object:
             _require_private_dir(self._task_id, context)
-        self.root = Path(os.fsdecode(context.private_dir))
-        self._resume_from = context.resume_from
         self._scratch = Path(os.fsdecode(context.scratch_dir))
         self._scratch.mkdir(0o700, exist_ok=True)
 
-    def restore(self, read: Callable[[BinaryIO, ResumePoint], None]) -> bool:
-        """Download the checkpoint and pass it to `read`. Return whether there is one."""
-        point, fresh_hint = self._resume_from, f"to start over: {prog()} retry --fresh {self._task_id}"
+    def restore(self) -> list[object]:
+        """Restore the checkpoint. Return its object in a list, with None for files. The list is empty without one."""
+        point, fresh_hint = (
+            self._context.resume_from,
+            f"to start over: {prog()} retry --fresh {self._task_id}",
+        )
         if point is not None and point.is_object != self._is_object:
             raise self._kind_error(_KINDS[point.is_object], f"; {fresh_hint}")
         if not self._claim():
@@ -74,23 +80,30 @@ class AttemptCheckpoint:
                 "restore once at the start, and make each stage or item its own task; "
                 f"for several ranks: {prog()} checkpoint restore && torchrun ...",
             )
-        if point is None:
-            return False
-        with self._open_spool() as spool:
+        with closing(transfer.Session(self._context.node_address)) as session, self._open_spool() as main:
+            contents = Contents(self._context, session, self._open_spool)
+            if point is None:
+                contents.measure_stdout()  # so that the node keeps all of it
+                return []
             try:
-                transfer.download(point.blob, spool)
+                session.download(point.blob, main)
+                contents.restore(main, point)
             except errors.DataLost as error:
                 message = f"the checkpoint of {self._task_id} is lost: {error.message}"
                 raise type(error)(message, fresh_hint) from error
-            spool.seek(0)
-            read(spool, point)
-        (self._scratch / "restored").touch()
-        return True
+            main.seek(0)
+            try:
+                state = pickle.load(main) if self._is_object else None
+            except Exception as error:  # unpickling runs user code
+                message = f"cannot unpickle the checkpoint of {self._task_id}: {error!r}"
+                raise errors.Rejected(message, f"undo the change to its classes; {fresh_hint}") from error
+        (self._scratch / RESTORED_MARKER).touch()
+        return [state]
 
-    def save(self, write: Callable[[BinaryIO], None]) -> None:
-        """Replace the checkpoint with what `write` produces, and wait until that is committed."""
+    def save(self, state: object = None, paths: Sequence[str | os.PathLike[str]] = ()) -> None:
+        """Replace the checkpoint with an object or with files, and wait until that is committed."""
         number = self._take_number()
-        if self._resume_from is not None and not exists(self._scratch / "restored"):
+        if self._context.resume_from is not None and not exists(self._scratch / RESTORED_MARKER):
             raise errors.Rejected(
                 f"{self._task_id} has a checkpoint that this attempt has not restored, and would overwrite",
                 f"restore it first; to start over: {prog()} retry --fresh {self._task_id}",
@@ -99,13 +112,23 @@ class AttemptCheckpoint:
             transfer.notify("warning: saving without a restore; a later attempt must restore first")
         elif (kind := os.readlink(self._scratch / "kind")) != _KINDS[self._is_object]:
             raise self._kind_error(kind)
-        with self._open_spool() as spool:
-            write(spool)
-            # The cluster deletes a replaced checkpoint immediately, so nothing else may have the same bytes. Readers of
-            # both kinds ignore what follows the end marker.
-            spool.write(f"{self._task_id} {os.environ['RAFTD_FENCING_TOKEN']} {number}".encode())
-            spool.flush()
-            transfer.upload(spool, number, is_object=self._is_object)
+        request = pb.SetCheckpointRequest(number=number, is_object=self._is_object)
+        # The cluster deletes a replaced blob immediately, so nothing else may have the same bytes. Readers of pickles
+        # and archives ignore what follows the end marker.
+        tag = f"{self._task_id} {os.environ['RAFTD_FENCING_TOKEN']} {number}".encode()
+        with self._open_spool() as main:
+            if self._is_object:
+                pickle.dump(state, main, protocol=5)
+            with closing(transfer.Session(self._context.node_address)) as session:
+                if current_edition() >= Edition.V2:
+                    contents = Contents(self._context, session, self._open_spool)
+                    contents.save(main, None if self._is_object else paths, request, tag)
+                    return
+                if not self._is_object:
+                    archives.pack(paths, Path(os.fsdecode(self._context.private_dir)), main)
+                main.write(tag)
+                main.flush()
+                session.upload(main, {}, request)
 
     def _claim(self) -> bool:
         """Fix the attempt's kind of checkpoint. Return False if that has happened before."""

@@ -1,4 +1,4 @@
-"""The output of a task that resumed from a checkpoint, which is spread over several attempts."""
+"""The output of a task whose checkpoint lacks its stdout, as in ``Edition.V1``. It is spread over several attempts."""
 
 from raftctl.base.hints import prog
 from raftctl.client.models import Attempt, Task

@@ -1,7 +1,8 @@
 """Keeps tasks away from the nodes on whose disks their inputs do not fit.
 
 A node *refuses* an attempt whose inputs do not fit, and then reports its ``DiskSpace`` in its heartbeats. Only such
-nodes are tracked. A task needs space there for the blobs that it downloads, and for the copies that it stages.
+nodes are tracked. A task needs space there for the blobs that it downloads, for the copies that it stages, and to
+restore its checkpoint.
 
 The estimate can be too low, as under a quota, or when nodes share a disk. Each refusal therefore also pauses the node
 for that owner's tasks that need at least half as much, with exponential backoff. That bounds the rate of refusals per
@@ -44,12 +45,14 @@ class _Inputs:
         file_bytes: the files that are copied, unless the node has reflinks.
         archive_bytes: the archives, which are extracted.
         archives_hash: identifies the tasks that extract the same archives.
+        checkpoint_bytes: see ``Checkpoint.restore_bytes``.
         min_bytes, max_bytes: the range of the task's needs across the tracked nodes; 0 if unknown.
     """
 
     file_bytes: int
     archive_bytes: int
     archives_hash: int
+    checkpoint_bytes: int
     min_bytes: int = 0
     max_bytes: int = 0
 
@@ -90,7 +93,8 @@ class _Disk:
 
     def staged_bytes(self, inputs: _Inputs) -> int:
         file_bytes = 0 if self.space.has_reflinks else inputs.file_bytes
-        return file_bytes + inputs.archive_bytes + self.overheads.get(inputs.archives_hash, 0)
+        overhead_bytes = self.overheads.get(inputs.archives_hash, 0)
+        return file_bytes + inputs.archive_bytes + overhead_bytes + inputs.checkpoint_bytes
 
     def record_overhead(self, inputs: _Inputs, staged_bytes: int) -> None:
         if inputs.archive_bytes and (excess_bytes := staged_bytes - self.staged_bytes(inputs)) > 0:
@@ -115,7 +119,8 @@ def _measure(task: Task, blobs: dict[str, BlobRecord]) -> _Inputs:
     file_bytes = sum(size for name, size in sizes.items() if is_upload(name) and not name.endswith("/"))
     copies_files = task.spec.kind == "shell" or PROJECT in blobs  # other tasks read the blobs in place
     archives = sorted(record.ref.digest for name, record in blobs.items() if name.endswith("/"))
-    return _Inputs(file_bytes if copies_files else 0, archive_bytes, hash(tuple(archives)))
+    checkpoint_bytes = task.checkpoint.restore_bytes if task.checkpoint and task.spec.edition else 0
+    return _Inputs(file_bytes if copies_files else 0, archive_bytes, hash(tuple(archives)), checkpoint_bytes)
 
 
 class DiskTable:

@@ -1,6 +1,6 @@
 """Checkpoints: the state that a task saves for its later attempts.
 
-An attempt stores a blob, and then proposes ``SetCheckpoint``. Saves are ordered by fencing token and then by the number
+An attempt stores blobs, and then proposes ``SetCheckpoint``. Saves are ordered by fencing token and then by the number
 that the attempt gave each one when it began, so neither a partitioned attempt nor a slow save can undo a newer one. The
 next attempt receives the checkpoint with its assignment. By then, the token of every earlier attempt is stale.
 
@@ -18,11 +18,15 @@ from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Affected, Rejection, Reply
 from raftd.spec.file_names import files_for
 
+MAX_PARTS = 1_000
+
 
 def set_checkpoint(ctx: ApplyContext, command: SetCheckpoint) -> Reply:
     """Replace a task's checkpoint. Idempotent until the next save."""
     if command.number < 0:  # no response could carry it
         return Rejection("invalid_request", f"invalid save number {command.number}")
+    if len(command.parts) > MAX_PARTS:
+        return Rejection("invalid_request", f"a checkpoint has at most {MAX_PARTS} parts")
     state = ctx.state
     task = state.tasks.get(command.task_id)
     if task is None or (attempt := task.current) is None or attempt.token != command.token:
@@ -34,15 +38,19 @@ def set_checkpoint(ctx: ApplyContext, command: SetCheckpoint) -> Reply:
             return Affected(0, None)
         message = f"save {command.number} of t{task.id} is obsolete: save {old.number} has finished first"
         return Rejection("rejected", message, "start a save only after the previous one has returned")
-    record = find_blob(state, command.digest)
-    if record is None or not record.locations:
-        return Rejection("blob_not_found", f"blob {command.digest[:12]!r} not found", "store it again")
-    # Waiting for ``blob_retention_ms`` would keep every checkpoint of the last hour.
-    state.put_blob(replace(record, is_payload=True))
+    records = []
+    for digest in (command.digest, *command.parts):
+        if (record := find_blob(state, digest)) is None or not record.locations:
+            return Rejection("blob_not_found", f"blob {digest[:12]!r} not found", "store it again")
+        records.append(record)
+    for record in records:  # waiting for ``blob_retention_ms`` would keep every checkpoint of the last hour
+        state.put_blob(replace(record, is_payload=True))
+    main, *parts = [record.ref for record in records]
+    checkpoint = Checkpoint(main, command.is_object, attempt.number, command.number, ctx.now_ms)
     saved = replace(
         task,
-        checkpoint=Checkpoint(record.ref, command.is_object, attempt.number, command.number, ctx.now_ms),
-        first_checkpoint_attempt=task.first_checkpoint_attempt or attempt.number,
+        checkpoint=replace(checkpoint, parts=tuple(parts), has_stdout=command.has_stdout),
+        first_checkpoint_attempt=0 if command.has_stdout else task.first_checkpoint_attempt or attempt.number,
         changed_index=ctx.index,
     )
     state.replace_task(task, saved)

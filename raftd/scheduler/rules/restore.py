@@ -82,19 +82,17 @@ def _remove_node(ctx: ApplyContext, node: Node) -> None:
 
 
 def find_retried_specs(frozen: FrozenState) -> set[TaskSpec]:
-    """Return the specs of the finished tasks that pending retries may still requeue, including dependents."""
-    owners = {retry.owner for retry in frozen.head.retries}
-    if not owners:
-        return set()
+    """Return the specs of the finished tasks that have a checkpoint or a pending retry, including their dependents."""
     task_ids = {task_id for retry in frozen.head.retries for task_id in retry.worklist}
     reached: list[Task] = []
     dependents: dict[tuple[int | None, bool], list[Task]] = {}
     for task in (as_task(record) for chunk in frozen.tasks for record in chunk.values()):
-        if task.id in task_ids:
+        if task.id in task_ids or (task.checkpoint is not None and task.state.terminal):
             reached.append(task)
-        elif task.upstream_failed and task.spec.owner in owners:
+        elif task.upstream_failed:
             for dep in task.after:
                 dependents.setdefault((dep.target, dep.job), []).append(task)
+    owners = {retry.owner for retry in frozen.head.retries} | {task.spec.owner for task in reached}
     specs = set()
     jobs = {job.id: job for chunk in frozen.jobs for job in chunk.values()}
     for array in frozen.arrays:
@@ -103,7 +101,8 @@ def find_retried_specs(frozen: FrozenState) -> set[TaskSpec]:
             specs.add(array.spec)
             reached += dependents.pop((job.id, True), ())
     while reached:
-        task = reached.pop()
+        if (task := reached.pop()).spec.owner not in owners:
+            continue
         specs.add(task.spec)
         reached += dependents.pop((task.id, False), ())
         reached += dependents.pop((task.job_id, True), ())

@@ -425,7 +425,7 @@ class RecordBlob(Record, tag=8):
 
 
 class SetCheckpoint(Record, tag=42):
-    """Make a stored blob a task's checkpoint, if ``token`` is current and no higher ``number`` came first.
+    """Make stored blobs a task's checkpoint, if ``token`` is current and no higher ``number`` came first.
 
     See ``Checkpoint`` for the other fields.
     """
@@ -435,6 +435,8 @@ class SetCheckpoint(Record, tag=42):
     number: int
     digest: str
     is_object: bool
+    parts: tuple[str, ...] = ()
+    has_stdout: bool = False
 
 
 class DropReplicas(Record, tag=36):

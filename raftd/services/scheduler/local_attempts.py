@@ -1,7 +1,8 @@
 """RPCs for locally running attempts, shared by members and workers.
 
 A task calls ``DeclareWaiting`` while blocked on other tasks, so that another attempt can use its slot. ``Signal``
-signals a task's process. ``AckOutput`` acknowledges the output that a client has consumed.
+signals a task's process. ``AckOutput`` acknowledges the output that a client has consumed. ``ReadStdout`` and
+``RestoreStdout`` connect a program's stdout to its checkpoint.
 """
 
 from __future__ import annotations
@@ -10,11 +11,19 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from raftd.errors import InvalidRequest
+from raftd.output import resumed_stdout
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context, rpc_handler
 from raftd.rpc.principal import current_principal
 from raftd.services.context import ServingNode
+from raftd.spec.records import FencingToken
 from raftd.wire.proto_mapper import parse_id
+
+
+def _calling_attempt() -> FencingToken:
+    if (attempt := current_principal().attempt) is None:
+        raise InvalidRequest("this RPC requires a task's attempt token")
+    return attempt.token
 
 
 class LocalAttemptMixin:
@@ -31,12 +40,27 @@ class LocalAttemptMixin:
         self, request: pb.DeclareWaitingRequest, context: Context
     ) -> AsyncIterator[pb.DeclareWaitingResponse]:
         """Acknowledge the declaration, then hold the RPC open until the task cancels it."""
-        attempt = current_principal().attempt
-        if attempt is None:
-            raise InvalidRequest("this RPC requires a task's attempt token")
-        with self._executor.slots.declare_waiting(attempt.token):
+        with self._executor.slots.declare_waiting(_calling_attempt()):
             yield pb.DeclareWaitingResponse()
             await asyncio.Event().wait()
+
+    @rpc_handler
+    async def ReadStdout(self, request: pb.ReadStdoutRequest, context: Context) -> pb.ReadStdoutResponse:
+        """Return part of the calling program's stdout; see scheduler.proto."""
+        output = self._executor.drain_output(_calling_attempt())
+        size_bytes, data = await resumed_stdout.read(output, request.offset, request.size_bytes)
+        return pb.ReadStdoutResponse(size_bytes=size_bytes, data=data)
+
+    @rpc_handler
+    async def RestoreStdout(
+        self, request: pb.RestoreStdoutRequest, context: Context
+    ) -> pb.RestoreStdoutResponse:
+        """Write part of a checkpoint's stdout for the calling program; see scheduler.proto."""
+        token = _calling_attempt()
+        await resumed_stdout.wait_for_reader(self._executor.drain_output(token))
+        output = self._executor.drain_output(token)
+        resumed_stdout.restore(output, request.offset, request.data, is_last=request.is_last)
+        return pb.RestoreStdoutResponse()
 
     @rpc_handler
     async def Signal(self, request: pb.SignalRequest, context: Context) -> pb.SignalResponse:

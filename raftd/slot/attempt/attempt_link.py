@@ -40,7 +40,9 @@ from raftd.slot.protocol.frames import (
 )
 from raftd.slot.protocol.reports import describe_error, shorten
 from raftd.spec.attempt_stats import STORING
+from raftd.spec.checkpoints import ResumePoint
 from raftd.tasks.context import AttemptCancelled, AttemptFailed, BlobUnavailable, TaskContext
+from raftd.tasks.failure import NoDiskSpace
 
 _THROTTLE_S = 0.1
 _EARLY_STORE_BYTES = 256 * 1024  # larger files are stored one at a time, to bound memory and disk use
@@ -84,6 +86,7 @@ class AttemptLink:
         self._keeps_partial_files = False
         self._has_complete_outputs = False  # whether its code succeeded after its run timeout
         self._is_storing_partial = False
+        self._claimed_bytes = 0
         self._context: TaskContext | None = None
         self._workdir = workdir or WorkDir(run_dir)
         self._phase = ""
@@ -102,7 +105,7 @@ class AttemptLink:
         self._token = request.token
         self.checkpoint_dir = os.fsencode(f"{self.run_dir}/{request.token}.checkpoint")
         self._keeps_partial_files, self._has_complete_outputs = request.keeps_partial_files, False
-        self._is_storing_partial = False
+        self._is_storing_partial, self._claimed_bytes = False, 0
         self.in_setup = True
         self.stopped = False
         RecordingHandler.was_received = RecordingHandler.was_ignored = False
@@ -363,7 +366,20 @@ class AttemptLink:
 
     def report_claim(self, size_bytes: int) -> None:
         """Tell raftd how much disk space the attempt has claimed. Only the main thread stages inputs."""
+        self._claimed_bytes += size_bytes
         self._send_whole(SpaceClaimed(size_bytes))
+
+    def check_restore_space(self, point: ResumePoint) -> None:
+        """Raise ``NoDiskSpace`` unless the attempt's checkpoint fits on the disk, beside its staged inputs."""
+        # lazy: few tasks resume
+        from raftd.base.blob_files import HEADROOM_BYTES
+        from raftd.tasks import staging
+
+        if not staging.has_space(self.run_dir, point.restore_bytes):
+            available_bytes = max(staging.free_bytes(self.run_dir) - HEADROOM_BYTES, 0)
+            raise NoDiskSpace(
+                self._claimed_bytes + point.restore_bytes, self._claimed_bytes + available_bytes
+            )
 
     def _send_whole(self, frame: Frame) -> None:
         # An interrupt during the send could leave a torn frame on the socket.

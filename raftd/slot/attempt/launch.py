@@ -149,11 +149,32 @@ class Launch:
             )
 
     def allow_checkpoints(
-        self, scratch_dir: bytes, private_dir: Path | None, *, is_project_call: bool = False
+        self,
+        scratch_dir: bytes,
+        private_dir: Path | None,
+        output_dir: Path | None,
+        *,
+        is_project_call: bool = False,
+        stdout_path: bytes | None = None,
     ) -> None:
-        """Add the variable that describes the attempt's checkpoint. See ``CheckpointContext`` for the arguments."""
-        private = b"" if private_dir is None else bytes(private_dir)
-        context = CheckpointContext(scratch_dir, private, is_project_call, self.request.resume_from)
+        """Add the variable that describes the attempt's checkpoint.
+
+        See ``CheckpointContext`` for the arguments. ``stdout_path`` is None if stdout cannot be saved.
+        """
+        request = self.request
+        has_outputs = request.edition and (request.outputs or request.keeps_undeclared_files)
+        context = CheckpointContext(
+            scratch_dir,
+            b"" if private_dir is None else bytes(private_dir),
+            is_project_call,
+            request.resume_from,
+            bytes(output_dir) if has_outputs and output_dir is not None else b"",
+            request.outputs if has_outputs else (),
+            request.credentials.get("RAFTCTL_ADDRESS", "")
+            if request.edition and stdout_path is not None
+            else "",
+            stdout_path or b"",
+        )
         self.env[CHECKPOINT_VARIABLE.encode()] = json.encode(context)
 
     def fixed_variables(self) -> set[str]:

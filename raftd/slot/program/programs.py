@@ -15,6 +15,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import IO
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftd.slot.attempt.attempt_link import AttemptLink, OutputsNotStored
@@ -38,6 +39,7 @@ from raftd.slot.system.resource_limits import (
     status_reason,
 )
 from raftd.spec.attempt_stats import BUILDING, STAGING, STORING, AttemptStats, Usage
+from raftd.spec.checkpoints import BASELINE_FILE, RESTORED_MARKER
 from raftd.spec.file_names import PROJECT, STDIN, from_utf8
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.task_variables import SHELL_VARIABLE
@@ -86,21 +88,21 @@ class ProgramRunner:
         has_files = request.files and context.files  # most programs can skip the imports of `context.files`
         if not has_files and not request.outputs:  # staged file names use the node's encoding
             argv = list(map(launch.recode, argv))
+        self._add_raftctl(launch)
         if not request.files and not request.outputs:
             directory = launch.directory()
             with open_log_files(launch, directory) as logs:
                 if directory:
-                    self._allow_checkpoints(launch, None)
+                    self._allow_checkpoints(launch, logs, None, None)
                     return self.execute(argv, launch, directory, logs=logs)
                 workdir = self._link.make_workdir()
-                self._allow_checkpoints(launch, None if launch.has_directory else workdir)
+                self._allow_checkpoints(launch, logs, None if launch.has_directory else workdir, workdir)
                 report = self.execute(argv, launch, workdir, logs=logs)
             return self._finish_files(report, launch, workdir, set())
         workdir = self._link.make_workdir()
         is_private = context.files or request.outputs or not launch.has_directory  # on every node
         directory = None if is_private else launch.directory()
         has_inputs = context.files or STDIN in request.files
-        self._allow_checkpoints(launch, workdir if is_private else None)
         with ExitStack() as stack:
             with self._enter_phase(STAGING) if has_inputs else nullcontext():
                 if context.files:
@@ -111,8 +113,12 @@ class ProgramRunner:
                 inputs: set[str] = set()
                 if request.outputs or (request.keeps_undeclared_files and has_files):
                     context.files._record_baseline(request.outputs, workdir)
+                    self._share_baseline(context.files._baseline)
                 elif has_files:
                     inputs.update(visible_files(workdir))
+            self._allow_checkpoints(
+                launch, logs, workdir if is_private else None, None if directory else workdir
+            )
             report = self.execute(argv, launch, directory or workdir, variables, logs, payload_file)
             if variables and report.only_status:
                 report.import_hints = read_import_hints(variables["VIRTUAL_ENV"])
@@ -149,9 +155,26 @@ class ProgramRunner:
             report.stats = replace(report.stats, input_digests=context.files._input_digests)
         return report
 
-    def _allow_checkpoints(self, launch: Launch, private_dir: Path | None) -> None:
-        """Describe the attempt's checkpoint in its environment, and make sure that it finds a working ``raftctl``."""
-        launch.allow_checkpoints(self._link.checkpoint_dir, private_dir)
+    def _allow_checkpoints(
+        self, launch: Launch, logs: LogFiles, private_dir: Path | None, output_dir: Path | None
+    ) -> None:
+        """Describe the attempt's checkpoint in its environment. Raises ``NoDiskSpace`` if it could not be restored."""
+        scratch_dir = self._link.checkpoint_dir
+        launch.allow_checkpoints(scratch_dir, private_dir, output_dir, stdout_path=logs.stdout_path)
+        if (point := launch.request.resume_from) is not None:
+            self._link.check_restore_space(point)
+            if point.has_stdout and logs.stdout_path:
+                logs.hold_stdout(Path(os.fsdecode(scratch_dir), RESTORED_MARKER))
+
+    def _share_baseline(self, baseline: Mapping[str, object]) -> None:
+        """Let the program's saves tell its outputs from its inputs."""
+        if baseline:
+            (directory := Path(os.fsdecode(self._link.checkpoint_dir))).mkdir(0o700)
+            states = {os.fsencode(path): state for path, state in baseline.items()}
+            (directory / BASELINE_FILE).write_bytes(msgpack.encode(states))
+
+    def _add_raftctl(self, launch: Launch) -> None:
+        """Make sure that the program finds a working ``raftctl``, which it needs for checkpoints."""
         path = search_path(launch.env)
         if PROJECT in launch.request.files:
             launch.env[b"PATH"] = os.fsencode(write_launcher(self._link.run_dir) + os.pathsep + path)

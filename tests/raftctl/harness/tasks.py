@@ -35,7 +35,13 @@ class Attempts:
         (workdir := self._directory / request.token).mkdir()
         self._monkeypatch.chdir(workdir)
         context = CheckpointContext(
-            bytes(workdir) + b".checkpoint", bytes(workdir) if is_private else b"", False, request.resume_from
+            bytes(workdir) + b".checkpoint",
+            bytes(workdir) if is_private else b"",
+            False,
+            request.resume_from,
+            bytes(workdir) if is_private and request.edition else b"",
+            request.outputs,
+            request.credentials["RAFTCTL_ADDRESS"] if request.edition else "",
         )
         Path(token_file := f"{workdir}.token").write_text(request.credentials["RAFTCTL_TOKEN"])
         self._variables = request.environment({}, token_file) | {

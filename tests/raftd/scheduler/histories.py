@@ -510,6 +510,8 @@ class HistoryGenerator:
         task_id, _, token = self._attempt(state)
         ref = rng.choice((*_CHECKPOINTS * 3, BlobRef("ab" * 32, 7), _INVALID_BLOB))
         save = SetCheckpoint(task_id, token, rng.choice((0, 1, 2, 3, _U64)), ref.digest, rng.random() < 0.5)
+        if state.format >= 12 and save.number % 2:
+            save = replace(save, parts=(_CHECKPOINTS[task_id % 3].digest,), has_stdout=save.is_object)
         return (RecordBlob(ref, ("n1", "n2")), save) if rng.random() < 0.8 else (save,)
 
     def _purge(self, state: State) -> Command:

@@ -762,8 +762,9 @@ def _check_checkpoints(state: State, tasks: Tasks) -> None:
         else:
             is_valid = (
                 task.state is not TaskState.SUCCEEDED
-                and 0 < task.first_checkpoint_attempt <= checkpoint.attempt <= task.attempts[-1].number
-                and blob_key(checkpoint.blob.digest) in state.indexes.blob_refcounts
+                and task.first_checkpoint_attempt <= checkpoint.attempt <= task.attempts[-1].number
+                and checkpoint.has_stdout == (task.first_checkpoint_attempt == 0)
+                and all(blob_key(ref.digest) in state.indexes.blob_refcounts for ref in checkpoint.refs)
             )
         _require(is_valid, "CheckpointsRetained", "t{} is {}", task.id, task)
 

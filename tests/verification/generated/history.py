@@ -99,7 +99,7 @@ SERVICES = {"Scheduler": task_calls.SchedulerService, "Admin": AdminService, "Bl
 EXCLUDED_RPCS = {
     "Scheduler": (
         "Logs", "AckOutput", "Signal", "Stack", "StopInterpreters", "ReplicateOutput", "HandOffOutput",
-        "DeclareWaiting",
+        "DeclareWaiting", "ReadStdout", "RestoreStdout",
     ),
     "Admin": (
         "AddMember", "PromoteMember", "RemoveMember", "TransferLeadership", "TakeSnapshot", "Backup", "RotateKey",

@@ -36,7 +36,7 @@ MUTANTS = (
         (
             Edit(
                 "raftd/scheduler/state/indexes.py",
-                "keys.append(blob_key(task.checkpoint.blob.digest))",
+                "keys += [blob_key(ref.digest) for ref in task.checkpoint.refs]",
                 "pass",
             ),
         ),

@@ -13,6 +13,8 @@ from itertools import count
 from random import Random
 from typing import TYPE_CHECKING, cast
 
+from msgspec.structs import replace
+
 from raftd.base.digests import digest_of
 from raftd.errors import RaftdError
 from raftd.scheduler.state.commands import SetCheckpoint
@@ -49,20 +51,27 @@ class CheckpointInvariants:
 
     - CheckpointCurrent: it is no older than any acknowledged save of an earlier attempt, even one that is acknowledged
       later. A retry with ``fresh`` voids all earlier saves.
-    - CheckpointReadable: one of its locations has an intact replica, unless a fault destroyed one.
+    - CheckpointReadable: each of its blobs has an intact replica at one of its locations, unless a fault destroyed one.
     """
 
     def __init__(self, world: SimulatedWorld) -> None:
         self._world = world
         self._saves: dict[tuple[int, str], Save] = {}
         """(Task, digest) -> the save that wrote this blob."""
+        self._parts: dict[str, tuple[str, ...]] = {}
+        """Digest -> the parts that its save listed."""
         self._acknowledged: defaultdict[int, list[Save]] = defaultdict(list)
         self._restored: defaultdict[int, dict[int, Save]] = defaultdict(dict)
         """Task -> attempt -> its checkpoint."""
 
-    def record_save(self, task_id: int, save: Save, digest: str) -> None:
+    def record_save(self, task_id: int, save: Save, digest: str, parts: tuple[str, ...]) -> None:
         """Record that a save has begun."""
         self._saves[task_id, digest] = save
+        self._parts[digest] = parts
+
+    def list_parts(self, request: RunRequest) -> tuple[str, ...]:
+        """Return the parts of the checkpoint that an attempt starts with."""
+        return () if request.resume_from is None else self._parts[request.resume_from.blob.digest]
 
     def on_acknowledged(self, task_id: int, save: Save) -> None:
         """Check the attempts that started before this reply arrived."""
@@ -77,7 +86,7 @@ class CheckpointInvariants:
             digest = request.resume_from.blob.digest
             restored = self._saves[task_id, digest]
             world.trace.count("attempt resumed")
-            if not world.blob_invariants.is_retained(digest):
+            if not all(map(world.blob_invariants.is_retained, (digest, *self._parts[digest]))):
                 world.checker.fail("CheckpointReadable", f"t{task_id} cannot read {restored}")
         self._restored[task_id][request.attempt] = restored
         self._check_current(task_id, request.attempt)
@@ -131,6 +140,8 @@ class _SavingAttempt:
         self._leaves_process = self._rng.random() < 0.3
         self._is_stale = False
         self._active_count = 0
+        self._parts = self._world.checkpoints.invariants.list_parts(request)
+        """Those of the last save or restore. An overlapping save may have dropped them since."""
 
     @property
     def _is_alive(self) -> bool:
@@ -154,22 +165,33 @@ class _SavingAttempt:
         data = file_content(f"{size} checkpoint {request.token} {number}".encode())
         token = FencingToken(*map(int, request.token.split(".")))
         command = SetCheckpoint(request.task_id, token, number, digest_of(data), is_object=True)
-        world.checkpoints.invariants.record_save(request.task_id, save, command.digest)
+        blobs = [data]
+        if request.edition:  # every other save replaces the older of two parts
+            blobs += [file_content(f"small part {request.token} {number}".encode())] * (number % 2)
+            parts = (*self._parts, *map(digest_of, blobs[1:]))[-2:]
+            command = replace(command, parts=parts, has_stdout=True)
+        world.checkpoints.invariants.record_save(request.task_id, save, command.digest, command.parts)
         await sleep(self._rng.choice((0.0, 0.0, 0.3)) * self._rng.random())  # packing
-        reply = await self._upload(data, command)
+        reply = await self._upload(blobs, command)
         self._active_count -= 1
         if isinstance(reply, Affected):
             world.trace.count("checkpoint saved" if reply.count else "checkpoint resent")
             world.checkpoints.invariants.on_acknowledged(request.task_id, save)
+            self._parts = command.parts
+            if len(command.parts) >= len(blobs):
+                world.trace.count("checkpoint part reused")
+        elif isinstance(reply, Rejection) and reply.code == "blob_not_found":
+            self._parts = ()
         elif isinstance(reply, Rejection):
             self._is_stale |= reply.code == "stale_token"
             world.trace.count("stale save rejected" if reply.code == "stale_token" else "save overtaken")
 
-    async def _upload(self, data: bytes, command: SetCheckpoint) -> Reply | None:
-        """Store the blob and send the command until there is a final reply. Return None if the process dies first."""
+    async def _upload(self, blobs: list[bytes], command: SetCheckpoint) -> Reply | None:
+        """Store the blobs and send the command until there is a final reply. Return None if the process dies first."""
 
         async def put(host: Host) -> None:
-            await cast("SimulatedNode", host).blobs.put_for_client(data)
+            for data in blobs:
+                await cast("SimulatedNode", host).blobs.put_for_client(data)
 
         async def propose(host: Host) -> Reply:
             return await cast("SimulatedNode", host).blobs.propose(command)
@@ -184,7 +206,11 @@ class _SavingAttempt:
             except RaftdError:
                 await sleep(0.05 + self._rng.random())
                 continue
-            if not isinstance(reply, Rejection) or reply.code != "blob_not_found":
+            if (
+                not isinstance(reply, Rejection)
+                or reply.code != "blob_not_found"
+                or len(command.parts) >= len(blobs)
+            ):
                 return reply
             is_stored = False  # collected or lost during an outage
         return None

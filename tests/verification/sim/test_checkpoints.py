@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raftd.scheduler.state.model import TaskSpec, TaskState
+from raftd.spec.editions import Edition
 from tests.raftd.raft.safety import Violation
 from tests.verification.sim.loop import sleep
 from tests.verification.sim.scenario import Scenario
@@ -16,12 +17,15 @@ class NodeLossAfterResends(Scenario):
     async def play(self) -> None:
         self.plan = replace(self.plan, checkpoints=1.0)
         counters = self.trace.counters
-        task_id = await self.submit(TaskSpec("sleep", ("600000",)))
+        task_id = await self.submit(TaskSpec("sleep", ("600000",), edition=Edition.V2))
         await self.wait_for_state(task_id, TaskState.RUNNING, timeout_s=10)
 
         self.network.conditions.drop_responses = 300
         await self._wait_until(lambda: counters["checkpoint resent"] > 0, 120, "RecoversInTime", "a resend")
         self.network.conditions.drop_responses = 0
+        await self._wait_until(
+            lambda: counters["checkpoint part reused"] > 0, 60, "RecoversInTime", "a reuse"
+        )
 
         self.by_name(self.task(task_id).attempts[-1].node).kill(power=True)
         await sleep(1)  # saves in flight
@@ -33,13 +37,13 @@ class NodeLossAfterResends(Scenario):
 
 
 class UnnoticedCorruption(NodeLossAfterResends):
-    """Corrupts all replicas without excusing them."""
+    """Corrupts all replicas of a part without excusing them."""
 
     def on_node_lost(self, task_id: int) -> None:
         checkpoint = self.task(task_id).checkpoint
         assert checkpoint is not None
         for machine in self.machines:
-            machine.blob_disk.corrupt(checkpoint.blob.digest)
+            machine.blob_disk.corrupt(checkpoint.parts[0].digest)
 
 
 def test_task_resumes_after_resent_saves() -> None:

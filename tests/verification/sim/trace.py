@@ -22,6 +22,7 @@ EXPECTED_EVENTS = (
     "cancelled with its dependency",
     "checkpoint dropped by a retry",
     "checkpoint kept by a retry",
+    "checkpoint part reused",
     "checkpoint resent",
     "checkpoint saved",
     "cluster-wide power loss",

@@ -143,7 +143,7 @@ class OnlineChecker:
             tasks[f"t{task.id}"] = task
             if task.checkpoint is not None:
                 self.count("checkpoints checked in backups")
-                if task.checkpoint.blob.digest not in backup.blobs:
+                if any(ref.digest not in backup.blobs for ref in task.checkpoint.refs):
                     self._on_violation(f"checkpoint missing from backup: t{task.id}")
         for task_id in task_ids:
             self.count("tasks checked in backups")

@@ -29,7 +29,7 @@ def save_and_restore(root: Path, *paths: str | Path, replaced: Iterable[str] = (
     archive, target = io.BytesIO(), root.with_name("second attempt")
     archives.pack(paths, root, archive)
     target.mkdir(exist_ok=True)
-    archives.unpack(archive, target, replaced)
+    archives.unpack(archive, target, archives.ReplacedInputs(replaced).may_overwrite)
     return target
 
 

@@ -55,6 +55,8 @@ IDEMPOTENT = {
     "ReplicateOutput",
     "Verify",
     "DeclareWaiting",
+    "ReadStdout",
+    "RestoreStdout",
     "Attach",
     "AckOutput",
     "DropReplicas",

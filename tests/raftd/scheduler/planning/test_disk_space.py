@@ -1,12 +1,14 @@
 """Once a node has refused a task for lack of disk space, it receives only tasks whose inputs fit."""
 
 import pytest
+from msgspec.structs import replace
 
 from raftd.scheduler.planning.disk_space import FIRST_PAUSE_MS
 from raftd.scheduler.reads.explain import Explanation, explain
 from raftd.scheduler.state.attach import AttemptFinished, DiskSpace
 from raftd.scheduler.state.commands import Occupy, RecordBlob, Submit
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
+from raftd.spec.editions import Edition
 from raftd.spec.explanation_codes import ExplanationCode
 from raftd.spec.file_names import MAP_INPUT, PINNED_PREFIX
 from raftd.spec.reasons import Reason, ReasonCode
@@ -96,6 +98,22 @@ def test_requeues_do_not_grow_with_the_queue(count: int) -> None:
     world.step(60)
 
     assert world.refusal_count == SLOTS
+
+
+def test_resumed_task_waits_until_its_checkpoint_fits() -> None:
+    world = DiskWorld(150, format=12)
+    spec = TaskSpec("shell", ("true",), edition=Edition.V2, retries=1)
+    world.occupy(task_id := world.accept(submission("long", spec)).first_task_id)
+    save = world.save_command(task_id, world.record_blob(1, "n1"))
+    world.propose(replace(save, parts=(world.record_blob(100, "n1"),)))
+    world.vacate(task_id, AttemptOutcome.FAILED)
+    world.staged_mib[task_id] = 201
+
+    world.step(60)
+    assert (world.refusal_count, world.explain(task_id).code) == (1, ExplanationCode.NO_DISK_SPACE)
+    world.reported_mib = world.actual_mib = 201
+    world.step(2)
+    assert world.running() == [task_id]
 
 
 @pytest.mark.ci

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.errors import IncompatibleVersion
 from raftd.scheduler.reads.queries import build_assignment
+from raftd.scheduler.rules.restore import redact_environments
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.state.commands import (
     ContinueRetries,
@@ -17,13 +18,13 @@ from raftd.scheduler.state.commands import (
     RecordBlob,
     SetCheckpoint,
 )
-from raftd.scheduler.state.model import AttemptOutcome, Checkpoint, TaskState
+from raftd.scheduler.state.model import AttemptOutcome, Checkpoint, TaskSpec, TaskState
 from raftd.scheduler.state.released_formats import check_compatible
 from raftd.scheduler.state.replies import Affected, Assigned
 from raftd.spec.records import BlobRef
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.rules.pipeline import SAMPLES, Pipeline
-from tests.raftd.scheduler.world import job_retry, task_retry
+from tests.raftd.scheduler.world import job_retry, submission, task_retry
 
 FIRST, SECOND, THIRD = "1" * 64, "2" * 64, "3" * 64
 OLD, NEW = "a" * 64, "b" * 64
@@ -97,6 +98,33 @@ def test_next_attempt_receives_last_save() -> None:
     assert world.checkpoint(task_id) == Checkpoint(BlobRef(SECOND, 1), True, 1, 2, world.now_ms)
     world.vacate(task_id, AttemptOutcome.FAILED)
     assert world.resume(task_id) == SECOND
+
+
+def test_save_keeps_the_parts_that_it_lists_and_deletes_the_others() -> None:
+    world = World()
+    task_id = world.start()
+    world.propose(replace(world.upload(task_id, FIRST), parts=(OLD, NEW), has_stdout=True))
+    world.restart()
+    world.propose(replace(world.upload(task_id, SECOND, 2), parts=(NEW,), has_stdout=True))
+    assert [digest for digest in (FIRST, SECOND, OLD, NEW) if world.state.blob(digest)] == [SECOND, NEW]
+    assert not world.task(task_id).first_checkpoint_attempt
+    assert world.expect_rejection(replace(world.upload(task_id, THIRD, 3), parts=(OLD,))) == "blob_not_found"
+    world.vacate(task_id)
+    assert world.state.blob(NEW) is None
+
+
+def test_backup_keeps_the_environment_of_a_failed_task_only_if_it_can_resume() -> None:
+    world = World()
+    saved, unsaved = (
+        world.accept(submission(value, TaskSpec("noop", env=(("KEY", value),)))).first_task_id
+        for value in "ab"
+    )
+    world.save_and_fail(saved)
+    world.run(unsaved, AttemptOutcome.FAILED)
+    world.machine = StateMachine(decode_snapshot(encode_snapshot(redact_environments(world.state.freeze()))))
+    world.apply(task_retry("first", unsaved), task_retry("second", saved))
+    assert world.task(unsaved).state is TaskState.FAILED
+    assert world.resume(saved) is not None
 
 
 def test_stale_token_is_rejected() -> None:

@@ -1,0 +1,207 @@
+"""Saves and restores what a checkpoint holds besides an object: named files, and the task's outputs and stdout."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, nullcontext, suppress
+from functools import cached_property, partial
+from pathlib import Path
+from typing import BinaryIO
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from raftctl.base.hints import prog
+from raftctl.client.checkpoints import archives, open_files, saving, transfer
+from raftctl.client.checkpoints.manifest import Entry, Kind, Manifest, Part, read_manifest, read_range
+from raftctl.client.checkpoints.restoring import FILE_KINDS, Restorer
+from raftd import errors
+from raftd.base.paths import is_file
+from raftd.base.replacing import replacing
+from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.checkpoints import BASELINE_FILE, CheckpointContext, ResumePoint
+from raftd.tasks import files
+from raftd.tasks.undeclared_files import FileState
+
+
+class Contents:
+    """One save or restore.
+
+    Args:
+        open_spool: returns an empty temporary file.
+    """
+
+    def __init__(
+        self, context: CheckpointContext, session: transfer.Session, open_spool: Callable[[], BinaryIO]
+    ) -> None:
+        self._context, self._session, self._open_spool = context, session, open_spool
+        self._root = Path(os.fsdecode(context.private_dir or context.output_dir))
+        self._parts_path = Path(os.fsdecode(context.scratch_dir), "parts")
+
+    @cached_property
+    def _baseline(self) -> dict[str, FileState]:
+        """The input files that would become outputs if they changed, by absolute path."""
+        if not is_file(path := self._parts_path.with_name(BASELINE_FILE)):
+            return {}
+        states = msgpack.decode(path.read_bytes(), type=dict[bytes, FileState])
+        return {os.fsdecode(name): state for name, state in states.items()}
+
+    # --- saving -----------------------------------------------------------------------------------------------------
+
+    def save(
+        self,
+        main: BinaryIO,
+        paths: Sequence[str | os.PathLike[str]] | None,
+        request: pb.SetCheckpointRequest,
+        tag: bytes,
+    ) -> None:
+        """Complete a main blob and commit it. `paths` is None if the blob starts with a pickle."""
+        open_files.flush_open_files()
+        save = partial(self._save, main, main.tell(), paths, request, tag)
+        try:
+            save(
+                msgpack.decode(self._parts_path.read_bytes(), type=list[Part])
+                if is_file(self._parts_path)
+                else []
+            )
+        except errors.BlobNotFound:  # a part is lost, or an overlapping save has dropped it
+            save([])
+
+    def _save(
+        self,
+        main: BinaryIO,
+        object_bytes: int,
+        paths: Sequence[str | os.PathLike[str]] | None,
+        request: pb.SetCheckpointRequest,
+        tag: bytes,
+        previous: Sequence[Part],
+    ) -> None:
+        main.truncate(main.seek(object_bytes))
+        # The named files come first, so that no output is older than the state that they describe.
+        named = None if paths is None else archives.NamedFiles(paths, self._root)
+        entries = saving.list_entries(root := self._root.resolve(), named, self._list_outputs())
+        if paths is None:
+            entries.append(Entry(Kind.OBJECT, size_bytes=object_bytes))
+        if (stdout_bytes := self.measure_stdout()) is not None:
+            entries += saving.list_stdout(stdout_bytes)
+        with ExitStack() as spools:
+            packer = saving.Packer(
+                root, entries, main, previous, lambda: spools.enter_context(self._open_spool())
+            )
+            with nullcontext() if named is None else named.reading():
+                packer.copy(self._read_stdout, is_named=True)
+            packer.copy(self._read_stdout, is_named=False)
+            manifest, new_parts = packer.finish(tag)
+            request.parts[:] = [part.blob.digest for part in manifest.parts]
+            request.has_stdout = stdout_bytes is not None
+            self._session.upload(main, new_parts, request)
+        self._record_parts(manifest.parts)
+
+    def _list_outputs(self) -> list[str]:
+        for _ in range(saving.MAX_READS - 1):
+            with suppress(FileNotFoundError):  # a program that keeps running may rename its files
+                return list(self._iter_outputs())
+        return list(self._iter_outputs())
+
+    def _iter_outputs(self) -> Iterator[str]:
+        if self._context.output_dir:
+            for name, path in files.list_outputs(self._context.outputs, self._root, self._baseline).items():
+                yield from files.archive_entries(path, name) if name.endswith("/") else [name]
+
+    def measure_stdout(self) -> int | None:
+        """Return the size of the task's stdout so far, or None if the checkpoint cannot include it."""
+        context = self._context
+        if not context.node_address or (context.resume_from and not context.resume_from.has_stdout):
+            return None
+        if context.stdout_path:
+            return os.stat(context.stdout_path).st_size
+        try:
+            return self._session.read_stdout().size_bytes
+        except errors.OutputLost as error:
+            transfer.notify(f"warning: a resumed attempt will have only its own stdout: {error.message}")
+            return None
+
+    def _read_stdout(self, offset: int, size_bytes: int) -> bytes:
+        if not self._context.stdout_path:
+            return self._session.read_stdout(offset, size_bytes).data if size_bytes else b""
+        with open(self._context.stdout_path, "rb") as file:
+            if len(data := b"".join(read_range(file, offset, size_bytes))) < size_bytes:
+                raise errors.Rejected("the --stdout file was truncated while it was being saved")
+        return data
+
+    def _record_parts(self, parts: list[Part]) -> None:
+        """Record what the next save may reuse."""
+        if parts and (mapped := open_files.find_mapped_files(self._root.resolve())):
+            parts = [
+                Part(part.blob, [item for item in part.entries if item.path not in mapped]) for part in parts
+            ]
+        with replacing(self._parts_path, durable=False) as file:  # the attempt does not outlive a reboot
+            file.write(msgpack.encode(parts))
+
+    # --- restoring --------------------------------------------------------------------------------------------------
+
+    def restore(self, main: BinaryIO, point: ResumePoint) -> None:
+        """Rewind the task's files and stdout to the checkpoint that has this main blob."""
+        replaced = archives.ReplacedInputs(point.replaced_inputs)
+        wait_for_space = partial(transfer.wait_for_space, self._parts_path.parent)
+        if (manifest := read_manifest(main)) is not None:
+            self._rewind(main, manifest, replaced, wait_for_space)
+        elif not point.is_object:
+            archives.unpack(main, self._root, replaced.may_overwrite, wait_for_space)
+        for name in replaced.skipped:
+            transfer.notify(f"not restoring {name}: a retry has replaced that input")
+
+    def _rewind(
+        self,
+        main: BinaryIO,
+        manifest: Manifest,
+        replaced: archives.ReplacedInputs,
+        wait_for_space: Callable[[int], None],
+    ) -> None:
+        entries = manifest.all_entries
+        if not self._root.is_absolute() and any(entry.kind in FILE_KINDS for entry in entries):
+            raise errors.Rejected(
+                "the checkpoint has output files, but on this node the task runs in a shared directory",
+                f"{prog()} run --cwd private PROGRAM; to start over: {prog()} retry --fresh ID",
+            )
+        open_files.flush_open_files()
+        restorer = Restorer(self._root, entries, partial(self._may_overwrite, replaced), wait_for_space)
+        pieces = sorted((int(entry.path), entry.size_bytes) for entry in entries if entry.kind is Kind.STDOUT)
+        is_redirected = pieces and self._context.stdout_path
+        with open(self._context.stdout_path, "wb") if is_redirected else self._open_spool() as stdout:
+            for blob, blob_entries in self._fetch_blobs(main, manifest):
+                restorer.write(blob, blob_entries)
+                for entry in blob_entries:
+                    if entry.kind is Kind.STDOUT:
+                        stdout.seek(int(entry.path))
+                        stdout.writelines(read_range(blob, entry.offset, entry.size_bytes))
+            restorer.finish(replaced.may_delete)
+            for offset, size_bytes in () if is_redirected else pieces:
+                data = b"".join(read_range(stdout, offset, size_bytes))
+                self._session.restore_stdout(offset, data, is_last=offset == pieces[-1][0])
+        open_files.seek_to_ends({inode for inode, *_ in restorer.states.values()})
+
+        def refresh(entry: Entry) -> Entry:
+            return (
+                replace(entry, version=restorer.states.get(entry.name, ()))
+                if entry.kind is Kind.FILE
+                else entry
+            )
+
+        self._record_parts([Part(part.blob, list(map(refresh, part.entries))) for part in manifest.parts])
+
+    def _fetch_blobs(self, main: BinaryIO, manifest: Manifest) -> Iterator[tuple[BinaryIO, list[Entry]]]:
+        """Yield each blob with its entries. Only one part is on disk at a time."""
+        yield main, manifest.entries
+        for part in manifest.parts:
+            with self._open_spool() as spool:
+                self._session.download(part.blob, spool)
+                yield spool, part.entries
+
+    def _may_overwrite(self, replaced: archives.ReplacedInputs, entry: Entry) -> bool:
+        path = self._root / entry.name
+        if entry.is_named or str(path) in self._baseline or not self._context.output_dir:
+            return replaced.may_overwrite(entry.name)
+        # This attempt has created it. A program that it has built may come from a fixed source.
+        return not (is_file(path) and files.is_program(path))
