@@ -88,6 +88,7 @@ _SUBMISSION = ProtoMapper(
         "edition",
         "file_stats",
         "output_dirs",
+        "keep_result",
         *(f"{name}_ms" for name in _DURATIONS),
     ],
 )

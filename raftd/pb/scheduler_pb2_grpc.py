@@ -59,6 +59,11 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.PurgeRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.PurgeResponse.FromString,
                 _registered_method=True)
+        self.Collect = channel.unary_unary(
+                '/raftd.v2.Scheduler/Collect',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.CollectRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.CollectResponse.FromString,
+                _registered_method=True)
         self.Cancel = channel.unary_unary(
                 '/raftd.v2.Scheduler/Cancel',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.CancelRequest.SerializeToString,
@@ -231,6 +236,13 @@ class SchedulerServicer(object):
 
     def Purge(self, request, context):
         """Deletes finished tasks before their retention period expires.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Collect(self, request, context):
+        """Starts the retention period of the caller's tasks whose files or results it has received. Skips other tasks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -451,6 +463,11 @@ def add_SchedulerServicer_to_server(servicer, server):
                     servicer.Purge,
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.PurgeRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.PurgeResponse.SerializeToString,
+            ),
+            'Collect': grpc.unary_unary_rpc_method_handler(
+                    servicer.Collect,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.CollectRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.CollectResponse.SerializeToString,
             ),
             'Cancel': grpc.unary_unary_rpc_method_handler(
                     servicer.Cancel,
@@ -723,6 +740,33 @@ class Scheduler(object):
             '/raftd.v2.Scheduler/Purge',
             raftd_dot_pb_dot_scheduler__pb2.PurgeRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.PurgeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Collect(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v2.Scheduler/Collect',
+            raftd_dot_pb_dot_scheduler__pb2.CollectRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.CollectResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -39,6 +39,8 @@ class SchedulerStub:
     """Requeues failed and cancelled tasks and the dependents that they cancelled, or triggers a schedule."""
     Purge: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.PurgeRequest, _scheduler_pb2.PurgeResponse]
     """Deletes finished tasks before their retention period expires."""
+    Collect: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.CollectRequest, _scheduler_pb2.CollectResponse]
+    """Starts the retention period of the caller's tasks whose files or results it has received. Skips other tasks."""
     Cancel: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.CancelRequest, _scheduler_pb2.CancelResponse]
     SetPriority: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.SetPriorityRequest, _scheduler_pb2.SetPriorityResponse]
     """Changes the priority of unfinished tasks and jobs."""
@@ -140,6 +142,14 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_scheduler_pb2.PurgeRequest, _abc.Awaitable[_scheduler_pb2.PurgeResponse]],
     ) -> _abc.Awaitable[_scheduler_pb2.PurgeResponse]:
         """Deletes finished tasks before their retention period expires."""
+
+    @_abc_1.abstractmethod
+    def Collect(
+        self,
+        request: _scheduler_pb2.CollectRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.CollectRequest, _abc.Awaitable[_scheduler_pb2.CollectResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.CollectResponse]:
+        """Starts the retention period of the caller's tasks whose files or results it has received. Skips other tasks."""
 
     @_abc_1.abstractmethod
     def Cancel(

@@ -25,3 +25,4 @@ class ExplanationCode(StrEnum):
     SCHEDULED = "scheduled"
     FINISHED = "finished"
     NO_DISK_SPACE = "no_disk_space"
+    HELD = "held"

@@ -58,3 +58,6 @@ MAX_SHARED_FILE_USES = 100_000
 
 SMALL_INPUT_BYTES = 1024 * 1024
 """Inputs up to this total size need no claim on a node's disk space (``raftd.tasks.staging``)."""
+
+MAX_COLLECTED = 1_000
+"""Maximum number of tasks that one request collects."""

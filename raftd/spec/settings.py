@@ -33,9 +33,11 @@ class Settings(SparseRecord):
     request_retention_ms: Annotated[
         int, Meta(description="How long request ids deduplicate submissions.")
     ] = 3_600_000
-    max_finished_tasks: Annotated[int, Meta(description="Finished tasks retained per owner.")] = 100_000
+    max_finished_tasks: Annotated[
+        int, Meta(description="Finished tasks retained per owner, besides uncollected ones.")
+    ] = 100_000
     task_retention_ms: Annotated[
-        int, Meta(description="How long a finished task is retained after its job has finished.")
+        int, Meta(description="How long a finished task is retained after its job is finished and collected.")
     ] = 7 * 24 * 3_600_000
     crash_limit: Annotated[int, Meta(description="A task fails after this many process or node crashes.")] = 5
     lease_ms: Annotated[
@@ -62,11 +64,20 @@ class Settings(SparseRecord):
         int, Meta(description="Maximum total size of unfinished tasks, including their payloads.")
     ] = 8 * 1024**3
     max_queue_memory_bytes: Annotated[
-        int, Meta(description="Memory limit for unfinished tasks' records, and separately for finished ones.")
+        int,
+        Meta(
+            description="Memory limit each for unfinished, finished and one owner's uncollected tasks' records."
+        ),
     ] = 256 * 1024**2
     cordon_new_nodes: Annotated[
         int, Meta(description="1 cordons nodes when they first register. Restoring a backup sets it.")
     ] = 0
+    max_uncollected_tasks: Annotated[
+        int, Meta(description="Uncollected tasks per owner at which work that would add more is rejected.")
+    ] = 100_000
+    max_uncollected_bytes: Annotated[
+        int, Meta(description="The same limit for the size of an owner's uncollected files and results.")
+    ] = 1024**4
 
 
 def describe_settings() -> dict[str, str]:

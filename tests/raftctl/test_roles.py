@@ -40,7 +40,7 @@ VIEWER = rpc_names(
 )
 SUBMITTER = VIEWER | rpc_names(
     Scheduler="Submit SubmitGraph Run Retry Cancel Purge SetPriority SetPaused Signal Stack "
-    "AckOutput KeepAlive "
+    "AckOutput Collect KeepAlive "
     "StopInterpreters",
     Blobs="Put Record Name",
 )

@@ -101,6 +101,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         Step.LOG | Step.STORAGE | Step.PACKED | Step.CLIENT: ["schedule_id", "scheduled_wall_ms", "paused"],
         Step.LOG | Step.STORAGE | Step.PACKED: [
             "submitter_id", "shell", "payload_ref", "received", "edition", "output_dirs", "received_details",
+            "keep_result",
             "file_stats",  # clients get those of the task's own files
         ],
     },
@@ -108,7 +109,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         Step.STORAGE | Step.PACKED | Step.CLIENT: [
             "id", "state", "job_id", "array_index", "request_id", "submitted_at_ms", "finished_at_ms",
             "attempts", "failures", "crashes", "result", "reason", "output_files", "values", "spec",
-            "schedule", "checkpoint", "partial_files",
+            "schedule", "checkpoint", "partial_files", "collected_at_ms",
         ],
         Step.STORAGE | Step.PACKED | Step.API | Step.SDK: [
             "changed_index", "first_checkpoint_attempt", "stored_stdout",
@@ -150,7 +151,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         ],
         Step.STORAGE: [
             "min_queue_deadline_ms", "evicted_count", "unmaterialized", "retained_files", "size_bytes",
-            "unmaterialized_cancelled", "retried", "priority",
+            "unmaterialized_cancelled", "retried", "priority", "collected_at_ms",
         ],
     },
     model.LargeArray: {
@@ -178,7 +179,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
             "max_args_bytes", "max_queue", "array_window", "request_retention_ms", "max_finished_tasks",
             "task_retention_ms", "crash_limit", "lease_ms", "ageing_ms", "placement", "max_dependencies",
             "max_graph_tasks", "prefetch_depth", "blob_retention_ms", "client_timeout_ms", "max_queue_bytes",
-            "max_queue_memory_bytes", "cordon_new_nodes",
+            "max_queue_memory_bytes", "cordon_new_nodes", "max_uncollected_tasks", "max_uncollected_bytes",
         ],
     },
     model.RequestRecord: {

@@ -1,8 +1,9 @@
-"""Retention of finished tasks and request ids, and the Purge command.
+"""Retention of finished tasks and request ids, and the Purge and Evict commands.
 
-Finished tasks are evicted, oldest first, under three limits:
+Uncollected work is exempt (``rules.collection``). Other finished tasks are evicted, oldest first, under three limits:
 
-- Age: ``Settings.task_retention_ms`` after the task, or its whole job, has finished (``state.expiry``).
+- Age: ``Settings.task_retention_ms`` after the task, or its whole job, is finished and collected
+  (``state.expiry``).
 - Count: ``Settings.max_finished_tasks`` per owner, so that one user's tasks do not displace another's.
 - Size: ``Settings.max_queue_memory_bytes`` in total, evicting from the owner who uses the most.
 
@@ -20,11 +21,11 @@ from itertools import islice, takewhile
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.upstream_files import MAX_SOURCE_FILES, MAX_TASKS, iter_outputs
-from raftd.scheduler.state.commands import Purge
-from raftd.scheduler.state.indexes import key_order, key_task_id
+from raftd.scheduler.state.commands import Evict, Purge
+from raftd.scheduler.state.indexes import key_order, key_task_id, result_blobs
 from raftd.scheduler.state.model import Job, RequestRecord, Task, TaskState
 from raftd.scheduler.state.replicated import ApplyContext, State
-from raftd.scheduler.state.replies import Purged, Rejection, Reply, job_not_found, task_not_found
+from raftd.scheduler.state.replies import Affected, Purged, Rejection, Reply, job_not_found, task_not_found
 
 _BASE_BUDGET = 16
 
@@ -97,6 +98,29 @@ def evict_task(state: State, task: Task) -> None:
             return
         state.delete_job(job)
     state.requests.evict_retained(task.request_id)
+
+
+def evict(ctx: ApplyContext, command: Evict) -> Reply:
+    """Delete collected tasks, and reply with their number."""
+    count = 0
+    for task_id in command.task_ids[:MAX_PURGED]:
+        if (task := ctx.state.tasks.get(task_id)) is not None and task.collected_at_ms:
+            _delete_with_blobs(ctx.state, task)
+            count += 1
+    return Affected(count, None)
+
+
+def _delete_with_blobs(state: State, task: Task) -> None:
+    """Evict a task, and free the space of what it produced without waiting for ``Settings.blob_retention_ms``.
+
+    A blob that was stored again since the task finished may be an input that a client is about to submit.
+    """
+    records = {key: state.blobs.get(key) for key in result_blobs(task)} if task.spec.edition else {}
+    evict_task(state, task)
+    for key, record in records.items():
+        is_unreferenced = key in state.blobs and key not in state.indexes.blob_refcounts
+        if is_unreferenced and record is not None and record.used_at_ms <= task.finished_at_ms:
+            state.delete_blob(key)
 
 
 def _are_files_needed(state: State, job: Job) -> bool:
@@ -173,7 +197,7 @@ def _purge_by_id(state: State, command: Purge) -> Purged:
             state_name = task.state.public_state.name.lower()
             rejections.append((f"t{task_id}", _unfinished_error(f"task t{task_id} is {state_name}")))
         else:
-            evict_task(state, task)
+            _delete_with_blobs(state, task)
             count += 1
     for job_id in command.job_ids:
         job = state.jobs.get(job_id)
@@ -190,7 +214,7 @@ def _purge_by_id(state: State, command: Purge) -> Purged:
 def _purge_job(state: State, job_id: int, limit: int) -> int:
     tasks = _first_tasks(state, state.jobs[job_id], limit)
     for task in tasks:
-        evict_task(state, task)
+        _delete_with_blobs(state, task)
     return len(tasks)
 
 
@@ -202,7 +226,7 @@ def _first_tasks(state: State, job: Job, limit: int) -> list[Task]:
 def _purge_by_age(state: State, finished_before_ms: int, states: tuple[TaskState, ...]) -> int:
     task_ids = _oldest_ids(state, finished_before_ms, states)
     for task_id in task_ids:
-        evict_task(state, state.tasks[task_id])
+        _delete_with_blobs(state, state.tasks[task_id])
     return len(task_ids)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.cancellation import finish_pending
+from raftd.scheduler.rules.collection import validate_budget
 from raftd.scheduler.rules.limits import QUOTA_DIVISOR, largest_share, task_label
 from raftd.scheduler.rules.task_creation import add_task
 from raftd.scheduler.state.commands import Fire, Submit
@@ -101,7 +102,7 @@ def validate_run_now(ctx: ApplyContext, task: Task, schedule: Schedule) -> Rejec
         run = f"t{schedule.last_run}"
         message = f"runs of schedule t{task.id} cannot overlap, and {run} has not finished"
         return Rejection("rejected", message, f"raftctl wait {run}, or raftctl cancel {run}", retryable=True)
-    return None
+    return validate_budget(ctx.state, (task.spec,))
 
 
 def run_now(ctx: ApplyContext, task: Task, schedule: Schedule, request_id: str) -> int:
@@ -158,6 +159,8 @@ def fire(ctx: ApplyContext, command: Fire) -> Reply:
         _update(ctx, task, sched, TaskChange.SKIPPED, f"skipped {when}: the schedule is paused")
     elif command.wall_ms in prev.used_wall_times_ms:
         _update(ctx, task, sched, TaskChange.SKIPPED, f"skipped {when}: already ran before the reset")
+    elif rejection := validate_budget(ctx.state, (task.spec,)):
+        _update(ctx, task, sched, TaskChange.SKIPPED, f"skipped {when}: {rejection.message}")
     else:
         msg = f"for {when}"
         if command.missed_count:

@@ -60,6 +60,8 @@ SETTING_RANGES: Mapping[str, SettingRange] = MappingProxyType(
         "max_queue_bytes": SettingRange(1, 1 << 50),
         "max_queue_memory_bytes": SettingRange(1, 1 << 40),
         "cordon_new_nodes": SettingRange(0, 1),
+        "max_uncollected_tasks": SettingRange(1, 10_000_000),
+        "max_uncollected_bytes": SettingRange(1, 1 << 60),
     }
 )
 

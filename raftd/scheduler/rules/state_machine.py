@@ -24,6 +24,7 @@ from raftd.scheduler.rules.blob_records import (
 )
 from raftd.scheduler.rules.cancellation import cancel, enforce_max_failures, expire, mark_stopping
 from raftd.scheduler.rules.checkpoints import set_checkpoint
+from raftd.scheduler.rules.collection import collect
 from raftd.scheduler.rules.dependencies import update_dependents
 from raftd.scheduler.rules.invitations import invite, revoke_invitation
 from raftd.scheduler.rules.key_rotation import change_keys
@@ -45,7 +46,7 @@ from raftd.scheduler.rules.nodes import (
 from raftd.scheduler.rules.occupy_vacate import flush_slots, occupy, occupy_new, vacate
 from raftd.scheduler.rules.pause_priority import set_paused, set_priority
 from raftd.scheduler.rules.restore import reset_cluster
-from raftd.scheduler.rules.retention import enforce_retention, purge
+from raftd.scheduler.rules.retention import enforce_retention, evict, purge
 from raftd.scheduler.rules.retries import continue_retries, retry
 from raftd.scheduler.rules.schedules import fire
 from raftd.scheduler.rules.settings import set_settings, use_format
@@ -56,12 +57,14 @@ from raftd.scheduler.state.commands import (
     Cancel,
     ChangeKeys,
     CheckConsistency,
+    Collect,
     ContinueRetries,
     CountUnderReplicatedOutput,
     DeclareDead,
     DeleteBlobs,
     DeleteNode,
     DropReplicas,
+    Evict,
     Expire,
     Fire,
     Invite,
@@ -122,6 +125,8 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     Expire: expire,
     Fire: fire,
     Purge: purge,
+    Collect: collect,
+    Evict: evict,
     Occupy: occupy,
     OccupyNew: occupy_new,
     Vacate: vacate,

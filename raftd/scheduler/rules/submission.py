@@ -11,6 +11,7 @@ from raftd.scheduler.rules.after_each import resolve_pairwise
 from raftd.scheduler.rules.array_files import ArraySpecs
 from raftd.scheduler.rules.blob_records import record_locations, validate_files
 from raftd.scheduler.rules.cancellation import finish_pending
+from raftd.scheduler.rules.collection import validate_budget
 from raftd.scheduler.rules.dependencies import (
     Resolution,
     merge_duplicates,
@@ -194,6 +195,8 @@ def _validate_submit(state: State, command: Submit, specs: Sequence[TaskSpec]) -
     if spec.resources is not None:
         existing = find_schedule(state, spec) if command.replaces else None
         rejection = rejection or validate_named_limits(state, (spec,), existing[0].id if existing else 0)
+    if spec.keep_result or spec.outputs:
+        rejection = rejection or validate_budget(state, (spec,), 1 if array is None else count)
     rejection = rejection or validate_queue(state, count)
     return rejection or validate_queue_bytes(
         state, specs, 0 if array is None else array_bytes(array, spec, settings) + split_bytes
@@ -230,6 +233,7 @@ def _validate_graph(state: State, command: SubmitGraph) -> Rejection | None:
         edges = sum(map(_count_dependencies, tasks))
         rejection = validate_edges(state, edges) or validate_queue(state, len(tasks))
         specs = [task.spec for task in tasks]
+        rejection = rejection or validate_budget(state, specs)
         rejection = rejection or validate_queue_bytes(state, specs) or validate_named_limits(state, specs)
     return rejection
 

@@ -280,6 +280,22 @@ class Purge(Record, tag=13):
     states: tuple[TaskState, ...] = ()
 
 
+class Collect(Record, tag=43):
+    """Record that tasks' files or results have reached their owner (``rules.collection``).
+
+    Attributes:
+        tasks: (id, ``Task.changed_index``) as the client read them. A task that was retried since is skipped.
+    """
+
+    tasks: tuple[tuple[int, int], ...]
+
+
+class Evict(Record, tag=44):
+    """Delete collected tasks early, because a member is low on disk space. Other tasks are skipped."""
+
+    task_ids: tuple[int, ...]
+
+
 class SetEligibility(Record, tag=14):
     """Cordon, drain or uncordon a node.
 
@@ -609,6 +625,8 @@ Command: TypeAlias = (
     | Expire
     | Fire
     | Purge
+    | Collect
+    | Evict
     | NodeLost
     | DeclareDead
     | DeleteNode

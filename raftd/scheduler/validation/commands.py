@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from raftd.scheduler.rules.blob_records import guard_ref
+from raftd.scheduler.rules.collection import guard_collect
 from raftd.scheduler.rules.guards import (
     MAX_NAME_CHARS,
     MAX_TEXT_CHARS,
@@ -102,6 +103,7 @@ VALIDATORS: Mapping[type, Callable[[Any], Rejection | None] | None] = {
     commands.SetPaused: _validate_target,
     commands.SetPriority: _validate_priority,
     commands.Purge: _validate_purge,
+    commands.Collect: guard_collect,
     commands.RegisterNode: guard_registration,
     commands.SetLabels: _validate_labels,
     commands.SetSettings: _validate_settings,
@@ -126,6 +128,7 @@ VALIDATORS: Mapping[type, Callable[[Any], Rejection | None] | None] = {
     commands.CheckConsistency: None,
     commands.ContinueRetries: None,
     commands.CountUnderReplicatedOutput: None,
+    commands.Evict: None,
     commands.Expire: None,
     commands.Fire: None,
     commands.MarkStopping: None,

@@ -25,6 +25,7 @@ from raftd.scheduler.state.capacity import python_mismatch
 from raftd.scheduler.state.model import Job, TaskSpec
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Accepted, Rejection, Reply
+from raftd.scheduler.state.uncollected import adds_uncollected
 from raftd.services import ownership
 from raftd.services.member_service import ServingMember
 from raftd.spec.arrays import ArrayRange
@@ -129,6 +130,8 @@ def validate_ownership(state: State, request: Request) -> Rejection | None:
 def add_eviction_warning(state: State, reply: Reply) -> Reply:
     """Add a warning to the reply if the accepted job's results can exceed a retention limit."""
     if not isinstance(reply, Accepted) or (job := state.jobs.get(reply.job_id or 0)) is None:
+        return reply
+    if (spec := sample_spec(state, job)).keep_result and adds_uncollected(spec):
         return reply
     note = _count_warning(state, job) or _size_warning(state, job)
     return replace(reply, note=note) if note else reply

@@ -20,6 +20,7 @@ from raftd.scheduler.state.commands import (
     Cancel,
     ChangeKeys,
     CheckConsistency,
+    Collect,
     Command,
     ContinueRetries,
     CountUnderReplicatedOutput,
@@ -27,6 +28,7 @@ from raftd.scheduler.state.commands import (
     DeleteBlobs,
     DeleteNode,
     DropReplicas,
+    Evict,
     Expire,
     Fire,
     GraphEdge,
@@ -242,6 +244,8 @@ COMMANDS: list[Command] = [
     SetCheckpoint(task_id=17, token=TOKEN, number=2**64 - 1, digest=REF.digest, is_object=True),
     Retry(task_id=17, request_id="id", digest=b"", created_ms=0, fresh=True),
     Retry(task_id=17, request_id="id", digest=b"", created_ms=0, files=(("a", REF.digest),), resume=True),
+    Collect(((17, 2**64 - 1),)),
+    Evict((17, 18)),
 ]
 
 

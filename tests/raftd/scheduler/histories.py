@@ -26,11 +26,13 @@ from raftd.scheduler.state.commands import (
     Cancel,
     ChangeKeys,
     CheckConsistency,
+    Collect,
     Command,
     ContinueRetries,
     CountUnderReplicatedOutput,
     DeleteNode,
     DropReplicas,
+    Evict,
     Expire,
     Fire,
     GraphEdge,
@@ -226,6 +228,7 @@ class HistoryGenerator:
         self._is_multi_tenant = seed % 3 == 0  # tasks have resource requests and owners
         self._configuration = Configuration(tuple(member.store_id for member in BOOTSTRAP.members))
         self._rng = Random(seed)
+        self._collection_rng = Random(f"{seed}/collection")  # keeps the other choices stable
         self._now_ms = START_MS
         self._upgrades_early = seed % 5 < 2  # a random ``UseFormat`` is too rare to exercise the newest rules
         # In some histories, a few entries carry the minimum or maximum timestamp.
@@ -245,6 +248,8 @@ class HistoryGenerator:
             commands += plan(view, Observations(), max(self._now_ms, state.cluster_time_ms))
         if state.format >= 11 and rng.random() < 0.3:
             commands = (*commands, *self._save_checkpoint(state))
+        if state.format >= 12:
+            commands += self._collect(state)
         if self._upgrades_early and state.format < FORMAT:
             commands += (UseFormat(FORMAT),)
         is_extreme = self._extreme_clock and rng.random() < 0.05
@@ -363,7 +368,7 @@ class HistoryGenerator:
             owner=rng.choice(("anna", "ben")) if self._is_multi_tenant else "",
         )
         if state.format >= 12 and state.next_task_id % 2:
-            spec = replace(spec, edition=Edition.V2)
+            spec = replace(spec, edition=Edition.V2, keep_result=state.next_task_id % 4 == 1)
         if state.format >= 9 and rng.random() < 0.4:
             parent_id, attempt, _ = self._attempt(state)
             spec = replace(spec, parent_id=parent_id, parent_attempt=attempt)
@@ -513,6 +518,17 @@ class HistoryGenerator:
         if state.format >= 12 and save.number % 2:
             save = replace(save, parts=(_CHECKPOINTS[task_id % 3].digest,), has_stdout=save.is_object)
         return (RecordBlob(ref, ("n1", "n2")), save) if rng.random() < 0.8 else (save,)
+
+    def _collect(self, state: State) -> tuple[Command, ...]:
+        """Sometimes collect or evict tasks in any state, or lower the budget for uncollected work."""
+        rng = self._collection_rng
+        tasks = [task for task in state.tasks.values() if rng.random() < 0.3]
+        commands = (
+            Collect(tuple((task.id, task.changed_index - (rng.random() < 0.1)) for task in tasks)),
+            Evict((*(task.id for task in tasks), _U64)),
+            SetSettings((("max_uncollected_tasks", rng.choice((1, 4))),)),
+        )
+        return tuple(command for command in commands if rng.random() < 0.1)
 
     def _purge(self, state: State) -> Command:
         rng = self._rng

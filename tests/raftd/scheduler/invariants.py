@@ -29,6 +29,7 @@ from raftd.scheduler.state.name_index import NameIndex
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Assigned, NodeChanged, TaskChange, TaskChanged
 from raftd.scheduler.state.tables import RequestTable, unpack_request
+from raftd.scheduler.state.uncollected import is_uncollected
 from raftd.spec.limits import MAX_TIME_MS
 from raftd.spec.records import FencingToken
 from raftd.spec.resources import WHOLE_GPU, Resources, parse_memory_mib
@@ -571,16 +572,18 @@ def _check_requeue_count(state: State, effects: Sequence[object]) -> None:
 
 
 def _check_expiry(state: State, tasks: Tasks) -> None:
-    """ExpiryDerived: a job or standalone task ages from its finish time, unless a retry or a schedule needs it."""
+    """ExpiryDerived: a job or single task ages once finished and collected, unless a retry or a schedule needs it."""
     jobs = list(state.jobs.values())
     finished = [task for task in tasks.values() if task.state.terminal]
-    times = {task.id: task.finished_at_ms for task in finished if task.job_id is None}
-    times |= {job.first_task_id: job.finished_at_ms or MAX_TIME_MS for job in jobs}
+    times = {task.id: task.collected_at_ms or task.finished_at_ms for task in finished if task.job_id is None}
+    times |= {job.first_task_id: max(job.finished_at_ms or MAX_TIME_MS, job.collected_at_ms) for job in jobs}
     starts = {(job.id, True): job.first_task_id for job in jobs}
     starts |= {(task_id, False): task_id for task_id in tasks}
     for task in finished:  # a task that a retry would requeue outlives its dependencies
         group = starts[task.job_id, True] if task.job_id else task.id
         if task.upstream_failed and any(starts.get((d.target, d.job), group) < group for d in task.after):
+            times[group] = MAX_TIME_MS
+        if is_uncollected(task):
             times[group] = MAX_TIME_MS
 
     for _, schedule in state.schedules():
@@ -630,6 +633,7 @@ def _check_indexes(state: State, tasks: Tasks) -> None:
     for name in (
         "paused",
         "checkpointed",
+        "collected",
         "unfinished_jobs",
         "delayed",
         "dependents",
@@ -667,6 +671,7 @@ def _check_indexes(state: State, tasks: Tasks) -> None:
         finished_bytes,
     )
 
+    _check_retention_indexes(actual, expected)
     _check_blob_refcounts(state, tasks)
     _check_replica_index(state)
     _check_name_index(state, tasks.values())
@@ -682,6 +687,19 @@ def _check_indexes(state: State, tasks: Tasks) -> None:
     _require(actual.occupied == expected.occupied, "IndexesDerived", "occupied: {}", actual.occupied)
     for task_state in TaskState:
         _require(actual.count(task_state) == expected.count(task_state), "IndexesDerived", task_state.name)
+
+
+def _check_retention_indexes(actual: Indexes, expected: Indexes) -> None:
+    found, rebuilt = (
+        (
+            index.finished_by_owner,
+            index.collected_bytes,
+            index.uncollected.by_owner,
+            index.uncollected.sizes.by_owner,
+        )
+        for index in (actual, expected)
+    )
+    _require(found == rebuilt, "IndexesDerived", "retention: {} instead of {}", found, rebuilt)
 
 
 def _check_blob_refcounts(state: State, tasks: Tasks) -> None:

@@ -18,7 +18,7 @@ from raftd.base.formats import FORMAT
 from raftd.codec.snapshot import decode_snapshot, encode_snapshot
 from raftd.scheduler.rules import occupy_vacate
 from raftd.scheduler.rules.state_machine import OutOfOrder, StateMachine
-from raftd.scheduler.state.commands import Batch, OccupyNew, Purge, RegisterNode, SetSettings
+from raftd.scheduler.state.commands import Batch, Evict, OccupyNew, Purge, RegisterNode, SetSettings
 from raftd.scheduler.state.model import TaskState
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import MembersChanged, Rejection
@@ -95,7 +95,9 @@ def test_task_does_not_expire_before_its_job(seed: int, length: int) -> None:
         )
         before = {task.id for task in state.tasks.values()}
         apply_entry(machine, index, entry)
-        if isinstance(entry, Batch) and any(isinstance(c, Purge | SetSettings) for c in entry.commands):
+        if isinstance(entry, Batch) and any(
+            isinstance(c, Purge | Evict | SetSettings) for c in entry.commands
+        ):
             continue  # these may delete any finished task
 
         deleted = {task_id for task_id in before if task_id not in state.tasks}

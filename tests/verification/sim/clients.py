@@ -20,6 +20,7 @@ from raftd.scheduler.rules.request_ids import created_ms, graph_digest, request_
 from raftd.scheduler.rules.submit_batching import merge_submits, split_replies
 from raftd.scheduler.state.commands import (
     Cancel,
+    Collect,
     Command,
     GraphEdge,
     GraphTask,
@@ -73,6 +74,7 @@ class Client:
         self._rng = Random(f"{world.plan.seed}/client/{client_id}")
         self._parent_rng = Random(f"{world.plan.seed}/parents/{client_id}")  # keeps other choices stable
         self._checkpoint_rng = Random(f"{world.plan.seed}/resume/{client_id}")  # likewise
+        self._collection_rng = Random(f"{world.plan.seed}/collect/{client_id}")  # likewise
         self._request_count = 0
         self._created_s: dict[str, float] = {}
         """Request id -> creation time, for ids that are sent with their age."""
@@ -116,10 +118,24 @@ class Client:
             await self._submit(self._new_submission())
         elif roll < 7:
             await self._read()
+            await self._collect()
         elif roll < 8 and self._accepted:
             await self._cancel()
         elif self._accepted:
             await self._resend()
+
+    async def _collect(self) -> None:
+        """Sometimes collect the tasks of a submission, as a member that may lag has them."""
+        host, rng = self._world.machines[self._target - 1].host, self._collection_rng
+        if (
+            host is not None
+            and host.state.indexes.uncollected.by_owner
+            and self._accepted
+            and rng.random() < 0.3
+        ):
+            tasks = filter(None, map(host.state.tasks.get, rng.choice(self._accepted)[1].task_ids))
+            command = Collect(tuple((task.id, task.changed_index) for task in tasks))
+            await self._propose(command, retry_rejections=False)
 
     async def _send_graph_retry_or_purge(self) -> None:
         """Submit a task graph, retry a task or purge finished tasks."""
@@ -294,7 +310,13 @@ class Client:
         )
         host = self._world.machines[self._target - 1].host
         if self._client_id % 2 and host is not None and host.state.format >= 12:
-            spec = replace(spec, edition=Edition.V2, output_dirs=spec.outputs, no_keep=kind == "noop")
+            spec = replace(
+                spec,
+                keep_result=kind != "sleep",
+                edition=Edition.V2,
+                output_dirs=spec.outputs,
+                no_keep=kind == "noop",
+            )
         if self._world.plan.shared_resources:
             resources = rng.choice(RESOURCE_REQUESTS) if rng.random() < 0.5 else None
             spec = replace(spec, resources=resources, owner=f"c{self._client_id}")

@@ -39,6 +39,7 @@ from raftd.spec.records import FencingToken
 from tests.raftd.scheduler.invariants import check_entry
 from tests.verification.sim.plan import Plan
 from tests.verification.sim.reference_scheduler import ModelViolation, ReferenceScheduler
+from tests.verification.sim.retention_invariants import RetentionInvariants
 from tests.verification.sim.trace import Trace
 
 Slot = tuple[str, int, int]
@@ -68,6 +69,7 @@ class SchedulerInvariants:
         self._plan = plan
         self._trace = trace
         self.reference = ReferenceScheduler(plan.settings, trace)
+        self.retention = RetentionInvariants(trace)
         self._states: dict[int, TaskState] = {}
         self._counts: Counter[TaskState] = Counter()
         self._requeue_count = 0
@@ -123,6 +125,7 @@ class SchedulerInvariants:
             self._check_replies(entry, commands, replies, freed)
             results = tuple(zip(commands, replies, strict=True))
             self.reference.on_applied(results, effects, batch.header.cluster_time_ms, state)
+            self.retention.on_applied(results, effects, state, self.reference.is_purged)
             self._count_completed_retries(entry, state)
         for task_state in (TaskState.PENDING, TaskState.PREFETCHED, TaskState.RUNNING):
             if self._counts[task_state] != state.indexes.count(task_state):

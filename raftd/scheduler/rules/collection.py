@@ -1,0 +1,83 @@
+"""The Collect command, and each owner's budget for uncollected work (``state.uncollected``).
+
+Uncollected work is never evicted, so its budget is enforced at admission. Only finished tasks count, and accepted
+tasks always run, so an owner can exceed the budget by what the queue holds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from raftd.scheduler.state.commands import Collect
+from raftd.scheduler.state.model import TaskSpec
+from raftd.scheduler.state.replicated import ApplyContext, State
+from raftd.scheduler.state.replies import Affected, Rejection, Reply
+from raftd.scheduler.state.uncollected import adds_uncollected, is_collectable
+from raftd.spec.limits import MAX_COLLECTED
+
+_NO_KEEP = "to let new work expire uncollected, add --no-keep"
+
+
+def guard_collect(command: Collect) -> Rejection | None:
+    """Bound the number of records that one command rewrites."""
+    if len(command.tasks) <= MAX_COLLECTED:
+        return None
+    message = f"too many tasks: {len(command.tasks)} (limit: {MAX_COLLECTED})"
+    return Rejection("invalid_request", message, "split it into several requests")
+
+
+def collect(ctx: ApplyContext, command: Collect) -> Reply:
+    """Start the retention period of tasks that their owner has read, and reply with their number. Idempotent."""
+    if rejection := guard_collect(command):
+        return rejection
+    state, now_ms, count = ctx.state, max(ctx.now_ms, 1), 0
+    for task_id, changed_index in command.tasks:
+        task = state.tasks.get(task_id)
+        if task is not None and task.changed_index == changed_index and is_collectable(task):
+            state.amend_task(task, replace(task, collected_at_ms=now_ms))
+            if task.job_id is not None and (job := state.jobs[task.job_id]).collected_at_ms != now_ms:
+                state.put_job(replace(job, collected_at_ms=now_ms))
+            count += 1
+    return Affected(count, None)
+
+
+def validate_budget(state: State, specs: Sequence[TaskSpec], count: int = 1) -> Rejection | None:
+    """Reject one owner's tasks if they would add to an exhausted budget, or exceed all of it.
+
+    Args:
+        count: the number of tasks per spec.
+    """
+    kept = list(filter(adds_uncollected, specs))
+    if not kept:
+        return None
+    # An attached job collects its tasks as they finish.
+    total, limit = count * sum(spec.keep_result for spec in kept), state.settings.max_uncollected_tasks
+    if total > limit:
+        return Rejection(
+            "rejected",
+            f"the job has {total} tasks, but you may have only {limit} uncollected (max_uncollected_tasks)",
+            f"submit and collect it in batches, or raftctl settings max_uncollected_tasks={total}; {_NO_KEEP}",
+        )
+    return _validate_totals(state, kept[0].owner)
+
+
+def _validate_totals(state: State, owner: str) -> Rejection | None:
+    index = state.indexes.uncollected
+    if (totals := index.by_owner.get(owner)) is None:
+        return None
+    for setting, used, unit in (
+        ("max_uncollected_tasks", totals.count, "uncollected tasks"),
+        ("max_uncollected_bytes", totals.stored_bytes, "bytes of uncollected files and results"),
+        ("max_queue_memory_bytes", index.sizes.by_owner[owner], "bytes of uncollected task records"),
+    ):
+        if used >= (limit := getattr(state.settings, setting)):
+            names = totals.largest(by_count=setting != "max_uncollected_bytes")
+            return Rejection(
+                "rejected",
+                f"{owner or 'this owner'} has {used} {unit} (limit: {setting}={limit}), mostly in {', '.join(names)}",
+                f"raftctl result {names[0]} (with --into DIR for files), or raftctl task purge {' '.join(names)}; "
+                f"to list all: raftctl task list --mine --uncollected; {_NO_KEEP}",
+            )
+    return None

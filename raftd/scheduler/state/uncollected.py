@@ -1,0 +1,132 @@
+"""Uncollected work: finished tasks that retention must not evict, because their owner does not have them yet.
+
+Whether a task is uncollected follows from its record alone. ``rules.collection`` ends that state, and limits it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from heapq import nsmallest
+from itertools import islice
+from typing import Literal
+
+from raftd.scheduler.state.model import Task, TaskSpec, TaskState
+from raftd.scheduler.state.ordered_keys import OrderedKeys
+from raftd.scheduler.state.sizes import FinishedSizes
+from raftd.spec.records import BlobRef
+from raftd.spec.task_variables import BACKGROUND_JOB, SINGLE_CALL_VARIABLE
+
+MAX_NAMED = 3
+"""How many jobs and tasks a message names."""
+
+
+def is_uncollected(task: Task) -> bool:
+    """Return whether a finished task has something that must stay until its owner collects or purges it."""
+    spec = task.spec
+    if not (spec.keep_result or task.output_files or task.checkpoint or task.partial_files):
+        return False
+    if task.collected_at_ms or not spec.edition or spec.no_keep or not task.state.terminal:
+        return False
+    has_files = bool(task.output_files or task.partial_files)
+    if _is_unattended(spec):
+        return has_files and bool(spec.outputs)
+    return has_files or task.checkpoint is not None or task.state is not TaskState.CANCELLED
+
+
+def is_collectable(task: Task) -> bool:
+    """Return whether reading a task collects it. A checkpoint and partial files stay until a retry or a purge."""
+    return is_uncollected(task) and task.checkpoint is None and not task.partial_files
+
+
+def adds_uncollected(spec: TaskSpec) -> bool:
+    """Return whether a task is expected to finish uncollected. Undeclared files and checkpoints are not known yet."""
+    is_kept = bool(spec.outputs) or (spec.keep_result and not _is_unattended(spec))
+    return is_kept and bool(spec.edition) and not spec.no_keep
+
+
+def _is_unattended(spec: TaskSpec) -> bool:
+    """Return whether this is a background job, a schedule or its run, of which a service may create any number."""
+    return bool(spec.cron or spec.schedule_id) or (SINGLE_CALL_VARIABLE, BACKGROUND_JOB) in spec.env
+
+
+def stored_bytes(task: Task) -> int:
+    """Return the size of the blobs that a finished task has produced."""
+    size_bytes = task.result.size_bytes if isinstance(task.result, BlobRef) else 0
+    for _, ref in task.output_files or task.partial_files:
+        size_bytes += ref.size_bytes
+    if task.stored_stdout is not None:
+        size_bytes += task.stored_stdout.size_bytes
+    if task.checkpoint is not None:
+        size_bytes += sum(ref.size_bytes for ref in task.checkpoint.refs)
+    return size_bytes
+
+
+@dataclass(slots=True)
+class OwnerTotals:
+    """One owner's uncollected tasks.
+
+    Attributes:
+        stored_bytes: the size of their blobs. A blob counts once per task.
+        jobs: the number of tasks and their ``stored_bytes``, by job id.
+        tasks: (negated ``stored_bytes``, id) for the tasks outside jobs, so that the largest is first.
+    """
+
+    count: int = 0
+    stored_bytes: int = 0
+    jobs: dict[int, tuple[int, int]] = field(default_factory=dict)
+    tasks: OrderedKeys[tuple[int, int]] = field(default_factory=OrderedKeys)
+    _names: dict[bool, list[str]] = field(default_factory=dict, compare=False)
+
+    def largest(self, *, by_count: bool = False) -> list[str]:
+        """Name the jobs and tasks with the most bytes, or tasks. Cached, because one request can be rejected often."""
+        if by_count not in self._names:
+            groups = [(-count, -size, job_id, "j") for job_id, (count, size) in self.jobs.items()]
+            groups += [(-1, order, task_id, "t") for order, task_id in islice(self.tasks, MAX_NAMED)]
+            largest = nsmallest(MAX_NAMED, groups, None if by_count else lambda group: (group[1], group))
+            self._names[by_count] = [f"{letter}{number}" for _, _, number, letter in largest]
+        return self._names[by_count]
+
+    def add(self, task: Task, sign: Literal[1, -1]) -> bool:
+        """Add or subtract a task. Return whether it is the first or the last of a job."""
+        size_bytes = stored_bytes(task)
+        self.count += sign
+        self.stored_bytes += sign * size_bytes
+        self._names.clear()
+        if task.job_id is None:
+            (self.tasks.add if sign > 0 else self.tasks.remove)((-size_bytes, task.id))
+            return False
+        count, job_bytes = self.jobs.pop(task.job_id, (0, 0))
+        if count + sign:
+            self.jobs[task.job_id] = count + sign, job_bytes + sign * size_bytes
+        return not count or not count + sign
+
+
+class UncollectedIndex:
+    """The totals of uncollected work.
+
+    Attributes:
+        by_owner: omits the owners who have none.
+        sizes: the size of its records, including those of its finished jobs.
+    """
+
+    __slots__ = ("by_owner", "sizes")
+
+    def __init__(self) -> None:
+        self.by_owner: dict[str, OwnerTotals] = {}
+        self.sizes = FinishedSizes()
+
+    def add(self, task: Task, sign: Literal[1, -1]) -> bool:
+        """See ``OwnerTotals.add``."""
+        totals = self.by_owner.get(task.spec.owner)
+        if totals is None:
+            totals = self.by_owner[task.spec.owner] = OwnerTotals()
+        self.sizes.count(task, sign)
+        changes_job = totals.add(task, sign)
+        if not totals.count:
+            del self.by_owner[task.spec.owner]
+        return changes_job
+
+    def count_in_job(self, owner: str, job_id: int) -> int:
+        """Return the number of a job's uncollected tasks."""
+        totals = self.by_owner.get(owner)
+        return totals.jobs[job_id][0] if totals is not None and job_id in totals.jobs else 0
