@@ -113,7 +113,11 @@ _JOB = ProtoMapper(m.Job, pb.Job, only_record=["read"])
 EXPLANATION = ProtoMapper(m.Explanation, pb.ExplainResponse)
 DEMAND = ProtoMapper(n.Demand, pb.GetDemandResponse)
 LOG_CHUNK = ProtoMapper(m.LogChunk, pb.LogChunk, only_record=["node", "attempt", "superseded"])
-NODE_INFO = ProtoMapper(n.NodeInfo, admin_pb2.NodeInfoResponse, only_message=["clock_ms"])
+NODE_INFO = ProtoMapper(
+    n.NodeInfo,
+    admin_pb2.NodeInfoResponse,
+    only_message=["clock_ms", "disk_available_bytes", "disk_refused_bytes"],
+)
 SETTING = ProtoMapper(n.Setting, admin_pb2.Setting)
 INVITATION = ProtoMapper(n.Invitation, admin_pb2.Invitation)
 NODE_LOG = ProtoMapper(n.NodeLog, admin_pb2.ReadRaftLogResponse)

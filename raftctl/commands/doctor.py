@@ -61,7 +61,7 @@ from raftctl.errors import format_error
 from raftctl.views.data import dump_fields
 from raftctl.views.style import SEVERITY_STYLES
 from raftd.base import capacity, gpus, slot_limits
-from raftd.base.blob_files import low_space_mark_bytes
+from raftd.base.disk_space import low_space_mark_bytes
 from raftd.base.durability import full_fsync
 from raftd.base.extras import install_hint
 from raftd.base.paths import exists

@@ -19,6 +19,7 @@ from raftd.leader.blob_repair import BlobRepairer
 from raftd.leader.decommission import Decommissioner
 from raftd.leader.leadership import Leadership
 from raftd.leader.membership import MembershipManager
+from raftd.leader.space_reclaimer import SpaceReclaimer
 from raftd.monitoring.measurements import LeaderStats
 from raftd.monitoring.raft_events import RaftEventLog
 from raftd.monitoring.trace import TraceWriter
@@ -229,6 +230,7 @@ class MemberServer:
                 member.membership.run(),
                 self._decommissioner.run(),
                 BlobRepairer(member).run(),
+                SpaceReclaimer(member, member.leadership).run(),
                 BlobGarbageCollector(member, self._blob_service.write_barrier).run(),
                 member.consistency.run(),
                 member.consistency.propose_checks(),

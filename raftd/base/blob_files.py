@@ -25,11 +25,6 @@ COPY_BYTES = 512 * 1024
 """How much of a file is copied at a time."""
 
 
-def low_space_mark_bytes(disk_bytes: int) -> int:
-    """Return the free space that failed tasks' partial files must leave on a member's disk of this size."""
-    return min(10 * 1024**3, disk_bytes // 10)
-
-
 @dataclass(slots=True)
 class OwnedFile:
     """A complete file that nobody else needs, so that a node may rename it into its blob store.

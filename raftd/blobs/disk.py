@@ -41,11 +41,11 @@ from raftd.base.blob_files import (
     HEADROOM_BYTES,
     SYNC_INTERVAL_BYTES,
     OwnedFile,
-    low_space_mark_bytes,
     open_regular,
     spool_name,
 )
 from raftd.base.digests import Hash
+from raftd.base.disk_space import DiskReport, low_space_mark_bytes
 from raftd.base.durability import sync_directory, sync_fd
 from raftd.base.expendable import remove_or_warn, skip_on_error
 from raftd.base.fd_limits import is_exhausted
@@ -67,6 +67,9 @@ log = logging.getLogger(__name__)
 DEFAULT_CACHE_BYTES = 1024**3
 MIN_FREE_BYTES = 16 * 1024 * 1024
 """A disk with less space counts as full. It rarely stays at zero, because a failed attempt's files are deleted."""
+
+REFUSAL_MS = 30_000
+"""How long ``DiskBlobs.report`` includes a blob that did not fit."""
 
 EVICTION_GRACE_MS = 60_000
 """How long a cached file is exempt from eviction after use, because a task may be about to open it."""
@@ -258,6 +261,8 @@ class DiskBlobs:
         self._max_mtime_ns = 0
         """The highest mtime of any blob file."""
         self._upload_count = 0
+        self._refusal = (0, 0)
+        """The size of the largest blob that has recently not fit, and until when it is reported."""
         self.probed_free_bytes = self.probed_total_bytes = 0
         """The disk's space at the last ``probe``, for readers that must not block."""
         try:
@@ -304,6 +309,8 @@ class DiskBlobs:
         needed_bytes = write_bytes + self._headroom_bytes // (2 if urgent else 1)
         try:
             if not self._make_space(needed_bytes):
+                if write_bytes >= self.report().refused_bytes:
+                    self._refusal = write_bytes, self._clock_ms() + REFUSAL_MS
                 raise DiskFull(
                     f"no space for a blob of {size_bytes or write_bytes} bytes", hint=DISK_FULL_HINT
                 )
@@ -344,6 +351,16 @@ class DiskBlobs:
         )
         if not self._make_space(min(MIN_FREE_BYTES, self.probed_total_bytes // 10)):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def report(self) -> DiskReport:
+        """Return the space at the last ``probe``. Does not block."""
+        size_bytes, until_ms = self._refusal
+        available_bytes = self.probed_free_bytes + self.cached_bytes - self._headroom_bytes
+        return DiskReport(
+            available_bytes if self.probed_total_bytes else 0,
+            self.probed_total_bytes,
+            size_bytes if self._clock_ms() < until_ms else 0,
+        )
 
     def check_low_space_mark(self, size_bytes: int) -> None:
         """Raise ``DiskFull`` if writing this much would leave less than the mark free. Also raises ``StorageError``."""

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from raftd.base.disk_space import DiskReport
 from raftd.codec.state_digest import StateDigest
 from raftd.errors import RaftdError
 from raftd.raft import types as raft
@@ -67,6 +68,9 @@ class MemberClient(Protocol):
 
     async def exchange_digest(self, member: raft.NodeId, own: StateDigest, timeout_s: float) -> StateDigest:
         """Send the local state digest to a member, and return the member's."""
+
+    async def disk_report(self, member: raft.NodeId, timeout_s: float) -> DiskReport:
+        """Return a member's space for blobs."""
 
     async def check_identity(self, remote: RemoteNode, timeout_s: float) -> None:
         """Verify the cluster id, name and store id of the node at an address."""

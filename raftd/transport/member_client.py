@@ -13,6 +13,7 @@ import grpc
 from google.protobuf.message import Message
 
 from raftd import __version__
+from raftd.base.disk_space import DiskReport
 from raftd.base.stall_detection import record_progress, with_stall_timeout
 from raftd.codec.state_digest import DIGEST, StateDigest
 from raftd.errors import PeerUnreachable, WrongIdentity
@@ -66,6 +67,12 @@ class GrpcMemberClient:
         """
         data = await self._unary(member, CHECK_CONSISTENCY, DIGEST.to_message(digest), timeout_s)
         return DIGEST.from_message(consensus_pb2.StateDigest.FromString(data))
+
+    async def disk_report(self, member: NodeId, timeout_s: float) -> DiskReport:
+        """Return a member's space for blobs. Raises like ``exchange_digest``."""
+        data = await self._unary(member, NODE_INFO, admin_pb2.NodeInfoRequest(), timeout_s)
+        info = admin_pb2.NodeInfoResponse.FromString(data)
+        return DiskReport(info.disk_available_bytes, info.disk_total_bytes, info.disk_refused_bytes)
 
     async def check_identity(self, remote: RemoteNode, timeout_s: float) -> None:
         """Verify the cluster id, name and store id of the node at ``remote.address``.

@@ -56,6 +56,8 @@ def format_summary(explanation: Explanation) -> str:
 
 def format_next_step(explanation: Explanation) -> str:
     """Return a ``; try: ...`` suffix, or an empty string if waiting is enough."""
+    if explanation.code == ExplanationCode.HELD:
+        return f"; try: {suggest_collecting()}"
     if explanation.needs_repair or explanation.code == ExplanationCode.NODE_UNHEALTHY:
         return f"; try: {prog()} doctor"
     if explanation.code == ExplanationCode.NODE_UNREACHABLE and explanation.task.attempts:
@@ -66,6 +68,11 @@ def format_next_step(explanation: Explanation) -> str:
     if explanation.code == ExplanationCode.PYTHON_MISMATCH:
         return "; try: start such a worker, or use their version"
     return f"; try: {prog()} resume {explanation.paused_id}" if explanation.paused_id else ""
+
+
+def suggest_collecting() -> str:
+    """Return the next step while tasks are held for uncollected work."""
+    return f"{prog()} result ID (with --into DIR for files), or {prog()} task purge ID"
 
 
 def _explain_oversize(task: Task, nodes: Sequence[NodeRow]) -> str:

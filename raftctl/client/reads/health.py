@@ -17,6 +17,7 @@ from raftctl.base.text import join_names, pluralize, sanitize
 from raftctl.client.models import NodeRow, Status, Throttle, now_ms
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView, describe_responders
+from raftctl.client.reads.explanations import suggest_collecting
 from raftctl.client.routing.probe import find_leader
 from raftctl.discovery.endpoints import NO_FILES, Cause, ProbeFailure, local_start_hint, remote_start_hint
 from raftctl.discovery.partitions import format_blocked_links
@@ -52,6 +53,7 @@ class Code(StrEnum):
     ENTRY_FAILED = auto()
     DISK_FULL = auto()
     NO_SPACE_FOR_OUTPUTS = auto()
+    TASKS_HELD = auto()
     NODE_DOWN = auto()
     NODE_FROZEN = auto()
     NODE_STOPPED = auto()
@@ -149,6 +151,10 @@ def diagnose(view: ClusterView) -> list[Finding]:
     findings += _check_connectivity(view, voters)
     findings += _check_eligibility(nodes)
     findings += map(_describe_throttle, view.status.throttles)
+    if hold := view.status._hold:  # noqa: SLF001  # not in the public API
+        findings.append(
+            Finding(Code.TASKS_HELD, WARNING, None, f"tasks are held: {hold}", suggest_collecting())
+        )
     findings += _check_versions(view)
     findings += _check_blobs(view.status)
     severities, codes = list(Severity), list(Code)

@@ -29,6 +29,7 @@ from itertools import chain, islice
 
 from raftd.scheduler.planning.disk_space import DiskTable
 from raftd.scheduler.planning.exclusions import Exclusions
+from raftd.scheduler.planning.low_space import LowSpacePolicy
 from raftd.scheduler.planning.placement import Ranking, bottleneck
 from raftd.scheduler.state.indexes import key_task_id
 from raftd.scheduler.state.model import Task, TaskSpec, TaskState
@@ -57,6 +58,7 @@ class PlannerState:
         wasted_probes: an estimate of the last plan's class and node checks that led to no placement.
         exclusions: the nodes on which jobs and programs keep failing.
         disks: the space on the nodes that have refused a task for lack of it.
+        low_space: holds one owner's tasks while a member is low on disk space.
     """
 
     pinned: Sequence[int] = ()
@@ -67,6 +69,7 @@ class PlannerState:
     wasted_probes: int = 0
     exclusions: Exclusions = field(default_factory=Exclusions)
     disks: DiskTable = field(default_factory=DiskTable)
+    low_space: LowSpacePolicy = field(default_factory=LowSpacePolicy)
 
 
 def queues_to_plan(state: State, memo: PlannerState) -> dict[TaskClass, OrderedKeys[int]]:

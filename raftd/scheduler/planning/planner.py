@@ -379,8 +379,8 @@ def _plan_placements(
 ) -> list[Occupy]:
     state, in_flight, prefetcher, memo = view.state, view.in_flight, view.prefetcher, view.memo
     commands: list[Occupy] = []
-    due = due_tasks(state, now_ms, limit + len(in_flight.tasks))
-    queues = queues_to_plan(state, memo)
+    due = memo.low_space.without_held(due_tasks(state, now_ms, limit + len(in_flight.tasks)))
+    queues = memo.low_space.without_held(queues_to_plan(state, memo))
     skipped = in_flight.tasks | in_flight.expiring | expiring
     queue = FairShareQueue(state, queues, due, skipped, _pending_tasks(state, in_flight.nodes), memo)
     prefetching: set[TaskClass] = set()
@@ -597,6 +597,8 @@ def place_new_tasks(
     commands: list[OccupyNew] = []
     for _, position, command in sorted(submits, key=lambda submit: submit[:2]):
         array, spec = command.array, command.spec
+        if (hold := view.memo.low_space.hold) is not None and spec.owner == hold.owner:
+            continue
         # Leave suspect nodes to the next plan, which uses them last.
         _, task_class = view.memo.exclusions.restrict(state, spec, classify(spec), ranking.excluded, now_ms)
         if ranking.throttles:  # ``InFlight`` could not count a task without an id toward them

@@ -67,6 +67,7 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             return await self._proxy_node_info(name, context)
         status, storage, snapshot = member.node.status(), member.storage, member.snapshots.newest
         leader = member.members.by_store_id(status.leader)
+        disk = member.blobs.local.disk.report()
         info = pb.NodeInfoResponse(
             raft_role=str(status.role),
             membership=self._membership_state(),
@@ -91,7 +92,9 @@ class AdminService(InvitationMixin, KeyRotationMixin, RaftInspectionMixin, Admin
             diverged_members=sorted(filter(None, map(member.members.name_of, member.consistency.diverged))),
             format=member.state.format,
             disk_free_bytes=member.blobs.local.disk.probed_free_bytes,
-            disk_total_bytes=member.blobs.local.disk.probed_total_bytes,
+            disk_total_bytes=disk.total_bytes,
+            disk_available_bytes=disk.available_bytes,
+            disk_refused_bytes=disk.refused_bytes,
             recent_elections=member.raft_events.count_recent(RaftEventKind.BECAME_LEADER, RECENT_MS),
         )
         info.MergeFrom(member.node_info())

@@ -84,6 +84,7 @@ VIEWS = {
     Code.ENTRY_FAILED: without_response(failed_entries={"n2": "unable to apply entry 17"}),
     Code.DISK_FULL: replace(with_row(reachable=False), infos=with_info(disk_full=True).infos),
     Code.NO_SPACE_FOR_OUTPUTS: with_row(_blocked_uploads=2),
+    Code.TASKS_HELD: with_status(_hold="n2 is low on disk space"),
     Code.NODE_DOWN: without_response(process_states={"n2": "down"}),
     Code.NODE_FROZEN: without_response(process_states={"n2": "frozen"}),
     Code.NODE_STOPPED: without_response(with_row(health="stopped")),

@@ -17,6 +17,7 @@ from typing import Self, cast
 from msgspec.structs import replace
 
 from raftd.base.config import NodeConfig
+from raftd.base.disk_space import DiskReport
 from raftd.codec.entries import encode_bootstrap
 from raftd.codec.snapshot import decode_snapshot
 from raftd.codec.state_digest import StateDigest
@@ -152,6 +153,9 @@ class DirectClient:
         if member not in self._network.checkers:
             raise PeerUnreachable(f"store {member} is unreachable")
         return self._network.checkers[member].receive(self._caller, digest)
+
+    async def disk_report(self, member: int, _timeout_s: float) -> DiskReport:
+        return DiskReport(0, 0)
 
     async def check_identity(self, remote: RemoteNode, _timeout_s: float) -> None:
         """Accept every node."""

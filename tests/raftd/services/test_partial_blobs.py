@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.base.blob_files import low_space_mark_bytes
+from raftd.base.disk_space import low_space_mark_bytes
 from raftd.blobs.ref import PartialFileRefused, compute_ref
 from raftd.errors import DiskFull
 from tests.raftd.blobs.fakes import open_local_blobs

@@ -15,6 +15,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
 from raftd.base.config import Duration, NodeConfig
+from raftd.base.disk_space import DiskReport
 from raftd.codec.state_digest import StateDigest
 from raftd.errors import RaftdError, ShuttingDown, StorageError, Unavailable
 from raftd.executor.attach_loop import AttachLoop
@@ -247,6 +248,12 @@ class SimulatedMemberClient:
         if remote_digest.index == local_digest.index:
             self._host.world.trace.count("states compared")
         return remote_digest
+
+    async def disk_report(self, member: int, _timeout_s: float) -> DiskReport:
+        async def handler(host: Host) -> DiskReport:
+            return cast("SimulatedNode", host).blobs.local.disk.report()
+
+        return await self._host.world.network.call_peer(self._host, member, handler)
 
     async def check_identity(self, remote: RemoteNode, _timeout_s: float) -> None:
         """Accept every node."""

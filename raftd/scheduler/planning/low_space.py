@@ -1,0 +1,125 @@
+"""What the leader does when a member is low on disk space: evict collected work, and then hold one owner's tasks.
+
+No rule reads free space, which is not replicated. The leader proposes ``Evict``, and plans without the held owner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TypeVar
+
+from raftd.base.disk_space import DiskReport, low_space_mark_bytes
+from raftd.scheduler.state.commands import Evict
+from raftd.scheduler.state.indexes import key_task_id
+from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.task_class import TaskClass
+from raftd.scheduler.state.uncollected import stored_bytes
+from raftd.spec.limits import MAX_COLLECTED
+from raftd.spec.resources import MIB, format_memory
+
+T = TypeVar("T")
+
+MIN_BYTES = MIB
+"""Less work than this is never the reason for a full disk."""
+
+DELETION_MS = 60_000
+"""How long members may take to delete the replicas of a deleted record."""
+
+
+@dataclass(frozen=True, slots=True)
+class SpaceHold:
+    """No task of ``owner`` starts, because ``member`` is low on disk space."""
+
+    owner: str
+    member: str
+
+    def describe(self, state: State) -> str:
+        """Return the reason, and what to collect."""
+        text = f"{self.member} is low on disk space"
+        if (totals := state.indexes.uncollected.by_owner.get(self.owner)) is None:
+            return text
+        size, names = format_memory(totals.stored_bytes / MIB), ", ".join(totals.largest())
+        return f"{text}, and {self.owner or 'the owner'} has {size} uncollected, mostly in {names}"
+
+
+class LowSpacePolicy:
+    """Decides what to evict and whom to hold. This state is not replicated.
+
+    Attributes:
+        hold: the current hold, if any.
+    """
+
+    def __init__(self) -> None:
+        self.hold: SpaceHold | None = None
+        self._retained_bytes = 0
+        self._shortage_bytes = 0
+        self._freeing_bytes = 0
+        """The size of recently evicted and purged work that the reports may not reflect yet."""
+        self._freed_by_ms = 0
+
+    def without_held(self, queues: dict[TaskClass, T]) -> dict[TaskClass, T]:
+        """Omit the held owner's task classes."""
+        if self.hold is None:
+            return queues
+        return {
+            task_class: keys for task_class, keys in queues.items() if task_class.owner != self.hold.owner
+        }
+
+    def needs_reports(self, state: State) -> bool:
+        """Return whether ``update`` would act on a report."""
+        return _retained_bytes(state) >= MIN_BYTES
+
+    def update(self, state: State, reports: Mapping[str, DiskReport], now_ms: int) -> Evict | None:
+        """Update the hold, and return the eviction to propose. Call this again once that is applied.
+
+        Args:
+            reports: by member name.
+        """
+        name = max(sorted(reports), key=lambda name: _shortage_bytes(reports[name]), default=None)
+        self._track_deletions(state, 0 if name is None else _shortage_bytes(reports[name]), now_ms)
+        previous, self.hold = self.hold, None
+        if name is None or (missing_bytes := self._shortage_bytes - self._freeing_bytes) <= 0:
+            return None
+        # Other files may have filled the disk. Work matters only if it would end the shortage, or double the space.
+        relevant_bytes = max(min(missing_bytes, reports[name].available_bytes), MIN_BYTES)
+        owners = state.indexes.uncollected.by_owner
+        owner = max(sorted(owners), key=lambda owner: owners[owner].stored_bytes, default=None)
+        owner_bytes = 0 if owner is None else owners[owner].stored_bytes
+        if state.indexes.collected and state.indexes.collected_bytes + owner_bytes >= relevant_bytes:
+            self.hold = previous  # the eviction may not be enough
+            return _select_oldest(state, missing_bytes)
+        # Holding tasks would not make room for a refused write.
+        is_low = reports[name].available_bytes < low_space_mark_bytes(reports[name].total_bytes)
+        if owner is not None and is_low and owner_bytes >= relevant_bytes:
+            self.hold = SpaceHold(owner, name)
+        return None
+
+    def _track_deletions(self, state: State, shortage_bytes: int, now_ms: int) -> None:
+        gained_bytes = max(self._shortage_bytes - shortage_bytes, 0)
+        if (deleted_bytes := self._retained_bytes - _retained_bytes(state)) > 0:
+            self._freeing_bytes += deleted_bytes
+            self._freed_by_ms = now_ms + DELETION_MS
+        self._freeing_bytes = max(self._freeing_bytes - gained_bytes, 0) if now_ms < self._freed_by_ms else 0
+        self._retained_bytes, self._shortage_bytes = _retained_bytes(state), shortage_bytes
+
+
+def _shortage_bytes(report: DiskReport) -> int:
+    """Return how much space a member lacks; negative if it has more than it needs."""
+    refused_bytes = report.refused_bytes if report.refused_bytes < report.total_bytes else 0
+    return max(low_space_mark_bytes(report.total_bytes), refused_bytes) - report.available_bytes
+
+
+def _retained_bytes(state: State) -> int:
+    owners = state.indexes.uncollected.by_owner.values()
+    return state.indexes.collected_bytes + sum(totals.stored_bytes for totals in owners)
+
+
+def _select_oldest(state: State, missing_bytes: int) -> Evict:
+    task_ids: list[int] = []
+    for task_id in map(key_task_id, state.indexes.collected):
+        if missing_bytes <= 0 or len(task_ids) == MAX_COLLECTED:
+            break
+        task_ids.append(task_id)
+        missing_bytes -= stored_bytes(state.tasks[task_id])
+    return Evict(tuple(task_ids))
