@@ -1,6 +1,7 @@
 """``logs`` for jobs and multiple tasks: one task after another or, with ``--follow``, interleaved as tagged lines."""
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextvars import copy_context
@@ -67,13 +68,21 @@ async def print_outputs(
     *,
     failed_only: bool,
 ) -> None:
-    """Print the output of tasks and jobs, with a heading per task. See `print_output` for the arguments."""
+    """Print the output of tasks and jobs, with a heading per task. See `print_output` for the arguments.
+
+    Headings go to stderr, and a pipe would separate them from each task's last lines, so those get its id instead.
+    """
     tasks = await _list_tasks(client, ids, [TaskState.FAILED] if failed_only else [])
     reasons = Counter[tuple[TaskState, str]]()
     distinct = [task for task in tasks if not (task.job_id in ids and is_repeated(task, reasons))]
     async for task, snapshot in _read_snapshots(client, distinct, attempt):
         chunks = last_lines(list(decode_chunks(task.kind, snapshot.chunks)), tail)
-        await print_task(options, task, chunks, snapshot.error)
+        is_tagged = tail is not None and not sys.stdout.isatty()
+        if is_tagged:
+            lines = TaggedLines(task)
+            await asyncio.get_running_loop().run_in_executor(OUTPUT_THREAD, lines.write, chunks)
+            await asyncio.get_running_loop().run_in_executor(OUTPUT_THREAD, lines.finish_attempt)
+        await print_task(options, task, () if is_tagged else chunks, snapshot.error)
         if chunks and not attempt:
             note_old_attempt(options, task, snapshot.cursor.attempt)
     if omitted := len(tasks) - len(distinct):

@@ -55,10 +55,13 @@ def test_job_info_groups_similar_failures(cli: CliRunner) -> None:
 def test_logs_failed_prints_only_failed_tasks(cli: CliRunner) -> None:
     result = cli("logs", "j1", "--failed", "--tail", "3")
     # Each of the three failed tasks ends with one line of stdout and two of stderr.
-    assert result.out == "two\n" * 3
+    assert result.out == "t1\ttwo\nt2\ttwo\nt4\ttwo\n", (
+        "a pipe would separate the lines from headings on stderr"
+    )
 
-    expected = ["==> t1 prices[0] <==", "Traceback", "1", "t1 failed on n1 in 0ms: ValueError: price -1"]
-    assert result.err.splitlines()[:4] == expected
+    expected = ["t1\tTraceback", "t1\t1", "t1 failed on n1 in 0ms: ValueError: price -1"]
+    assert result.err.splitlines()[:3] == expected
+    assert cli("logs", "j1", "--failed").err.startswith("==> t1 prices[0] <==")
     assert cli("logs", "t3", "--failed").err == "no failed tasks\n"
     assert cli("logs", "j1").out == "one\ntwo\n" * 2 + "fine\n" + "one\ntwo\n"
 
