@@ -11,7 +11,10 @@ from raftctl.views.status import Section
 BORDER_COLUMNS = 4
 _MIN_WIDTHS = {"STATE": len("partitioned 59 s"), ">TIME": len("1m00s")}
 _REQUESTS = (">SLOTS", ">GPUS")
-_SHRINKABLE = ("TASK", "NOTE", "PROGRESS", "OWNER", "REASON")
+_SHRINKABLE = ("TASK", "NOTE", "PROGRESS", "OWNER", "REASON", "OUTPUT")
+_USAGE = (">CPU", ">MEM")
+_READABLE_WIDTHS = {"TASK": 28, "OUTPUT": 34}
+"""Usage columns yield until these fit. Both columns also shrink in this proportion."""
 
 
 def fit(text: str | Text, width: int | None = None, *, right: bool = False) -> Text:
@@ -25,32 +28,56 @@ def fit(text: str | Text, width: int | None = None, *, right: bool = False) -> T
     return cell
 
 
+def measure(section: Section, window: slice, width: int, max_widths: Counter[str]) -> dict[str, int]:
+    """Return the widths that the visible columns need for the rows in `window`. See `tabulate`."""
+    rows = [dict(zip(section.columns, map(fit, row), strict=True)) for row in section.rows[window]]
+    max_widths.pop("LANE", 0)  # sparklines and progress bars scale with the terminal
+    max_widths.pop("DONE", 0)
+    header = _make_header(section)
+    if rows and sum(size + 2 for size in max_widths.values() if size) - 2 > width - BORDER_COLUMNS:
+        for name in _REQUESTS:  # they return below if a row still needs them
+            max_widths.pop(name, 0)
+    for name in section.select_columns():
+        content_width = max(cell.cell_len for cell in (fit(header[name]), *(row[name] for row in rows)))
+        max_widths[name] = max(max_widths[name], _MIN_WIDTHS.get(name, 1), content_width)
+    return {name: max_widths[name] for name in section.columns if max_widths[name]}
+
+
+def _make_header(section: Section) -> dict[str, str | Text]:
+    return {name: Text(name.lstrip(">") if section.placeholder else "", "dim") for name in section.columns}
+
+
 def tabulate(section: Section, window: slice, width: int, max_widths: Counter[str]) -> list[Text]:
     """Lay out the header and the rows in `window` for a panel of this width.
 
     Args:
         max_widths: each column's maximum width so far, updated in place. Once shown, a column stays visible,
-            except for unused resource requests in a table that is too wide.
+            except for usage and unused resource requests in a table that is too wide.
     """
-    rows = [dict(zip(section.columns, map(fit, row), strict=True)) for row in section.rows[window]]
-    max_widths.pop("LANE", 0)  # sparklines and progress bars scale with the terminal
-    max_widths.pop("DONE", 0)
-    header = {name: Text(name.lstrip(">") if section.placeholder else "", "dim") for name in section.columns}
-    if rows and sum(size + 2 for size in max_widths.values() if size) - 2 > width - BORDER_COLUMNS:
-        for name in _REQUESTS:  # they return below if a row still needs them
-            max_widths.pop(name, 0)
-    for name in section.select_columns():
-        content_width = max(row[name].cell_len for row in (header, *rows))
-        max_widths[name] = max(max_widths[name], _MIN_WIDTHS.get(name, 1), content_width)
-    widths = {name: max_widths[name] for name in section.columns if max_widths[name]}
-    space, gaps = width - BORDER_COLUMNS, len(widths) - 1
+    widths, space = measure(section, window, width, max_widths), width - BORDER_COLUMNS
+    readable_widths = [min(size, _READABLE_WIDTHS.get(name, size)) for name, size in widths.items()]
+    weights = {}
+    if "OUTPUT" in widths:
+        weights = {"TASK": _READABLE_WIDTHS["OUTPUT"] / _READABLE_WIDTHS["TASK"]}
+        if sum(readable_widths) + len(widths) - 1 > space:
+            widths = {name: size for name, size in widths.items() if name not in _USAGE}
+    gaps = len(widths) - 1
     min_widths = {name: min(size, 10) if name in _SHRINKABLE else size for name, size in widths.items()}
     gap = 2 if sum(min_widths.values()) + 2 * gaps <= space else 1
     for _ in range(sum(widths.values()) + gap * gaps - space):
-        widths[max(widths, key=lambda name: (widths[name] > min_widths[name], widths[name]))] -= 1
+        widths[
+            max(
+                widths,
+                key=lambda name: (widths[name] > min_widths[name], widths[name] * weights.get(name, 1)),
+            )
+        ] -= 1
+    rows = [dict(zip(section.columns, row, strict=True)) for row in section.rows[window]]
+    for name in section.fitters.keys() & widths:
+        for row, cell in zip(rows, section.fitters[name](widths[name])[window], strict=True):
+            row[name] = cell
     return [
         Text(" " * gap).join(fit(row[name], size, right=name[0] == ">") for name, size in widths.items())
-        for row in (header, *rows)
+        for row in (_make_header(section), *rows)
     ]
 
 

@@ -10,6 +10,7 @@ from rich.text import Text
 from raftctl.base.text import pluralize, sanitize
 from raftctl.client.models import Task
 from raftctl.views.failure_groups import FailureGroup, shorten_reason
+from raftctl.views.titles import fit_task_titles
 from raftd.spec.placeholders import format_values
 
 MAX_GROUPS = 10
@@ -25,10 +26,10 @@ def render_rows(tasks: Sequence[Task], width: int, owner_width: int = 0) -> Iter
     title_width = min(longest_title, max(spare_width * 2 // 5, 8))
     owner = set_cell_size("OWNER", owner_width)
     yield Text(f"{'ID':<{id_width}}  {'NODE':<{node_width}}  {owner}{'TASK':<{title_width}}  REASON", "dim")
-    for task in tasks:
+    for task, title in zip(tasks, fit_task_titles(tasks, title_width), strict=True):
         line = Text(f"{task.task_id:<{id_width}}  {set_cell_size(_format_node(task), node_width)}  ")
         line.append(set_cell_size(sanitize(task.owner), owner_width))
-        line.append(set_cell_size(truncate_title(task, title_width), title_width) + "  ")
+        line.append(set_cell_size(title, title_width) + "  ")
         line.append(sanitize(shorten_reason(task)) or "-", style="red")
         line.truncate(width, overflow="ellipsis")
         yield line
@@ -36,20 +37,6 @@ def render_rows(tasks: Sequence[Task], width: int, owner_width: int = 0) -> Iter
 
 def _format_node(task: Task) -> str:
     return "-" if task.last_attempt is None else task.last_attempt.node
-
-
-def truncate_title(task: Task, width: int) -> str:
-    """Truncate a task title to `width` columns, preserving its array index or values."""
-    title = sanitize(task.title)
-    if cell_len(title) <= width:
-        return title
-    label = "" if task.array_index is None else f" {_format_label(task)}"
-    if title.startswith(f"{label[1:]}: "):
-        label = ""
-    if cell_len(label) >= width:  # mark the cut, or depth=12 would read as depth=1
-        return set_cell_size(f"…{label}", width - 1) + "…"
-    title_width = max(width - cell_len(label) - 1, 0)
-    return set_cell_size(f"{set_cell_size(title, title_width)}…{label}", width)
 
 
 def _format_failure_group(group: FailureGroup) -> str:

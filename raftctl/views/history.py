@@ -71,6 +71,7 @@ class History:
     Attributes:
         healthy_at_ms: when each node was last seen healthy.
         leader_seen_ms: when a leader last responded; initially the time of the first status.
+        max_running: the most running tasks in any status.
         widths: the maximum width so far per table and column, which prevents jitter.
         scroll_offsets: the first visible row per panel.
     """
@@ -78,6 +79,7 @@ class History:
     def __init__(self) -> None:
         self.healthy_at_ms: dict[str, int] = {}
         self.leader_seen_ms = 0
+        self.max_running = 0
         self.widths: dict[str, Counter[str]] = defaultdict(Counter)
         self.scroll_offsets = Counter[str]()
         self._buckets: dict[int, _Bucket] = defaultdict(_Bucket)
@@ -90,6 +92,7 @@ class History:
     def record_view(self, view: ClusterView, now: int) -> None:
         """Record node utilization, finished tasks and any newly elected leader."""
         status, unhealthy = view.status, find_unhealthy(view)
+        self.max_running = max(self.max_running, status.running)
         self.record_work(*status.recent)
         self._work = self.select_finished()
         self._record_utilization(view, unhealthy, now)

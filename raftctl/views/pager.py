@@ -13,7 +13,7 @@ MAX_LINES = 2_000
 MAX_LINE_CHARS = 2_000
 """A longer line counts as several."""
 
-_COLOUR_CODE = r"\x1b\[[0-9;]*[mK]"
+_STYLE_CODE = r"\x1b(?:\[[0-9;]*[mKA]|\[\?25[hl]|\(B)"  # colours, and what progress bars do with the cursor
 
 _Position = tuple[int, int]
 """A line number, which is stable when old lines are evicted, and a row within that wrapped line."""
@@ -98,7 +98,7 @@ class Pager:
     def _wrap(self, number: int) -> list[str]:
         """Escape a line and wrap it, at spaces where possible."""
         line = self._lines[number - self._line_numbers.start]
-        line = sanitize(re.sub(_COLOUR_CODE, "", line).rstrip("\r ").expandtabs())
+        line = sanitize(re.sub(_STYLE_CODE, "", line).rstrip("\r ").expandtabs())
         rows = []
         while len(pieces := chop_cells(line, self._width)) > 1:
             words = line[: len(pieces[0]) + 1].rpartition(" ")[0]

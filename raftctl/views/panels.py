@@ -18,13 +18,13 @@ from raftctl.client.reads.health import has_leader
 from raftctl.views import status, style
 from raftctl.views.bindings import Kind, Row
 from raftctl.views.failure_groups import shorten_reason
-from raftctl.views.failures import truncate_title
 from raftctl.views.headline import STALE_NOTICE, build_headline
 from raftctl.views.history import History, LogLine
 from raftctl.views.occupancy import classify_nodes, find_busy_nodes, find_unhealthy, list_node_codes
 from raftctl.views.status import Details, Section
 from raftctl.views.task_list import FAILURES, PENDING, count_states
 from raftctl.views.tasks import format_next_run
+from raftctl.views.titles import truncate_title
 from raftd.errors import Unavailable
 
 RECENT_MS = 600_000
@@ -150,13 +150,30 @@ class Frame:
     def render_executing(self, *, wide: bool) -> Section:
         """Render *Executing*. Run times advance only while there is a leader."""
         age_ms = self.age_ms if has_leader(self.view) else 0
-        section = status.render_executing(self.view, self.details, age_ms, wide=wide)
+        section = status.render_executing(self.view, self.details, age_ms, wide=wide, is_live=True)
         return replace(section, note=self._mark_stale(str(len(section.rows) + section.omitted_count)))
 
     def render_free_nodes(self, *, wide: bool) -> Section:
         """Render *Free Nodes*."""
         section = status.render_free_nodes(self.view, wide=wide)
         return replace(section, note=str(len(section.rows)) if has_leader(self.view) else "stale")
+
+    def summarize_free_nodes(self) -> Text:
+        """Render *Free Nodes* as one line: ``Free Nodes 2: n1 2 slots, n3 1 slot``."""
+        section = self.render_free_nodes(wide=False)
+        columns, entries = section.select_columns(), []
+        for node, slots, memory, gpus in section.rows:
+            amounts = {
+                ">SLOTS": pluralize(int(str(slots)), "slot"),
+                ">MEMORY": memory,
+                ">GPUS": f"{gpus} GPU",
+            }
+            entries.append(
+                " ".join([str(node), *(str(amounts[name]) for name in amounts if name in columns)])
+            )
+        return Text.assemble(
+            (section.title, "bold"), (f" {section.note}: ", "dim"), ", ".join(entries) or section.placeholder
+        )
 
     def render_jobs(self, bar_width: int, title_width: int) -> Section:
         """Render the unfinished jobs."""
@@ -248,7 +265,7 @@ class Frame:
 
         lines, rate = self.history.select_lines(count, self.now)
         rows = [(Text(line.log_index, "dim"), Text(line.label, line.style), describe(line)) for line in lines]
-        note = f"sampled from {rate} events/s" if rate > count else ""
+        note = "stale" if self.problem else f"sampled from {rate} events/s" if rate > count else ""
         return Section("Log", dict.fromkeys((">INDEX", "WHAT", "NOTE"), True), rows, note)
 
 

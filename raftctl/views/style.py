@@ -64,7 +64,7 @@ _MIDTONES = {
 
 _ASCII = str.maketrans("╭╮╰╯│─━╸…·▁▂▃▄▅▆█", "++++|-#-~x_.:-=#!")
 _BAR_WIDTH = 8
-_UNLIMITED = 1_000_000  # columns
+UNLIMITED = 1_000_000  # columns
 _GAP = 2  # spaces between columns
 _SHRINKABLE = ("TASK", "REASON", "DESCRIPTION")
 """Columns to truncate when a table is too wide."""
@@ -103,7 +103,7 @@ class _FittingTable(Table):
         self.expand = False
         # Exact measurement is slow, so skip it if the upper bound fits.
         if self._estimate_width() > options.max_width:
-            natural_width = self.__rich_measure__(console, options.update_width(_UNLIMITED)).maximum
+            natural_width = self.__rich_measure__(console, options.update_width(UNLIMITED)).maximum
             self.expand = natural_width > options.max_width
         title, self.title = self.title, None
         yield title or ""  # the base class would wrap a heading that is wider than the table
@@ -114,12 +114,18 @@ class _FittingTable(Table):
         """Return an upper bound on the table width, in columns."""
 
         def measure(cell: RenderableType) -> int:
-            return cell_len(sanitize(str(cell))) if isinstance(cell, str | Text) else _UNLIMITED
+            return cell_len(sanitize(str(cell))) if isinstance(cell, str | Text) else UNLIMITED
 
         return sum(
             max(column.min_width or 0, measure(column.header), *map(measure, column.cells)) + _GAP
             for column in self.columns
         )
+
+
+def measure_column(name: str, cells: Iterable[str | Text]) -> int:
+    """Return the width of a `make_table` column, including the gap after it."""
+    widths = (cell_len(sanitize(str(cell))) for cell in cells)
+    return max(_MIN_WIDTHS.get(name, len(name.removeprefix(">"))), *widths) + _GAP
 
 
 def make_table(title: str, *columns: str, note: str = "") -> Table:

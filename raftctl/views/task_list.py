@@ -8,9 +8,9 @@ from raftctl.client.models import Job, JobRow, Task, TaskState
 from raftctl.views import style
 from raftctl.views.bindings import Kind, Row
 from raftctl.views.failure_groups import shorten_reason
-from raftctl.views.failures import truncate_title
 from raftctl.views.status import Section
 from raftctl.views.tasks import format_eviction
+from raftctl.views.titles import fit_task_titles
 
 FAILURES = Row(Kind.SUMMARY, "failed", "(newest first, one row per job)", shown_among=Kind.JOB)
 PENDING = Row(Kind.SUMMARY, "pending", "outside jobs", shown_among=Kind.JOB)
@@ -54,8 +54,9 @@ class TaskList(Record):
     def render(self, title_width: int, now: int, *, shows_age: bool) -> Section:
         """Render the rows. The note counts all of the job's tasks, whether or not they are loaded."""
         cells = []
-        for row, task in zip(self.rows, self.tasks, strict=True):
-            title, reason = truncate_title(task, title_width), _format_reason(task)
+        titles = fit_task_titles(self.tasks, title_width)
+        for row, task, task_title in zip(self.rows, self.tasks, titles, strict=True):
+            title, reason = task_title, _format_reason(task)
             if row.kind is Kind.JOB:
                 title, reason = task.name or title, f"{task.task_id}: {reason}"
             node = task.last_attempt.node if task.last_attempt else "-"

@@ -106,7 +106,9 @@ def format_phases(task: Task, now: int) -> str | None:
         queued_at_ms = earlier_runs[-1].finished_at_ms
     else:  # clients do not learn the time of a `retry`
         queued_at_ms = task.submitted_at_ms if task.attempts_since_retry == task.attempts else None
-    phases = {"queued": queued_at_ms and _occupied_at_ms(attempt) - queued_at_ms}
+    phases: dict[str, int | None] = (
+        {"queued": _occupied_at_ms(attempt) - queued_at_ms} if queued_at_ms else {}
+    )
     if attempt.finished_at_ms:
         files_ms = measure_files(task, attempt)
         phases |= files_ms
@@ -114,10 +116,13 @@ def format_phases(task: Task, now: int) -> str | None:
         phases["running"] = (
             None if duration_ms is None or None in files_ms.values() else _without_files(duration_ms, attempt)
         )
-    return ", ".join(
-        f"{phase} {'unknown' if (ms := phases[phase]) is None else format_duration(ms)}"
-        for phase in ("queued", STAGING, "running", STORING)
-        if phase in phases
+    return (
+        ", ".join(
+            f"{phase} {'unknown' if (ms := phases[phase]) is None else format_duration(ms)}"
+            for phase in ("queued", STAGING, "running", STORING)
+            if phase in phases
+        )
+        or None
     )
 
 

@@ -37,6 +37,7 @@ from raftctl.client.models import (
 from raftctl.client.reads.explanations import format_next_step, format_summary
 from raftctl.views import data, failures, resources, style, task_times
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag, suggest_timeout_flag
+from raftctl.views.titles import fit_task_titles
 from raftd.base.cron import format_timestamp
 from raftd.errors import EVICTED
 from raftd.spec.file_names import PINNED_PREFIX, STDIN, from_utf8
@@ -61,8 +62,18 @@ def render_header(read: ReadInfo | None, owner_width: int = 0) -> Group:
     return _prepend_staleness(read, names)
 
 
-def render_row(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
-    """Render a task list row of at most `width` columns. Fixed cell widths allow rows to be streamed."""
+def render_rows(tasks: Sequence[Task], now: int, width: int, owner_width: int = 0) -> list[Text]:
+    """Render task list rows of at most `width` columns."""
+    lines = [_render_cells(task, now, owner_width) for task in tasks]
+    title_widths = [width - line.cell_len for line in lines]
+    titles = {title_width: fit_task_titles(tasks, title_width) for title_width in set(title_widths)}
+    for index, line in enumerate(lines):
+        line.append(titles[title_widths[index]][index]).truncate(width, overflow="ellipsis")
+    return lines
+
+
+def _render_cells(task: Task, now: int, owner_width: int) -> Text:
+    """Render a task list row up to its title."""
     attempt = task.last_attempt
     cells = (
         task.task_id,
@@ -85,8 +96,6 @@ def render_row(task: Task, now: int, width: int, owner_width: int = 0) -> Text:
         line.append(sanitize(task.owner or "-").ljust(owner_width))
     if attempt is not None and (runs := task_times.format_run_count(task)):
         line.append(f"({runs}) ", style="dim")
-    line.append(sanitize(task.title))
-    line.truncate(width, overflow="ellipsis")
     return line
 
 

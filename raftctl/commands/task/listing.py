@@ -177,7 +177,7 @@ async def print_task_table(options: GlobalOptions, client: AsyncClient, query: T
         lines = list(views.failures.render_rows(tasks, width, owner_width))
     else:
         console.print(views.tasks.render_header(read, owner_width), soft_wrap=True)
-        lines = [views.tasks.render_row(task, now_ms(read), width, owner_width) for task in tasks]
+        lines = views.tasks.render_rows(tasks, now_ms(read), width, owner_width)
     for line in lines:
         console.print(line, soft_wrap=True)
     if len(matches) > limit:

@@ -48,7 +48,10 @@ def task_title(task: Task) -> str:
 
 def array_title(spec: TaskSpec) -> str:
     """Return an array's display title: the task name or command line, with placeholders unexpanded."""
-    return _truncate(" ".join(_title_parts(spec)))
+    parts = _title_parts(spec)
+    if parts[:3] == ("render-tile", "{}", "--tiles"):  # `raftctl render` adds the placeholder, not its user
+        parts = (parts[0], *parts[2:])
+    return _truncate(" ".join(parts))
 
 
 def _title_parts(spec: TaskSpec) -> tuple[str, ...]:

@@ -76,7 +76,7 @@ EXPLANATION = Explanation(
 VIEWS: dict[str, Callable[[], RenderableType]] = {
     "status": lambda: status.render_status(taint(make_view(stale=True)), taint("default"), NOW),
     "task": lambda: tasks.render_task(taint(TASK), NOW),
-    "task line": lambda: tasks.render_row(taint(TASK), NOW, width=200),
+    "task line": lambda: tasks.render_rows([taint(TASK)], NOW, width=200)[0],
     "jobs": lambda: tasks.render_jobs([taint(JOB)], NOW),
     "job": lambda: tasks.render_job(taint(JOB), NOW),
     "explain": lambda: tasks.render_explanation(taint(EXPLANATION)),

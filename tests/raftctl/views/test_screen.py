@@ -29,6 +29,7 @@ from raftctl.views.style import to_ascii
 from raftctl.views.task_list import FAILURES, TaskList, make_row
 from raftctl.views.ui_state import Command, Pane, UiState
 from raftd.errors import NoLeader
+from raftd.spec.attempt_stats import BUILDING
 from raftd.spec.reasons import ReasonCode
 from tests.raftctl.views.samples import NOW, make_attempt, make_node_info, make_node_row, make_task, make_view
 
@@ -92,6 +93,7 @@ def test_every_line_is_as_wide_as_the_terminal(size: tuple[int, int]) -> None:
                 task=hostile_text,
                 owner=hostile_text,
                 message=hostile_text,
+                output_line=hostile_text,
                 progress=None,
             ),
         ),
@@ -149,6 +151,45 @@ def test_hidden_rows_are_counted() -> None:
     text = "".join(render_lines(view_with(executing=running)))
     assert "and 13 more" in text  # four of the 17 tasks fit
     assert "and 5 more" in text  # seven jobs and the latest failure share three rows
+
+
+def make_sweep(count: int, **changes: object) -> ClusterView:
+    """Return a view in which `count` tasks of a sweep print progress bars."""
+    status = make_view().status
+    rows = tuple(
+        replace(
+            status.executing[0],
+            task_id=f"t{number}",
+            task=f"python train.py --config configs/base.yaml --lr 0.001 --act relu --seed {number}",
+            _values=(m.Value("lr", "0.001"), m.Value("act", "relu"), m.Value("seed", str(number))),
+            output_line="Epoch 3: 45%|████▌ | 450/1000 [00:12<00:15, 36.20it/s, loss=0.123]",
+            progress=None,
+            cpu_cores=1.0,
+            memory_bytes=2**30,
+        )
+        for number in range(count)
+    )
+    return view_with(executing=rows, running=count, **changes)
+
+
+@pytest.mark.parametrize("size", [(80, 24), (150, 40)])
+def test_sweep_shows_parameters_and_output_and_both_tables(size: tuple[int, int]) -> None:
+    lines = render_lines(make_sweep(2), size)
+    assert re.search(r"t1 .*lr=0.001 act=relu seed=1 +Epoch 3: 45% .*loss=0.123\]", lines[FIRST_TASK_ROW + 1])
+    assert ("CPU" in lines[EXECUTING_HEADING]) == (size[0] == 150)
+    assert any("Free Nodes 2: n3 1 slot, n4 1 slot" in line for line in lines)
+    assert any("Free Nodes 0: none" in line for line in render_lines(make_sweep(2, free_nodes=()), size))
+
+
+def test_phase_replaces_the_output_line() -> None:
+    row = replace(make_sweep(1).status.executing[0], message=BUILDING)
+    assert re.search(f"4 s .*seed=0 +{BUILDING}", render_lines(view_with(executing=(row,)))[FIRST_TASK_ROW])
+
+
+def test_running_tasks_take_the_spare_rows_of_the_log() -> None:
+    idle, busy = (allocate_rows(40, members=3, nodes=3, slots=64, jobs=1, running=count) for count in (0, 64))
+    assert busy["Log"] == 2 < idle["Log"]
+    assert busy["Executing"] - idle["Executing"] == idle["Log"] - 2
 
 
 def test_hidden_panels_are_named() -> None:
@@ -230,7 +271,8 @@ def test_unreachable_cluster_hides_leader_and_time_estimates() -> None:
 
     node_states = [line.plain.split()[2] for line in lines[NODE_ROWS]]
     assert node_states == ["unreachable"] * 4 + ["lost"]
-    assert not any(" left" in line or re.search("restarts? in ", line.plain) for line in lines)
+    assert not any(" left" in line or "restart" in line for line in lines)
+    assert "was running t17" in lines[NODE_ROWS][0]
 
 
 def test_elapsed_time_advances_between_polls() -> None:

@@ -16,7 +16,7 @@ from raftctl.base.text import format_size
 from raftctl.client import models as m
 from raftctl.views import nodes as node_views
 from raftctl.views import status
-from raftctl.views.failures import truncate_title
+from raftctl.views.titles import truncate_title
 from raftd.errors import NoQuorum
 from tests.raftctl.views.samples import (
     NOW,
@@ -244,6 +244,6 @@ def test_pending_calls_of_a_map_share_a_row(pending: int, count: str) -> None:
     assert row[:2] == ("t1", count)
 
 
-def test_truncated_index_ends_with_an_ellipsis() -> None:
+def test_truncated_index_is_marked() -> None:
     task = replace(make_task(1, m.TaskState.FAILED), array_index=123_456)
-    assert truncate_title(task, 6) == "… 123…"
+    assert truncate_title(task, 5) == "12…56"

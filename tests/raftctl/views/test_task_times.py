@@ -55,7 +55,7 @@ def program(*attempts: m.Attempt, **fields: Any) -> m.Task:
         (program(attempt(1, 1, 5), attempt(6, None, 9, number=2)), "queued 1.0s, running unknown"),
         (
             program(attempt(1, 1, 2), attempt(8, 8, 9, number=2), _attempts_before_retry=1),
-            "queued unknown, running 1.0s",
+            "running 1.0s",
         ),
         (program(attempt(None, None, 9)), None),
     ],

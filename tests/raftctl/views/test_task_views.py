@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client import models as m
-from raftctl.views import failures, status, tasks
+from raftctl.views import status, tasks, titles
 from tests.raftctl.views.samples import (
     NOW,
     make_attempt,
@@ -46,8 +46,10 @@ def test_task_row_shows_latest_attempt() -> None:
     latest = make_attempt(number=2, node="n2", outcome=m.AttemptOutcome.RUNNING)
     running = make_task(17, m.TaskState.RUNNING, lost, latest)
 
-    assert tasks.render_row(running, NOW, width=60).plain.startswith("t17     running   n2      2       59s")
-    assert len(tasks.render_row(running, NOW, width=60).plain) <= 60
+    assert tasks.render_rows([running], NOW, width=60)[0].plain.startswith(
+        "t17     running   n2      2       59s"
+    )
+    assert len(tasks.render_rows([running], NOW, width=60)[0].plain) <= 60
 
 
 @pytest.mark.parametrize(
@@ -71,7 +73,7 @@ def test_task_row_counts_runs_if_attempts_were_retracted(outcomes: str, expected
         else item
         for item in attempts
     ]
-    row = tasks.render_row(make_task(17, m.TaskState.SUCCEEDED, *attempts), NOW, width=100).plain
+    row = tasks.render_rows([make_task(17, m.TaskState.SUCCEEDED, *attempts)], NOW, width=100)[0].plain
     assert row.split()[3] == "3"
     assert expected in row if expected else "(" not in row
 
@@ -85,7 +87,7 @@ def test_succeeded_task_lists_all_killed_processes() -> None:
 
 def test_unknown_times_are_dashes() -> None:
     pending = make_task(19, m.TaskState.PENDING)
-    cells = tasks.render_row(pending, NOW, width=80).plain.split()
+    cells = tasks.render_rows([pending], NOW, width=80)[0].plain.split()
     assert cells == ["t19", "pending", "-", "-", "-", "1m01s", "ago", "render-tile", "42"]
 
 
@@ -127,10 +129,10 @@ def test_truncated_title_keeps_array_values() -> None:
         array_index=3,
         values=(m.Value("lr", "0.1"), m.Value("depth", "5")),
     )
-    assert failures.truncate_title(array_task, width=24) == "render-t… lr=0.1 depth=5"
-    assert failures.truncate_title(replace(array_task, values=()), width=12) == "render-ti… 3"
-    assert failures.truncate_title(array_task, width=60) == "render-tile --script very-long"
-    assert failures.truncate_title(make_task(7, m.TaskState.FAILED), width=8) == "render-…"
+    assert titles.truncate_title(array_task, width=24) == "render-t… lr=0.1 depth=5"
+    assert titles.truncate_title(replace(array_task, values=()), width=12) == "render-ti… 3"
+    assert titles.truncate_title(array_task, width=60) == "render-tile --script very-long"
+    assert titles.truncate_title(make_task(7, m.TaskState.FAILED), width=8) == "render-…"
 
 
 def test_requeue_event_omits_the_previous_attempt() -> None:

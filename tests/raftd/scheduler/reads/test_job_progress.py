@@ -9,7 +9,9 @@ from __future__ import annotations
 import pytest
 
 from raftd.scheduler.reads import job_progress
+from raftd.scheduler.state.model import TaskSpec
 from raftd.scheduler.state.replicated import State
+from raftd.scheduler.state.task_text import array_title
 from raftd.spec.settings import Settings
 from tests.raftd.scheduler.world import SchedulerWorld
 
@@ -62,6 +64,10 @@ def test_title_falls_back_to_kind_after_all_tasks_are_evicted() -> None:
     world.run(second.first_task_id)
     assert first.first_task_id not in world.state.tasks
     assert job_progress.job_title(finished, job_progress.sample_spec(world.state, finished)) == "render-tile"
+
+
+def test_title_of_a_render_has_no_placeholder() -> None:
+    assert array_title(TaskSpec("render-tile", args=("{}", "--tiles", "8x8"))) == "render-tile --tiles 8x8"
 
 
 def test_only_unfinished_jobs_are_listed() -> None:
