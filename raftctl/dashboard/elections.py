@@ -196,7 +196,7 @@ def find_elections(events: Iterable[RaftEvent]) -> list[Election]:
         elif event.event == "transfer_failed":
             next_round = _Round()  # the leader is unchanged
         elif last_round.is_challenged_by(event) or (event.event == "started" and next_round.needs_leader):
-            if not next_round.needs_leader and next_round.is_stale_at(event):
+            if next_round.is_unrelated_to(event):
                 next_round = _Round()
             next_round.add(event)
     if next_round.needs_leader:
@@ -230,6 +230,13 @@ class _Round:
     def is_stale_at(self, event: RaftEvent) -> bool:
         """Return whether `event` is too long after this round's last event to be related."""
         return bool(self.events) and event.at_ms - self.events[-1].at_ms > MAX_GAP_MS
+
+    def is_unrelated_to(self, event: RaftEvent) -> bool:
+        """Return whether the events so far, such as a follower's partition, did not cost the leader its office."""
+        if self.needs_leader or not self.events:
+            return False
+        is_harmless = self.events[-1].event == "healed" and event.event in ("leader_timeout", "partitioned")
+        return is_harmless or event.event in ("peer_exited", "transfer_started") or self.is_stale_at(event)
 
     def includes(self, event: RaftEvent) -> bool:
         """Return whether `event` still belongs to this already decided election."""

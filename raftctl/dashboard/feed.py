@@ -15,14 +15,15 @@ from contextlib import aclosing, suppress
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from raftctl.base.identifiers import parse_id
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.connection import get_connection
-from raftctl.client.models import Task, TaskState, now_ms
+from raftctl.client.models import Job, Principal, Task, TaskState, now_ms
 from raftctl.client.nodes import NodeInfo, RaftEvent
-from raftctl.client.reads.cluster_view import POLL_DELAY_PER_NODE_S
+from raftctl.client.reads.cluster_view import POLL_DELAY_PER_NODE_S, ClusterView
 from raftctl.client.reads.history import AttemptHistory
 from raftctl.dashboard.attempts import COLUMNS, OUTCOME_NAMES, AttemptTable, Row
 from raftctl.dashboard.elections import Election, find_elections
@@ -30,7 +31,7 @@ from raftctl.dashboard.logs import LogTail, find_last_contacts, read_logs
 from raftctl.dashboard.state import dump_state
 from raftctl.views.failure_groups import shorten_reason
 from raftd.base.cancellation import cancel_and_wait
-from raftd.errors import RaftdError
+from raftd.errors import RaftdError, Unavailable
 from raftd.spec.placeholders import format_values
 
 POLL_INTERVAL_S = 1.0
@@ -92,7 +93,10 @@ class Feed:
         self._last_contacts_ms: Mapping[str, int] = {}
         self._infos_updated = asyncio.Event()
         self._state: Data | None = None
-        self._errors: dict[str, str] = {}
+        self._last_poll: tuple[ClusterView, Sequence[Job], Principal] | None = None
+        self._failures_index = 0
+        """The log index at which a task last failed, or may have. The page caches failure reasons until it changes."""
+        self._errors = {"state": ""}  # first, because it is renewed most often
 
     async def messages(self) -> AsyncGenerator[bytes, None]:
         """Subscribe to the feed, yielding JSON lines."""
@@ -138,7 +142,9 @@ class Feed:
             try:
                 await collect()
             except RaftdError as error:
-                self._set_error(source, error.message)
+                if source == "state":
+                    self._publish_outage(error)
+                self._set_error(source, error.message + (f"; try: {error.hint}" if error.hint else ""))
             except Exception as error:
                 self._set_error(source, f"this is a bug in raftctl: {type(error).__name__}: {error}")
                 raise
@@ -168,6 +174,8 @@ class Feed:
                 for event in update.events:
                     if event.task is not None:
                         self._record_task(event.task)
+                        if event.task.state is TaskState.FAILED:
+                            self._failures_index = event.index
                     elif not event.type.startswith("job"):
                         self._poll_soon.set()  # a node or leader change
                 if len(self._attempts) > limit:
@@ -183,6 +191,7 @@ class Feed:
 
     def _replace_history(self, history: AttemptHistory) -> None:
         self._attempts = AttemptTable(history)
+        self._failures_index = history.next_index - 1
         self._changed_rows.clear()
         self._set_error("tasks")
         for queue in self._subscribers:
@@ -235,7 +244,8 @@ class Feed:
         return self._infos
 
     async def _poll_state(self) -> None:
-        identity = await self._client.whoami()
+        # Asking again would take the client's whole timeout during an outage.
+        identity = self._last_poll[2] if self._last_poll else await self._client.whoami()
         while True:
             jobs = await self._follower.newest_jobs(MAX_JOBS)
             if len(jobs) == MAX_JOBS:  # keep newer short jobs from crowding out a long-running one
@@ -249,16 +259,29 @@ class Feed:
             self._infos, self._last_contacts_ms = view.infos, find_last_contacts(view.status)
             self._infos_updated.set()
             self._set_error("state")
-            state = dump_state(view, jobs, identity)
-            if state != self._state:
-                self._state = state
-                self._broadcast({"type": "state", "state": state})
+            self._last_poll = view, jobs, identity
+            self._follower.min_index = max(view.status.read.applied_index, self._failures_index)
+            self._publish_state(dump_state(view, jobs, identity))
             self._poll_soon.clear()
             await asyncio.sleep(POLL_DELAY_PER_NODE_S * (len(view.infos) + len(view.presumed_up)))
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_INTERVAL_S):
                     await self._poll_soon.wait()
                 await asyncio.sleep(BATCH_DELAY_S)  # changes tend to arrive in bursts
+
+    def _publish_outage(self, error: RaftdError) -> None:
+        """Replace the last state with what is known while no node responds."""
+        if self._last_poll is not None and isinstance(error, Unavailable):
+            view, jobs, identity = self._last_poll
+            states = self._follower.process_states()
+            view = replace(view, infos={}, presumed_up=frozenset(), process_states=states, problem=error)
+            self._publish_state(dump_state(view, jobs, identity))
+
+    def _publish_state(self, state: Data) -> None:
+        state["failures_index"] = self._failures_index
+        if state != self._state:
+            self._state = state
+            self._broadcast({"type": "state", "state": state})
 
     # --- broadcasting -------------------------------------------------------------------------------------------------
 

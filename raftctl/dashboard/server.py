@@ -30,6 +30,7 @@ from raftctl.client.reads.explanations import format_summary
 from raftctl.client.reads.task_output import describe_gap
 from raftctl.dashboard.access import AccessMiddleware
 from raftctl.dashboard.feed import Feed
+from raftctl.dashboard.metrics import read_metrics
 from raftctl.dashboard.pickle_text import describe
 from raftctl.dashboard.state import dump_job_row
 from raftctl.dashboard.task_lists import Data, TaskFilter, TaskQueries, parse_filter
@@ -83,7 +84,9 @@ class Dashboard:
             Route("/tasks", partial(_search, self._queries.list_rows)),
             Route("/failures", partial(_search, self._queries.list_failures)),
             Route("/selection", partial(_search, self._queries.select_all)),
+            Route("/activities", partial(_search, self._queries.list_activities)),
             Route("/jobs/{id}", self._get_job),
+            Route("/jobs/{id}/metrics", self._get_metrics),
             Route("/tasks/{id}", self._get_task),
             Route("/tasks/{id}/output", self._stream_output),
             Route("/tasks/{id}/result", self._get_result),
@@ -126,6 +129,9 @@ class Dashboard:
     async def _get_job(self, request: Request) -> Response:
         job = await self._client.job(request.path_params["id"])
         return JSONResponse(dump_job_row(job))
+
+    async def _get_metrics(self, request: Request) -> Response:
+        return JSONResponse(await read_metrics(self._client, request.path_params["id"], request.query_params))
 
     async def _stream_output(self, request: Request) -> Response:
         """Stream a task's output until it finishes."""

@@ -12,7 +12,7 @@ from raftctl.client.reads.health import Code, diagnose, has_leader, summarize
 from raftctl.views import resources
 from raftctl.views.data import dump_fields
 from raftctl.views.headline import build_headline
-from raftctl.views.occupancy import list_node_codes
+from raftctl.views.occupancy import list_node_codes, list_task_ids
 from raftctl.views.status import format_eta
 
 Data = dict[str, Any]
@@ -29,7 +29,12 @@ def dump_state(view: ClusterView, jobs: Iterable[Job], identity: Principal) -> D
     nodes = [row for row in status.nodes if not row.is_removed]
     health, impact = build_headline(view)
     # Round the estimates here, or the state would change, and be sent and recorded, on every poll.
-    etas = {row.job_id: format_eta(row.remaining_ms) for row in status.jobs if row.remaining_ms is not None}
+    estimated = status.jobs if has_leader(view) else ()
+    etas = {row.job_id: format_eta(row.remaining_ms) for row in estimated if row.remaining_ms is not None}
+    schedulable = [row for row in nodes if _is_schedulable(row, codes[row.name])]
+    # Without a leader, nothing requeues the tasks of a node whose process has exited.
+    exited = [row for row in nodes if view.process_states.get(row.name) == "down" and not has_leader(view)]
+    interrupted_count = sum(len(list_task_ids(status, row)) for row in exited)
     return {
         "me": {"role": identity.role, "owner": identity.owner},
         "headline": f"{health.plain} {impact}".strip(),
@@ -38,12 +43,13 @@ def dump_state(view: ClusterView, jobs: Iterable[Job], identity: Principal) -> D
         "term": status.term,
         "log_entries": status.commit_index,
         "voters": status.quorum.voters,
-        "pending": status.pending,
-        "running": status.running,
+        "pending": status.pending + interrupted_count,
+        "running": status.running - interrupted_count,
         "succeeded": status.succeeded,
         "failed": status.failed,
         "cancelled": status.cancelled,
-        "free": _dump_free(status, [row for row in nodes if _is_schedulable(row, codes[row.name])]),
+        "free_slots": sum(row.slots_free for row in schedulable),
+        "free": _dump_free(status, schedulable),
         "nodes": [_dump_node(view, row, codes[row.name]) for row in nodes],
         "jobs": [dump_job_row(job) | {"eta": etas.get(job.job_id)} for job in jobs],
     }

@@ -15,9 +15,10 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task, TaskState
 from raftctl.client.reads.selectors import resolve_job, resolve_tasks
 from raftctl.views.failure_groups import group_failures, shorten_reason
+from raftctl.views.status import format_activity
 from raftctl.views.task_times import format_run_count
+from raftctl.views.titles import label_tasks
 from raftd.errors import InvalidRequest
-from raftd.spec.placeholders import format_values
 
 MAX_FAILURES = 1_000
 
@@ -82,16 +83,18 @@ class TaskQueries:
         find = partial(self._find, query, limit=query.limit + 1)
         searches = [[TaskState(query.state)]] if query.state else [[TaskState.RUNNING], []]
         tasks = list({task.task_id: task for states in searches async for task in find(states)}.values())
-        rows = [self._dump_row(task) for task in tasks[: query.limit]]
+        shown = tasks[: query.limit]
+        rows = list(map(self._dump_row, shown, label_tasks([task.values for task in shown])))
         return {"tasks": rows, "more": len(tasks) > query.limit}
 
-    def _dump_row(self, task: Task) -> Data:
+    def _dump_row(self, task: Task, label: str) -> Data:
         attempt = task.last_attempt
         waits_for = " ".join(dep.id for dep in task.waiting_for[:3])
         return {
             "number": parse_id(task.task_id),
             "title": task.title,
-            "label": format_values(task.values),
+            "label": label,
+            "index": task.array_index,
             "state": task.state,
             "reason": shorten_reason(task if task.reason else attempt or task),
             "note": task.cron or (waits_for and not task.state.terminal and f"for {waits_for}"),
@@ -103,6 +106,12 @@ class TaskQueries:
             "started": attempt and (attempt.started_at_ms or attempt.occupied_at_ms),
             "finished": attempt and attempt.finished_at_ms,
         }
+
+    async def list_activities(self, query: TaskFilter) -> Data:
+        """Return the phase or last output line of each running task in `query.ids`. Only the leader has them."""
+        task_ids = await resolve_tasks(self._client, query.ids.split(","), stale=True) if query.ids else []
+        rows = (await diagnostics.brief_status(self._client, task_ids)).executing if task_ids else ()
+        return {row.task_id: format_activity(row) for row in rows}
 
     async def list_failures(self, query: TaskFilter) -> Data:
         """Return recent failures grouped by reason, newest first, and whether older ones may exist."""

@@ -346,6 +346,77 @@ def test_details_show_a_running_tasks_checkpoint(cluster: ProcessCluster, page: 
     assert page.run(f"document.querySelector({json.dumps(row)}).textContent").count("cancelled") == 1
 
 
+def test_sweep_shows_its_output_and_metrics(cluster: ProcessCluster, page: Page, tmp_path: Path) -> None:
+    script = rf"""
+        printf '\033[32m10%%\r\033[K20%% of %s\033[0m' "$0" >&2
+        until [ -e {tmp_path}/go ]; do sleep 0.1; done
+        echo '{{"loss": '$0', "<b>": "<i>"}}'
+    """
+    sweep = ("--each", "lr=10,9", "--each", "act=relu", "--each", "depth=3")
+    job = cluster.run("run", "-dq", *sweep, "sh", "-c", script, "{lr}", "{act}", "{depth}").stdout.strip()
+    page.run(f"location.hash = '{job}'")
+    wait_for_text(page, "#task-rows", "20% of 9")
+    wait_for_text(page, "#task-rows", "lr=9 act=relu depth=3")
+    page.press("#task-rows tr")
+    page.wait("document.querySelector('#details pre')?.textContent === '20% of 9'", TIMEOUT_S)
+
+    # A node's panel, which has a button for the keyboard, follows its slots.
+    node = cluster.status()["executing"][0]["node"]
+    page.press(f"button[aria-label='Node {node}']")
+    page.wait("/[12] of 2 busy/.test(document.querySelector('#details').textContent)", TIMEOUT_S)
+    (tmp_path / "go").touch()
+    wait_for_text(page, "#details", "0 of 2 busy")
+
+    page.wait("document.querySelectorAll('#plot circle').length === 2", TIMEOUT_S)
+    wait_for_text(page, "#metric-rows", "<i>")
+    for first in ("9", "10"):
+        page.press("#metric-columns [data-key=loss] button")
+        page.wait(f"document.querySelector('#metric-rows td + td').textContent === '{first}'", TIMEOUT_S)
+    page.run("(select => { select.value = 'act'; select.dispatchEvent(new Event('change')) })(parameter)")
+    page.wait("document.querySelector('#plot svg').ariaLabel === 'loss against act'", TIMEOUT_S)
+    page.run("location.hash = ''")
+
+
+def test_failure_reason_follows_a_retry(cluster: ProcessCluster, page: Page) -> None:
+    script = "echo cause-$(echo $RAFTD_ATTEMPT | tr 12 ab) >&2; false"
+    job = cluster.run("submit", "-q", "--array", "1-2", "shell", "--", "sh", "-c", script).stdout.strip()
+    wait_for_text(page, "#reason-rows", "cause-a")
+    cluster.run("retry", job)
+    wait_for_text(page, "#reason-rows", "cause-b")
+
+
+def test_failed_tile_is_requested_again(page: Page) -> None:
+    page.run("""import('/page/details.js').then(async ({ DetailPanel }) => {
+        const realFetch = fetch
+        window.tileRequests = 0
+        window.fetch = (url, options) =>
+            url.includes('t999999') ? Promise.reject(new TypeError(tileRequests++)) : realFetch(url, options)
+        window.imagePanel = new DetailPanel({ attempts: { succeededTasks: () => [999999] } }, () => {})
+        await imagePanel.openImage({ id: 1, title: 'render' })
+    })""")
+    page.wait("imagePanel.update().then(() => tileRequests > 1)", TIMEOUT_S)
+    page.run("imagePanel.close()")
+
+
+@pytest.mark.parametrize(
+    ("chunks", "expected"),
+    [
+        (["\r 10%", "\r100%\r\n", "done"], "100%\ndone"),
+        (["\x1b[1;3", "1mred\x1b(B\x1b[m \x1b]0;title\x07\ttab"], "red \ttab"),
+        (["outer 1\ninner 1\x1b[A\router 2\n\rinner 2"], "outer 2\ninner 2"),
+        (["10%\b\b\b20% of it\r\x1b[2Kend"], "end"),
+    ],
+    ids=["bar", "colours", "nested bars", "erasure"],
+)
+def test_output_looks_as_in_a_terminal(page: Page, chunks: list[str], expected: str) -> None:
+    text = page.run(f"""import('/page/terminal.js').then(({{ Terminal }}) => {{
+        const terminal = new Terminal()
+        for (const chunk of {json.dumps(chunks)}) terminal.write(chunk)
+        return terminal.text
+    }})""")
+    assert text == expected
+
+
 def test_earlier_notice_timer_does_not_hide_error(page: Page) -> None:
     """A success notice hides itself on a timer. Fake timers let the test fire it after an error has replaced it."""
     notice = page.run("""import('/page/actions.js').then(async ({ runAction }) => {
@@ -427,6 +498,14 @@ def test_failed_task_among_20_000_can_be_found_and_retried(tmp_path: Path) -> No
             wait_for_text(page, "#details", "succeeded")
             assert page.run("location.hash") == "#t7002"
 
+            # Once the cluster has stopped, nothing runs, and every panel is marked.
+            cluster.submit("sleep", "600")
+            page.wait(f"{TASK_COUNTS}.includes('1 running')", TIMEOUT_S)
+            cluster.run("kill", "n1")
+            wait_for_text(page, "#headline", "The cluster is down")
+            page.wait(f"{TASK_COUNTS}.includes('0 running') && document.body.matches('.stale')", TIMEOUT_S)
+            page.errors[:] = [error for error in page.errors if "503" not in error]
+
 
 @pytest.mark.parametrize(("role", "expected"), [("submitter", ["Cancel own"]), ("viewer", [])])
 def test_unauthorized_actions_are_hidden(cluster: ProcessCluster, role: str, expected: list[str]) -> None:
@@ -455,11 +534,11 @@ def test_unauthorized_actions_are_hidden(cluster: ProcessCluster, role: str, exp
 
 
 def test_assets_are_small_and_self_hosted(page: Page) -> None:
-    """The first load needs at most 24 requests and 130 kB."""
+    """The first load needs at most 25 requests and 150 kB."""
     sizes = get_asset_sizes(page)
     data_requests = 3  # the messages, the tasks and the failures
-    assert 10 < len(sizes) <= 24 - data_requests
-    assert sum(sizes) < 130_000
+    assert 10 < len(sizes) <= 25 - data_requests
+    assert sum(sizes) < 150_000
     origin = page.run("location.origin")
     assert page.run(
         f"performance.getEntriesByType('resource').every(entry => entry.name.startsWith('{origin}/'))"

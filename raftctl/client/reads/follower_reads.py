@@ -1,11 +1,12 @@
 """Stale reads from a follower, which keep load off the leader.
 
-A follower may lag slightly. If it is unreachable or partitioned from the leader, reads fail over to another node.
+If a follower is unreachable, or has fallen behind, as it does in a partition, reads fail over to another node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any, cast
 
 from raftctl.client import wire
 from raftctl.client.models import Job
@@ -21,11 +22,16 @@ from raftd.pb import scheduler_pb2 as pb
 
 
 class FollowerReads:
-    """Reads from one follower while it is responsive, and from the leader only as a last resort."""
+    """Reads from one follower while it is responsive, and from the leader only as a last resort.
+
+    Attributes:
+        min_index: a log index that the caller has seen applied. An older response is used only if no node has it.
+    """
 
     def __init__(self, sender: Sender, notifier: WaitNotifier) -> None:
         self._router = sender.router
         self.watcher = Watcher(sender, notifier, source="follower")
+        self.min_index = 0
 
     def process_states(self) -> Mapping[str, str]:
         """Return the process state of unavailable local nodes, by name: ``down`` or ``frozen``."""
@@ -48,16 +54,26 @@ class FollowerReads:
         # Fail fast: the caller displays the error and retries.
         total_s = 2 * timeouts.INITIAL_RPC_S
         failover = Failover(self._router, total_s, rounds=3, prefer="follower", avoid=self.watcher.leaderless)
+        min_index = self.min_index
+        lagging: dict[str, Any] = {}  # responses by address
         try:
             while True:
                 try:
-                    address = await failover.next()
+                    if (address := await failover.next()) in lagging:
+                        break  # every node has been tried
                     timeout_s = min(failover.remaining_s, failover.rpc_s)
-                    return await self._router.call_node(address, rpc, request, timeout_s)
+                    response = lagging[address] = await self._router.call_node(
+                        address, rpc, request, timeout_s
+                    )
+                    if lagging[address].read.applied_index >= min_index:
+                        return response
+                    raise errors.NodeUnreachable(f"{self._router.nodes.name_of(address)} has fallen behind")
                 except errors.Unavailable as error:
                     await failover.on_failure(error)
         except errors.NodeUnreachable as error:
-            failures = {
-                name: ProbeFailure(process_state=state) for name, state in self.process_states().items()
-            }
-            raise diagnosis.unreachable_error(self._router, failures) from error
+            if not lagging:
+                failures = {
+                    name: ProbeFailure(process_state=state) for name, state in self.process_states().items()
+                }
+                raise diagnosis.unreachable_error(self._router, failures) from error
+        return cast("Res", max(lagging.values(), key=lambda response: response.read.applied_index))

@@ -199,7 +199,7 @@ class Watcher:
             _LeaderChanged: another node became the leader.
             RaftdError: the stream failed, or a follower is unresponsive or has no leader.
         """
-        name, has_leader = self._router.nodes.name_of(address), True
+        name = self._router.nodes.name_of(address)
         leader_change = asyncio.Future[None]()
         if not self._uses_follower:
             leader_change = asyncio.create_task(wait_for_new_leader(self._router, address))
@@ -212,16 +212,14 @@ class Watcher:
                 async for response in responses:
                     self._notifier.check()
                     if response is not None:
-                        batch = wire.EVENT_BATCH.from_message(response)
-                        for event in batch.events:
-                            if event.type == "leader":
-                                has_leader = bool(event.node)
-                        yield batch
-                    elif self._uses_follower:
-                        if not has_leader:
-                            self.leaderless[address] += 1
-                            raise errors.NoLeader(f"{name} has no leader")
-                        await self._router.ensure_up(address, timeouts.STREAM_IDLE_S, timeouts.STREAM_IDLE_S)
+                        yield wire.EVENT_BATCH.from_message(response)
+                    # Events would not tell if the follower had lost its leader before the stream began.
+                    elif (
+                        self._uses_follower
+                        and not (await self._router.probe(address, timeouts.STREAM_IDLE_S)).leader
+                    ):
+                        self.leaderless[address] += 1
+                        raise errors.NoLeader(f"{name} has no leader")
             if leader_change.done():
                 raise _LeaderChanged
             if not request.to_index:

@@ -260,6 +260,8 @@ class ChannelPool:
             if latest.certificates != current.certificates:
                 tls = TlsConfig(latest.certificates.encode())
                 if tls.cluster_id != self._tls.cluster_id:
+                    message = f"{current.join_file or current.cluster} now refers to a new cluster"
+                    self.tls_error = errors.NodeUnreachable(message, "restart this program to connect to it")
                     return
                 self._retired_stubs += self._stubs.values()
                 self._tls, self._stubs, self.tls_error = tls, {}, None

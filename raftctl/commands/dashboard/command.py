@@ -35,6 +35,7 @@ _RESERVED_PATHS = (
     "messages",
     "tasks",
     "failures",
+    "activities",
     "selection",
     "jobs",
     "nodes",

@@ -10,6 +10,8 @@ export class Cluster {
     this.nodeActions = []
     this.state = null
     this.problem = ''
+    this.connectionError = ''
+    this.lostAt = 0 // when contact with the cluster was lost; 0 while it responds
     this.attempts = new AttemptTable()
     this.reasons = new Map() // failure reasons, by task id
     this.logs = []
@@ -18,6 +20,18 @@ export class Cluster {
   }
 
   now() { return now() }
+
+  /** Return the time up to which the timeline is known. */
+  knownUntil() { return this.lostAt || now() }
+
+  /** Whether the panels may be out of date: only a leader can confirm the cluster's state. */
+  get isStale() { return !this.leader }
+
+  /** Record why the dashboard's server is unreachable, or with '' that it has responded. */
+  setConnectionError(message) {
+    this.connectionError = message
+    this.lostAt = message || this.problem ? this.knownUntil() : 0
+  }
 
   apply(message) {
     if (message.type === 'everything') {
@@ -37,6 +51,7 @@ export class Cluster {
       message.rows.forEach(row => this.attempts.upsert(row))
     }
     if (message.type === 'problem') this.problem = message.problem
+    this.setConnectionError('')
     if (message.state) {
       const voters = this.#voters()
       this.state = message.state
@@ -78,7 +93,7 @@ export class Cluster {
   get nodes() { return this.state?.nodes ?? [] }
 
   /** The current leader; null during an election or if the cluster is unreachable. */
-  get leader() { return this.problem ? null : this.state?.leader }
+  get leader() { return this.lostAt ? null : this.state?.leader }
 
   /** Return the downtime or partition affecting a node at `time`, if any. */
   findAbsence(node, time) {
@@ -87,6 +102,9 @@ export class Cluster {
 
   /** Return why a node is out of service, such as 'down', 'frozen' or 'partitioned', or '' if it is not. */
   faultState(name) { return this.nodes.find(node => node.name === name)?.state ?? '' }
+
+  /** Return whether a node's running attempts cannot be assumed to continue. */
+  isAway(name) { return this.faultState(name) === 'down' || Boolean(this.findAbsence(name, now())) }
 
   /** Return a term's palette index. A term without a leader shares the next leader's colour. */
   termColour(term) {
@@ -117,7 +135,7 @@ export class Cluster {
     return {
       ...task, ...(state !== task.state && { state, reason, note: '', paused: false }), attempt: attempts.attempt[row],
       runs: state === task.state && attempts.attempt[row] === task.attempt ? task.runs : '',
-      node: attempts.nodeName(row), started: attempts.started[row], until: attempts.endTime(row, this.now()),
+      node: attempts.nodeName(row), started: attempts.started[row], until: attempts.endTime(row, this.knownUntil()),
     }
   }
 

@@ -1,7 +1,5 @@
 /** The connection to the `raftctl dashboard` server. */
 
-import { readLines, readText } from './streams.js'
-
 // Keyed by base URL, because servers behind one proxy share an origin.
 const TOKEN_KEY = `token ${document.baseURI}`
 let clockOffset = 0
@@ -30,11 +28,14 @@ export async function request(path, options = {}) {
   }
   if (response.ok) return response
   const [text, type] = [await response.text(), response.headers.get('content-type')]
-  if (type?.startsWith('text/html')) throw new Error(`Proxy error ${response.status}. Is \`raftctl dashboard\` running?`)
+  if (type?.startsWith('text/html')) throw new Error(`Proxy error ${response.status}. Is \`raftctl dashboard\` running?`, { cause: response.status })
   if (type !== 'application/json') throw new Error(text)
   const { message, hint } = JSON.parse(text)
-  throw new Error(hint ? `${message}; try: ${hint}` : message)
+  throw new Error(hint ? `${message}; try: ${hint}` : message, { cause: response.status })
 }
+
+/** Return whether a failed request may succeed if it is repeated. */
+export const isTransient = error => error instanceof TypeError || error.cause >= 500
 
 /** Send a GET request and return the parsed JSON response. */
 export const get = async (path, query = {}, signal) => (await request(`${path}?${new URLSearchParams(query)}`, { signal })).json()
@@ -44,6 +45,25 @@ export const post = async (path, value = null) => (await request(path, { method:
 
 /** Return a streaming response body. Without this Accept header, Jupyter's proxy buffers the whole response. */
 const openStream = async (path, signal) => (await request(path, { signal, headers: { accept: 'text/event-stream' } })).body
+
+/** Yield decoded text as it arrives. */
+async function* readText(stream) {
+  const reader = stream.pipeThrough(new TextDecoderStream()).getReader()
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) yield chunk.value
+}
+
+/** Yield complete lines. */
+async function* readLines(stream) {
+  let buffer = []
+  for await (const text of readText(stream)) {
+    const [end, ...rest] = text.split('\n')
+    buffer.push(end)
+    for (const start of rest) {
+      yield buffer.join('')
+      buffer = [start]
+    }
+  }
+}
 
 /** Yield a response's text as it arrives. */
 export async function* streamText(path, signal) {

@@ -1,17 +1,18 @@
 /** The detail panel for a task, node or rendered image. It replaces the task list while open. */
 
-import { cancel, retry, runAction } from './actions.js'
-import { get, post, request, streamText } from './connection.js'
-import { byId, create, createLink, setText } from './dom.js'
+import { cancel, retry, runAction, showError } from './actions.js'
+import { get, isTransient, post, request, streamText } from './connection.js'
+import { byId, create, createLink, renderList, setText } from './dom.js'
 import { formatCount, formatDate, formatDuration } from './format.js'
 import { Refresher } from './refresher.js'
+import { Terminal } from './terminal.js'
 
 const IMAGE_SIGNATURES = { '\x89PNG': 'image/png', '\xff\xd8\xff': 'image/jpeg', GIF8: 'image/gif' }
-const MAX_OUTPUT_CHARS = 100_000
 const MAX_RESULT_BYTES = 10_000
 const MIN_IMAGE_HEIGHT = 280 // pixels
 const HEADER_BYTES = 76 // see `raftd/tasks/render/tile.py` for the tile format
 const RETRY_DELAY_MS = 1_000
+const MAX_RETRY_DELAY_MS = 60_000
 const MAX_TILE_REQUESTS = 4 // browsers allow six connections per host, and the feed uses one
 
 export class DetailPanel {
@@ -49,7 +50,7 @@ export class DetailPanel {
     this.refresher = new Refresher(async refreshSignal => {
       const task = await get(`/tasks/${id}`, {}, signal)
       if (signal.aborted || refreshSignal.aborted) return
-      if (task.state === 'running') this.invalidate() // its usage changes without events
+      if (!task.finished_at || task.saved) this.invalidate() // usage, waits and ages change without events
       if (JSON.stringify(task) === JSON.stringify(previous)) return
       setText(this.panel.querySelector('h2'), `${id}: ${task.title}`)
       fields.replaceChildren(...renderTask(task))
@@ -57,7 +58,14 @@ export class DetailPanel {
       button.hidden = !this.cluster.canModify(task.owner) || task.state === 'succeeded' || Boolean(task.cron && task.finished_at)
       button.onclick = () => runAction(button, () => (task.finished_at ? retry : cancel)([id]))
       if (!task.redacted) {
-        if (task.state === 'succeeded' && previous?.state !== task.state) this.#showResult(result, task, signal).catch(showErrorIn(result))
+        if (task.state === 'succeeded' && previous?.state !== task.state) {
+          this.#showResult(result, task, signal).catch(error => {
+            showErrorIn(result)(error)
+            if (!isTransient(error)) return
+            previous = null
+            this.invalidate()
+          })
+        }
         // A new attempt's output replaces the previous one's, which is hidden from the moment of a manual retry.
         const attempt = task.attempts_since_retry.at(-1)
         if (!attempt) output.replaceChildren()
@@ -72,32 +80,43 @@ export class DetailPanel {
     this.refresher.restart()
   }
 
+  /** Show a node, and keep it up to date. */
   async openNode(name) {
-    const node = this.cluster.nodes.find(node => node.name === name)
-    if (!node) throw new Error(`${name} is no longer in the cluster`)
-    const info = node.responsive ? await get(`/nodes/${name}`) : null
-    const actions = node.eligibility === 'ready' ? { cordoned: 'Cordon', draining: 'Drain' } : { ready: 'Uncordon' }
-    const buttons = Object.entries(actions).map(([action, text]) => {
-      const button = create('button', { textContent: text, hidden: !this.cluster.isOperator })
-      button.onclick = () => runAction(button, async () => {
-        await post(`/nodes/${name}/${action}`)
-        this.onClose()
-        return [`${name} is ${action}.`]
-      })
-      return button
+    const findNode = () => {
+      const node = this.cluster.nodes.find(node => node.name === name)
+      if (!node) throw new Error(`${name} is no longer in the cluster`)
+      return node
+    }
+    findNode()
+    const [buttons, fields] = [create('div', { className: 'buttons' }), create('div')]
+    const signal = this.#open(name, buttons)
+    this.panel.append(fields)
+    let info = null
+    const render = () => {
+      const node = findNode()
+      fields.replaceChildren(renderNode(node, node.responsive && info))
+      const actions = node.eligibility === 'ready' ? { cordoned: 'Cordon', draining: 'Drain' } : { ready: 'Uncordon' }
+      renderList(buttons, this.cluster.isOperator ? Object.keys(actions) : [], action => action,
+        action => this.#createNodeButton(name, action), (button, action) => setText(button, actions[action]))
+      return node
+    }
+    this.refresher = new Refresher(async () => {
+      if (signal.aborted || !render().responsive) return
+      this.invalidate() // its disk latency and Raft role change without events
+      info = await get(`/nodes/${name}`, {}, signal).catch(() => null) // the node's state reports the outage
+      render()
+    }, error => fields.replaceChildren(create('p', { textContent: error.message })))
+    this.refresher.restart()
+  }
+
+  #createNodeButton(name, action) {
+    const button = create('button')
+    button.onclick = () => runAction(button, async () => {
+      await post(`/nodes/${name}/${action}`)
+      this.onClose()
+      return [`${name} is ${action}.`]
     })
-    this.#open(name, ...buttons)
-    this.panel.append(createTable([
-      ['State', [node.state, ...node.notes].filter(Boolean).join(', ') || 'ready'],
-      ['Slots', `${node.slots - node.slots_free} of ${node.slots} busy`],
-      ...(node.free ?? []).map(([resource, text]) => [`Free ${resource}`, text]),
-      ...(info ? [
-        ['Raft', info.raft_role],
-        ['Disk', `last fsync took ${formatDuration(info.fsync_ms)}`],
-        ['Address', info.address],
-        ['Version', info.version],
-      ] : []),
-    ]))
+    return button
   }
 
   /** Show a render job's image. `update` adds tiles as they finish. */
@@ -108,7 +127,7 @@ export class DetailPanel {
     const maxHeight = Math.max(MIN_IMAGE_HEIGHT, innerHeight - canvas.getBoundingClientRect().top - 16)
     canvas.style.height = `${Math.min(maxHeight, canvas.parentNode.clientWidth)}px`
     this.panel.scrollIntoView({ block: 'nearest' })
-    this.image = { job: job.id, canvas, signal, requestedTiles: new Set() }
+    this.image = { job: job.id, canvas, signal, requestedTiles: new Set(), retryDelays: new Map() }
     return this.update()
   }
 
@@ -117,14 +136,24 @@ export class DetailPanel {
     if (!image || image.isBusy || image.signal.aborted) return
     image.isBusy = true
     try {
-      for (let tasks = this.#missingTiles(image); tasks.length; tasks = this.#missingTiles(image)) {
-        await Promise.all(tasks.slice(0, MAX_TILE_REQUESTS).map(async task => {
-          image.requestedTiles.add(task) // even on failure, or a lost result would be requested forever
-          drawTile(image.canvas, await readResult(`t${task}`, image.signal))
-        }))
+      for (let tasks = this.#missingTiles(image); tasks.length && !image.signal.aborted; tasks = this.#missingTiles(image)) {
+        await Promise.all(tasks.slice(0, MAX_TILE_REQUESTS).map(task => this.#loadTile(image, task)))
       }
     } finally {
       image.isBusy = false
+    }
+  }
+
+  /** Draw a tile. After a failure, `update` requests it again with exponential backoff: the result may be lost. */
+  async #loadTile({ canvas, signal, requestedTiles, retryDelays }, task) {
+    requestedTiles.add(task)
+    try {
+      drawTile(canvas, await readResult(`t${task}`, signal))
+    } catch (error) {
+      const delay = retryDelays.get(task) ?? RETRY_DELAY_MS
+      if (retryDelays.has(task)) showError(error)
+      retryDelays.set(task, Math.min(2 * delay, MAX_RETRY_DELAY_MS))
+      setTimeout(() => requestedTiles.delete(task), delay)
     }
   }
 
@@ -171,17 +200,17 @@ export class DetailPanel {
     container.replaceChildren(output)
     let isFirst = true
     for (;;) {
-      let text = ''
+      const terminal = new Terminal()
+      let isEmpty = true
       try {
         for await (const chunk of streamText(`/tasks/${id}/output`, signal)) {
           // Auto-scroll unless the user has scrolled up.
-          const isAtEnd = !text || output.scrollHeight - output.scrollTop - output.clientHeight < 2
+          const isAtEnd = isEmpty || output.scrollHeight - output.scrollTop - output.clientHeight < 2
           const { bottom } = output.getBoundingClientRect()
           const isInWindow = isFirst || (bottom > 0 && bottom <= innerHeight + 1)
-          isFirst = false
-          text += chunk
-          if (text.length > MAX_OUTPUT_CHARS) text = `[full log: ${byId('command-prefix').textContent} logs ${id}]\n…${text.slice(-MAX_OUTPUT_CHARS)}`
-          setText(output, text)
+          isFirst = isEmpty = false
+          terminal.write(chunk)
+          setText(output, (terminal.isTruncated ? `[full log: ${byId('command-prefix').textContent} logs ${id}]\n…` : '') + terminal.text)
           if (isAtEnd) output.scrollTop = output.scrollHeight
           if (isInWindow && output.getBoundingClientRect().bottom > innerHeight) output.scrollIntoView({ block: 'end' })
         }
@@ -228,6 +257,23 @@ function renderTask(task) {
     createTable(task.attempts.map(describeAttempt)),
     notice && create('p', { textContent: notice, className: 'muted' }),
   ].filter(Boolean)
+}
+
+/** Render a node's state and, if it has responded, its own `info`. */
+function renderNode(node, info) {
+  return createTable([
+    ['State', [node.state, ...node.notes].filter(Boolean).join(', ') || 'ready'],
+    ...(node.state ? [['Slots', node.slots]] : [
+      ['Slots', `${node.slots - node.slots_free} of ${node.slots} busy`],
+      ...node.free.map(([resource, text]) => [`Free ${resource}`, text]),
+    ]),
+    ...(info ? [
+      ['Raft', info.raft_role],
+      ['Disk', `last fsync took ${formatDuration(info.fsync_ms)}`],
+      ['Address', info.address],
+      ['Version', info.version],
+    ] : []),
+  ])
 }
 
 function describeAttempt({ number, outcome, node, slot, gpus, started_at: start, finished_at: end }) {

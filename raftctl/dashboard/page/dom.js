@@ -9,6 +9,14 @@ export function create(tag, properties = {}, ...children) {
   return element
 }
 
+/** Create an SVG element. */
+export function createSvg(tag, attributes, ...children) {
+  const element = document.createElementNS('http://www.w3.org/2000/svg', tag)
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value)
+  element.append(...children)
+  return element
+}
+
 /** Set an element's text only if it changed, so that screen readers do not announce it again. */
 export function setText(element, text) {
   if (element.textContent !== String(text)) element.textContent = text

@@ -1,6 +1,6 @@
 /** Step-by-step diagrams of recent elections. The server computes the steps. */
 
-import { byId, create, setText } from './dom.js'
+import { byId, create, createSvg, setText } from './dom.js'
 import { formatDuration, formatTime } from './format.js'
 
 const STEP_INTERVAL_MS = 1_800 // for "Play slowly"
@@ -38,7 +38,7 @@ export class ElectionPanel {
     const step = Math.min(this.step, last)
     const { sentence, rule, source } = election.steps[step]
     // A partitioned minority keeps requesting pre-votes, although the cluster has a leader.
-    const outcome = election.is_finished || this.cluster.leader ? 'without a winner' : 'in progress'
+    const outcome = election.is_finished || this.cluster.leader || this.cluster.lostAt ? 'without a winner' : 'in progress'
     const title = election.leader ? `How ${election.leader} became the leader` : `Election ${outcome}`
     setText(byId('election-title'), `${title}, ${formatTime(election.steps[0].at_ms)}`)
     setText(byId('step'), sentence)
@@ -177,11 +177,4 @@ class SequenceDiagram {
     return createSvg('g', { class: isLost ? 'rejected' : kind }, createSvg('path', { class: 'line', d: `M${x} ${y}l${dx} ${dy}` }),
       createSvg('path', { class: 'head', d: head }))
   }
-}
-
-function createSvg(tag, attributes, ...children) {
-  const element = document.createElementNS('http://www.w3.org/2000/svg', tag)
-  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value)
-  element.append(...children)
-  return element
 }

@@ -6,13 +6,16 @@ import { formatCount, formatDuration } from './format.js'
 /** The sliding window for the task completion rate. */
 export const RATE_WINDOW_MS = 10_000
 
-export function renderHeader(cluster, connectionError) {
-  const { state, leaderships } = cluster
+export function renderHeader(cluster) {
+  const { state, leaderships, connectionError, isStale } = cluster
   setText(byId('error'), connectionError || cluster.problem)
   if (!state) return
-  const { leader, problem } = cluster
-  setText(byId('headline'), problem ? 'The cluster is unreachable.' : state.headline)
-  renderList(byId('findings'), problem ? [] : state.findings, finding => finding.code, () => create('p'),
+  const { leader, lostAt } = cluster
+  document.body.classList.toggle('stale', isStale)
+  const isDown = !connectionError && state.nodes.every(node => ['down', 'stopped'].includes(node.state))
+  const outage = connectionError ? 'The dashboard is disconnected.' : `The cluster is ${isDown ? 'down' : 'unreachable'}.`
+  setText(byId('headline'), lostAt ? `${outage} Data is stale.` : state.headline)
+  renderList(byId('findings'), lostAt ? [] : state.findings, finding => finding.code, () => create('p'),
     (element, { severity, message, hint }) => {
       setText(element, hint ? `${message}; try: ${hint}` : message)
       element.className = severity === 'error' ? 'danger' : ''
@@ -23,14 +26,14 @@ export function renderHeader(cluster, connectionError) {
     ? ` The new leader was elected ${formatDuration(last.start - previous.end)} after ${previous.node} was lost.` : ''
   setText(byId('subtitle'), `Cluster ${cluster.name}, term ${state.term}, ${formatCount(state.log_entries)} log entries.${election}`)
   const unfinished = state.pending + state.running
-  document.title = `${cluster.name}: ${unfinished ? `${formatCount(unfinished)} unfinished` : 'idle'}`
+  document.title = `${cluster.name}: ${isStale ? 'stale' : unfinished ? `${formatCount(unfinished)} unfinished` : 'idle'}`
   const now = cluster.now()
   const rate = cluster.attempts.countFinished(now - RATE_WINDOW_MS, now) / RATE_WINDOW_MS * 1_000
   const stats = [
     ['pending', formatCount(state.pending)], ['running', formatCount(state.running)], ['succeeded', formatCount(state.succeeded)],
     ['failed', formatCount(state.failed)], ...(state.cancelled ? [['cancelled', formatCount(state.cancelled)]] : []),
-    ['finished per second', rate.toFixed(1)],
-    ...(state.free ?? []).map(([resource, text]) => [`free ${resource}`, text]),
+    ['finished per second', isStale ? '–' : rate.toFixed(1)],
+    ...[['slots', formatCount(state.free_slots)], ...state.free].map(([resource, text]) => [`free ${resource}`, isStale ? '–' : text]),
   ]
   renderList(byId('stats'), stats, ([label]) => label,
     ([label]) => create('div', {}, create('dt', { textContent: label }), create('dd')),

@@ -5,6 +5,7 @@ import { jobColour } from './attempts.js'
 import { get } from './connection.js'
 import { byId, create, createRow, navigate, renderList, renderMoreButton, setText } from './dom.js'
 import { formatCount, formatDuration, formatTasks } from './format.js'
+import { Refresher } from './refresher.js'
 
 const MIN_ROWS = 3 // finished jobs only pad the collapsed list to this length
 const MAX_UNFINISHED = 6
@@ -16,6 +17,10 @@ export class JobList {
     this.cluster = cluster
     this.selectedId = 0
     this.selectedJob = null // stays listed even if it is not among the recent jobs
+    this.refresher = new Refresher(() => this.select(this.selectedId), () => {
+      this.selectedJob = null
+      this.render()
+    })
     this.isExpanded = false
     byId('more-jobs').onclick = () => {
       this.isExpanded = !this.isExpanded
@@ -34,8 +39,14 @@ export class JobList {
     return job
   }
 
+  /** Reload the selected job if the feed does not carry it. */
+  invalidate() {
+    if (this.selectedId && !this.cluster.state?.jobs.some(job => job.id === this.selectedId)) this.refresher.invalidate()
+  }
+
   render() {
     const latest = this.cluster.state.jobs
+    this.selectedJob = latest.find(job => job.id === this.selectedId) ?? this.selectedJob
     const unfinished = latest.filter(job => countFinished(job) < job.total).slice(-MAX_UNFINISHED) // the oldest run first
     const finished = latest.filter(job => countFinished(job) >= job.total).sort((a, b) => b.finished - a.finished)
     const topJobs = [...unfinished, ...finished].slice(0, Math.max(MIN_ROWS, unfinished.length))

@@ -63,7 +63,7 @@ export class Minimap {
     const width = (to - from) / size
     const busy = new Float64Array(size)
     const failed = new Uint32Array(size)
-    const now = this.cluster.now()
+    const now = this.cluster.knownUntil()
     const toBin = time => Math.max(0, Math.min(size - 1, Math.floor((time - from) / width)))
     for (let row = 0; row < attempts.count; row++) {
       const start = attempts.started[row]

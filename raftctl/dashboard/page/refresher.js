@@ -1,5 +1,7 @@
 /** Reloads a query when it is invalidated, throttled in proportion to its latency. */
 
+import { isTransient } from './connection.js'
+
 const MIN_DELAY_MS = 1_000
 const MAX_DELAY_MS = 20_000
 const DELAY_FACTOR = 5 // a search over a million tasks repeats far less often than a short list
@@ -7,7 +9,7 @@ const DELAY_FACTOR = 5 // a search over a million tasks repeats far less often t
 export class Refresher {
   /**
    * @param load fetches and renders the result; takes an AbortSignal
-   * @param onError called if `load` fails
+   * @param onError called if `load` fails. It is repeated unless the request was rejected.
    */
   constructor(load, onError) {
     Object.assign(this, { load, onError })
@@ -25,7 +27,11 @@ export class Refresher {
     const controller = this.controller = new AbortController()
     const startedAt = performance.now()
     this.isStale = false
-    await this.load(controller.signal).catch(error => { if (!controller.signal.aborted) this.onError(error) })
+    await this.load(controller.signal).catch(error => {
+      if (controller.signal.aborted) return
+      this.isStale ||= isTransient(error)
+      this.onError(error)
+    })
     const delay = Math.max(MIN_DELAY_MS, Math.min(MAX_DELAY_MS, DELAY_FACTOR * (performance.now() - startedAt)))
     await new Promise(resolve => setTimeout(resolve, delay))
     if (controller.signal.aborted) return

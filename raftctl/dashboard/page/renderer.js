@@ -101,7 +101,7 @@ export class TimelineRenderer {
     this.left = gutterWidth()
     this.width = Math.max(1, Math.round(canvas.clientWidth - this.left - RIGHT_MARGIN))
     this.scale = this.width / (view.to - view.from)
-    this.now = cluster.now()
+    this.now = cluster.knownUntil()
     this.untitled = new Set() // tasks whose bars could fit a title that has not been fetched
     this.stripes = createHatching(this.context, colours.lost)
   }
@@ -203,7 +203,7 @@ export class TimelineRenderer {
     const { from, to } = this.view
     const rows = attempts.lanes.get(lane.key) ?? []
     const bins = new PixelBins(this.width)
-    const isAway = Boolean(this.cluster.findAbsence(lane.node, this.now))
+    const isAway = this.cluster.isAway(lane.node)
     for (let position = findFirstVisible(attempts, rows, from); position < rows.length; position++) {
       const row = rows[position]
       if (attempts.started[row] > to) break
@@ -287,7 +287,8 @@ export class TimelineRenderer {
   /** Draw each node's name, and its state at the end of the visible range. */
   drawNames() {
     const { context, colours, cluster, view: { to } } = this
-    const leader = cluster.leaderships.findLast(tenure => tenure.start <= to && (!tenure.end || tenure.end > to))?.node
+    const isPresent = to >= cluster.lastChange()
+    const leader = isPresent ? cluster.leader : cluster.leaderships.findLast(tenure => tenure.start <= to && (!tenure.end || tenure.end > to))?.node
     context.textAlign = 'left'
     for (const [name, group] of this.layout.groups) {
       const y = group.top + LEADER_LINE + (group.height - LEADER_LINE) / 2
@@ -297,7 +298,7 @@ export class TimelineRenderer {
       context.font = `${name === leader ? '600 ' : ''}${FONT}`
       context.fillText(name, this.left < 100 ? 12 : 16, y)
       context.font = FONT
-      const fault = absence?.cause ?? node?.state
+      const fault = (isPresent && node?.state) || absence?.cause
       context.fillStyle = fault ? colours.failed : colours.muted
       const text = fault || (name === leader ? 'leader' : node?.notes[0] ?? '')
       if (this.left > 100) context.fillText(text, 56, y, this.left - 58)

@@ -10,9 +10,16 @@ const INITIAL_LIMIT = 25
 const COLLAPSED_REASONS = 3
 const FAILURE_WINDOW_MS = 3_600_000 // older failure reasons appear only in a filtered list
 const MAX_TITLE_CHARS = 24
+const MAX_ACTIVITIES = 400
 const DEBOUNCE_MS = 200
 const STATE_ICONS = { failed: '✕', running: '▸', pending: '·', scheduled: '◷', succeeded: '✓', cancelled: '–' }
 const BULK_ACTIONS = { failed: 'Retry', running: 'Cancel', pending: 'Cancel' }
+
+function createTaskRow({ number }) {
+  const row = createRow(6, () => navigate(`t${number}`))
+  row.cells[1].append(create('span'), create('span'))
+  return row
+}
 
 export class TaskList {
   constructor(cluster) {
@@ -23,6 +30,8 @@ export class TaskList {
       this.failures = { error: ` Cannot load failure reasons: ${error.message}` }
       this.render()
     })
+    this.activities = {} // the phase or last output line of running tasks, by id
+    this.activityRefresher = new Refresher(signal => this.#loadActivities(signal), () => { this.activities = {} })
     this.isExpanded = false
     byId('more-reasons').onclick = () => {
       this.isExpanded = !this.isExpanded
@@ -81,11 +90,16 @@ export class TaskList {
 
   async #loadReasons(signal) {
     const filter = this.#readFilter()
-    const { failed } = this.cluster.state
-    const key = JSON.stringify([filter, failed]) // the groups depend only on these
+    const { failed, failures_index: index } = this.cluster.state
+    const key = JSON.stringify([filter, failed, index]) // the groups depend only on these
     if (!failed || !['', 'failed'].includes(filter.state)) this.failures = null
     else if (this.failures?.key !== key) this.failures = { key, filter: JSON.stringify(filter), ...await get('/failures', filter, signal) }
     this.render()
+  }
+
+  async #loadActivities(signal) {
+    const { runningIds: ids } = this
+    this.activities = ids.length ? await get('/activities', { ids }, signal) : {}
   }
 
   #setResult(result, error) {
@@ -97,8 +111,11 @@ export class TaskList {
   render() {
     const { tasks: rows = [], more = false, filter = {}, fetchedAt } = this.result ?? {}
     const hasOwners = new Set(rows.map(task => task.owner)).size > 1
-    renderList(byId('task-rows'), rows, task => task.number,
-      ({ number }) => createRow(5, () => navigate(`t${number}`)), (row, task) => this.#updateRow(row, this.cluster.refreshRow(task, fetchedAt), hasOwners))
+    const current = rows.map(task => this.cluster.refreshRow(task, fetchedAt))
+    renderList(byId('task-rows'), current, task => task.number, createTaskRow, (row, task) => this.#updateRow(row, task, hasOwners))
+    const running = this.cluster.isStale ? [] : current.filter(task => task.state === 'running')
+    this.runningIds = running.slice(0, MAX_ACTIVITIES).map(task => `t${task.number}`)
+    if (running.length) this.activityRefresher.invalidate() // output changes without events
     this.#renderReasons(filter, rows.length)
     const placeholder = Object.values(filter).some(Boolean) ? 'No matching tasks.' : 'No tasks yet.'
     const note = !this.result ? this.error || 'Loading…' : rows.length ? `${more ? 'First ' : ''}${formatTasks(rows.length)}.` : placeholder
@@ -135,27 +152,31 @@ export class TaskList {
   }
 
   #updateRow(row, task, hasOwners) {
-    const now = this.cluster.now()
     const { state } = task
-    const isUnreachable = state === 'running' && this.cluster.findAbsence(task.node, now)
+    const isUnreachable = state === 'running' && this.cluster.isAway(task.node)
     const reason = state !== 'succeeded' && task.reason
-    const status = isUnreachable ? '↻ node is unreachable'
+    const status = isUnreachable ? `↻ node is ${this.cluster.faultState(task.node) || 'unreachable'}`
       : `${STATE_ICONS[state]} ${reason && (state === 'failed' || reason.startsWith(state)) ? reason : `${task.paused ? 'paused' : state}${task.note ? ` ${task.note}` : ''}${reason ? `: ${reason}` : ''}`}`
+    // Command lines are truncated, so what tells a job's tasks apart comes first, and wraps.
+    const values = task.label || (task.index === null ? '' : `[${task.index}]`)
+    const label = task.title.length > MAX_TITLE_CHARS || task.label.includes(' ') ? values : ''
+    const title = task.title.startsWith(`${label}: `) ? task.title.slice(label.length + 2)
+      : task.title.endsWith(` ${label}`) ? task.title.slice(0, -label.length - 1) : task.title
     const texts = [
       `t${task.number}`,
-      // Put sweep values first, because long command lines are truncated.
-      task.label && task.title.length > MAX_TITLE_CHARS && !task.title.startsWith(`${task.label}: `)
-        ? `${task.label} · ${task.title.replace(` ${task.label}`, '')}` : task.title,
+      title,
       `${status}${task.attempt > 1 ? `, attempt ${task.attempt}${task.runs && ` (${task.runs})`}` : ''}`,
       [hasOwners && task.owner, task.node].filter(Boolean).join(', '),
       task.started ? formatDuration(task.until - task.started) : '',
+      state === 'running' && !isUnreachable && this.activities[`t${task.number}`] || '',
     ]
     texts.forEach((text, column) => {
       const cell = row.cells[column]
-      setText(cell, text)
-      cell.title = text
+      setText(column === 1 ? cell.lastChild : cell, text)
+      cell.title = column === 1 ? task.title : text
       cell.className = column === 1 ? '' : column === 2 && state === 'failed' ? 'danger' : 'muted'
     })
+    setText(row.cells[1].firstChild, label)
   }
 
   /** Cancel or retry all matching tasks, including those beyond the loaded rows. */

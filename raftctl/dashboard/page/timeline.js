@@ -2,7 +2,7 @@
 
 import { Category } from './attempts.js'
 import { get } from './connection.js'
-import { byId, navigate, setText } from './dom.js'
+import { byId, create, navigate, renderList, setText } from './dom.js'
 import { formatDuration, formatTime } from './format.js'
 import { Minimap } from './minimap.js'
 import { TimelineRenderer, findFirstVisible, gutterWidth, readColours } from './renderer.js'
@@ -44,12 +44,20 @@ export class Timeline {
     if (this.isLive) this.#updateLiveRange()
     this.renderer = new TimelineRenderer(this.canvas, this.cluster, this.view, this.colours, this.selectedJob)
     this.renderer.draw()
+    this.#renderNodeButtons()
     this.minimap.draw(this.colours)
     this.#fetchTitles([...this.renderer.untitled].slice(0, TITLE_BATCH_SIZE))
     // While there is activity, redraw each time the view advances by half a pixel.
     if (this.isLive && this.#isMoving()) {
       this.timer = setTimeout(() => this.requestDraw(), Math.max(40, 0.5 / this.renderer.scale))
     }
+  }
+
+  /** Cover each node's name on the canvas with a transparent button, which the keyboard can reach. */
+  #renderNodeButtons() {
+    renderList(byId('node-buttons'), [...this.renderer.layout.groups], ([name]) => name,
+      ([name]) => create('button', { ariaLabel: `Node ${name}`, onclick: () => this.openNode(name) }),
+      (button, [, { top, height }]) => Object.assign(button.style, { top: `${top}px`, height: `${height}px`, width: `${gutterWidth()}px` }))
   }
 
   /** Fetch titles and sweep values for older tasks. The feed only carries recent ones. */
@@ -77,19 +85,20 @@ export class Timeline {
     const { attempts } = this.cluster
     const { from, to } = this.view
     byId('next-failure').disabled = !attempts.failures.length
-    byId('all').disabled = !attempts.count
+    byId('all').disabled = !attempts.count && !this.cluster.markers.length
     this.canvas.ariaLabel = `${attempts.count} attempts, ${attempts.failures.length} failed; shown from ${formatTime(from)} ` +
       `to ${formatTime(to)}. The task list shows the same attempts. Keys: arrows, plus, minus, A, L and F.`
   }
 
   #isMoving() {
+    if (this.cluster.lostAt) return false
     return this.cluster.attempts.running().length > 0 || this.cluster.now() - this.cluster.lastChange() < SETTLE_MS
   }
 
   /** Fit the view from the first recent task to now or, if the cluster is idle, to the last activity. */
   #updateLiveRange() {
-    const now = this.cluster.now()
-    const last = this.#isMoving() ? now : this.cluster.lastChange() || now
+    const now = Math.max(this.cluster.knownUntil(), this.cluster.lastChange())
+    const last = this.#isMoving() || this.cluster.lostAt ? now : this.cluster.lastChange() || now
     const first = this.#findFirstActivity(last - this.span)
     const span = Math.min(this.span, Math.max(MIN_LIVE_SPAN_MS, (last - first) * 1.02))
     this.view.from = Math.max(first - span * 0.01, Math.min(now, last + span * 0.01) - span)
@@ -128,11 +137,13 @@ export class Timeline {
   }
 
   showAll() {
-    const { attempts } = this.cluster
-    if (!attempts.count) return
-    const end = attempts.running().length ? this.cluster.now() : attempts.lastEnd()
-    const margin = (end - attempts.firstStart) * 0.02
-    this.setRange(attempts.firstStart - margin, end + margin)
+    const { attempts, absences, markers } = this.cluster
+    const start = Math.min(attempts.firstStart, markers[0]?.time ?? Infinity)
+    if (start === Infinity) return
+    const isOngoing = attempts.running().length || absences.some(absence => !absence.end)
+    const end = Math.max(this.cluster.lastChange(), isOngoing ? this.cluster.knownUntil() : 0)
+    const margin = (end - start) * 0.02
+    this.setRange(start - margin, end + margin)
   }
 
   follow() {
@@ -221,9 +232,7 @@ export class Timeline {
     this.drag = null
     if (!isClick) return
     const row = this.#rowAt(event)
-    const node = this.#nodeAt(event)
     if (row !== null) navigate(`t${this.cluster.attempts.task[row]}`)
-    else if (node && event.offsetX < gutterWidth()) this.openNode(node)
   }
 
   #showTooltip(event) {
@@ -232,7 +241,7 @@ export class Timeline {
     tooltip.hidden = row === null
     if (row === null) return
     const { attempts } = this.cluster
-    const time = formatDuration(attempts.endTime(row, this.cluster.now()) - attempts.started[row])
+    const time = formatDuration(attempts.endTime(row, this.cluster.knownUntil()) - attempts.started[row])
     const attempt = attempts.attempt[row] > 1 ? `, attempt ${attempts.attempt[row]}` : ''
     const job = attempts.job[row] ? ` of j${attempts.job[row]}` : ''
     setText(tooltip, `${attempts.title(row)}\nt${attempts.task[row]}${job}\n${attempts.outcomeLabel(row)} on ${attempts.nodeName(row)}, ${time}${attempt}`)
@@ -241,11 +250,6 @@ export class Timeline {
   }
 
   #timeAt(event) { return this.view.from + (event.offsetX - gutterWidth()) / this.renderer.scale }
-
-  #nodeAt(event) {
-    const isHit = ([, { top, height }]) => event.offsetY >= top && event.offsetY < top + height
-    return [...(this.renderer?.layout.groups ?? [])].find(isHit)?.[0]
-  }
 
   /** Return the attempt under or near the pointer, preferring failed ones. */
   #rowAt(event) {

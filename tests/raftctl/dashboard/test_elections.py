@@ -142,6 +142,32 @@ def test_healed_partition_is_not_part_of_the_next_election(dropped: str) -> None
     assert not last.is_finished
 
 
+@pytest.mark.parametrize(
+    ("before", "cause"),
+    [
+        (["partitioned", "healed"], "peer_exited"),
+        (["partitioned"], "peer_exited"),
+        (["healed"], "leader_timeout"),
+    ],
+)
+def test_election_is_not_dated_to_a_partition_that_the_leader_survived(before: list[str], cause: str) -> None:
+    elected = RaftEvent(
+        node="n1",
+        started_at_ms=1,
+        number=1,
+        at_ms=0,
+        term=2,
+        event="became_leader",
+        peers=(),
+        index=0,
+        message="",
+    )
+    events = [elected, *(replace(elected, at_ms=1_000, event=event, peers=("n2",)) for event in before)]
+    lost = replace(elected, node="n3", at_ms=16_000, event=cause, peers=("n1",))
+    successor = replace(elected, node="n3", at_ms=17_000, term=3)
+    assert find_elections([*events, lost, successor])[-1].steps[0].at_ms == lost.at_ms
+
+
 def test_late_follower_does_not_end_a_leadership_transfer() -> None:
     events = load_events("transfer")
     position = next(position for position, event in enumerate(events) if event.event == "transfer_started")

@@ -14,14 +14,16 @@ from contextlib import aclosing
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
+from raftctl import AsyncClient
 from raftctl.client.models import now_ms
 from raftctl.client.routing import timeouts
 from raftctl.dashboard import feed as feed_module
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Purge
 from raftd.spec.arrays import ArrayRange
-from tests.raftctl.dashboard.fake_subscriber import TIMEOUT_S, open_feed, submit
+from tests.raftctl.dashboard.fake_subscriber import TIMEOUT_S, FakeSubscriber, open_feed, submit
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually
 
@@ -131,8 +133,9 @@ async def test_feed_fails_over_from_partitioned_follower(
 ) -> None:
     """A partitioned follower responds, but receives no events from the leader."""
     monkeypatch.setattr(timeouts, "STREAM_IDLE_S", 0.3)
-    # n2's watch reports only a leader change, and never advances.
-    cluster.nodes["n2"].override_response("Watch", changes=[pb.Event(type="leader")], next_index=0)
+    # n2 lost its leader before the watch began, so that reports no leader change. It just never advances.
+    cluster.nodes["n2"].override_response("Watch", changes=[], next_index=0)
+    cluster.nodes["n2"].override_response("NodeInfo", leader="", leader_address="")
     async with open_feed(cluster) as (_, subscribe):
         [task_id] = submit(cluster, count=1)
         subscriber = subscribe()
@@ -301,3 +304,21 @@ async def test_unreachable_cluster_is_reported(cluster: ThreadedCluster) -> None
         cluster.stop("n1")
         subscriber = subscribe()
         await subscriber.read_until(lambda: "unreachable" in subscriber.problem, "the problem")
+
+
+async def test_state_is_replaced_when_all_nodes_stop(cluster: ThreadedCluster) -> None:
+    cluster.submit()
+    cluster.start_task("t1")
+    states: dict[str, str] = {}
+    async with (
+        AsyncClient(replace(cluster.endpoints, process_states=lambda: states)) as client,
+        aclosing(feed_module.Feed(client, "test").messages()) as messages,
+    ):
+        subscriber = FakeSubscriber(messages)
+        await subscriber.read_until(lambda: subscriber.state is not None, "the state")
+        cluster.stop("n1")
+        states["n1"] = "down"
+        await subscriber.read_until(lambda: "down: n1" in subscriber.problem, "the outage")
+    state = subscriber.state or {}
+    assert (state["leader"], state["running"], state["pending"], state["free_slots"]) == (None, 0, 1, 0)
+    assert [node["state"] for node in state["nodes"]] == ["down"]

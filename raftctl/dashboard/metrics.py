@@ -1,0 +1,90 @@
+"""A job's metrics for the dashboard: the table of ``raftctl result``, and the points of a plot."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from raftctl.base.text import sanitize
+from raftctl.client import diagnostics
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.models import TaskState
+from raftctl.client.reads.selectors import resolve_job
+from raftctl.views.result_table import MAX_METRICS, build_table, parse_number, sort_rows
+
+MAX_TASKS = 5_000
+"""Only a job's newest results are read, because the page reloads them as tasks finish."""
+MAX_ROWS = 200
+
+Row = Mapping[str, str]
+
+
+async def read_metrics(client: AsyncClient, job: str, query: Mapping[str, str]) -> dict[str, Any]:
+    """Return the table and plot of a job's succeeded tasks. Without metrics, there are no rows.
+
+    Args:
+        query: the columns ``sort``, ``x`` and ``y``, which have defaults, and ``descending`` if it is not empty.
+    """
+    found = diagnostics.search_tasks(
+        client,
+        "",
+        states=[TaskState.SUCCEEDED],
+        job_id=await resolve_job(client, job, stale=True),
+        task_ids=(),
+        owner="",
+        limit=MAX_TASKS,
+        stale=True,
+    )
+    tasks = [task async for task in found][::-1]
+    table = build_table(tasks)
+    if not table.metrics:
+        return {"rows": []}
+    columns = ["task_id", *table.parameters, *table.extra_columns]
+    ids = sort_rows(table.rows.values(), query.get("sort", ""), descending=bool(query.get("descending")))
+    rows = list(table.rows.values())
+    parameters = table.parameters or ["task_id"]
+    metrics = [
+        column
+        for column in list(table.metrics.values())[:MAX_METRICS]
+        if any(_to_coordinate(row.get(column, "")) is not None for row in rows)
+    ]
+    x = query["x"] if query.get("x") in parameters else parameters[0]
+    varying = (column for column in metrics if _is_informative(rows, column, table.parameters))
+    y = query["y"] if query.get("y") in metrics else next(varying, next(iter(metrics), ""))
+    return {
+        "columns": columns,
+        "rows": [[sanitize(table.rows[id_].get(column, "")) for column in columns] for id_ in ids[:MAX_ROWS]],
+        "count": len(tasks),
+        "is_partial": len(tasks) == MAX_TASKS,
+        "parameters": parameters,
+        "metrics": metrics,
+        "x": x,
+        "y": y,
+        "points": [_dump_point(table.rows[id_], x, y) for id_ in sort_rows(rows, x)],
+    }
+
+
+def _is_informative(rows: Sequence[Row], metric: str, parameters: Sequence[str]) -> bool:
+    """Return whether a metric varies, and does not just repeat a parameter, as programs often do."""
+    values, *others = (
+        [_to_coordinate(row.get(column, "")) for row in rows] for column in (metric, *parameters)
+    )
+    return len(set(values)) > 1 and values not in others
+
+
+def _dump_point(row: Row, x: str, y: str) -> dict[str, Any]:
+    x_text, y_text = row.get(x, ""), row.get(y, "")
+    return {
+        "id": row["task_id"],
+        "x": _to_coordinate(x_text),
+        "y": _to_coordinate(y_text),
+        "x_text": sanitize(x_text),
+        "y_text": sanitize(y_text),
+    }
+
+
+def _to_coordinate(cell: str) -> float | None:
+    """Return a cell's number, or None if it is text, NaN or beyond a float's range."""
+    number = parse_number(cell)
+    return float(number) if number is not None and abs(number) <= sys.float_info.max else None
