@@ -1,19 +1,47 @@
 """The ``Retry`` RPC, which requeues failed and cancelled tasks."""
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
+from raftctl.base.arguments import Duration, to_ms
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.client import models as m
 from raftctl.client.calls.requests import MAX_BATCH_SIZE, set_request_age
+from raftctl.client.options.option_parsers import parse_duration_s
 from raftctl.client.routing.sender import Sender
+from raftctl.client.routing.upgrade import send_after_upgrade
 from raftctl.client.wire import decode_error
 from raftd.errors import EVICTED, InvalidRequest, OutcomeUnknown, Rejected, Unavailable
 from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.resources import new_resources
 from raftd.wire.proto_mapper import ProtoMapper
 
 _REQUEUED = ProtoMapper(m.Requeued, pb.RetryResult, only_record=["id", "error"], only_message=["skip_error"])
+
+
+def encode_overrides(
+    mem: str, run_timeout: Duration | str | None, *, fresh: bool, resume: bool
+) -> pb.RetryItem:
+    """Encode the options of `AsyncClient.retry`, except for the files."""
+    run_timeout_ms = None if run_timeout is None else to_ms(parse_duration_s(run_timeout))
+    memory_mib = new_resources(mem, 0, {}).memory_mib
+    return pb.RetryItem(memory_mib=memory_mib, run_timeout_ms=run_timeout_ms, fresh=fresh, resume=resume)
+
+
+async def preview(
+    sender: Sender, ids: Sequence[str], overrides: pb.RetryItem
+) -> tuple[list[m.Requeued], set[tuple[str, str]]]:
+    """Dry-run a retry. Return the rejections and, for a new project, the names and digests of the tasks' files."""
+    items = [_encode_item(ident, "", overrides) for ident in ids]
+    replies: list[pb.RetryReply] = []
+    for start in range(0, len(items), MAX_BATCH_SIZE):
+        request = pb.RetryRequest(items=items[start : start + MAX_BATCH_SIZE], dry_run=True)
+        send = partial(sender.call, lambda s: s.scheduler.Retry, request)
+        replies += (await send_after_upgrade(sender, send)).replies
+    rejected = [_decode_reply(*item) for item in zip(ids, replies, strict=True) if item[1].HasField("error")]
+    return rejected, {(file.name, file.digest) for reply in replies for file in reply.inputs}
 
 
 async def requeue(
@@ -40,8 +68,9 @@ async def requeue(
 
     for start in range(0, len(items), MAX_BATCH_SIZE):
         request = pb.RetryRequest(items=items[start : start + MAX_BATCH_SIZE])
+        send = partial(sender.call, lambda s: s.scheduler.Retry, request, before_send=before_send)
         try:
-            response = await sender.call(lambda s: s.scheduler.Retry, request, before_send=before_send)
+            response = await send_after_upgrade(sender, send)
         except Unavailable as error:
             if not sent_count:
                 raise

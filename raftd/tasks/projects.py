@@ -10,6 +10,8 @@ from typing import Any
 
 from msgspec import Struct, convert, json
 
+from raftd.base.paths import exists
+
 OPTIONS_FILE = ".raft-project.json"
 """The entry of a project archive that holds its `ProjectOptions`, unless they are the defaults.
 
@@ -33,6 +35,15 @@ class ProjectOptions(Struct, frozen=True, omit_defaults=True):
     script: str = ""
     extras: tuple[str, ...] = ()
     groups: tuple[str, ...] = ()
+
+
+def take_options(directory: Path) -> ProjectOptions:
+    """Read an unpacked project's options, and delete their file, which is not one of the user's."""
+    if not exists(file := directory / OPTIONS_FILE):
+        return ProjectOptions()
+    options = json.decode(file.read_bytes(), type=ProjectOptions)
+    file.unlink()
+    return options
 
 
 def normalize_name(name: str) -> str:

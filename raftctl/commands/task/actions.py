@@ -2,6 +2,7 @@
 
 import os
 import re
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -13,10 +14,13 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.runner import stop_when_stdout_closes
 from raftctl.cli.selectors import IdKind, Ids, OptionalIds, resolve_ids, resolve_newest
+from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.inputs import glob_paths
+from raftctl.client.blobs.inputs import glob_paths, resolve_inputs
 from raftctl.client.models import TaskState
 from raftctl.client.reads import selectors
+from raftctl.client.requeue import encode_overrides
+from raftctl.client.retry_uploads import Selection, retry_with_uploads
 from raftctl.client.wire import reject_redacted, reject_schedule
 from raftctl.commands.task.bulk import (
     cancel_all,
@@ -44,6 +48,7 @@ from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for_s
 from raftctl.errors import CliError, UsageError
 from raftd.base.paths import exists
 from raftd.errors import TaskFailed
+from raftd.spec.file_names import PROJECT
 from raftd.spec.limits import MAX_FILES
 
 app = CommandGroup()
@@ -167,27 +172,50 @@ async def retry(
         list[str] | None,
         typer.Option("--in", metavar="PATH", help="Replace the uploaded file or directory of this name."),
     ] = None,
+    project: Annotated[
+        str | None,
+        typer.Option(
+            "--project",
+            metavar="PATH",
+            help="Replace the project, in pending tasks too.",
+            parser=os.path.expanduser,
+        ),
+    ] = None,
+    project_extras: Annotated[
+        list[str] | None,
+        typer.Option("--project-extra", metavar="NAME", help="Replace its extras; 'none' clears them."),
+    ] = None,
+    project_groups: Annotated[
+        list[str] | None,
+        typer.Option("--project-group", metavar="NAME", help="Replace its groups; 'none' clears them."),
+    ] = None,
     fresh: Annotated[bool, typer.Option("--fresh", help="Drop checkpoints, and start over.")] = False,
-    resume: Annotated[bool, typer.Option("--resume", help="With --in: keep checkpoints.")] = False,
+    resume: Annotated[bool, typer.Option("--resume", help="Keep checkpoints despite new files.")] = False,
 ) -> None:
     """Requeue failed and cancelled tasks.
 
     For a job, requeue all its tasks that failed or were cancelled. Dependents that their failure cancelled are requeued
     too. Fails if some tasks were evicted or cannot run, after requeuing the rest.
 
-    Tasks keep their ids, environment and uploaded files. After fixing a file, upload it again with --in. The options
-    change only the requeued tasks of the given IDs. To rerun a successful task, submit it again.
+    Tasks keep their ids, environment and uploaded files. After a fix, upload the file again with --in, or the project
+    with --project. The options change only the requeued tasks of the given IDs and, with --project, their pending
+    tasks. To rerun a successful task, submit it again.
 
-    A task with a checkpoint resumes from it. With --in, it requires --resume or --fresh.
+    A task with a checkpoint resumes from it. With --in or --project, it requires --resume or --fresh.
 
     Python calls keep their submitted code. Retrying a schedule triggers a run immediately.
 
     Examples:
       raftctl retry j1 && raftctl wait last
       raftctl retry j2 --in total.py
+      raftctl retry j3 --project .
     """
     if fresh and resume:
         raise UsageError("--fresh cannot be used with --resume", "omit one of them")
+    if project is None and (project_extras or project_groups):
+        raise UsageError("--project-extra and --project-group require --project", "add --project PATH")
+    if project and not exists(project):
+        raise UsageError(f"--project {project} does not exist", "a directory or a script")
     targets = list(await resolve_newest(options, client, ids, own=True))
     for path in paths or ():
         _check_replacement(path)
@@ -196,13 +224,18 @@ async def retry(
             f"--in names {count} files, but a retry can replace {MAX_FILES}",
             "name only the changed files; the tasks keep the others",
         )
-    files = await client.upload_files(*paths) if paths else {}
+    files = resolve_inputs(paths or ()) | ({PROJECT: Path(project)} if project else {})
     samples = await sample_retry_targets(client, targets, has_files=bool(files))
-    replies = await client.retry(
-        *targets, mem=mem, run_timeout=run_timeout, files=files, missing_ok=True, fresh=fresh, resume=resume
-    )
-    requeued = [task for reply in replies if reply.ids for task in samples.get(reply.id, ())]
-    warn_reused(options, requeued, files)
+    if files:
+        overrides = encode_overrides(mem, run_timeout, fresh=fresh, resume=resume)
+        selection = Selection(project_extras or (), project_groups or ())
+        async with show_transfers(options):
+            replies = await retry_with_uploads(client, targets, overrides, files, selection)
+    else:
+        replies = await client.retry(
+            *targets, mem=mem, run_timeout=run_timeout, missing_ok=True, fresh=fresh, resume=resume
+        )
+    warn_reused(options, {reply.id: samples.get(reply.id, []) for reply in replies if reply.ids}, files)
     show_requeued(options, replies, has_files=bool(files))
 
 

@@ -1,7 +1,7 @@
 """Helpers for commands that modify many tasks and jobs, such as ``cancel``."""
 
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 
 from raftctl import views
@@ -13,6 +13,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, Requeued, Task, TaskState
 from raftctl.commands.waiting.messages import format_cancelled
+from raftctl.commands.waiting.project_hints import suggest_new_project
 from raftd.errors import NotFound, PermissionDenied
 from raftd.spec.file_names import from_utf8, is_upload
 
@@ -111,6 +112,9 @@ def show_requeued(options: GlobalOptions, replies: Sequence[Requeued], *, has_fi
     if count := sum(reply.resumed_count for reply in replies):
         output.notify(options, f"note: {pluralize(count, 'task')} will resume from a checkpoint")
     _warn_unchanged(options, replies, has_files=has_files)
+    if outdated := [task_id for reply in replies for task_id in reply.outdated_ids]:
+        output.notify(options, f"note: still running the old project: {' '.join(outdated)}")
+        output.notify(options, "if they fail, or once you have cancelled them, repeat this command")
     if count := sum(reply.paused_count for reply in replies):
         output.notify(
             options, f"note: {pluralize(count, 'task')} paused; to continue: {prog()} resume {' '.join(ids)}"
@@ -130,7 +134,9 @@ def _warn_unchanged(options: GlobalOptions, replies: Sequence[Requeued], *, has_
         )
     counts = {
         "succeeded task": sum(reply.unchanged_succeeded_count for reply in replies) if has_files else 0,
-        "unfinished task": sum(reply.unchanged_unfinished_count for reply in replies),
+        "unfinished task": sum(
+            reply.unchanged_unfinished_count for reply in replies if not reply.outdated_ids
+        ),
         "requeued dependent": sum(reply.unchanged_dependent_count for reply in replies),
     }
     if parts := [pluralize(count, noun) for noun, count in counts.items() if count]:
@@ -140,11 +146,12 @@ def _warn_unchanged(options: GlobalOptions, replies: Sequence[Requeued], *, has_
 
 def _format_requeued(reply: Requeued) -> str:
     """Format a retry's outcome as ``j1: 6 tasks queued (j1 j2 t9)``."""
+    updated = f"{pluralize(reply.updated_count, 'pending task')} updated" if reply.updated_count else ""
     if not reply.requeued_count:
-        return f"{reply.id}: queued by another retry"
+        return f"{reply.id}: {updated or 'queued by another retry'}"
     text = f"{reply.id}: {pluralize(reply.requeued_count, 'task')} queued"
     preview = " ".join(reply.ids[:5]) + (" ..." if len(reply.ids) > 5 else "")
-    return text if preview == reply.id else f"{text} ({preview})"
+    return ", ".join(filter(None, [text if preview == reply.id else f"{text} ({preview})", updated]))
 
 
 async def sample_retry_targets(
@@ -162,8 +169,14 @@ async def sample_retry_targets(
     return samples
 
 
-def warn_reused(options: GlobalOptions, tasks: Sequence[Task], replaced: Collection[str]) -> None:
-    """Say that requeued calls keep their code, and list the uploads that stay beside the `replaced` ones."""
+def warn_reused(options: GlobalOptions, samples: Mapping[str, list[Task]], replaced: Collection[str]) -> None:
+    """Say that requeued tasks keep their code, and list the uploads that stay beside the `replaced` ones."""
+    tasks = [task for sample in samples.values() for task in sample]
+    ids = " ".join(ident for ident, sample in samples.items() if suggest_new_project(ident, sample))
+    if ids and not replaced:
+        output.notify(
+            options, f"note: reusing the uploaded project; after a fix: {suggest_new_project(ids, tasks)}"
+        )
     if any(task.kind == "python" for task in tasks):
         output.notify(
             options, "note: reusing the Python code submitted earlier; after an edit, submit the call again"

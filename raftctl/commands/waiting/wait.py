@@ -38,9 +38,11 @@ from raftctl.commands.waiting.oom_warnings import (
     warn_oom_kills_in_job,
 )
 from raftctl.commands.waiting.progress import show_progress
+from raftctl.commands.waiting.project_hints import suggest_new_project
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag, suggest_timeout_flag
 from raftd.base.cancellation import task_group
 from raftd.errors import ExitCode, RaftdError, TaskFailed, TaskNotFound
+from raftd.spec.file_names import PROJECT
 
 _FILE_SAMPLE_TASKS = 100
 """How many of an array's programs ``wait`` checks for files. Without ``--out``, only some may have written any."""
@@ -197,7 +199,11 @@ async def _watch(
                 on_interruption=lambda reason: notify(options, f"{reason}: connecting to another node"),
             )
     if not is_silent:
-        mention_partial_files(options, [item for item in finished.values() if isinstance(item, Task)])
+        tasks = [item for item in finished.values() if isinstance(item, Task)]
+        failed = [task for task in tasks if task.state is TaskState.FAILED and PROJECT in task.files]
+        if command := suggest_new_project(" ".join(task.task_id for task in failed), failed):
+            output.notify(options, f"after fixing the code: {command}")
+        mention_partial_files(options, tasks)
 
 
 async def _follow(
@@ -260,6 +266,8 @@ async def _summarize(options: GlobalOptions, client: AsyncClient, job: Job, *, s
         # One stage's timeout would also apply to the later stages of a graph.
         flags = suggest_mem_flag(failed) + ("" if job.graph else suggest_timeout_flag(failed))
         output.notify(options, f"to retry the failures: {prog()} retry {job.job_id}{flags}")
+        if command := suggest_new_project(job.job_id, failed):
+            output.notify(options, f"after fixing the code: {command}{flags}")
         mention_partial_files(options, failed)
 
 

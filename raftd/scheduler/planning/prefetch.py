@@ -29,6 +29,7 @@ from raftd.scheduler.state.replies import (
     WaitingChanged,
 )
 from raftd.scheduler.state.task_class import TaskClass, classify
+from raftd.spec.file_names import PROJECT
 
 MAX_WAIT_US = 200_000
 """Maximum expected wait for a prefetched task.
@@ -289,10 +290,13 @@ def _may_prefetch(task: Task) -> bool:
     It must need exactly one slot and no other resources, and must have had no chance to start before. Node loss is not
     charged as a crash to prefetched tasks, because the leader does not know that they started. A poison task that was
     prefetched every time could thus kill node after node without ever reaching its crash limit.
+
+    Nor may it be a program with a project: a retry can replace that only until a node has received the task.
     """
     return (
         task.spec.slots == 1
         and task.spec.resources is None
+        and (task.spec.kind != "shell" or all(name != PROJECT for name, _ in task.spec.files))
         and (all(attempt.outcome is AttemptOutcome.RETRACTED for attempt in task.attempts_since_retry))
     )
 

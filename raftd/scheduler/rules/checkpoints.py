@@ -9,6 +9,8 @@ The checkpoint is dropped when the task succeeds or is evicted, or by a retry wi
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from raftd.scheduler.rules.blob_records import find_blob
@@ -16,7 +18,7 @@ from raftd.scheduler.state.commands import SetCheckpoint
 from raftd.scheduler.state.model import Checkpoint, Task, TaskSpec
 from raftd.scheduler.state.replicated import ApplyContext
 from raftd.scheduler.state.replies import Affected, Rejection, Reply
-from raftd.spec.file_names import files_for
+from raftd.spec.file_names import PROJECT, files_for
 
 MAX_PARTS = 1_000
 
@@ -57,10 +59,11 @@ def set_checkpoint(ctx: ApplyContext, command: SetCheckpoint) -> Reply:
     return Affected(1, None)
 
 
-def with_replaced_inputs(task: Task, spec: TaskSpec) -> Checkpoint | None:
+def with_replaced_inputs(task: Task, spec: TaskSpec, project_changes: Iterable[str]) -> Checkpoint | None:
     """Return a task's checkpoint for a retry with ``spec``, which may have other versions of its input files."""
     if task.checkpoint is None:
         return None
     old, new = files_for(task.spec.files, task.array_index), files_for(spec.files, task.array_index)
-    names = {name for name, _ in new.items() - old.items()}.union(task.checkpoint.replaced_inputs)
+    names = {name for name, _ in new.items() - old.items()}
+    names.update(project_changes if PROJECT in names else (), task.checkpoint.replaced_inputs)
     return replace(task.checkpoint, replaced_inputs=tuple(sorted(names)))

@@ -1,4 +1,4 @@
-"""What a retry changes in the tasks that it requeues: their memory request, run timeout, files and checkpoint."""
+"""What a retry changes in its tasks: their memory request, run timeout, files and checkpoint."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftd.scheduler.state.replies import Rejection
 from raftd.scheduler.state.rule_formats import Rule
 from raftd.scheduler.state.tables import TaskSummary
 from raftd.spec.file_layout import join_stats, split_stats
-from raftd.spec.file_names import files_for, is_upload, without_index
+from raftd.spec.file_names import PROJECT, files_for, is_upload, without_index
 from raftd.spec.input_files import group_files
 from raftd.spec.limits import MAX_DURATION_MS
 from raftd.spec.resources import Resources
@@ -38,6 +38,7 @@ class Overrides:
     run_timeout_ms: int | None = None
     fresh: bool = False
     file_stats: bytes = b""
+    project_changes: tuple[str, ...] = ()
 
     def apply(self, spec: TaskSpec) -> TaskSpec:
         """Return the changed spec. Files are never added and digests have one length, so they keep their size."""
@@ -79,7 +80,7 @@ class _Limits:
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """Tasks with the same state, limits and files.
+    """Tasks with the same state, kind, limits and files.
 
     Attributes:
         digests: their files by name.
@@ -88,6 +89,7 @@ class _Group:
 
     state: TaskState
     count: int
+    kind: str
     limits: _Limits
     digests: Mapping[str, str]
     own_names: Collection[str] = ()
@@ -102,7 +104,12 @@ def check_overrides(state: State, command: Retry, target: Task | Job) -> RetryRe
     label = f"j{target.id}" if isinstance(target, Job) else f"t{target.id}"
     overrides = Overrides(command.memory_mib, command.files, command.run_timeout_ms)
     groups = list(_group_tasks(state, target))
-    retried = [group for group in groups if group.state.unsuccessful]
+    retried = [group for group in groups if _reaches(command, group.state)]
+    if not retried and command.replaces_project:
+        message = f"cannot replace the project of {label}: found no pending, failed or cancelled task"
+        return Rejection(
+            "rejected", message, f"raftctl cancel {label}, if it is still running, and repeat this"
+        )
     if not retried:
         action = f"start {label} over" if command.fresh else f"change the limits or files of {label}"
         message = f"cannot {action}: found no failed or cancelled task"
@@ -111,13 +118,14 @@ def check_overrides(state: State, command: Retry, target: Task | Job) -> RetryRe
     if command.files:
         rejection = (
             _validate_names(command, groups, label, is_graph=isinstance(target, Job) and not target.kind)
+            or _validate_kinds(command, retried, label)
             or _validate_overlaps(command, retried, label)
-            or validate_files(state, command.files)
             or _validate_checkpoints(state, command, target, label)
+            or validate_files(state, command.files)  # last, because a dry run precedes the upload
         )
         if rejection is not None:
             return rejection
-        if not any(group.count and group.state.unsuccessful for group in outdated):
+        if not any(group.count and _reaches(command, group.state) for group in outdated):
             message = f"nothing to replace: {label} already has this version of each file"
             return Rejection(
                 "rejected", message, f"save your changes, or rerun it as is: raftctl retry {label}"
@@ -126,33 +134,47 @@ def check_overrides(state: State, command: Retry, target: Task | Job) -> RetryRe
         unchanged_succeeded_count=sum(
             group.count for group in outdated if group.state is TaskState.SUCCEEDED
         ),
-        unchanged_unfinished_count=sum(group.count for group in outdated if not group.state.terminal),
+        unchanged_unfinished_count=sum(
+            group.count
+            for group in outdated
+            if not group.state.terminal and not _reaches(command, group.state)
+        ),
     )
+
+
+def _reaches(command: Retry, state: TaskState) -> bool:
+    return state.unsuccessful or (command.replaces_project and state is TaskState.PENDING)
+
+
+def list_inputs(state: State, command: Retry, target: Task | Job) -> set[tuple[str, str]]:
+    """Return the names and digests of the input files of the tasks that a retry would change."""
+    groups = (group for group in _group_tasks(state, target) if _reaches(command, group.state))
+    return {file for group in groups for file in group.digests.items()}
 
 
 def _group_tasks(state: State, target: Task | Job) -> Iterator[_Group]:
     """Group a target's retained and unmaterialized tasks, so that a file list is not examined once per task."""
     if isinstance(target, Task):
         digests = files_for(target.spec.files, target.array_index)
-        yield _Group(target.state, 1, _get_limits(target.spec), digests)
+        yield _Group(target.state, 1, target.spec.kind, _get_limits(target.spec), digests)
         return
-    by_inputs: dict[tuple[_Files, _Limits], list[Task | TaskSummary]] = {}
+    by_inputs: dict[tuple[_Files, str, _Limits], list[Task | TaskSummary]] = {}
     for spec, tasks in state.tasks.group_by_spec(target.task_ids):
-        by_inputs.setdefault((spec.files, _get_limits(spec)), []).extend(tasks)
-    for (files, limits), tasks in by_inputs.items():
-        yield from _split_by_index(files, limits, ((task.state, task.array_index) for task in tasks))
+        by_inputs.setdefault((spec.files, spec.kind, _get_limits(spec)), []).extend(tasks)
+    for (files, kind, limits), tasks in by_inputs.items():
+        yield from _split_by_index(files, kind, limits, ((task.state, task.array_index) for task in tasks))
     if target.unmaterialized:
         spec = state.arrays[target.id].spec
         shared = files_for(spec.files, None)
         task_state = TaskState.CANCELLED if target.unmaterialized_cancelled else TaskState.PENDING
-        yield _Group(task_state, target.unmaterialized, _get_limits(spec), shared)
+        yield _Group(task_state, target.unmaterialized, spec.kind, _get_limits(spec), shared)
         # The template may stand for any index. These empty groups serve only to detect conflicts.
         for own in _files_by_index(spec.files).values():
-            yield _Group(task_state, 0, _get_limits(spec), own | shared, own.keys())
+            yield _Group(task_state, 0, spec.kind, _get_limits(spec), own | shared, own.keys())
 
 
 def _split_by_index(
-    files: _Files, limits: _Limits, tasks: Iterable[tuple[TaskState, int | None]]
+    files: _Files, kind: str, limits: _Limits, tasks: Iterable[tuple[TaskState, int | None]]
 ) -> Iterator[_Group]:
     """Group (state, array index) pairs. The index matters only if it has files of its own."""
     shared, by_index = files_for(files, None), _files_by_index(files)
@@ -161,7 +183,7 @@ def _split_by_index(
     )
     for (task_state, index), count in counts.items():
         own = by_index.get(index, {})
-        yield _Group(task_state, count, limits, own | shared, own.keys())
+        yield _Group(task_state, count, kind, limits, own | shared, own.keys())
 
 
 def _files_by_index(files: _Files) -> dict[str, dict[str, str]]:
@@ -178,7 +200,7 @@ def _validate_names(command: Retry, groups: list[_Group], label: str, *, is_grap
     names: set[str] = set()
     per_task_digests: dict[str, set[str]] = {}
     for group in groups:
-        if not group.state.unsuccessful:
+        if not _reaches(command, group.state):
             continue
         if group.count:
             names.update(group.digests)
@@ -188,8 +210,13 @@ def _validate_names(command: Retry, groups: list[_Group], label: str, *, is_grap
     for name, _ in command.files:
         if len(per_task_digests.get(name, ())) > 1:
             message = f"cannot replace {name[:255]!r}: the tasks of {label} have different files of that name"
+            if name == PROJECT:
+                message = f"cannot replace the project: the tasks of {label} have different ones"
             hint = f"retry them one by one; to list them: raftctl task list {label} --state failed,cancelled"
             return Rejection("invalid_request", message, hint)
+        if name == PROJECT and name not in names:
+            hint = "name the changed uploads with --in, or submit it again with a project"
+            return Rejection("invalid_request", f"{label} has no project to replace", hint)
         if name not in names:
             uploads = ", ".join(sorted(filter(is_upload, names))[:_MAX_NAMES_LISTED])
             if any(name in group.digests for group in groups):
@@ -197,11 +224,22 @@ def _validate_names(command: Retry, groups: list[_Group], label: str, *, is_grap
                 hint = "name only the changed files of those tasks"
                 return Rejection("invalid_request", message, hint + (uploads and f", such as {uploads}"))
             hint = "submit it again to add a file"
+            if PROJECT in names and not command.replaces_project:
+                hint = f"to replace the project's files: raftctl retry {label} --project PATH; {hint}"
             if uploads:
                 hint += f"; a retry only replaces uploads, such as {uploads}"
             return Rejection(
                 "invalid_request", f"{label} has no upload named {name[:255]!r} to replace", hint
             )
+    return None
+
+
+def _validate_kinds(command: Retry, groups: list[_Group], label: str) -> Rejection | None:
+    if command.replaces_project and any(
+        group.kind == "python" and PROJECT in group.digests for group in groups
+    ):
+        message = f"cannot replace the project of {label}: a Python call would still run its pickled code"
+        return Rejection("invalid_request", message, "run your program again")
     return None
 
 
@@ -211,12 +249,12 @@ def _validate_checkpoints(state: State, command: Retry, target: Task | Job, labe
         return None
     task_ids = target.task_ids if isinstance(target, Job) else [target.id]
     for task_id in state.indexes.checkpointed.between(task_ids[0], task_ids[-1]):
-        if state.tasks[task_id].state.unsuccessful:
+        if _reaches(command, state.tasks[task_id].state):
             message = (
                 f"t{task_id} has a checkpoint from the old files: choose whether to resume or start over"
             )
-            hint = f"raftctl retry {label} --in PATH --resume, or raftctl retry {label} --in PATH --fresh"
-            return Rejection("rejected", message, hint)
+            retry = f"raftctl retry {label} {'--project' if command.replaces_project else '--in'} PATH"
+            return Rejection("rejected", message, f"{retry} --resume, or {retry} --fresh")
     return None
 
 
@@ -225,7 +263,8 @@ def _validate_overlaps(command: Retry, groups: list[_Group], label: str) -> Reje
 
     Staging merges directories, which restores deleted files, and ``TaskFiles`` unpacks each one separately.
     """
-    replaced = dict(command.files)
+    # Only the client knows which of the project's files have changed.
+    replaced = {name for name, _ in command.files} - {PROJECT}
     directories = tuple(name.removeprefix("./") for name in replaced if name.endswith("/"))
 
     @cache

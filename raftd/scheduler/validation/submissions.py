@@ -28,9 +28,16 @@ from raftd.scheduler.state.commands import GraphTask, Retry, Submit, SubmitGraph
 from raftd.scheduler.state.model import Condition, Dependency, TaskSpec
 from raftd.scheduler.state.replies import Rejection
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.file_names import is_upload, without_index
+from raftd.spec.file_names import PROJECT, is_upload, without_index
 from raftd.spec.input_files import check_file_limits
-from raftd.spec.limits import MAX_FILES, MAX_GRACE_MS, MAX_KIND_CHARS, MAX_LABELS
+from raftd.spec.limits import (
+    MAX_FILE_NAME_CHARS,
+    MAX_FILES,
+    MAX_GRACE_MS,
+    MAX_KIND_CHARS,
+    MAX_LABELS,
+    MAX_PROJECT_CHANGES,
+)
 from raftd.spec.resources import Resources, check_resources
 
 MAX_REQUEST_ID_CHARS = 128
@@ -84,8 +91,14 @@ def validate_retry(command: Retry) -> Rejection | None:
         return Rejection("invalid_request", "a retry cannot both resume and start over", parameter="fresh")
     if len(command.files) > MAX_FILES:
         return Rejection("invalid_request", f"the retry has {len(command.files)} files (limit: {MAX_FILES})")
+    if command.replaces_project != (PROJECT in dict(command.files)):
+        message = "a retry cannot replace the project without comparing it to the old one"
+        return Rejection("invalid_request", message, "raftctl retry ID --project PATH")
+    changes = command.project_changes
+    if len(changes) > MAX_PROJECT_CHANGES or any(len(name) > MAX_FILE_NAME_CHARS for name in changes):
+        return Rejection("invalid_request", "the list of the project's changed files is too long")
     for name, _ in command.files:
-        if not is_upload(name):
+        if not is_upload(name) and name != PROJECT:
             message = f"a retry cannot replace {name[:80]!r}: the name is reserved"
             return Rejection("invalid_request", message, "submit the task again")
         if name != without_index(name):

@@ -57,6 +57,7 @@ from raftd.services.member_service import MemberService, ServingMember, on_leade
 from raftd.services.scheduler.load_shedding import MAX_SMALL_TASKS, TaskLimiter
 from raftd.services.scheduler.read_limits import check_retries, estimate_reads, split_by_reads
 from raftd.services.scheduler.request_seals import seal_graph, seal_submission
+from raftd.services.scheduler.retry_replies import encode_preview, find_outdated
 from raftd.services.scheduler.validation import (
     MAX_TASKS,
     Request,
@@ -195,6 +196,8 @@ class SubmissionHandler(MemberService):
         # Upstream work goes first, because a task cannot be requeued while its dependency is still failed.
         ordered = sorted(dict.fromkeys(requests), key=lambda retry: _first_task_id(self._member.state, retry))
         check_retries(self._member.state, ordered)
+        if request.dry_run:
+            return await self._preview_retries(requests, remaining_s(context))
         rejected = await self._check_state(ordered)
         size = request.ByteSize() + 128 * len(ordered)
         replies = await self._propose(ordered, rejected, size, remaining_s(context))
@@ -207,6 +210,16 @@ class SubmissionHandler(MemberService):
             # Explaining a skipped task repeats its reads.
             await self._maybe_yield(1 + estimate_reads(self._member.state, command))
         return pb.RetryResponse(replies=[messages[command] for command in requests])
+
+    async def _preview_retries(self, requests: Sequence[commands.Retry], timeout: float) -> pb.RetryResponse:
+        """Validate retries whose files have not been uploaded yet."""
+        await self._member.node.catch_up(timeout=timeout)
+        check_compatible(tuple(requests), self._member.state.next_format)
+        replies = []
+        for position, command in enumerate(requests):
+            rejected = await self._dry_run(requests, [position])
+            replies.append(encode_preview(self._member.state, command, rejected.get(position)))
+        return pb.RetryResponse(replies=replies)
 
     def _assign_ids(self, requests: Iterable[IdentifiedMessage]) -> None:
         """Assign missing request ids and scope all ids to the caller.
@@ -513,9 +526,10 @@ def _retry_reply(state: State, command: commands.Retry, reply: Reply) -> pb.Retr
         raise OutcomeUnknown("the retry's request id expired before its response", hint="raftctl job list")
     result = record.retry or RetryResult(1, task_ids=(record.first_task_id,))  # a schedule's new run
     message = RETRY_RESULT.to_message(result)
+    message.outdated_ids.extend(find_outdated(state, command))
     if result.skipped_count:
         error = explain_skip(state, result.first_skipped_id, has_overrides=command.has_overrides)
-        if not result.requeued_count and not result.evicted_count:
+        if not (result.requeued_count or result.updated_count or result.evicted_count):
             return _retry_reply(state, command, error)
         message.skip_error.CopyFrom(encode_rejection(error))
     return pb.RetryReply(request_id=strip_owner(request_id), result=message)

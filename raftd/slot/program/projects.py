@@ -43,12 +43,12 @@ from raftd.tasks.context import AttemptFailed
 from raftd.tasks.files import check_name
 from raftd.tasks.projects import (
     HINTS_FILE,
-    OPTIONS_FILE,
     ImportHints,
     ProjectOptions,
     list_optional,
     normalize_name,
     read_script_metadata,
+    take_options,
 )
 
 MAX_ENVIRONMENTS = 10
@@ -112,11 +112,7 @@ class _Project(msgspec.Struct, frozen=True):
 
 
 def _open_project(directory: Path) -> _Project:
-    """Read a project's options, and delete their file, which is not one of the user's."""
-    file, options = directory / OPTIONS_FILE, ProjectOptions()
-    if exists(file):
-        options = msgspec.json.decode(file.read_bytes(), type=ProjectOptions)
-        file.unlink()
+    options = take_options(directory)
     if not options.script:
         return _Project(directory, options)
     script = directory / check_name(options.script)

@@ -515,7 +515,9 @@ RETRIES = (
         "overrides that cannot take effect are rejected",
         (
             Edit(
-                OVERRIDES, "not any(group.count and group.state.unsuccessful for group in outdated)", "False"
+                OVERRIDES,
+                "not any(group.count and _reaches(command, group.state) for group in outdated)",
+                "False",
             ),
         ),
         checks=(TESTS,),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 from google.protobuf.message import Message
@@ -96,6 +97,19 @@ def test_submissions_fail_and_name_the_absent_node(cluster: ThreadedCluster) -> 
             assert "node remove" in caught.value.hint
         client.cancel("t1")
         assert [task.state for task in client.tasks()] == ["cancelled"]
+
+
+@pytest.mark.usefixtures("_brief_wait")
+@pytest.mark.parametrize("option", ["--in", "--project"])
+def test_retry_with_uploads_names_the_absent_node_before_uploading(
+    cli: CliRunner, cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, option: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    cluster.submit()
+    delay_switch(cluster)
+    result = cli("retry", "t1", option, ".")
+    assert (result.code, "absent: n3" in result.err) == (IncompatibleVersion.exit_code, True)
+    assert not list(cluster.nodes["n1"].member.state.blobs.values())
 
 
 @pytest.mark.parametrize("name", ["task", "graph"])

@@ -19,8 +19,10 @@ from raftd.scheduler.planning.prefetch import (
     OVERDUE_MS,
     RunTimeEstimator,
 )
-from raftd.scheduler.state.commands import Command, MarkStopping, Occupy
+from raftd.scheduler.state.commands import Command, MarkStopping, Occupy, RecordBlob
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility, StopReason, TaskSpec, TaskState
+from raftd.spec.file_names import PROJECT
+from raftd.spec.records import BlobRef
 from tests.raftd.scheduler.planning.leader import SHORT_RUN_MS, make_leader
 from tests.raftd.scheduler.world import SchedulerWorld, submission
 
@@ -202,6 +204,19 @@ def test_prefetching_does_not_starve_task_that_needs_free_slot() -> None:
     leader.place()
     assert world.on_slot() == [long]
     assert world.queue() == later
+
+
+def test_program_with_project_is_not_prefetched() -> None:
+    """A retry could no longer replace its project."""
+    world, leader = make_leader()
+    world.register("n2", kinds=("shell",))
+    world.propose(RecordBlob(BlobRef("a" * 64, 1), ("n1",)))
+    leader.train("shell", SHORT_RUN_MS)
+    specs = [TaskSpec("shell", files=((name, "a" * 64),)) for name in ("in", "in", PROJECT)]
+    tasks = [world.accept(submission(f"r{n}", spec)).first_task_id for n, spec in enumerate(specs)]
+    leader.place()
+
+    assert (world.on_slot("n2"), world.queue()) == (tasks[:2], tasks[2:])
 
 
 def test_previously_started_task_is_not_prefetched() -> None:

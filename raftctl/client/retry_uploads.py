@@ -1,0 +1,140 @@
+"""A retry with new uploads, for ``raftctl retry``. The leader validates it in a dry run before anything is sent."""
+
+import asyncio
+import filecmp
+import shlex
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from raftctl.base.temp_files import temp_dir_errors
+from raftctl.client.async_client import AsyncClient
+from raftctl.client.blobs.files import resolve_project
+from raftctl.client.blobs.projects import list_project_files
+from raftctl.client.blobs.store import BlobStore
+from raftctl.client.calls.requests import new_request_id
+from raftctl.client.connection import get_connection
+from raftctl.client.models import Requeued
+from raftctl.client.process.edition import current_edition
+from raftctl.client.requeue import preview
+from raftd.base.digests import digest_of_file
+from raftd.base.paths import is_file
+from raftd.errors import InvalidRequest
+from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.file_layout import join_stats
+from raftd.spec.file_names import PROJECT, is_upload, to_utf8
+from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_PROJECT_CHANGES
+from raftd.tasks.files import TASK_DIR, list_files, unpack_to
+from raftd.tasks.projects import ProjectOptions, take_options
+
+_UNKNOWN_DIGEST = "0" * 64
+
+_Inputs = Collection[tuple[str, str]]
+
+
+class Selection(NamedTuple):
+    """A project's extras and dependency groups. If empty, the old ones stay; ``none`` clears them."""
+
+    extras: Sequence[str]
+    groups: Sequence[str]
+
+
+async def retry_with_uploads(
+    client: AsyncClient,
+    ids: Sequence[str],
+    overrides: pb.RetryItem,
+    files: Mapping[str, Path],
+    selection: Selection,
+) -> list[Requeued]:
+    """Upload files, which may include `PROJECT`, and retry these tasks and jobs with them.
+
+    Raises:
+        RaftdError: the project cannot be replaced in one of them, or the tasks would run old code. Nothing was retried.
+    """
+    connection, options = get_connection(client), ProjectOptions()
+    overrides.replaces_project = PROJECT in files
+    overrides.files.update(dict.fromkeys(files, _UNKNOWN_DIGEST))
+    overrides.file_stats = join_stats(overrides.files.items(), {})
+    if current_edition() or PROJECT in files:
+        rejected, inputs = await preview(connection.sender, ids, overrides)
+        if len(rejected) == len(ids):
+            return rejected
+        if PROJECT in files:
+            for reply in rejected:
+                assert reply.error is not None
+                raise type(reply.error)(f"nothing was retried: {reply.error.message}", reply.error.hint)
+            options, changes = await _compare_projects(connection.blobs, inputs, files, selection)
+            overrides.project_changes.extend(_summarize_changes(changes))
+    digests = await connection.uploader.upload(files, options)
+    overrides.files.update(digests)
+    overrides.file_stats = connection.uploader.metadata.join(digests)
+    request_ids = {ident: new_request_id() for ident in ids}
+    return await client._retry(request_ids, overrides)  # noqa: SLF001  # the public method cannot replace a project
+
+
+async def _compare_projects(
+    store: BlobStore, inputs: _Inputs, files: Mapping[str, Path], selection: Selection
+) -> tuple[ProjectOptions, set[str]]:
+    """Return the new project's options, and the names of the files that differ from any of the old projects."""
+    options, new_files, changes = None, {}, set[str]()
+    for digest in sorted(digest for name, digest in inputs if name == PROJECT):
+        with temp_dir_errors("the old project"), TemporaryDirectory(prefix="raftctl-") as temp:
+            async with store.open(digest) as archive:
+                await asyncio.to_thread(unpack_to, archive, Path(temp).joinpath, "the project", in_place=True)
+            inherited = _inherit_options(files[PROJECT], take_options(Path(temp)), selection)
+            if options is None:
+                options = inherited
+                listing = await asyncio.to_thread(list_project_files, files[PROJECT], options)
+                new_files = {name: path for name, path in listing.files.items() if is_file(path)}
+            elif options != inherited:
+                hint = "choose them with --project-extra and --project-group; 'none' clears them"
+                raise InvalidRequest("the tasks have different extras or dependency groups", hint)
+            changes |= await asyncio.to_thread(_find_changes, Path(temp), new_files)
+    assert options is not None  # the dry run has found a project
+    kept = [(name, digest) for name, digest in inputs if is_upload(name) and name not in files]
+    await asyncio.to_thread(_reject_hidden_changes, kept, new_files, changes)
+    return options, changes
+
+
+def _inherit_options(project: Path, old: ProjectOptions, selection: Selection) -> ProjectOptions:
+    if old.script and not is_file(project):
+        message = f"the project to replace is the script {old.script}, not a directory"
+        raise InvalidRequest(message, f"--project {shlex.quote(old.script)}")
+    extras = set(selection.extras) - {"none"} if selection.extras else old.extras
+    groups = set(selection.groups) - {"none"} if selection.groups else old.groups
+    return resolve_project(project, extras, groups)
+
+
+def _find_changes(old_root: Path, new: Mapping[str, Path]) -> set[str]:
+    """Return the names of the files that were added, edited or deleted."""
+    old = {name: path for name, path in list_files(old_root).items() if is_file(path)}
+    edited = {
+        name for name in old.keys() & new.keys() if not filecmp.cmp(old[name], new[name], shallow=False)
+    }
+    return edited | (old.keys() ^ new.keys())
+
+
+def _reject_hidden_changes(uploads: _Inputs, new_files: Mapping[str, Path], changes: Collection[str]) -> None:
+    """Raise if an old upload, which is staged on top of the project, may hold another version of a changed file."""
+    directories = {f"{parent}/": name for name in sorted(changes) for parent in Path(name).parents}
+    hidden = {}
+    for name, digest in sorted(uploads):
+        if name in directories:
+            hidden[name] = directories[name]
+        elif name in changes and name in new_files:
+            with new_files[name].open("rb") as file:
+                if digest_of_file(file) != digest:
+                    hidden[name] = name
+    for upload, name in hidden.items():
+        flags = " ".join(f"--in {shlex.quote(path)}" for path in hidden)
+        raise InvalidRequest(f"the earlier --in {upload} would hide your change to {name}", f"add {flags}")
+
+
+def _summarize_changes(changes: Collection[str]) -> list[str]:
+    """Return the changed names or, if those exceed the limits, paths that contain them."""
+    for paths in changes, {"".join(name.partition("/")[:2]) for name in changes}:
+        names = sorted(map(to_utf8, paths))
+        if len(names) <= MAX_PROJECT_CHANGES and all(len(name) <= MAX_FILE_NAME_CHARS for name in names):
+            return names
+    return [TASK_DIR]
