@@ -211,6 +211,18 @@ async def test_output_with_an_invalid_name_is_kept(tmp_path: Path) -> None:
     assert read_tree(kept_dir(report)) == {"blob:x": "1"}
 
 
+@pytest.mark.parametrize("error", [PayloadTooLarge("too large"), LocalDiskFull("no space")])
+async def test_undeclared_files_are_kept_with_a_hint_to_opt_out(tmp_path: Path, error: Exception) -> None:
+    task = script_task("printf 2 > new; mkdir __pycache__; touch __pycache__/a")
+    async with ExecutorHarness(tmp_path) as harness:
+        harness.store.pending_errors = [error]
+        report = await harness.run(replace(task, keeps_undeclared_files=True, keeps_partial_files=True))
+
+    assert report.outcome is not AttemptOutcome.SUCCEEDED
+    assert read_tree(kept_dir(report)) == {"new": "2"}
+    assert all(hint in describe_reason(report.reason) for hint in ("$TMPDIR", "--no-keep"))
+
+
 async def test_missing_output_is_an_ordinary_failure(tmp_path: Path) -> None:
     async with ExecutorHarness(tmp_path) as harness:
         report = await harness.run(script_task("touch a", "a", "b"))

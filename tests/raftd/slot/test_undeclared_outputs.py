@@ -7,17 +7,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftd.blobs.ref import LocalDiskFull
-from raftd.errors import PayloadTooLarge
 from raftd.scheduler.state.attach import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.file_layout import FileLayout
-from raftd.spec.reason_messages import describe_reason
 from raftd.tasks.environment.runtime_env import RuntimeEnv
 from raftd.tasks.files import TASK_DIR, archive_entries, pack
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import with_runtime_env
-from tests.raftd.slot.test_kept_outputs import kept_dir, read_tree
 
 pytestmark = pytest.mark.ci
 
@@ -84,19 +80,3 @@ async def test_edited_file_of_an_input_directory_has_its_original_digest(tmp_pat
         report = await harness.run(replace(task, layout=FileLayout()))
 
     assert report.stats.input_digests == (("data/a", harness.store.add(b"a")),)
-
-
-@pytest.mark.parametrize("error", [PayloadTooLarge("too large"), LocalDiskFull("no space")])
-async def test_storage_error_keeps_the_files_and_explains_how_to_opt_out(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
-) -> None:
-    async def fail(*_: object, **__: object) -> None:
-        raise error
-
-    async with ExecutorHarness(tmp_path) as harness:
-        monkeypatch.setattr(harness.store, "put_file", fail)
-        report = await harness.run(script_task(1, "printf 2 > new", a=harness.store.add(b"1")))
-
-    assert report.outcome is not AttemptOutcome.SUCCEEDED
-    assert read_tree(kept_dir(report)) == {"new": "2"}
-    assert all(hint in describe_reason(report.reason) for hint in ("$TMPDIR", "--no-keep"))
