@@ -87,6 +87,34 @@ def test_full_members_are_named_and_the_task_succeeds_later(blocked: Host) -> No
     assert not blocked.run("ls w1/kept")
 
 
+def test_stdout_waits_for_full_members(host: Host) -> None:
+    start_worker(host, "w1")
+    host.run("fallocate -l $(($(df -m --output=avail disk | tail -1) - 45))M disk/filler")
+    for task, count in (("t1", 2000), ("t2", 500_000)):
+        host.run(f"raftctl run -d seq {count}")
+        wait_until(
+            lambda task=task: "disk space" in query(host, f"task explain {task}")["cause"],
+            TIMEOUT_S,
+            "the wait",  # type: ignore[misc]
+        )
+        host.run(
+            f"mv disk/filler filler && raftctl wait {task} && seq {count} > expected", timeout_s=TIMEOUT_S
+        )
+        host.run(f"raftctl result {task} | cmp - expected && mv filler disk/filler")
+
+
+def test_endless_stdout_leaves_space_for_the_log_and_other_tasks(host: Host) -> None:
+    host.run("raftctl cluster down --yes && raftctl cluster up -n 3 --slots 1")
+    host.start("while df -m --output=avail disk | tail -1 >> free; do sleep 0.05; done")
+    host.run("raftctl run -d yes && raftctl wait t1", code=ExitCode.TASK_FAILED)
+    assert query(host, "task info t1")["reason_code"] == "outputs_not_stored"
+    assert int(host.run("sort -n free | head -1")) > 200
+
+    host.run("raftctl run -d --array 1-3 yes && raftctl wait last", code=ExitCode.TASK_FAILED)
+    assert int(host.run("sort -n free | head -1")) > 100
+    host.run("raftctl wait $(raftctl run -dq seq 500000) && raftctl cluster wait --for healthy")
+
+
 def test_cancellation_keeps_the_outputs(blocked: Host) -> None:
     blocked.run("raftctl cancel t1")
     wait_until(lambda: query(blocked, "task info t1")["state"] == "cancelled", TIMEOUT_S, "the cancellation")

@@ -96,6 +96,17 @@ def test_large_arguments_reach_worker_on_slow_link(site: Site, shape: Shape) -> 
     assert site.finish() == {"succeeded": 1 + CALL_COUNT}
 
 
+def test_stdout_in_reports_costs_no_lease_on_slow_link(site: Site) -> None:
+    site.link.shape = SLOW_LINK
+    site.start_worker()
+
+    site.client.run("raftctl run -d --array 1-100 head -c 65000 /dev/urandom")
+    site.client.run("raftctl wait last", timeout_s=TIMEOUT_S)
+
+    assert int(site.client.run("raftctl result last | wc -c")) == 100 * 65_000
+    assert site.finish() == {"succeeded": 101}
+
+
 def test_raising_lease_on_saturated_link_keeps_stream(site: Site, lease_s: int) -> None:
     site.link.shape = SLOW_LINK
     site.start_worker()
