@@ -310,7 +310,8 @@ class Submission(_PositionalFields, kw_only=True):
         Option(
             parsers.parse_flag,
             "Retain all output until ``logs`` consumes it; a slow reader blocks the task. By default, and in "
-            "a stream that is redirected to a file, long output is truncated in the middle.",
+            "a stream that is redirected to a file, a long log is truncated in the middle. A successful program's "
+            "stdout is stored whole, apart from what was consumed or redirected beyond 1 MiB.",
         ),
     ] = False
 

@@ -25,9 +25,11 @@ from raftctl.base.hints import command_prefix, prog
 from raftctl.base.text import pluralize
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.connection import get_connection
 from raftctl.client.models import Affected, TaskState, now_ms
 from raftctl.client.reads.explanations import format_summary
-from raftctl.client.reads.task_output import describe_gap
+from raftctl.client.reads.selectors import resolve_task
+from raftctl.client.reads.task_output import PREVIEW_BYTES, AttemptReader, describe_gap
 from raftctl.dashboard.access import AccessMiddleware
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.metrics import read_metrics
@@ -139,7 +141,9 @@ class Dashboard:
 
     async def _iter_output(self, task_id: str) -> AsyncGenerator[bytes, None]:
         try:
-            async with aclosing(self._client.logs(task_id, follow=True)) as chunks:
+            task_id = await resolve_task(self._client, task_id, runs=True)
+            reader = AttemptReader(get_connection(self._client).router, task_id, 0)
+            async with aclosing(reader.read(follow=True, window_bytes=PREVIEW_BYTES)) as chunks:
                 async for chunk in chunks:
                     yield f"\n{describe_gap(chunk)}\n".encode() if chunk.gap_bytes else chunk.data
         except RaftdError as error:  # the status code has already been sent
@@ -150,6 +154,7 @@ class Dashboard:
         if task.state is not TaskState.SUCCEEDED:
             raise InvalidRequest(f"{task.task_id} has no result: it is {task.state}")
         blob = task.result.blob if task.result is not None else None
+        blob = blob or task._stored_stdout  # noqa: SLF001  # hidden only from users
         if blob is not None and blob.size_bytes > MAX_RESULT_BYTES:
             raise InvalidRequest(
                 f"result too large for the dashboard: {blob.size_bytes:,} bytes",

@@ -183,7 +183,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         int, Meta(ge=0, le=3_600_000, description="Grace period between SIGTERM and SIGKILL.")
     ] = 5_000
     output_limit_bytes: Annotated[
-        int, Meta(ge=_KIB, le=_GIB, description="Output kept per stream (head and tail).")
+        int, Meta(ge=_KIB, le=_GIB, description="Log kept per stream (head and tail).")
     ] = _MIB
     output_retention_attempts: Annotated[
         int, Meta(ge=1, le=10_000_000, description="Finished attempts whose output is retained.")

@@ -14,6 +14,8 @@ MAX_INFLIGHT_REPORTS = 4
 
 A busy leader reads one message per event loop iteration, so a backlog of reports would delay heartbeats.
 """
+MAX_INFLIGHT_BLOB_BYTES = 256 * 1024
+"""Reports with ``inline_blobs`` wait while this much is unacknowledged. On a slow link, heartbeats queue behind it."""
 RESEND_TIMEOUT_MS = 5_000
 
 
@@ -48,7 +50,7 @@ class ReportQueue:
     def next_batch(self) -> tuple[AttemptFinished, ...]:
         """Return the next batch of reports: new ones, and those still unacknowledged after ``RESEND_TIMEOUT_MS``.
 
-        Leaves ``is_due`` set if the batch is full.
+        Leaves ``is_due`` set if the batch is full, or a report has to wait.
         """
         self.is_due = False
         if not self.unacked:
@@ -57,12 +59,16 @@ class ReportQueue:
         # While a heartbeat is unacknowledged, the leader may not have read the reports before it either.
         resend_before_ms = (self._oldest_heartbeat_ms() or now_ms) - RESEND_TIMEOUT_MS
         batch: list[AttemptFinished] = []
-        size_bytes = 0
+        size_bytes = blob_bytes = 0
         for token, report in self.unacked.items():
             sent_ms = self._sent_at_ms.get(token)
+            if report.inline_blobs:
+                blob_bytes += sum(map(len, report.inline_blobs))
+                if sent_ms is None and blob_bytes > MAX_INFLIGHT_BLOB_BYTES:
+                    self.is_due = True
+                    continue
             if sent_ms is None or sent_ms < resend_before_ms:
                 size_bytes += len(report.result) if isinstance(report.result, bytes) else 0
-                size_bytes += sum(map(len, report.inline_blobs))
                 if batch and (len(batch) == MAX_REPORTS_PER_MESSAGE or size_bytes > MAX_BATCH_BYTES):
                     self.is_due = True
                     break

@@ -36,8 +36,7 @@ class TaskKind:
             ``blob``: in a blob. ``auto``: inline if it fits, otherwise in a blob.
         opt_in: whether nodes must enable this kind with ``--allow``.
         workdir: whether the task starts in a private working directory. ``ctx.workdir`` is available either way.
-        program: builds a command line for the slot to execute. The payload is its stdin, and the tail of its stdout is
-            the result.
+        program: builds a command line for the slot to execute. The payload is its stdin, and its stdout is the result.
         env: whether the submitter may set environment variables. A kind whose libraries load code from a path in the
             environment must either disable this or be ``opt_in``.
         package: an optional dependency. Only nodes that have it installed offer the kind.

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +52,10 @@ def attempts(host: Host) -> list[tuple[str, str]]:
     return [(attempt["node"], attempt["outcome"]) for attempt in query(host, "task info t1")["attempts"]]
 
 
+def waits_for_space(host: Host, task: str) -> bool:
+    return "disk space" in query(host, f"task explain {task}")["cause"]
+
+
 def check_kept(host: Host) -> None:
     path = query(host, "task info t1")["attempts"][0]["reason_fields"]["path"]
     host.run(f"cmp model.bin '{path}/model.bin' && test -s '{path}/metrics.txt'")
@@ -88,15 +93,12 @@ def test_full_members_are_named_and_the_task_succeeds_later(blocked: Host) -> No
 
 
 def test_stdout_waits_for_full_members(host: Host) -> None:
+    host.run("raftctl run -d seq 2000 && raftctl run -d seq 500000 && raftctl task pause t1 t2")
     start_worker(host, "w1")
     host.run("fallocate -l $(($(df -m --output=avail disk | tail -1) - 45))M disk/filler")
     for task, count in (("t1", 2000), ("t2", 500_000)):
-        host.run(f"raftctl run -d seq {count}")
-        wait_until(
-            lambda task=task: "disk space" in query(host, f"task explain {task}")["cause"],
-            TIMEOUT_S,
-            "the wait",  # type: ignore[misc]
-        )
+        host.run(f"raftctl task resume {task}")
+        wait_until(partial(waits_for_space, host, task), TIMEOUT_S, "the wait for disk space")
         host.run(
             f"mv disk/filler filler && raftctl wait {task} && seq {count} > expected", timeout_s=TIMEOUT_S
         )

@@ -91,6 +91,7 @@ class OutputFollower:
         sink: receives each response's events, never concurrently. Reads wait for it, which bounds memory use.
         timeout_s: how long to retry a finished task whose output is unavailable.
         consume: register as the consumer of `complete_output` tasks, and acknowledge what the sink has handled.
+        window_bytes: see `read_updates`.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class OutputFollower:
         timeout_s: float,
         *,
         consume: bool = False,
+        window_bytes: int | None = None,
     ) -> None:
         self._router = router
         self._sink = sink
@@ -107,6 +109,7 @@ class OutputFollower:
         self._sink_wait_s = 0.0  # the total time spent in the sink
         self._timeout_s = timeout_s
         self._consume = consume
+        self._window_bytes = window_bytes
         self._acks = Acknowledger(router, self._on_acked)
         self._tasks: dict[str, TaskReader] = {}
         self._idle: dict[str, TaskReader] = {}
@@ -241,7 +244,14 @@ class OutputFollower:
             address = await failover.next()
             deadline_s = time.monotonic() + TIME_SLICE_S
             async with aclosing(
-                read_updates(self._router, address, cursors, failover.rpc_s / 2, consume=consume)
+                read_updates(
+                    self._router,
+                    address,
+                    cursors,
+                    failover.rpc_s / 2,
+                    consume=consume,
+                    window_bytes=self._window_bytes,
+                )
             ) as responses:
                 async for updates in responses:
                     if not updates:

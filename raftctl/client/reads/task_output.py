@@ -41,6 +41,12 @@ FAILOVER_ROUNDS = 4
 CONSUME_ROUNDS = 60
 """The same for a consuming reader, which loses the output if it gives up."""
 
+PREVIEW_BYTES = 256 * 1024
+"""How much of the end of a long stdout a viewer reads."""
+
+MIN_SKIP_BYTES = 4 * 1024 * 1024
+"""Skipping less than this is not worth another request."""
+
 REPORT_AFTER_FAILURES = 2
 """Report an interruption after this many consecutive failures. Failover usually hides a single one."""
 
@@ -88,12 +94,28 @@ class LogUpdate(Record):
     task_finished: bool = False
     complete: bool = False
     ack_optional: bool = False
+    stdout_end: int = 0
     error: errors.RaftdError | None = None
 
     @property
     def is_length_unknown(self) -> bool:
         """Whether the attempt finished without reporting its lengths, so that its output cannot be verified."""
         return self.outcome is not AttemptOutcome.RUNNING and self.stdout_bytes is None
+
+    def skip_backlog(self, window_bytes: int) -> LogUpdate | None:
+        """If stdout is far ahead, return this update with a gap up to its last `window_bytes`, to continue from."""
+        offset = self.cursor.stdout_offset
+        if self.error or self.stdout_end - window_bytes - offset < MIN_SKIP_BYTES:
+            return None
+        gap = wire.LOG_CHUNK.from_message(
+            pb.LogChunk(
+                stream=pb.LOG_STREAM_STDOUT, offset=offset, gap_bytes=self.stdout_end - window_bytes - offset
+            ),
+            node=self.node,
+            attempt=self.cursor.attempt,
+            superseded=bool(self.next_attempt),
+        )
+        return replace(self, chunks=(*self.chunks, gap), cursor=self.cursor.after(gap))
 
 
 _CURSOR = ProtoMapper(LogCursor, pb.LogCursor)
@@ -103,6 +125,11 @@ _UPDATE = ProtoMapper(
     only_record=["cursor", "chunks", "error"],
     only_message=["cursor_index", "attempt", "chunks", "error"],
 )
+
+
+def tail_window_bytes(line_count: int | None) -> int | None:
+    """Return how much of the end of stdout to search for its last lines; None for all lines."""
+    return None if line_count is None else PREVIEW_BYTES + 1024 * line_count
 
 
 def describe_gap(chunk: LogChunk) -> str:
@@ -147,6 +174,7 @@ async def read_updates(
     *,
     follow: bool = False,
     consume: bool = False,
+    window_bytes: int | None = None,
 ) -> AsyncGenerator[list[LogUpdate], None]:
     """Send one ``Logs`` request. Yield each response's updates, and an empty list whenever the stream is idle.
 
@@ -155,10 +183,40 @@ async def read_updates(
         probe_s: the probe timeout. Increase it after failures: on a slow link, the probe waits behind the output.
         follow: continue until the attempt finishes.
         consume: register as the consumer of `complete_output`. The caller must call `ack_output`.
+        window_bytes: for a reader that needs only the end of stdout; see `LogUpdate.skip_backlog`.
 
     Raises:
         Unavailable: the member is down or frozen.
     """
+    pending = {cursor.task_id: cursor for cursor in cursors}
+    while True:
+        responses = _request(router, address, cursors, probe_s, follow=follow, consume=consume)
+        async with contextlib.aclosing(responses):
+            async for updates in responses:
+                has_skipped = window_bytes is not None and _skip_backlogs(updates, pending, window_bytes)
+                yield updates
+                if has_skipped:
+                    break
+            else:
+                return
+        cursors = list(pending.values())
+
+
+def _skip_backlogs(updates: list[LogUpdate], pending: dict[str, LogCursor], window_bytes: int) -> bool:
+    """Apply `skip_backlog` to each task's last update, and track the unfinished cursors. Return whether any skipped."""
+    has_skipped = False
+    for task_id, index in {update.cursor.task_id: index for index, update in enumerate(updates)}.items():
+        if skipped := updates[index].skip_backlog(window_bytes):
+            updates[index], has_skipped = skipped, True
+        pending[task_id] = updates[index].cursor
+        if updates[index].complete or updates[index].error:
+            del pending[task_id]
+    return has_skipped
+
+
+async def _request(
+    router: Router, address: str, cursors: Sequence[LogCursor], probe_s: float, *, follow: bool, consume: bool
+) -> AsyncGenerator[list[LogUpdate], None]:
     positions = list(cursors)
     request = pb.LogsRequest(cursors=map(_CURSOR.to_message, cursors), follow=follow, consume=consume)
     idle_s = ACK_IDLE_S if follow and consume else timeouts.OUTPUT_IDLE_S
@@ -216,9 +274,10 @@ class AttemptReader:
         *,
         follow: bool = False,
         consume: bool = False,
+        window_bytes: int | None = None,
         on_interruption: Callable[[str], None] | None = None,
     ) -> AsyncGenerator[LogChunk, None]:
-        """Yield the remaining output. See `AsyncClient.logs`.
+        """Yield the remaining output. See `AsyncClient.logs` and `read_updates`.
 
         Raises:
             TaskNotFound, OutputLost: the attempt does not exist, or was lost and no node has its output.
@@ -231,7 +290,13 @@ class AttemptReader:
             try:
                 address = await failover.next()
                 updates = _read_from(
-                    self._router, address, self.status.cursor, failover.rpc_s, follow=follow, consume=consume
+                    self._router,
+                    address,
+                    self.status.cursor,
+                    failover.rpc_s,
+                    window_bytes,
+                    follow=follow,
+                    consume=consume,
                 )
                 async with contextlib.aclosing(updates):
                     async for update in updates:
@@ -265,11 +330,20 @@ class AttemptReader:
 
 
 async def _read_from(
-    router: Router, address: str, cursor: LogCursor, probe_s: float, *, follow: bool, consume: bool
+    router: Router,
+    address: str,
+    cursor: LogCursor,
+    probe_s: float,
+    window_bytes: int | None,
+    *,
+    follow: bool,
+    consume: bool,
 ) -> AsyncGenerator[LogUpdate, None]:
     """Yield one cursor's updates from one member. With `consume`, acknowledge them once they are processed."""
     acked_bytes = 0
-    responses = read_updates(router, address, [cursor], probe_s, follow=follow, consume=consume)
+    responses = read_updates(
+        router, address, [cursor], probe_s, follow=follow, consume=consume, window_bytes=window_bytes
+    )
     async with contextlib.aclosing(responses):
         async for updates in responses:
             for update in updates:

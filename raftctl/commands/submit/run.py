@@ -115,8 +115,8 @@ async def run(
     Streams its output, forwards Ctrl-C and exits with its status (125 if raftctl fails). The program restarts if its
     node is lost, and keeps running if this terminal is closed.
 
-    With -d it runs in the background. Pass its id, its name or `last` to `raftctl logs -f`, `wait` or `cancel`. Its
-    node keeps 1 MiB of output, so use --stdout for more.
+    With -d it runs in the background. Pass its id, its name or `last` to `raftctl logs -f`, `wait` or `cancel`. If it
+    succeeds, `raftctl result` prints its whole stdout.
 
     Standard input is read until EOF, then sent to the program. With -d, a pipe needs --stdin -. In a `while read`
     loop, add </dev/null.

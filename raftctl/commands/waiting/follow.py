@@ -19,7 +19,12 @@ from raftctl.client.connection import get_connection
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
 from raftctl.client.reads.output_events import describe_rerun
 from raftctl.client.reads.resumed_output import describe_resume
-from raftctl.client.reads.task_output import LogCursor, describe_unknown_length, release_output
+from raftctl.client.reads.task_output import (
+    LogCursor,
+    describe_unknown_length,
+    release_output,
+    tail_window_bytes,
+)
 from raftctl.client.reads.watch import WatchFilter
 from raftctl.client.wire import reject_redacted
 from raftctl.commands.waiting.messages import report_pending
@@ -292,7 +297,9 @@ async def _print_attempt(
     reader = open_reader(client, task_id, attempt_no)
     if tail is not None:
         with contextlib.suppress(errors.OutputLost):  # no output yet
-            for chunk in last_lines([chunk async for chunk in reader.read()], tail):
+            for chunk in last_lines(
+                [chunk async for chunk in reader.read(window_bytes=tail_window_bytes(tail))], tail
+            ):
                 await printer.write(chunk)
     # A consuming read waits a long time for a restarting node, which is not worthwhile for a lost attempt.
     consume = transcript is not None and watch.outcome(attempt_no) is not AttemptOutcome.LOST

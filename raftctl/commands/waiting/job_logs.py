@@ -21,7 +21,7 @@ from raftctl.client.models import Attempt, LogChunk, OutputStream, Task, TaskSta
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent, Rerun
 from raftctl.client.reads.output_follower import OutputFollower
 from raftctl.client.reads.output_text import TextDecoder, decode_chunks
-from raftctl.client.reads.task_output import LogCursor, describe_gap
+from raftctl.client.reads.task_output import LogCursor, describe_gap, tail_window_bytes
 from raftctl.client.wire import reject_redacted
 from raftctl.commands.waiting.bulk_read import raise_if_missing
 from raftctl.commands.waiting.messages import warn_evicted
@@ -75,7 +75,7 @@ async def print_outputs(
     tasks = await _list_tasks(client, ids, [TaskState.FAILED] if failed_only else [])
     reasons = Counter[tuple[TaskState, str]]()
     distinct = [task for task in tasks if not (task.job_id in ids and is_repeated(task, reasons))]
-    async for task, snapshot in _read_snapshots(client, distinct, attempt):
+    async for task, snapshot in _read_snapshots(client, distinct, attempt, tail):
         chunks = last_lines(list(decode_chunks(task.kind, snapshot.chunks)), tail)
         is_tagged = tail is not None and not sys.stdout.isatty()
         if is_tagged:
@@ -114,11 +114,11 @@ def _find_attempt(task: Task, number: int) -> Attempt | None:
 
 
 async def _read_snapshots(
-    client: AsyncClient, tasks: Sequence[Task], number: int
+    client: AsyncClient, tasks: Sequence[Task], number: int, tail: int | None
 ) -> AsyncIterator[tuple[Task, _Snapshot]]:
     """Yield each task with an attempt's output, in order. No RPC is open during a yield, which a pager may block."""
     for batch in _split_by_length(tasks, number):
-        snapshots = await _read_batch(client, batch, number)
+        snapshots = await _read_batch(client, batch, number, tail)
         for task in batch:
             yield task, snapshots.pop(task.task_id)
 
@@ -136,7 +136,9 @@ def _split_by_length(tasks: Sequence[Task], number: int) -> Iterator[list[Task]]
     yield batch
 
 
-async def _read_batch(client: AsyncClient, tasks: Sequence[Task], number: int) -> dict[str, _Snapshot]:
+async def _read_batch(
+    client: AsyncClient, tasks: Sequence[Task], number: int, tail: int | None
+) -> dict[str, _Snapshot]:
     snapshots: dict[str, _Snapshot] = {}
 
     async def collect(events: list[OutputEvent]) -> None:
@@ -148,7 +150,9 @@ async def _read_batch(client: AsyncClient, tasks: Sequence[Task], number: int) -
             elif isinstance(event, Missing):
                 snapshot.error = event.reason
 
-    follower = OutputFollower(get_connection(client).router, collect, UNAVAILABLE_TIMEOUT_S)
+    follower = OutputFollower(
+        get_connection(client).router, collect, UNAVAILABLE_TIMEOUT_S, window_bytes=tail_window_bytes(tail)
+    )
     for task in tasks:
         attempt = _find_attempt(task, number)
         snapshots[task.task_id] = snapshot = _Snapshot(
@@ -238,7 +242,7 @@ class LiveLogs:
     async def _print_tails(self, ids: Sequence[str], tail: int) -> None:
         """Print the last lines of each started task, and follow it from there."""
         tasks = [task for task in await _list_tasks(self._client, ids) if self._find_followed(task)]
-        async for task, snapshot in _read_snapshots(self._client, tasks, self._attempt):
+        async for task, snapshot in _read_snapshots(self._client, tasks, self._attempt, tail):
             self._lines[task.task_id] = lines = TaggedLines(task)
             chunks = [decoded for chunk in snapshot.chunks for decoded in lines.decoder.feed(chunk)]
             await asyncio.get_running_loop().run_in_executor(

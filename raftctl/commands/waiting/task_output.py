@@ -27,6 +27,7 @@ from raftctl.client.reads.task_output import (
     AttemptReader,
     describe_gap,
     describe_unknown_length,
+    tail_window_bytes,
 )
 from raftd.errors import OutputLost, RaftdError
 from raftd.spec.file_names import from_utf8
@@ -34,6 +35,7 @@ from raftd.spec.file_names import from_utf8
 OUTPUT_THREAD = ThreadPoolExecutor(1, "output")
 """A single thread keeps attempts in order, even while a lost attempt's output is blocked on a slow reader."""
 
+_MAX_BUFFERED_CHUNKS = 64
 _TAG_SLICE_BYTES = 4096
 """Output is tagged in slices, because a long tag on short lines multiplies its size."""
 
@@ -120,11 +122,18 @@ async def print_output(
         attempt: the attempt number; 0 for the latest.
         tail: the number of trailing lines to print; None for all.
     """
-    # Fetch everything first, so that other messages are not interleaved with the output.
-    reader, chunks, failure = open_reader(client, task_id, attempt), [], None
+    # Fetch a log whole, so that other messages are not interleaved with it. Only long stdout is printed in parts.
+    reader, chunks, failure = open_reader(client, task_id, attempt), list[LogChunk](), None
     try:
-        async for chunk in reader.read():
-            chunks.append(chunk)  # noqa: PERF401  # keeps what arrived before an error
+        async for chunk in reader.read(window_bytes=tail_window_bytes(tail)):
+            if tail is None and len(chunks) == _MAX_BUFFERED_CHUNKS:
+                with output.suspend_progress():
+                    for earlier in chunks:
+                        await asyncio.get_running_loop().run_in_executor(
+                            OUTPUT_THREAD, LogWriter().write, earlier
+                        )
+                chunks.clear()
+            chunks.append(chunk)
     except RaftdError as error:
         failure = error
     await _print_chunks(options, last_lines(chunks, tail))

@@ -216,7 +216,7 @@ class Transcript:
             with suppress(OSError):
                 os.link(self._spool.name, saved_path := f"{self._spool.name}.stdout")
                 message += f"; the full output is in {saved_path}"
-        raise OutputMismatch(message, f"{prog()} logs {self._task_id}, which prints up to 1 MiB")
+        raise OutputMismatch(message, f"{prog()} logs {self._task_id} for what the cluster has kept")
 
     def close(self) -> None:
         """Delete the spool file."""

@@ -1,7 +1,10 @@
 """Batching, flow control and resending in ``ReportQueue``. ``test_attach_reports.py`` covers it on a stream."""
 
+from msgspec.structs import replace
+
 from raftd.executor.report_queue import (
     MAX_BATCH_BYTES,
+    MAX_INFLIGHT_BLOB_BYTES,
     MAX_INFLIGHT_REPORTS,
     MAX_REPORTS_PER_MESSAGE,
     RESEND_TIMEOUT_MS,
@@ -47,6 +50,18 @@ def test_report_is_resent_after_timeout_until_acknowledged() -> None:
     assert send(queue) == []
     clock.now_ms += 1
     assert send(queue) == [2]
+
+
+def test_inline_blobs_in_flight_are_limited_without_delaying_other_reports() -> None:
+    blobs = (bytes(MAX_INFLIGHT_BLOB_BYTES // 2),)
+    reports = [replace(make_report(number), inline_blobs=blobs) for number in (1, 2, 3)]
+    queue = make_queue(FakeClock(), *reports, make_report(4))
+    assert send(queue) == [1, 2, 4]
+    assert send(queue) == []
+
+    queue.acknowledge([token(1)])
+    assert queue.can_send
+    assert send(queue) == [3]
 
 
 def test_report_is_not_resent_while_leader_may_not_have_read_it() -> None:

@@ -62,6 +62,7 @@ class AttemptRead:
         self._unreadable: set[str] = set()
         self._removed: set[str] = set()
         self._is_ack_optional = False
+        self._stdout_end = 0
         self._stored_error: RaftdError | None = None
         stats, tail = attempt.stats, _stdout_tail(task, attempt)
         self.stored_stdout = task.stored_stdout if attempt is task.attempts[-1] else None
@@ -105,7 +106,7 @@ class AttemptRead:
         if update.HasField("error"):
             self._unreadable.add(node)
         if update.chunks:
-            self._is_ack_optional = update.ack_optional
+            self._is_ack_optional, self._stdout_end = update.ack_optional, update.stdout_end
         chunks = []
         for chunk in update.chunks:
             stream = self._stdout if chunk.stream == pb.LOG_STREAM_STDOUT else self._stderr
@@ -138,6 +139,7 @@ class AttemptRead:
             stdout_bytes=attempt.stats.stdout_bytes,
             stderr_bytes=attempt.stats.stderr_bytes,
             ack_optional=self._is_ack_optional,
+            stdout_end=attempt.stats.stdout_bytes or self._stdout_end,
         )
         update.MergeFrom(task_status(self._index, self._task, attempt.number))
         return update

@@ -91,14 +91,19 @@ class LogsRead:
         """Read the only cursor repeatedly, until its attempt's recorded end."""
         backoff = ExponentialBackoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
         while True:
+            has_sent = False
             async with aclosing(self._read_all()) as responses:
                 async for response in responses:
                     is_last = response.updates[-1].complete or response.updates[-1].HasField("error")
                     if is_last or response.updates[0].chunks:
+                        has_sent = True
                         yield response
                     del response  # see ``raftd.rpc.stream_limits``
                     if is_last:
                         return
+            if has_sent and self._request.consume:
+                backoff.reset()
+                yield pb.LogsResponse()  # prompts the acknowledgement that a finished program waits for
             self._request.cursors[0].CopyFrom(self._reads[0].cursor)
             self._candidates.clear()
             await asyncio.sleep(delay_s := backoff.next_delay())

@@ -127,7 +127,10 @@ def _read_available(cursors: list[_LocalCursor]) -> Iterator[pb.LogUpdate]:
             idle.discard(cursor.index)
             queue.append((cursor, stream))
             yield pb.LogUpdate(
-                cursor_index=cursor.index, chunks=[chunk], ack_optional=not cursor.output.needs_ack
+                cursor_index=cursor.index,
+                chunks=[chunk],
+                ack_optional=not cursor.output.needs_ack,
+                stdout_end=cursor.output.end(STDOUT),
             )
     for index in idle:
         yield pb.LogUpdate(cursor_index=index)
