@@ -225,8 +225,8 @@ def _validate_names(command: Retry, groups: list[_Group], label: str, *, is_grap
                 return Rejection("invalid_request", message, hint + (uploads and f", such as {uploads}"))
             hint = "submit it again to add a file"
             if PROJECT in names and not command.replaces_project:
-                hint = f"to replace the project's files: raftctl retry {label} --project PATH; {hint}"
-            if uploads:
+                hint = f"raftctl retry {label} --project PATH, to replace the project"
+            elif uploads:
                 hint += f"; a retry only replaces uploads, such as {uploads}"
             return Rejection(
                 "invalid_request", f"{label} has no upload named {name[:255]!r} to replace", hint
