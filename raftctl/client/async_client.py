@@ -834,6 +834,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
             PermissionDenied: this client may not access another owner's task.
             TaskFailed: the task failed or was cancelled. The message gives the reason.
             WaitTimedOut: the timeout expired. The task continues.
+            DataLost: the result was large, and an unnamed call has delivered it to its program.
             DataLost: the result blob has no intact replica.
             DataLost: the cluster was restored from a backup without this result.
             DataLost: a program's stdout exceeds 1 MiB, and went to a consumer or a file. `Task.result` has its end.
@@ -860,6 +861,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
                 if stored is not None and stored.size_bytes == record.attempts[-1].stdout_bytes:
                     return await self.blobs.get(stored)
             return await read_stdout(self._router, record)
+        wire.reject_released(record)
         if record.result is None:
             return b""
         if record.result.blob is not None:

@@ -218,6 +218,7 @@ class Connection:
             if futures and not all(map(is_named, self.driver.unfinished)):
                 self.driver.expedite(futures)
         await self.driver.wait_until_acknowledged(futures)
+        await self.driver.flush_releases()
 
     def flush_from_thread(self, interrupt: BaseException | None = None, *, named_only: bool = False) -> None:
         """Run `flush`, if another thread is running the event loop, and wait until it returns or the loop stops."""

@@ -30,7 +30,7 @@ from raftctl.client.options.value_checks import reject_empty_paths, validate_siz
 from raftctl.client.process.edition import current_edition
 from raftctl.client.submission import OPTIONS, Graph, Submission, get_array
 from raftd.base import cron
-from raftd.errors import InvalidRequest, PermissionDenied, RaftdError, from_code
+from raftd.errors import BlobNotFound, InvalidRequest, PermissionDenied, RaftdError, from_code
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import ArrayRange
@@ -387,6 +387,20 @@ def reject_redacted(*tasks: m.Task) -> None:
                 f"permission denied: {task.task_id} belongs to {task.owner or 'another owner'}",
                 f"ask its owner or an operator, or list your own: {prog()} task list --mine",
             )
+
+
+def is_released(task: m.Task) -> bool:
+    """Return whether a call's result was deleted after its delivery."""
+    return task._released and task.result is not None and task.result.blob is not None  # noqa: SLF001  # SDK-internal
+
+
+def reject_released(task: m.Task) -> None:
+    """Raise `BlobNotFound` for a result that was deleted after its delivery."""
+    if is_released(task):
+        raise BlobNotFound(
+            f"the result of {task.task_id} was deleted once the program that made the call had finished with it",
+            "give the call a name=, or use enqueue, to read a large result again",
+        )
 
 
 def reject_schedule(task: m.Task) -> None:

@@ -89,6 +89,7 @@ class _FileInfo:
     pinned: bool
     used_ms: int
     is_unreadable: bool = False
+    is_first_write: bool = False
 
 
 def _monotonic_ms() -> int:
@@ -537,6 +538,11 @@ class DiskBlobs:
         files = self._files.copy()
         return [(digest, info.used_ms) for digest, info in files.items() if info.used_ms <= cutoff_ms]
 
+    def version(self, digest: str) -> tuple[int, bool, bool] | None:
+        """Return a blob's last-use time, whether it is pinned, and whether it was written only once. Does not block."""
+        info = self._files.get(digest)
+        return info and (info.used_ms, info.pinned, info.is_first_write)
+
     def list(self) -> list[BlobStat]:
         """Return all local blobs, including unreadable ones, sorted by digest. Does not block."""
         files = sorted(self._files.copy().items())
@@ -555,11 +561,17 @@ class DiskBlobs:
             self.open(digest).close()
         return self._move(digest, pinned=True)
 
-    def touch(self, digest: str) -> bool:
-        """Refresh a pinned blob's last-use time. Return False if it is missing or not pinned."""
+    def touch(self, digest: str, *, is_write: bool = False) -> bool:
+        """Refresh a pinned blob's last-use time. Return False if it is missing or not pinned.
+
+        Args:
+            is_write: this replaces writing the blob again.
+        """
         with self._lock:
             if (info := self._files.get(digest)) is None or not info.pinned:
                 return False
+            if is_write:
+                self._files[digest] = replace(info, is_first_write=False)
             self._touch(digest, self._path_for(digest, pinned=True))
             return True
 
@@ -678,7 +690,8 @@ class DiskBlobs:
         with self._lock:
             prev = self._files.get(ref.digest)
             # Overwrite any existing file in place: it may be corrupt, whereas the new one was just verified.
-            info = _FileInfo(ref.size_bytes, pinned if prev is None else prev.pinned, self._clock_ms())
+            is_pinned = pinned if prev is None else prev.pinned
+            info = _FileInfo(ref.size_bytes, is_pinned, self._clock_ms(), is_first_write=prev is None)
             path = self._path_for(ref.digest, info.pinned)
             os.replace(temp, path)
             sync_directory(path.parent)

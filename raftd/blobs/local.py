@@ -251,7 +251,7 @@ class LocalBlobs:
         blobs = [blob for blob in await self.load(ref.digest for ref in refs) if blob.ref in requested]
         if not blobs:
             return []
-        pinned = await asyncio.to_thread(lambda: {ref for ref, _ in blobs if self._touch(ref)})
+        pinned = await asyncio.to_thread(lambda: {ref for ref, _ in blobs if self._touch(ref, is_write=True)})
         try:
             with self.protect(refs):
                 await self.pin([blob for blob in blobs if blob.data is None or blob.ref not in pinned])
@@ -273,8 +273,10 @@ class LocalBlobs:
         if missing:
             raise BlobNotFound(f"no replica of blob {missing[0].digest[:12]}")
 
-    def _touch(self, ref: BlobRef) -> bool:
-        return self.packs.touch(ref.digest) or self.disk.touch(ref.digest)
+    def _touch(self, ref: BlobRef, *, is_write: bool = False) -> bool:
+        return self.packs.touch(ref.digest, is_write=is_write) or self.disk.touch(
+            ref.digest, is_write=is_write
+        )
 
     @contextmanager
     def protect(self, refs: Iterable[BlobRef]) -> Iterator[None]:
@@ -506,6 +508,19 @@ class LocalBlobs:
     def bad_replica_count(self) -> int:
         """The number of corrupt, unreadable or missing replicas detected since startup."""
         return self.disk.bad_replica_count + self.packs.bad_replica_count
+
+    def find_released(self, record: BlobRecord, node: str) -> Iterator[tuple[ReplicaVersion, bool]]:
+        """Yield this node's copies of a blob whose record was just deleted, and whether each needs a grace period.
+
+        The grace period protects a write that is not in the log yet. If the record lists a replica that was written
+        only once, there is no such write.
+        """
+        digest, is_recorded = record.ref.digest, node in record.locations
+        if (entry := self.packs.entry(digest)) is not None:
+            yield (digest, entry), not (is_recorded and entry.is_first_write)
+        if (version := self.disk.version(digest)) is not None and digest not in self.disk.holds:
+            used_ms, is_pinned, is_first_write = version
+            yield (digest, used_ms), is_pinned and not (is_recorded and is_first_write)
 
     async def delete(self, replicas: Sequence[ReplicaVersion]) -> None:
         """Delete replicas and reclaim their space, unless they have been stored again since they were listed."""

@@ -67,6 +67,7 @@ class PackEntry(Struct, frozen=True, gc=False):
     size_bytes: int
     version: int = 0
     is_unreadable: bool = False
+    is_first_write: bool = False  # see ``LocalBlobs.find_released``
 
 
 class _Pack:
@@ -151,11 +152,14 @@ class PackStore:
 
     # --- storing and reading ------------------------------------------------------------------------------------
 
-    def put(self, blobs: Mapping[str, bytes], headroom_bytes: int = HEADROOM_BYTES) -> None:
+    def put(
+        self, blobs: Mapping[str, bytes], headroom_bytes: int = HEADROOM_BYTES, *, is_move: bool = False
+    ) -> None:
         """Durably store blobs, keyed by digests that the caller has verified.
 
         Args:
             headroom_bytes: the disk space to keep free.
+            is_move: compaction is moving them, which does not count as another write.
 
         Raises:
             DiskFull: the disk is full. Some of the blobs may have been stored.
@@ -163,7 +167,7 @@ class PackStore:
         """
         if blobs:
             with self._lock:
-                self._append(blobs, headroom_bytes)
+                self._append(blobs, headroom_bytes, is_move=is_move)
 
     def read(self, digests: Iterable[str]) -> dict[str, bytes]:
         """Return the contents of the requested blobs by digest, omitting any that are not intact.
@@ -233,11 +237,17 @@ class PackStore:
 
     # --- deleting -----------------------------------------------------------------------------------------------
 
-    def touch(self, digest: str) -> bool:
-        """Bump a blob's version, so that ``delete_unchanged`` skips it. Return whether it is present and readable."""
+    def touch(self, digest: str, *, is_write: bool = False) -> bool:
+        """Bump a blob's version, so that ``delete_unchanged`` skips it. Return whether it is present and readable.
+
+        Args:
+            is_write: this replaces writing the blob again.
+        """
         with self._lock:
             if (entry := self.entry(digest)) is not None:
-                self._entries[bytes.fromhex(digest)] = replace(entry, version=entry.version + 1)
+                self._entries[bytes.fromhex(digest)] = replace(
+                    entry, version=entry.version + 1, is_first_write=entry.is_first_write and not is_write
+                )
         return entry is not None and not entry.is_unreadable
 
     def delete_unchanged(self, blobs: Iterable[tuple[str, PackEntry]]) -> None:
@@ -257,7 +267,8 @@ class PackStore:
                 self.close()
         for pack in packs:
             for batch in self._live_batches(pack.pack_id):
-                self.put(self.read(batch), 0)  # use the headroom, or a full disk could never be compacted
+                # Use the headroom, or a full disk could never be compacted.
+                self.put(self.read(batch), 0, is_move=True)
             with self._lock:
                 if pack.live_bytes:  # some blobs were unreadable; the next call retries them
                     continue
@@ -286,7 +297,7 @@ class PackStore:
 
     # --- writing ------------------------------------------------------------------------------------------------
 
-    def _append(self, blobs: Mapping[str, bytes], headroom_bytes: int) -> None:
+    def _append(self, blobs: Mapping[str, bytes], headroom_bytes: int, *, is_move: bool) -> None:
         """Append blobs to the active pack and sync it."""
         data = bytearray()
         offsets = []
@@ -311,7 +322,10 @@ class PackStore:
             self.close()
             raise write_error(f"storing {len(blobs)} small blobs", error) from error
         for (digest, blob), offset in zip(blobs.items(), offsets, strict=True):
-            self._add(bytes.fromhex(digest), PackEntry(self._active_id, self._offset + offset, len(blob)))
+            old = self.entry(digest)
+            is_first = is_move and old.is_first_write if old else not is_move
+            entry = PackEntry(self._active_id, self._offset + offset, len(blob), is_first_write=is_first)
+            self._add(bytes.fromhex(digest), entry)
             self._packs[self._active_id].written_bytes += _HEADER_BYTES + len(blob)
         self._offset += len(data)
         if self._offset >= self._pack_bytes:

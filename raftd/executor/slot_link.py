@@ -419,7 +419,14 @@ class BlobTransfers:
         is_partial = attempt is not None and attempt.is_storing_partial
         # The attempt has already failed, so a disk error must not change its outcome.
         blamed = None if is_partial else attempt
-        self._serve(link, request.request_id, blamed, lambda: self._put_file(request, task_id, is_partial))
+
+        async def store() -> BlobResponse:
+            response = await self._put_file(request, task_id, is_partial)
+            if request.is_intermediate and attempt is not None:
+                attempt.intermediate_blobs += (response.digest,)
+            return response
+
+        self._serve(link, request.request_id, blamed, store)
 
     def cancel_transfers(self, link: SlotLink) -> None:
         """Cancel a slot's transfers and release its inputs when its attempt finishes."""

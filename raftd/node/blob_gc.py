@@ -9,6 +9,8 @@ A new blob reaches disk before its locations are committed, and must not be coll
 - Any other new replica is renewed until enough nodes have one (``raftd.blobs.quorum_write``), and the command is
   proposed immediately afterwards. Nodes therefore keep a replica for a grace period after each write or renewal. Since
   the command may still be uncommitted by then, they also wait for a write barrier before deleting.
+
+Most replicas of a released blob (``raftd.scheduler.rules.release``) need no grace period, and are deleted immediately.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from raftd.scheduler.reads.blob_replication import live_voters, under_replicated
 from raftd.scheduler.rules.blob_records import is_needed_on, is_unused
 from raftd.scheduler.state.commands import DeleteBlobs
 from raftd.scheduler.state.model import BlobRecord
+from raftd.scheduler.state.replies import BlobsReleased, Effect
 from raftd.spec.records import FencingToken
 
 log = logging.getLogger(__name__)
@@ -104,7 +107,34 @@ class BlobGarbageCollector:
             repeat(self.delete_files, FILE_SWEEPS),
             repeat(self.restore_missing, CORRUPTION_CHECKS),
             repeat(self.retry_unreadable, READ_RETRIES),
+            self._follow_releases(),
         )
+
+    async def _follow_releases(self) -> None:
+        releases: asyncio.Queue[BlobsReleased] = asyncio.Queue()
+        # The previous process may have handled older entries, and their blobs may have been written again since.
+        replayed_index = self._member.node.status().last_index
+
+        def on_effects(index: int, effects: Sequence[Effect]) -> None:
+            if BlobsReleased in map(type, effects) and index > replayed_index:
+                for effect in effects:
+                    if isinstance(effect, BlobsReleased):
+                        releases.put_nowait(effect)
+
+        self._member.applier.on_effects(on_effects)
+        async with asyncio.TaskGroup() as deletions:
+            while True:
+                deletions.create_task(self.delete_released((await releases.get()).records))
+
+    async def delete_released(self, records: Iterable[BlobRecord]) -> None:
+        """Delete the local copies of blobs that were just released. The periodic passes delete any that this misses."""
+        name = self._member.local.name
+        copies = [copy for record in records for copy in self._local.find_released(record, name)]
+        with suppress(RaftdError):  # no leader; the second step retries
+            await self._delete([replica for replica, needs_grace in copies if not needs_grace])
+        await asyncio.sleep(self._unrecorded_ms / 1000)
+        with suppress(RaftdError):
+            await self._delete([replica for replica, _ in copies if self._local.contains(replica[0])])
 
     async def collect(self) -> None:
         """Scrub some replicas, drop unreferenced blobs, and delete unneeded small replicas.

@@ -28,6 +28,7 @@ class PutHeader(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     SPOOL_ID_FIELD_NUMBER: _builtins.int
+    IS_ARGUMENT_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
     """may be empty if size_bytes is given; the node then computes it"""
     size_bytes: _builtins.int
@@ -36,16 +37,19 @@ class PutHeader(_message.Message):
     """A random number, from a client that shares a local cluster's directory. Before `accepted`, the node may create an
     empty spool file with this id, which exists until the RPC finishes. The client may fill it instead of sending data.
     """
+    is_argument: _builtins.bool
+    """only calls will use it, so Scheduler.Release may delete it before `blob_retention_ms`"""
     def __init__(
         self,
         *,
         digest: _builtins.str = ...,
         size_bytes: _builtins.int = ...,
         spool_id: _builtins.int = ...,
+        is_argument: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "size_bytes", b"size_bytes", "spool_id", b"spool_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "is_argument", b"is_argument", "size_bytes", b"size_bytes", "spool_id", b"spool_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -428,8 +432,11 @@ class RecordBlobRequest(_message.Message):
     BLOB_FIELD_NUMBER: _builtins.int
     LOCATIONS_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
+    IS_ARGUMENT_FIELD_NUMBER: _builtins.int
     task_id: _builtins.int
     """retain the blob until this task's attempt finishes; workers must name their own task"""
+    is_argument: _builtins.bool
+    """as in PutHeader"""
     @_builtins.property
     def blob(self) -> _scheduler_pb2.BlobRef: ...
     @_builtins.property
@@ -442,10 +449,11 @@ class RecordBlobRequest(_message.Message):
         blob: _scheduler_pb2.BlobRef | None = ...,
         locations: _abc.Iterable[_builtins.str] | None = ...,
         task_id: _builtins.int = ...,
+        is_argument: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "locations", b"locations", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "is_argument", b"is_argument", "locations", b"locations", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -59,6 +59,11 @@ class SchedulerStub(object):
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.PurgeRequest.SerializeToString,
                 response_deserializer=raftd_dot_pb_dot_scheduler__pb2.PurgeResponse.FromString,
                 _registered_method=True)
+        self.Release = channel.unary_unary(
+                '/raftd.v2.Scheduler/Release',
+                request_serializer=raftd_dot_pb_dot_scheduler__pb2.ReleaseRequest.SerializeToString,
+                response_deserializer=raftd_dot_pb_dot_scheduler__pb2.ReleaseResponse.FromString,
+                _registered_method=True)
         self.Collect = channel.unary_unary(
                 '/raftd.v2.Scheduler/Collect',
                 request_serializer=raftd_dot_pb_dot_scheduler__pb2.CollectRequest.SerializeToString,
@@ -236,6 +241,13 @@ class SchedulerServicer(object):
 
     def Purge(self, request, context):
         """Deletes finished tasks before their retention period expires.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Release(self, request, context):
+        """Frees the large arguments and results of calls that their client has received or cancelled. The records stay.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -463,6 +475,11 @@ def add_SchedulerServicer_to_server(servicer, server):
                     servicer.Purge,
                     request_deserializer=raftd_dot_pb_dot_scheduler__pb2.PurgeRequest.FromString,
                     response_serializer=raftd_dot_pb_dot_scheduler__pb2.PurgeResponse.SerializeToString,
+            ),
+            'Release': grpc.unary_unary_rpc_method_handler(
+                    servicer.Release,
+                    request_deserializer=raftd_dot_pb_dot_scheduler__pb2.ReleaseRequest.FromString,
+                    response_serializer=raftd_dot_pb_dot_scheduler__pb2.ReleaseResponse.SerializeToString,
             ),
             'Collect': grpc.unary_unary_rpc_method_handler(
                     servicer.Collect,
@@ -740,6 +757,33 @@ class Scheduler(object):
             '/raftd.v2.Scheduler/Purge',
             raftd_dot_pb_dot_scheduler__pb2.PurgeRequest.SerializeToString,
             raftd_dot_pb_dot_scheduler__pb2.PurgeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Release(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftd.v2.Scheduler/Release',
+            raftd_dot_pb_dot_scheduler__pb2.ReleaseRequest.SerializeToString,
+            raftd_dot_pb_dot_scheduler__pb2.ReleaseResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -39,6 +39,8 @@ class SchedulerStub:
     """Requeues failed and cancelled tasks and the dependents that they cancelled, or triggers a schedule."""
     Purge: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.PurgeRequest, _scheduler_pb2.PurgeResponse]
     """Deletes finished tasks before their retention period expires."""
+    Release: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.ReleaseRequest, _scheduler_pb2.ReleaseResponse]
+    """Frees the large arguments and results of calls that their client has received or cancelled. The records stay."""
     Collect: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.CollectRequest, _scheduler_pb2.CollectResponse]
     """Starts the retention period of the caller's tasks whose files or results it has received. Skips other tasks."""
     Cancel: _aio.UnaryUnaryMultiCallable[_scheduler_pb2.CancelRequest, _scheduler_pb2.CancelResponse]
@@ -142,6 +144,14 @@ class SchedulerServicer(metaclass=_abc_1.ABCMeta):
         context: _aio.ServicerContext[_scheduler_pb2.PurgeRequest, _abc.Awaitable[_scheduler_pb2.PurgeResponse]],
     ) -> _abc.Awaitable[_scheduler_pb2.PurgeResponse]:
         """Deletes finished tasks before their retention period expires."""
+
+    @_abc_1.abstractmethod
+    def Release(
+        self,
+        request: _scheduler_pb2.ReleaseRequest,
+        context: _aio.ServicerContext[_scheduler_pb2.ReleaseRequest, _abc.Awaitable[_scheduler_pb2.ReleaseResponse]],
+    ) -> _abc.Awaitable[_scheduler_pb2.ReleaseResponse]:
+        """Frees the large arguments and results of calls that their client has received or cancelled. The records stay."""
 
     @_abc_1.abstractmethod
     def Collect(

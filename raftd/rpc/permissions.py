@@ -51,6 +51,7 @@ PERMISSIONS: dict[str, tuple[AccessRole, ...]] = {
     "Scheduler/Retry": _SUBMITTERS,
     "Scheduler/Cancel": _SUBMITTERS,
     "Scheduler/Purge": _SUBMITTERS,
+    "Scheduler/Release": _SUBMITTERS,
     "Scheduler/Collect": _SUBMITTERS,
     "Scheduler/SetPriority": _SUBMITTERS,
     "Scheduler/SetPaused": _SUBMITTERS,

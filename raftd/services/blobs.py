@@ -59,6 +59,7 @@ from raftd.scheduler.state.commands import (
 )
 from raftd.scheduler.state.indexes import blob_key, referenced_blobs
 from raftd.scheduler.state.model import BlobRecord
+from raftd.scheduler.state.released_formats import reset_newer_fields
 from raftd.scheduler.state.replies import Affected, Named, Recorded, Rejection, Reply
 from raftd.scheduler.state.tables import as_task
 from raftd.services.forwarding import was_forwarded
@@ -113,7 +114,7 @@ class BlobsService(MemberService, BlobsServicer):
         """Store a blob on a majority of the voters; see blobs.proto."""
         blobs, requests = self._member.blobs, aiter(request_iterator)
         first = _require_header(await anext(requests, None))
-        ref = BlobRef(first.header.digest, first.header.size_bytes)
+        ref, is_argument = BlobRef(first.header.digest, first.header.size_bytes), first.header.is_argument
         locations = await blobs.writer.replicate_existing(ref) if ref.digest and not first.data else ()
         if not locations:
             blob = None
@@ -133,7 +134,7 @@ class BlobsService(MemberService, BlobsServicer):
             ref, locations = blob.ref, await blobs.writer.replicate([blob])
         # Nodes keep an unrecorded blob only for a grace period (``raftd.node.blob_gc``), so do not wait for a leader
         # until the client's deadline.
-        request = pb.RecordBlobRequest(blob=encode_ref(ref), locations=locations)
+        request = pb.RecordBlobRequest(blob=encode_ref(ref), locations=locations, is_argument=is_argument)
         record = await self._record(request, local_context())
         yield pb.PutResponse(blob=request.blob, locations=record.locations)
 
@@ -209,7 +210,9 @@ class BlobsService(MemberService, BlobsServicer):
         ref = BlobRef(check_digest(request.blob.digest), request.blob.size_bytes)
         if current_principal().role is AccessRole.WORKER:
             await self._check_worker(request)
-        reply = await self._execute(RecordBlob(ref, tuple(request.locations), request.task_id), context)
+        is_upload = bool(request.locations) and not (request.task_id or request.is_argument)
+        command = RecordBlob(ref, tuple(request.locations), request.task_id, outlives_release=is_upload)
+        reply = await self._execute(reset_newer_fields(command, self._member.state.next_format), context)
         assert isinstance(reply, Recorded), f"unexpected reply to RecordBlob: {reply!r}"
         if request.locations and not reply.locations:
             raise Unavailable(f"all nodes that stored blob {ref.digest[:12]} have left the cluster")

@@ -41,6 +41,8 @@ class AttemptStats(Struct, frozen=True, gc=False, array_like=True):
         partial_files_error: why some or all of a failed attempt's output files were not stored.
         input_digests: (name, digest) of a program's output files as they arrived in an input directory, so that a
             download can tell whether the user's copy has changed.
+        intermediate_blobs: the digests of the Dask values that it stored. The task's record neither retains
+            nor lists them.
     """
 
     exit_status: int | None = None
@@ -53,6 +55,7 @@ class AttemptStats(Struct, frozen=True, gc=False, array_like=True):
     storing_ms: int | None = None
     partial_files_error: str = ""
     input_digests: tuple[tuple[str, str], ...] = ()
+    intermediate_blobs: tuple[str, ...] = ()
 
     @property
     def may_have_output(self) -> bool:

@@ -17,6 +17,9 @@ MAX_PAYLOAD_BYTES = 256 * 1024
 MAX_INLINE_RESULT_BYTES = 4_096
 """Maximum size of a result in the task record. Larger results are blobs."""
 
+MAX_RELEASED = 2_000
+"""Maximum number of tasks that one request releases, and likewise of blobs."""
+
 STDOUT_RESULT_BYTES = MAX_INLINE_RESULT_BYTES
 """A program's record keeps the tail of its stdout, up to this size."""
 

@@ -62,8 +62,12 @@ class Link(Protocol):
         """Fetch a blob and return its local path. See ``Blobs.get`` for errors."""
         ...
 
-    def store_blob(self, source: bytes | Path) -> str:
-        """Store a blob in the cluster and return its digest. See ``Blobs.put`` for errors."""
+    def store_blob(self, source: bytes | Path, *, is_intermediate: bool = False) -> str:
+        """Store a blob in the cluster and return its digest. See ``Blobs.put`` for errors.
+
+        Args:
+            is_intermediate: the bytes are a Dask value, which the task's record must not retain.
+        """
         ...
 
     def report_claim(self, size_bytes: int) -> None:
@@ -112,7 +116,7 @@ class Blobs:
     def put(self, source: bytes | Path, /) -> str:
         """Store bytes or a file's contents, and return the digest once a majority of the voters has a replica.
 
-        Idempotent. The blob is retained while this attempt runs and for ``blob_retention_ms`` afterwards.
+        Idempotent. The blob is retained as long as this task's record.
 
         Raises:
             OSError: the file is unreadable, or the write failed permanently.

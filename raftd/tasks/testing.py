@@ -118,7 +118,7 @@ class _LocalLink:
             raise OSError(f"blob {digest} does not exist")
         return path
 
-    def store_blob(self, source: bytes | Path) -> str:
+    def store_blob(self, source: bytes | Path, *, is_intermediate: bool = False) -> str:
         """Store a blob and return its digest."""
         data = source if isinstance(source, bytes) else source.read_bytes()
         digest = digest_of(data)

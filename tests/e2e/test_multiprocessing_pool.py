@@ -166,8 +166,12 @@ def test_join_runs_an_imap_that_nobody_reads(run: Runner, kind: str) -> None:
     run(program, kind)
 
 
-@pytest.mark.parametrize(("item_bytes", "max_ahead"), [(1, 100_000), (900_000, 40)])
-def test_imap_reads_a_bounded_part_of_an_endless_input(run: Runner, item_bytes: int, max_ahead: int) -> None:
+@pytest.mark.parametrize(
+    ("item_bytes", "result_bytes", "max_ahead"), [(1, 1, 100_000), (900_000, 1, 40), (1, 2_000_000, 17)]
+)
+def test_imap_reads_a_bounded_part_of_an_endless_input(
+    run: Runner, item_bytes: int, result_bytes: int, max_ahead: int
+) -> None:
     program = f"""
         def is_paused():
             [feeder] = (thread for thread in threading.enumerate() if thread.name == "raftctl-imap")
@@ -175,10 +179,12 @@ def test_imap_reads_a_bounded_part_of_an_endless_input(run: Runner, item_bytes: 
 
         read = []
         with Pool() as pool:
-            results = pool.imap(len, (read.append(1) or bytes({item_bytes}) for _ in itertools.count()))
-            assert list(itertools.islice(results, 10)) == [{item_bytes}] * 10
+            items = (read.append(1) or bytes({item_bytes}) for _ in itertools.count())
+            results = pool.imap(lambda _: bytes({result_bytes}), items)
+            assert list(itertools.islice(results, 10)) == [bytes({result_bytes})] * 10
+            wait_until(lambda: len(read) > {max_ahead} * 0.9)
             wait_until(is_paused)
-            assert {max_ahead} * 0.9 < len(read) <= 10 + {max_ahead}, len(read)
+            assert len(read) <= 10 + {max_ahead}, len(read)
     """
     run(program)
 

@@ -40,7 +40,7 @@ VIEWER = rpc_names(
 )
 SUBMITTER = VIEWER | rpc_names(
     Scheduler="Submit SubmitGraph Run Retry Cancel Purge SetPriority SetPaused Signal Stack "
-    "AckOutput Collect KeepAlive "
+    "AckOutput Collect KeepAlive Release "
     "StopInterpreters",
     Blobs="Put Record Name",
 )

@@ -112,7 +112,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
             "schedule", "checkpoint", "partial_files", "collected_at_ms",
         ],
         Step.STORAGE | Step.PACKED | Step.API | Step.SDK: [
-            "changed_index", "first_checkpoint_attempt", "stored_stdout",
+            "changed_index", "first_checkpoint_attempt", "released", "stored_stdout",
         ],
         Step.STORAGE | Step.CLIENT: ["not_before_ms", "after"],
         Step.STORAGE | Step.PACKED: [
@@ -134,7 +134,7 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
             "staging_ms", "storing_ms", "partial_files_error",
         ],
         Step.STORAGE | Step.PACKED | Step.API | Step.SDK: ["input_digests"],
-        Step.STORAGE | Step.PACKED: ["killed_after_grace"],
+        Step.STORAGE | Step.PACKED: ["killed_after_grace", "intermediate_blobs"],
     },
     model.Checkpoint: {
         Step.STORAGE | Step.PACKED | Step.CLIENT: ["blob", "is_object", "attempt", "saved_at_ms", "parts"],
@@ -190,7 +190,9 @@ FIELD_STEPS: dict[type[Struct], dict[Step, list[str]]] = {
         Step(0): ["number"],
     },
     model.BlobRecord: {
-        Step.STORAGE: ["ref", "locations", "used_at_ms", "is_payload", "last_removed", "unreadable"],
+        Step.STORAGE: [
+            "ref", "locations", "used_at_ms", "is_payload", "last_removed", "unreadable", "outlives_release",
+        ],
     },
     model.BlobName: {
         Step.STORAGE: ["name", "digest", "removed"],

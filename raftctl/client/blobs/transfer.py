@@ -152,15 +152,18 @@ class Transfers:
                 self._record_progress(failover, file.tell() + keepalive_count)
         return hasher.digest()
 
-    async def put(self, ref: BlobRef, file: BinaryIO, timeout_s: float) -> None:
+    async def put(self, ref: BlobRef, file: BinaryIO, timeout_s: float, *, is_argument: bool = False) -> None:
         """Upload a file and wait until it is durable on a majority of the voters. Skip the data if they have it.
+
+        Args:
+            is_argument: only calls will use it, so releasing them may delete it.
 
         Raises:
             Unavailable: the upload made no progress for `timeout_s` seconds before reaching a majority.
             DiskFull: no node has enough disk space.
             StorageError: no node has a working disk.
         """
-        header = pb.PutHeader(digest=ref.digest, size_bytes=ref.size_bytes)
+        header = pb.PutHeader(digest=ref.digest, size_bytes=ref.size_bytes, is_argument=is_argument)
         if self._cluster_dir:
             header.spool_id = int.from_bytes(os.urandom(8))
         failover = Failover(self._router, timeout_s)

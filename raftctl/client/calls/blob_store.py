@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.store import BlobStore
@@ -13,7 +13,10 @@ from raftctl.client.models import BlobRef
 from raftctl.client.routing.sender import Sender
 
 CACHE_TTL_S = 30.0
-"""How long an upload is assumed to persist. The cluster retains unreferenced blobs for at least a minute."""
+"""How long an upload is assumed to persist. The cluster retains unreferenced blobs for at least a minute.
+
+Another client can release an equal argument sooner. The rejected call then uploads it again.
+"""
 
 CACHE_PRUNE_SIZE = 1000
 """Expired entries are pruned once the cache reaches this size."""
@@ -40,22 +43,27 @@ class CallBlobStore(BlobStore):
         for digest in digests:
             self._stored_at_s.pop(digest, None)
 
-    async def store(self, blobs: Mapping[str, bytes]) -> None:
-        """Upload blobs, keyed by digest, skipping those that are cached. Raises like `Blobs.put`."""
+    async def store(self, blobs: Mapping[str, bytes], arguments: Collection[str] = ()) -> None:
+        """Upload blobs, keyed by digest, skipping those that are cached. Raises like `Blobs.put`.
+
+        Args:
+            arguments: the digests of those that a release may delete.
+        """
         if not self.are_stored(blobs):
             with self._uploads.keep([BlobRef(digest, len(data)) for digest, data in blobs.items()]):
-                await self._store_each(blobs)
+                await self._store_each(blobs, arguments)
 
     async def fetch(self, digest: str, size_bytes: int) -> bytes:
         """Download a result. Raises like `Blobs.get`."""
         async with self._semaphore:
             return await self.read(digest, size_bytes)
 
-    async def _put_hashed(self, digest: str, data: bytes) -> None:
+    async def _put_hashed(self, digest: str, data: bytes, *, is_argument: bool) -> None:
         async with self._semaphore:
-            await self._transfers.put(BlobRef(digest, len(data)), io.BytesIO(data), self._timeout_s)
+            ref = BlobRef(digest, len(data))
+            await self._transfers.put(ref, io.BytesIO(data), self._timeout_s, is_argument=is_argument)
 
-    async def _store_each(self, blobs: Mapping[str, bytes]) -> None:
+    async def _store_each(self, blobs: Mapping[str, bytes], arguments: Collection[str]) -> None:
         uploaded = []
         for digest, data in blobs.items():
             while not self.are_stored([digest]):
@@ -65,7 +73,7 @@ class CallBlobStore(BlobStore):
                     continue
                 done = self._in_progress[digest] = asyncio.Event()
                 try:
-                    await self._put_hashed(digest, data)
+                    await self._put_hashed(digest, data, is_argument=digest in arguments)
                     self._mark_stored(digest)
                     uploaded.append(digest)
                 finally:

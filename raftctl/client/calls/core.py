@@ -27,7 +27,7 @@ from typing import Any, TypeAlias, TypeVar
 from msgspec import Struct, field
 
 from raftctl.client import wire
-from raftctl.client.calls.futures import Future
+from raftctl.client.calls.futures import Future, is_named
 from raftctl.client.calls.requests import RequestBudget, new_request_id, set_request_age
 from raftctl.client.models import Accepted
 from raftctl.client.serialization.parts import NO_CALL, PickledCall
@@ -82,6 +82,7 @@ class Call(Struct, eq=False):
         is_attached: whether it only awaits an existing task, and so does not count as in flight.
         parent: the task id and attempt number whose failure cancels the call.
         may_be_retried: whether the next reported failure may predate a retry. See `CallCore.rejoin`.
+        parts: the digests in `pickled`, from when the call is first in flight.
     """
 
     future: Future[Any]
@@ -97,6 +98,12 @@ class Call(Struct, eq=False):
     is_attached: bool = False
     parent: tuple[str, int] | None = None
     may_be_retried: bool = False
+    parts: tuple[str, ...] = ()
+
+    @property
+    def is_tied(self) -> bool:
+        """Whether only this client collects the outcome, so that it may release the call's blobs."""
+        return bool(self.template.edition) and not self.is_attached and not is_named(self.future)
 
     def digests(self) -> Iterator[str]:
         """Yield the digests of all input blobs."""
@@ -286,6 +293,11 @@ class CallCore:
     def is_idle(self) -> bool:
         """Whether all operations have finished."""
         return not self._operations
+
+    def find_call(self, future: object) -> Call | None:
+        """Return a future's call, unless it has finished."""
+        op = self._operations.get(future)
+        return op if isinstance(op, Call) else None
 
     # --- caller events ------------------------------------------------------------------------------------------------
 
@@ -499,6 +511,7 @@ class CallCore:
                 delta = 1 if is_in_flight else -1
                 if is_in_flight:
                     op.stored_bytes = op.stored_bytes or op.pickled.count_new_bytes()
+                    op.parts = tuple(op.pickled.parts)
                 self._in_flight_count += delta
                 self._in_flight_bytes += delta * op.stored_bytes
         op.stage = stage

@@ -27,6 +27,7 @@ from raftctl.client.calls.core import Action, Call, CallCore, Request, Stage
 from raftctl.client.calls.crash_warnings import CrashWarner
 from raftctl.client.calls.futures import Completer, Future
 from raftctl.client.calls.output.forwarding import OutputForwarder
+from raftctl.client.calls.releases import Releaser
 from raftctl.client.calls.run_stream import RunStream
 from raftctl.client.calls.unretrieved import DroppedCalls
 from raftctl.client.calls.wait_monitor import WaitMonitor
@@ -96,6 +97,7 @@ class CallDriver:
         self._completer = Completer()
         self.run_on_result_thread = self._completer.run
         self.output = OutputForwarder(sender.router, self._completer.run, self.call_soon, self.queue_cancel)
+        self._releaser = Releaser(sender, blobs, lambda: self._core.calls)
         self.crashes = CrashWarner()
         self.dropped = DroppedCalls()
         self._inbox: deque[Call] = deque()  # calls from any thread, not yet passed to the core
@@ -199,6 +201,7 @@ class CallDriver:
         return futures.attach_to(known.future, task.task_id)
 
     async def _read_result(self, task: Task) -> bytes:
+        wire.reject_released(task)
         if task.result is None:
             return b""
         if (blob := task.result.blob) is not None:
@@ -350,6 +353,7 @@ class CallDriver:
         try:
             await self.flush_cancels()
             await self.output.drain()
+            await self.flush_releases()
         finally:  # every future must complete, even after Ctrl-C
             self._fail_all(_closed_error)
             stopped = self._stop()
@@ -431,8 +435,11 @@ class CallDriver:
 
     async def _upload(self, calls: Sequence[Call]) -> None:
         """Upload the input blobs that these calls share."""
+        # After a release has deleted a call's arguments once, a second one must not.
+        is_releasable = all(call.is_tied and not call.was_reuploaded for call in calls)
+        arguments = calls[0].parts if is_releasable else ()
         try:
-            await self._retry(partial(self.blobs.store, calls[0].input_blobs()))
+            await self._retry(partial(self.blobs.store, calls[0].input_blobs(), arguments))
         except Exception as error:  # any error must reach the futures, or they would hang
             for call in calls:
                 self._core.remove(call)
@@ -481,15 +488,20 @@ class CallDriver:
 
     def _cancel(self, future: Future[Any]) -> None:
         futures.notify_cancelled(future)
-        self._execute(self._core.cancel(future))
+        self._cancel_call(future)
         self.send()
+
+    def _cancel_call(self, future: Future[Any]) -> None:
+        if (call := self._core.find_call(future)) is not None:
+            self._releaser.on_cancelled(call)
+        self._execute(self._core.cancel(future))
 
     def abort(self, call_futures: Iterable[Future[Any]]) -> None:
         """Cancel calls even if they are running, and complete their futures now. Call this on the event loop."""
         for future in call_futures:
             self._completer.abort(future)
             self.output.discard(future.task_id or "")
-            self._execute(self._core.cancel(future))
+            self._cancel_call(future)
         self._process_inbox()
 
     @property
@@ -507,6 +519,10 @@ class CallDriver:
                     await self.changed.wait()
                 if self._cancel_task is not None:
                     await asyncio.wait([self._cancel_task])
+
+    async def flush_releases(self) -> None:
+        """Wait up to `FLUSH_TIMEOUT_S` for the cluster to free the blobs of delivered and cancelled calls."""
+        await self._releaser.flush(FLUSH_TIMEOUT_S if self.waits_for_cancels else 0)
 
     def queue_cancel(self, ident: str) -> None:
         """Cancel a task or job in the background; `close` flushes the queue. Call this on the event loop."""
@@ -604,7 +620,12 @@ class CallDriver:
         if action.call.stage is Stage.FETCHING:
             self._spawn(self._fetch(action.call, action.end))
         else:
-            self.complete(action.call.future, action.end, action.end.inline)
+            self._deliver(action.call, action.end, action.end.inline)
+
+    def _deliver(self, call: Call, end: pb.TaskFinished, data: bytes) -> None:
+        call.future._result_bytes = len(data)  # noqa: SLF001  # see `futures.result_bytes`
+        self._releaser.on_delivered(call, end, len(data) or end.blob.size_bytes)
+        self.complete(call.future, end, data)
 
     def complete(self, future: Future[Any], end: pb.TaskFinished, data: bytes) -> None:
         """Complete a future with a pickled result or exception, after its output. Call this on the event loop."""
@@ -636,7 +657,7 @@ class CallDriver:
         except Exception as error:  # any error must reach the future, or it would hang
             self._completer.fail(call.future, error)
         else:
-            self.complete(call.future, end, data)
+            self._deliver(call, end, data)
         finally:
             self._core.remove(call)
 
@@ -665,6 +686,7 @@ class CallDriver:
         ]
         for task in stopped:
             task.cancel()
+        stopped += self._releaser.stop()
         return [*stopped, *self._stream.stop(), *self.output.stop(), *self.wait_monitor.stop()]
 
     def _fail_all(self, make_error: Callable[[Call | Request], Exception]) -> None:

@@ -78,6 +78,7 @@ class Future(concurrent.futures.Future[T]):
     task_id: str | None = None
     node = ""
     reason_code: str | None = None
+    _result_bytes = 0  # the size of the pickled outcome
     _is_named = False
     _is_cancel_requested = False  # through `Client.cancel`
     _is_cleanup = False  # see `mark_cleanup`
@@ -454,6 +455,11 @@ def bind_to_thread(future: Future[Any], thread_id: int) -> None:
 def mark_named(future: Future[Any]) -> None:
     """Record that another program can find the call by its name, so that an interrupt does not cancel it."""
     future._is_named = True
+
+
+def result_bytes(future: Future[Any]) -> int:
+    """Return the size of a finished call's pickled result or exception."""
+    return future._result_bytes
 
 
 def is_named(future: Future[Any]) -> bool:

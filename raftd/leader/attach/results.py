@@ -250,6 +250,7 @@ def vacate_bytes(command: Vacate) -> int:
     if command.stats.partial_files_error:
         reason += 4 * MAX_REASON_CHARS
     files = sum(80 + 4 * len(name) for name, _ in (*command.output_files, *command.stats.input_digests))
+    files += sum(8 + len(digest) for digest in command.stats.intermediate_blobs)
     if command.stored_stdout is not None or command.new_blobs:
         files += 80 * (1 + len(command.new_blobs))
     return 256 + reason + result + files + sum(4 * len(name) for name in command.blob_locations)

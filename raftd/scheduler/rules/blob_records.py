@@ -80,7 +80,16 @@ def record_blob(ctx: ApplyContext, command: RecordBlob) -> Reply:
         record = _with_locations(state, record, command.locations)
         state.put_blob(record)
         return Recorded(ref.digest, record.locations)
-    return Recorded(ref.digest, record_locations(state, ref, command.locations))
+    locations = record_locations(state, ref, command.locations)
+    if command.outlives_release:
+        protect_from_release(state, ref.digest)
+    return Recorded(ref.digest, locations)
+
+
+def protect_from_release(state: State, digest: str) -> None:
+    """Set ``BlobRecord.outlives_release``, if the blob exists."""
+    if (record := find_blob(state, digest)) is not None:
+        state.put_blob(replace(record, outlives_release=True))
 
 
 def record_locations(

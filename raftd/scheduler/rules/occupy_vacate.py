@@ -19,7 +19,7 @@ from types import MappingProxyType
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftd.scheduler.rules.blob_records import is_valid_ref, record_locations
+from raftd.scheduler.rules.blob_records import is_valid_ref, protect_from_release, record_locations
 from raftd.scheduler.rules.crashes import (
     count_running,
     has_no_disk_for_outputs,
@@ -61,6 +61,7 @@ from raftd.scheduler.state.replies import (
 )
 from raftd.scheduler.state.rule_formats import Rule
 from raftd.spec.attempt_stats import NO_STATS, AttemptStats, Usage
+from raftd.spec.editions import Edition
 from raftd.spec.limits import (
     MAX_ATTEMPT_HISTORY,
     MAX_FILE_NAME_CHARS,
@@ -549,12 +550,15 @@ def finish_attempt(
         finished_at_ms=finished_at_ms,
         outcome=outcome,
         reason=reason or attempt.reason,
-        stats=stats,
+        stats=replace(stats, intermediate_blobs=()) if stats.intermediate_blobs else stats,
         token_verifier=b"",
     )
     if reason and _lacks_space(ctx, outcome, reason):
         finished = replace(finished, occupied_at_ms=0, started_at_ms=0)  # so the queue timeout still applies
     settled = _apply_settlement(ctx, task, finished, settlement, result)
+    if task.pinned_blobs and task.spec.edition is not Edition.V1:
+        returned = [result, stored_stdout, *(ref for _, ref in output_files)]
+        settled = replace(settled, pinned_blobs=_keep_own_blobs(state, task, returned, reason, stats))
     if output_files:
         if settled.state is TaskState.SUCCEEDED:
             settled = replace(settled, output_files=output_files)
@@ -579,6 +583,26 @@ def finish_attempt(
     ctx.task_changed(CHANGE_BY_STATE[settled.state], settled, attempt.node, reason=finished.reason)
     ctx.count_in_job(task.job_id, task.state, settled.state)
     return settled
+
+
+def _keep_own_blobs(
+    state: State,
+    task: Task,
+    returned: list[bytes | BlobRef | None],
+    reason: Reason | None,
+    stats: AttemptStats,
+) -> tuple[str, ...]:
+    """Return the blobs that stay with a task's record: those of ``ctx.blobs.put``, which a result may name.
+
+    Args:
+        returned: the result, stdout and output files of the attempt that has just ended.
+    """
+    for digest in stats.intermediate_blobs:
+        protect_from_release(state, digest)
+    if task.spec.kind == "shell" or code_of(reason) == ReasonCode.OUTPUTS_NOT_STORED:
+        return ()  # these are the remains of an interrupted upload
+    others = {*stats.intermediate_blobs, *(ref.digest for ref in returned if isinstance(ref, BlobRef))}
+    return tuple([digest for digest in task.pinned_blobs if digest not in others and state.blob(digest)])
 
 
 def _restart_queue_timeouts(ctx: ApplyContext, job: Job, timeout_ms: int) -> None:

@@ -45,6 +45,7 @@ from raftd.scheduler.rules.nodes import (
 )
 from raftd.scheduler.rules.occupy_vacate import flush_slots, occupy, occupy_new, vacate
 from raftd.scheduler.rules.pause_priority import set_paused, set_priority
+from raftd.scheduler.rules.release import release
 from raftd.scheduler.rules.restore import reset_cluster
 from raftd.scheduler.rules.retention import enforce_retention, evict, purge
 from raftd.scheduler.rules.retries import continue_retries, retry
@@ -78,6 +79,7 @@ from raftd.scheduler.state.commands import (
     RecordBackup,
     RecordBlob,
     RegisterNode,
+    Release,
     RemoveBlobName,
     Retry,
     RevokeInvitation,
@@ -141,6 +143,7 @@ _RULES: dict[type, Callable[[ApplyContext, Any], Reply]] = {
     SetLabels: set_labels,
     SetSettings: set_settings,
     RecordBlob: record_blob,
+    Release: release,
     SetCheckpoint: set_checkpoint,
     DropReplicas: drop_replicas,
     SetUnreadable: set_unreadable,

@@ -432,12 +432,21 @@ class RecordBlob(Record, tag=8):
         task_id: pin the blob until this task's current attempt finishes (``Task.pinned_blobs``); 0 for none. An attempt
             pins a blob, with empty ``locations``, before uploading it.
         is_replica: the leader added these replicas. They do not resurrect a blob that has been deleted since.
+        outlives_release: see ``BlobRecord``.
     """
 
     ref: BlobRef
     locations: tuple[str, ...]
     task_id: int = 0
     is_replica: bool = False
+    outlives_release: bool = False
+
+
+class Release(Record, tag=45):
+    """Free the results of calls that their client has finished with, and the argument blobs ``digests``."""
+
+    task_ids: tuple[int, ...] = ()
+    digests: tuple[str, ...] = ()
 
 
 class SetCheckpoint(Record, tag=42):
@@ -634,6 +643,7 @@ Command: TypeAlias = (
     | SetLabels
     | SetSettings
     | RecordBlob
+    | Release
     | SetCheckpoint
     | DropReplicas
     | SetUnreadable

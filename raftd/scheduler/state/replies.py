@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from raftd.errors import RaftdError, from_code
 from raftd.scheduler.state.members import MemberRecord
-from raftd.scheduler.state.model import Attempt, Job, Node, StopReason, Task, TaskState
+from raftd.scheduler.state.model import Attempt, BlobRecord, Job, Node, StopReason, Task, TaskState
 from raftd.spec.reasons import Reason
 from raftd.spec.records import BlobRef, FencingToken
 
@@ -383,6 +383,13 @@ class WaitingChanged(Struct, frozen=True, gc=False):
     node: str
 
 
+class BlobsReleased(Struct, frozen=True, gc=False):
+    """These blob records were deleted, and members should free the replicas promptly."""
+
+    index: int
+    records: tuple[BlobRecord, ...]
+
+
 class MembersChanged(Struct, frozen=True, gc=False):
     """The membership changed to ``members``, dropping those in ``removed``."""
 
@@ -400,6 +407,7 @@ Effect: TypeAlias = (
     | StopRequested
     | SlotFreed
     | WaitingChanged
+    | BlobsReleased
     | MembersChanged
     | ConsistencyCheckDue
 )

@@ -14,6 +14,7 @@ from raftd.scheduler.rules.guards import (
     guard_registration,
     validate_with,
 )
+from raftd.scheduler.rules.release import guard_release
 from raftd.scheduler.rules.retention import guard_purge
 from raftd.scheduler.rules.settings import guard_setting
 from raftd.scheduler.state import commands
@@ -108,6 +109,7 @@ VALIDATORS: Mapping[type, Callable[[Any], Rejection | None] | None] = {
     commands.SetLabels: _validate_labels,
     commands.SetSettings: _validate_settings,
     commands.RecordBlob: _validate_blob,
+    commands.Release: guard_release,
     commands.NameBlob: _validate_blob_name,
     commands.Invite: _validate_invitation,
     # Rejecting a result would leave its task running forever. An invalid one fails the attempt instead.

@@ -394,7 +394,7 @@ class AttemptLink:
         response = self._request_blob(lambda request_id: FetchBlob(request_id, digest), f"blob {digest}: ")
         return Path(os.fsdecode(response.path))
 
-    def store_blob(self, source: bytes | Path) -> str:
+    def store_blob(self, source: bytes | Path, *, is_intermediate: bool = False) -> str:
         """Block until raftd has stored a blob, and return its digest."""
         self._require_main_thread()
         if isinstance(source, Path):
@@ -406,14 +406,14 @@ class AttemptLink:
         path = self.run_dir / f"{self._token}.{self._blob_request_count}.blob"
         try:
             path.write_bytes(source)
-            return self._store_file(path, is_temporary=True)
+            return self._store_file(path, is_temporary=True, is_intermediate=is_intermediate)
         finally:
             path.unlink(missing_ok=True)
 
-    def _store_file(self, path: Path, *, is_temporary: bool) -> str:
+    def _store_file(self, path: Path, *, is_temporary: bool, is_intermediate: bool = False) -> str:
         file, early_id = bytes(path.absolute()), self._early_requests.pop(path, None)
         return self._request_blob(
-            early_id or (lambda request_id: StoreBlob(request_id, file, is_temporary))
+            early_id or (lambda request_id: StoreBlob(request_id, file, is_temporary, is_intermediate))
         ).digest
 
     def _require_main_thread(self) -> None:

@@ -241,11 +241,16 @@ class FetchBlob(Frame, tag=18):
 
 
 class StoreBlob(Frame, tag=19):
-    """Store a file as a blob. raftd may rename or delete a temporary file, and copies any other."""
+    """Store a file as a blob. raftd may rename or delete a temporary file, and copies any other.
+
+    Attributes:
+        is_intermediate: see ``AttemptStats.intermediate_blobs``.
+    """
 
     request_id: str
     path: bytes
     is_temporary: bool = False
+    is_intermediate: bool = False
 
 
 class FetchRequest(Frame, tag=20):

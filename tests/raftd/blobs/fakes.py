@@ -42,7 +42,8 @@ from tests.raftd.scheduler.world import SchedulerWorld
 from tests.support.read_errors import FlakyFile
 
 if TYPE_CHECKING:
-    from raftd.node.member_context import MemberContext
+    from raftd.node.applier import EffectsListener
+from raftd.node.member_context import MemberContext
 
 
 async def stream(frames: Iterable[bytes]) -> AsyncIterator[bytes]:
@@ -283,6 +284,9 @@ class FakeMember:
         self.node = self.client = self
         self.is_leader = is_leader
         self.propose = directory.propose
+        self.listeners: list[EffectsListener] = []
+        self.applier = SimpleNamespace(on_effects=self.listeners.append)
+        self.status = lambda: SimpleNamespace(last_index=self.state.applied_index)
 
     async def hand_off_output(self, *_: object, **__: object) -> int:
         return 0

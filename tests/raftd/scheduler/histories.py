@@ -49,6 +49,7 @@ from raftd.scheduler.state.commands import (
     RecordBackup,
     RecordBlob,
     RegisterNode,
+    Release,
     RevokeInvitation,
     SetCheckpoint,
     SetDecommissioning,
@@ -248,6 +249,9 @@ class HistoryGenerator:
             commands += plan(view, Observations(), max(self._now_ms, state.cluster_time_ms))
         if state.format >= 11 and rng.random() < 0.3:
             commands = (*commands, *self._save_checkpoint(state))
+        if state.format >= 12 and rng.random() < 0.1:
+            digests = tuple([digest for _, digest in self._uploads(state)])
+            commands = (*commands, Release((self._task_id(state), self._task_id(state)), digests))
         if state.format >= 12:
             commands += self._collect(state)
         if self._upgrades_early and state.format < FORMAT:

@@ -25,6 +25,7 @@ from raftd.scheduler.state.commands import (
     GraphEdge,
     GraphTask,
     Purge,
+    Release,
     Retry,
     SetPaused,
     Submit,
@@ -36,7 +37,7 @@ from raftd.spec.arrays import ArrayRange
 from raftd.spec.editions import Edition
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 from raftd.spec.reasons import Reason
-from raftd.spec.records import Backoff
+from raftd.spec.records import Backoff, BlobRef
 from raftd.spec.resources import Resources
 from tests.verification.sim.clock import EPOCH_MS
 from tests.verification.sim.loop import sleep
@@ -74,6 +75,7 @@ class Client:
         self._rng = Random(f"{world.plan.seed}/client/{client_id}")
         self._parent_rng = Random(f"{world.plan.seed}/parents/{client_id}")  # keeps other choices stable
         self._checkpoint_rng = Random(f"{world.plan.seed}/resume/{client_id}")  # likewise
+        self._release_rng = Random(f"{world.plan.seed}/release/{client_id}")  # likewise
         self._collection_rng = Random(f"{world.plan.seed}/collect/{client_id}")  # likewise
         self._request_count = 0
         self._created_s: dict[str, float] = {}
@@ -105,6 +107,9 @@ class Client:
             await self._propose(Cancel(accepted.first_task_id))
 
     async def _send_random_request(self) -> None:
+        if (release := self._new_release()) is not None:
+            await self._propose(release, retry_rejections=False)
+            self._world.trace.count("call released")
         roll = self._rng.randrange(10)
         if (retry := self._new_checkpoint_retry()) is not None:
             await self._submit(retry, retry_rejections=False)
@@ -288,6 +293,16 @@ class Client:
         task_id, job_id = (None, task.job_id) if task.job_id and rng.random() < 0.5 else (task.id, None)
         digest = retry_digest(task_id, job_id, fresh=fresh)
         return Retry(task_id, self._new_id(), digest, 0, job_id, fresh=fresh)
+
+    def _new_release(self) -> Release | None:
+        """Sometimes release the finished calls that have blob results. Other tasks may be storing the same contents."""
+        host = self._world.machines[self._target - 1].host
+        if host is None or host.state.format < 12 or self._release_rng.random() < 0.7:
+            return None
+        ids = [accepted.first_task_id for _, accepted in self._accepted if accepted.job_id is None]
+        tasks = filter(None, map(host.state.tasks.get, ids))
+        ids = [task.id for task in tasks if isinstance(task.result, BlobRef) and not task.released]
+        return Release(tuple(ids)) if ids else None
 
     def _new_array(self, size: int, max_failures: int = 0, max_running: int = 0) -> ArrayRange:
         """Return an array of at most ``array_window`` tasks, because the reference model omits unmaterialized tasks."""

@@ -24,10 +24,11 @@ class Outcomes:
     Attributes:
         count: the number of items appended so far, and thus the next one's index.
         read_count: likewise, for popped items.
+        result_bytes: the total pickled size of the results that chunk drivers have stored.
     """
 
     def __init__(self) -> None:
-        self.count = self.read_count = 0
+        self.count = self.read_count = self.result_bytes = 0
         self._blocks: dict[int, list[Any]] = {}
 
     def __getitem__(self, index: int) -> Any:

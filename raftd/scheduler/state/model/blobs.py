@@ -28,6 +28,8 @@ class BlobRecord(Record):
         last_removed: the location most recently removed from the cluster. Its data directory may still contain a
             replica.
         unreadable: the locations that have reported a read error, sorted. They do not count toward the replica quorum.
+        outlives_release: a client or a Dask graph relies on its retention period, so releasing a call with the same
+            contents does not delete it.
     """
 
     ref: BlobRef
@@ -36,6 +38,7 @@ class BlobRecord(Record):
     is_payload: bool = False
     last_removed: str = ""
     unreadable: tuple[str, ...] = ()
+    outlives_release: bool = False
 
     @property
     def replicas(self) -> ReplicaSet:

@@ -86,8 +86,9 @@ def _store_if_large(value: object) -> object:
     if any(name.encode() in pickled for name in MAIN_NAMES):
         return value
     parts = [memoryview(pickled), *buffers]
+    link = current_context()._link
     try:
-        digest = current_context().blobs.put(b"".join(parts))
+        digest = link.store_blob(b"".join(parts), is_intermediate=True)
     except OSError:
         # Raising would blame the user's code. If a result cannot be stored either, the node reports its disk error.
         return value

@@ -66,6 +66,7 @@ IDEMPOTENT = {
     "RenewReplicas",
     "Decommission",
     "Cancel",  # has no effect on a finished task
+    "Release",  # skips a task that was retried meanwhile
     "Collect",  # skips a collected task
     "SetCheckpoint",  # the save number keeps it from undoing a later save
     "StopInterpreters",  # the executor has shut down permanently
