@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import BinaryIO
 
@@ -23,7 +25,6 @@ from raftctl.client.checkpoints.manifest import (
 )
 from raftd import errors
 from raftd.base.digests import digest_of_file
-from raftd.base.paths import is_dir, is_symlink
 from raftd.spec.records import BlobRef
 from raftd.tasks import files
 from raftd.tasks.undeclared_files import file_state
@@ -40,26 +41,30 @@ MAX_READS = 10
 def list_entries(root: Path, named: NamedFiles | None, outputs: Iterable[str]) -> list[Entry]:
     """Describe the named files and the outputs, which are relative to a resolved path, as they are now."""
     names, links = ({*named.names}, {*named.links}) if named else (set(), set())
-    # Other outputs are in a shared directory, which the task has linked to.
-    others = {name for name in outputs if Path(os.path.realpath(root / name)).is_relative_to(root)} - names
-    present = names | others
-    for name in others:
-        with suppress(FileNotFoundError):
-            if is_symlink(root / name) and files.resolve_link(name, os.readlink(root / name)) in present:
-                links.add(name)
+
+    @cache
+    def is_private(name: str) -> bool:  # rather than in a shared directory that the task has linked to
+        return Path(os.path.realpath(root / name)).is_relative_to(root)
+
+    present = names.union(name for name in outputs if is_private(os.path.dirname(name)))
     entries = []
-    for name in sorted(present):
-        if not links or links.isdisjoint(map(str, Path(name).parents)):
-            with suppress(FileNotFoundError):  # `NamedFiles.check` notices a named one
-                entries.append(replace(_describe(root, name, name in links), is_named=name in names))
+    for name in sorted(present):  # a link precedes what is behind it
+        if links and not links.isdisjoint(map(str, Path(name).parents)):
+            continue
+        path, entry = f"{root}/{name}", Entry(Kind.FILE, os.fsencode(name), is_named=name in names)
+        with suppress(FileNotFoundError):  # `NamedFiles.reading` notices a named one
+            if stat.S_ISLNK((status := os.lstat(path)).st_mode):
+                if not (entry.is_named or is_private(name)):
+                    continue
+                target = os.readlink(path)
+                if name in links or (not entry.is_named and files.resolve_link(name, target) in present):
+                    links.add(name)
+                    entry = replace(entry, kind=Kind.LINK, target=os.fsencode(target))
+                else:
+                    status = os.stat(path)
+            entry = replace(entry, kind=Kind.DIRECTORY) if stat.S_ISDIR(status.st_mode) else entry
+            entries.append(_with_status(entry, status))
     return entries
-
-
-def _describe(root: Path, name: str, is_link: bool) -> Entry:
-    path = root / name
-    kind = Kind.LINK if is_link else Kind.DIRECTORY if is_dir(path) else Kind.FILE
-    entry = Entry(kind, os.fsencode(name), target=os.readlink(bytes(path)) if is_link else b"")
-    return _with_status(entry, path.stat(follow_symlinks=not is_link))
 
 
 def _with_status(entry: Entry, status: os.stat_result) -> Entry:
