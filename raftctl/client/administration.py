@@ -96,8 +96,8 @@ class Administration:
     ) -> BackupReport:
         """Take an online backup of everything the cluster has accepted, and return a summary of its contents.
 
-        The file is created atomically. It is readable only by its owner, because the environments of unfinished tasks
-        may contain secrets.
+        The file is created atomically. It is readable only by its owner, because the environments of tasks that are
+        unfinished or have a checkpoint may contain secrets.
 
         Args:
             path: the destination. An earlier backup of the same cluster is overwritten.

@@ -44,7 +44,7 @@ async def backup(
     """Back up a running cluster to a file.
 
     FILE is written atomically and may replace an earlier backup of this cluster. It contains no cluster keys or
-    tokens, but does contain unfinished tasks' environment variables, including any passwords.
+    tokens, but does contain the environment variables of unfinished and resumable tasks, including any passwords.
 
     Restore it with `raftctl cluster up NAME --from FILE`.
 
