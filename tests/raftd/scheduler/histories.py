@@ -50,6 +50,7 @@ from raftd.scheduler.state.commands import (
     RecordBlob,
     RegisterNode,
     Release,
+    Retry,
     RevokeInvitation,
     SetCheckpoint,
     SetDecommissioning,
@@ -86,6 +87,7 @@ from raftd.spec.arrays import ArrayRange
 from raftd.spec.attempt_stats import AttemptStats
 from raftd.spec.editions import Edition
 from raftd.spec.file_layout import FileStat, join_stats
+from raftd.spec.file_names import PROJECT
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import Backoff, BlobRef, FencingToken
 from raftd.spec.resources import Resources
@@ -483,9 +485,20 @@ class HistoryGenerator:
 
     def _uploads(self, state: State) -> tuple[tuple[str, str], ...]:
         digests = sorted(record.ref.digest for record in state.blobs.values())
-        return (("script", self._rng.choice(digests)),) if digests else ()
+        if not digests:
+            return ()
+        digest = self._rng.choice(digests)
+        return ((PROJECT, digest), ("script", digest)) if state.format >= 12 else (("script", digest),)
 
     def _retry(self, state: State) -> Command:
+        retry = self._draw_retry(state)
+        if not isinstance(retry, Retry) or PROJECT not in dict(retry.files):
+            return retry
+        if retry.files[0][1] < "8":  # about half of the digests
+            return replace(retry, files=retry.files[1:])
+        return replace(retry, replaces_project=True, project_changes=("train.py", "src/"))
+
+    def _draw_retry(self, state: State) -> Command:
         rng = self._rng
         request_id = f"r{rng.randrange(20)}"
         saved = [task for task in state.tasks.values() if task.checkpoint and task.state.unsuccessful]

@@ -35,6 +35,7 @@ from raftd.scheduler.state.model import Condition, Dependency, Schedule, TaskSpe
 from raftd.scheduler.state.replies import Accepted, Rejection, Reply
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.editions import Edition
+from raftd.spec.file_names import PROJECT
 from raftd.spec.limits import INLINE_PAYLOAD_BYTES
 from raftd.spec.reasons import Reason
 from raftd.spec.records import Backoff, BlobRef
@@ -77,6 +78,7 @@ class Client:
         self._checkpoint_rng = Random(f"{world.plan.seed}/resume/{client_id}")  # likewise
         self._release_rng = Random(f"{world.plan.seed}/release/{client_id}")  # likewise
         self._collection_rng = Random(f"{world.plan.seed}/collect/{client_id}")  # likewise
+        self._project_rng = Random(f"{world.plan.seed}/project/{client_id}")  # likewise
         self._request_count = 0
         self._created_s: dict[str, float] = {}
         """Request id -> creation time, for ids that are sent with their age."""
@@ -203,14 +205,19 @@ class Client:
         await self._replace_upload()
 
     async def _replace_upload(self) -> None:
-        """Submit a job with one stored blob as its input, cancel it, and retry it with another."""
+        """Submit a job with one stored blob as its input, cancel it, and retry it with another.
+
+        If the blob is a project, cancel only the first task, so that the others are pending or running.
+        """
         host = self._world.machines[self._target - 1].host
         if host is None or host.state.format < 9:
             return
         digests = sorted(record.ref.digest for record in host.state.blobs.values())
         if len(digests) < 2:
             return
-        old, new = [(("script", digest),) for digest in self._rng.sample(digests, 2)]
+        is_project = host.state.format >= 12 and self._project_rng.random() < 0.5
+        name = PROJECT if is_project else "script"
+        old, new = [((name, digest),) for digest in self._rng.sample(digests, 2)]
         spec, array = replace(self._new_spec(), files=old, delay_ms=1_500), self._new_array(3)
         own = [(f"{index}//part", digest) for index, digest in zip(array.indexes, digests, strict=False)]
         spec = replace(spec, files=(*own, *old))
@@ -218,9 +225,13 @@ class Client:
         reply = await self._propose(command, retry_rejections=False)
         self._record_reply(command, reply)
         if isinstance(reply, Accepted):
-            await self._propose(Cancel(job_id=reply.job_id), retry_rejections=False)
+            cancel = Cancel(reply.first_task_id) if is_project else Cancel(job_id=reply.job_id)
+            await self._propose(cancel, retry_rejections=False)
             digest = retry_digest(None, reply.job_id, files=new)
             retry = Retry(None, self._new_id(), digest, 0, reply.job_id, files=new)
+            if is_project:
+                await sleep(self._project_rng.choice((0, 1.6)))
+                retry = replace(retry, replaces_project=True, project_changes=("train.py",), resume=True)
             await self._submit(retry, retry_rejections=False)
 
     async def _submit_new(self, array: ArrayRange | None, *after: Dependency) -> None:

@@ -69,6 +69,7 @@ from raftd.scheduler.state.replies import (
     TaskChange,
     TaskChanged,
 )
+from raftd.spec.file_names import PROJECT
 from raftd.spec.reasons import ReasonCode, code_of
 from raftd.spec.records import FencingToken
 from raftd.spec.settings import Placement, Settings
@@ -161,6 +162,8 @@ class ReferenceScheduler:
         self._new_files: dict[int, tuple[tuple[str, str], ...]] = {}
         """The files that a retry in progress gives to each task."""
         self._fresh_targets: dict[str, range] = {}
+        self._project_targets: dict[str, dict[int, int]] = {}
+        """For each unfinished retry with a new project, its tasks' attempt counts; -1 for those that were running."""
         """The tasks of each retry in progress that has ``fresh``, by request id."""
         self._allowed_requeues: Counter[int] = Counter()
         """Task -> pending retries of the task or its job, minus its requeues. Empty if no retry is pending."""
@@ -204,6 +207,7 @@ class ReferenceScheduler:
         self._check_cascades()
         for task in self._cancelled:
             self._require_cause(task, results)
+        self._apply_new_projects(state)
         self._apply_requeues(effects)
         self._fresh_targets = {key: ids for key, ids in self._fresh_targets.items() if key in state.retries}
         if not state.retries:
@@ -479,9 +483,33 @@ class ReferenceScheduler:
         self._allowed_requeues.update(reply.task_ids)
         if command.files:
             self._new_files.update(dict.fromkeys(reply.task_ids, command.files))
+        if command.replaces_project:
+            tasks = map(self._tasks.__getitem__, reply.task_ids)
+            self._project_targets[command.request_id] = {
+                task.id: task.attempt_count if task.state is TaskState.PENDING else -1 for task in tasks
+            }
         if command.fresh:
             self._fresh_targets[command.request_id] = reply.task_ids
         self._trace.count("task retried" if command.job_id is None else "job retried")
+
+    def _apply_new_projects(self, state: State) -> None:
+        """Check that a new project reaches every task that stays pending, and none that a node has received."""
+        for request_id, attempt_counts in list(self._project_targets.items()):
+            for actual in filter(None, map(state.tasks.get, attempt_counts)):
+                task, project = self._tasks[actual.id], dict(self._new_files[actual.id])[PROJECT]
+                is_new = dict(actual.spec.files)[PROJECT] == project
+                if is_new and actual.spec.files != task.spec.files and not task.state.terminal:
+                    if task.state is not TaskState.PENDING:
+                        raise ModelViolation(
+                            "AckedDurable", f"the project of t{task.id} changed during an attempt"
+                        )
+                    task.spec = structs.replace(task.spec, files=actual.spec.files)
+                    self._trace.count("project replaced in a pending task")
+                has_waited = task.state is TaskState.PENDING and task.attempt_count == attempt_counts[task.id]
+                if has_waited and not is_new and request_id not in state.retries:
+                    raise ModelViolation("AckedDurable", f"t{task.id} is still pending with the old project")
+            if request_id not in state.retries:
+                del self._project_targets[request_id]
 
     def _apply_requeues(self, effects: Sequence[object]) -> None:
         """Record an entry's requeues, which follow all of its commands."""
