@@ -50,8 +50,9 @@ class ProgramStdout:
 
     @property
     def may_skip(self) -> bool:
-        """Whether the bytes that a client acknowledges need no copy."""
-        return self._writer.position > ALWAYS_STORED_STDOUT_BYTES and not self._keeps_all and not self.error
+        """Whether the bytes that a client acknowledges need no copy. It also acknowledges holes."""
+        is_intact = self._writer.last_errno is None and not self.error
+        return self._writer.position > ALWAYS_STORED_STDOUT_BYTES and is_intact and not self._keeps_all
 
     def keep_all(self) -> None:
         """Store the remaining bytes even if a client acknowledges them."""

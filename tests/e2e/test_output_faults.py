@@ -20,13 +20,12 @@ def test_run_fails_when_output_is_incomplete(make_cluster: ClusterFactory) -> No
     # Short stdout is also stored in the task record, so it needs no file.
     assert cluster.run("run", "echo", "from the record").stdout == "from the record\n"
 
-    # t2: long stdout. Its end is readable, but is not returned as the result.
-    result = cluster.run("run", "seq", "200000", code=ExitCode.NOT_RUN)
-    assert "stdout" in result.stderr
-    partial = cluster.run("logs", "t2")
+    # t2: long stdout. The attempt does not succeed without it, and the command prints the rerun's instead.
+    assert cluster.run("run", "seq", "200000").stdout == "".join(f"{line}\n" for line in range(1, 200_001))
+    assert [attempt["outcome"] for attempt in cluster.task("t2")["attempts"]] == ["crashed", "succeeded"]
+    partial = cluster.run("logs", "t2", "--attempt", "1")
     assert partial.stdout.endswith("\n200000\n")
     assert "missing" in partial.stderr
-    assert not cluster.run("result", "t2", code=ExitCode.NOT_FOUND).stdout
 
     # t3: only stderr is lost.
     result = cluster.run("run", "sh", "-c", "echo out; echo err >&2", code=ExitCode.NOT_RUN)
@@ -36,8 +35,8 @@ def test_run_fails_when_output_is_incomplete(make_cluster: ClusterFactory) -> No
     cluster.run("run", "sh", "-c", "echo out; exit 3", code=ExitCode.NOT_RUN)
     cluster.run("logs", "t4", code=ExitCode.NOT_FOUND)
 
-    # t5 and t6: a job array with long stdout.
-    cluster.run("run", "--array", "20000-20001", "seq", "{}", code=ExitCode.NOT_RUN)
+    # t5 and t6: a job array prints only the reruns of tasks with long stdout.
+    assert len(cluster.run("run", "--array", "20000-20001", "seq", "{}").stdout.split()) == 40_001
 
 
 def test_logs_warns_that_lost_attempt_may_be_truncated(make_cluster: ClusterFactory) -> None:
