@@ -35,6 +35,7 @@ from raftctl.client.models import (
     Usage,
 )
 from raftctl.client.reads.explanations import format_next_step, format_summary
+from raftctl.client.wire import is_released
 from raftctl.views import data, failures, resources, style, task_times
 from raftctl.views.failure_groups import FailureGroup, group_failures, suggest_mem_flag, suggest_timeout_flag
 from raftctl.views.titles import fit_task_titles
@@ -507,6 +508,8 @@ def _format_result(task: Task) -> str | None:
         return None
     if task.stdout_tail:
         return f"at least {result['size_bytes']} bytes; see `{prog()} result {task.task_id}`"
+    if is_released(task):
+        return f"{result['size_bytes']} bytes, deleted after delivery"
     if "digest" in result:
         return f"blob {result['digest'][:16]}…, {result['size_bytes']} bytes"
     text = result.get("text")

@@ -541,7 +541,7 @@ class DiskBlobs:
     def version(self, digest: str) -> tuple[int, bool, bool] | None:
         """Return a blob's last-use time, whether it is pinned, and whether it was written only once. Does not block."""
         info = self._files.get(digest)
-        return info and (info.used_ms, info.pinned, info.is_first_write)
+        return None if info is None else (info.used_ms, info.pinned, info.is_first_write)
 
     def list(self) -> list[BlobStat]:
         """Return all local blobs, including unreadable ones, sorted by digest. Does not block."""

@@ -57,7 +57,7 @@ def run_and_check_space(cluster: ProcessCluster, program: str, timeout_s: float 
     assert outcomes - {"retracted"} == {"succeeded"}
 
     def list_large() -> list[str]:
-        command = ["find", *cluster.directory.glob("*/data/blobs"), "-type", "f", "-size", "+1000k"]
+        command = ["find", *map(str, cluster.directory.glob("*/data/blobs")), "-type", "f", "-size", "+1000k"]
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()
 
     wait_until(lambda: not list_large(), 60, "the members to delete the blobs")

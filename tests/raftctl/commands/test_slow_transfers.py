@@ -93,7 +93,7 @@ async def test_stored_blob_is_renewed_during_slow_upload(
 
         # The next upload blocks until the first blob has been renewed.
         monkeypatch.setattr(
-            uploader, "_put_hashed", lambda *_: eventually(is_renewed, DEADLINE_S, "a renewal")
+            uploader, "_put_hashed", lambda *_, **__: eventually(is_renewed, DEADLINE_S, "a renewal")
         )
         await uploader.store({DIGEST: DATA, digest_of(b"slow"): b"slow"})
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -65,7 +65,8 @@ def test_delivered_call_frees_its_argument_and_result(
         with pytest.raises(errors.DataLost, match="name="):
             read(future)
     # The future has its own copy, and a released argument is uploaded again.
-    assert client.call(bytes.swapcase, future).result(TIMEOUT_S) == data
+    swapcase: Callable[..., bytes] = bytes.swapcase
+    assert client.call(swapcase, future).result(TIMEOUT_S) == data
     assert client.call(len, data).result(TIMEOUT_S) == size_bytes
 
 
@@ -132,7 +133,7 @@ def test_argument_that_another_client_released_is_uploaded_again(
 
 
 def test_failed_and_cancelled_calls_release_large_arguments(cluster: ThreadedCluster, client: Client) -> None:
-    assert client.call(abs, os.urandom(PACKED_BYTES)).exception(TIMEOUT_S)
+    assert client.call(ord, os.urandom(PACKED_BYTES)).exception(TIMEOUT_S)
     cluster.pause_scheduling()
     wait_until_accepted(future := client.call(len, os.urandom(PACKED_BYTES)))
     assert future.cancel()
