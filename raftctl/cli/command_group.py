@@ -26,12 +26,14 @@ from typing import Any, NoReturn, TypeVar, cast
 import typer
 from msgspec.structs import replace
 
+from raftctl.cli.blocked_ports import check_ports
 from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.parsing import AliasGroup, BaseCommand
 from raftctl.cli.runner import run
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.connection import get_connection
 from raftctl.discovery import last
-from raftd.errors import RaftdError
+from raftd.errors import NodeUnreachable, RaftdError
 
 Command = TypeVar("Command", bound=Callable[..., Coroutine[Any, Any, None]])
 
@@ -67,7 +69,14 @@ def _make_callback(command: Command) -> Callable[..., None]:
 
     async def run_with_client(options: GlobalOptions, **kwargs: Any) -> None:
         async with _open_client(options) as client:
-            await command(options, client, **kwargs)
+            try:
+                await command(options, client, **kwargs)
+            except RaftdError as error:
+                # After a response, the error may name a submission, which matters more than its cause.
+                is_unreachable = any(isinstance(item, NodeUnreachable) for item in (error, error.__cause__))
+                if is_unreachable and not get_connection(client).router.latency.has_response:
+                    await check_ports(options)
+                raise
 
     @wraps(command)
     def callback(ctx: typer.Context, **kwargs: Any) -> None:

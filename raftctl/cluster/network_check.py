@@ -14,6 +14,7 @@ from raftctl.cluster import ports
 from raftctl.cluster.ssh import HostError
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
+from raftd.base.cancellation import task_group
 from raftd.base.config import is_loopback
 from raftd.errors import ExitCode
 
@@ -48,10 +49,24 @@ async def check(
         names = await asyncio.gather(*(_find_unresolved(node, peers, run) for node in nodes))
         if unresolved := {node.name: hosts for node, hosts in zip(nodes, names, strict=True) if hosts}:
             raise _name_error(directory.require(), unresolved)
-        if not members or await _reaches_any(members) or not await _has_leader(members[0], locate, run):
-            return
-        if not await _reaches_any(members):  # they may have opened their ports in the meantime
-            raise _tunnel_error(directory, members)
+        await check_ports(directory, members, locate, run)
+
+
+async def check_ports(
+    directory: ClusterDirectory, members: Sequence[NodeRecord], locate: str, run: RunScript
+) -> None:
+    """Raise NetworkUnusable if this machine reaches no member's port, although a member's host finds a leader."""
+
+    async def check_host(member: NodeRecord) -> None:
+        with suppress(HostError):  # another host may be up
+            # The members may have opened their ports in the meantime.
+            if await _has_leader(member, locate, run) and not await _reaches_any(members):
+                raise _tunnel_error(directory, members, member)
+
+    if members and not await _reaches_any(members):
+        async with task_group() as group:
+            for member in members:
+                group.create_task(check_host(member))
 
 
 async def _find_unresolved(node: NodeRecord, members: Sequence[NodeRecord], run: RunScript) -> list[str]:
@@ -104,8 +119,10 @@ def _name_error(record: ClusterRecord, unresolved: Mapping[str, Sequence[str]]) 
     return error
 
 
-def _tunnel_error(directory: ClusterDirectory, members: Sequence[NodeRecord]) -> NetworkUnusable:
-    member, (port,) = members[0], ports.find_free_ports(1)
+def _tunnel_error(
+    directory: ClusterDirectory, members: Sequence[NodeRecord], member: NodeRecord
+) -> NetworkUnusable:
+    (port,) = ports.find_free_ports(1)
     target = f"127.0.0.1:{port}@{directory.join_file(member)}"
     deployed = directory.ssh_nodes()
     details = []

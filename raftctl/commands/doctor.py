@@ -31,6 +31,7 @@ import raftctl
 from raftctl.base.hints import prog
 from raftctl.base.text import format_size, join_names, sanitize
 from raftctl.cli import interrupts, output
+from raftctl.cli.blocked_ports import check_ports
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client import diagnostics
@@ -117,6 +118,7 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
             is_optional = options.target.is_default and isinstance(error, NotFound)
             return [*findings, _failed(error, INFO if is_optional else ERROR)]
     try:
+        await check_ports(options)
         view = await wait_for_repairs(
             lambda: diagnostics.cluster_view(client, recent_count=0, must_probe=lambda _: True)
         )
@@ -160,7 +162,7 @@ def _render_findings(findings: list[Finding]) -> Group:
             Text.assemble((f"{finding.severity:<8} ", SEVERITY_STYLES[finding.severity]), finding.message)
         )
         if finding.hint:
-            lines.append(Text(f"         try: {finding.hint}", style="dim"))
+            lines += (Text(f"         {line}", style="dim") for line in f"try: {finding.hint}".split("\n"))
     return Group(*lines)
 
 

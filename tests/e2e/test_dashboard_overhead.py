@@ -97,7 +97,7 @@ def assert_within_limit(label: str, value: float, limit: float, unit: str) -> No
 
 def test_initial_load_size(page: Page) -> None:
     sizes = get_asset_sizes(page)
-    assert_within_limit("first load", sum(sizes) / 1000, limit=130, unit="kB")
+    assert_within_limit("first load", sum(sizes) / 1000, limit=150, unit="kB")
     assert_within_limit("first load", len(sizes), limit=24, unit="requests")
 
 

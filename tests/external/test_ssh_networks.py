@@ -50,7 +50,17 @@ def test_suggested_tunnel_passes_a_firewall(tmp_path: Path, verdict: str, worker
         assert ("w1" in output) == bool(workers)
         assert "42\n" in paste_hint(laptop, output, "raftctl run expr 6 '*' 7")
 
+        for command, code in (
+            ("status", ExitCode.UNAVAILABLE),
+            ("status --watch", ExitCode.UNAVAILABLE),
+            ("run true", ExitCode.NOT_RUN),
+            ("doctor", ExitCode.ERROR),
+        ):
+            output = laptop.run(f"raftctl {command}", code=code, timeout_s=TIMEOUT_S)
+            assert "try: ssh -f -N -L" in output, output
+
         laptop.run("raftctl cluster stop farm")
+        assert "ssh -f" not in fail(laptop, "raftctl status")
         assert "42\n" in paste_hint(
             laptop, fail(laptop, "raftctl cluster start farm"), "raftctl run expr 41 + 1"
         )

@@ -44,6 +44,11 @@ class Latency:
         deadline_s = min(self._first_request_s + self._limit_s, _deadline_s.get())
         return self._round_trip_s is None and time.monotonic() < deadline_s
 
+    @property
+    def has_response(self) -> bool:
+        """Whether any node has ever responded."""
+        return self._round_trip_s is not None
+
     def record_request(self, sent_s: float) -> None:
         """Record a request's monotonic send time."""
         self._first_request_s = min(self._first_request_s, sent_s)
