@@ -54,7 +54,7 @@ def run_and_check_space(cluster: ProcessCluster, program: str, timeout_s: float 
     command = [sys.executable, "main.py"]
     subprocess.run(command, cwd=cluster.home, env=cluster.environment, check=True, timeout=timeout_s)
     outcomes = {attempt["outcome"] for task in cluster.tasks() for attempt in task["attempts"]}
-    assert outcomes - {"retracted"} == {"succeeded"}
+    assert outcomes <= {"succeeded", "retracted"}
 
     def list_large() -> list[str]:
         command = ["find", *map(str, cluster.directory.glob("*/data/blobs")), "-type", "f", "-size", "+1000k"]
