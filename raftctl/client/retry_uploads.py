@@ -8,6 +8,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from raftctl.base.hints import prog
 from raftctl.base.temp_files import temp_dir_errors
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import resolve_project
@@ -64,7 +65,9 @@ async def retry_with_uploads(
             for reply in rejected:
                 assert reply.error is not None
                 raise type(reply.error)(f"nothing was retried: {reply.error.message}", reply.error.hint)
-            options, changes = await _compare_projects(connection.blobs, inputs, files, selection)
+            options, changes = await _compare_projects(
+                connection.blobs, " ".join(ids), inputs, files, selection
+            )
             overrides.project_changes.extend(_summarize_changes(changes))
     digests = await connection.uploader.upload(files, options)
     overrides.files.update(digests)
@@ -74,7 +77,7 @@ async def retry_with_uploads(
 
 
 async def _compare_projects(
-    store: BlobStore, inputs: _Inputs, files: Mapping[str, Path], selection: Selection
+    store: BlobStore, target: str, inputs: _Inputs, files: Mapping[str, Path], selection: Selection
 ) -> tuple[ProjectOptions, set[str]]:
     """Return the new project's options, and the names of the files that differ from any of the old projects."""
     options, new_files, changes = None, {}, set[str]()
@@ -82,25 +85,30 @@ async def _compare_projects(
         with temp_dir_errors("the old project"), TemporaryDirectory(prefix="raftctl-") as temp:
             async with store.open(digest) as archive:
                 await asyncio.to_thread(unpack_to, archive, Path(temp).joinpath, "the project", in_place=True)
-            inherited = _inherit_options(files[PROJECT], take_options(Path(temp)), selection)
+            inherited = _inherit_options(target, files[PROJECT], take_options(Path(temp)), selection)
             if options is None:
                 options = inherited
                 listing = await asyncio.to_thread(list_project_files, files[PROJECT], options)
                 new_files = {name: path for name, path in listing.files.items() if is_file(path)}
             elif options != inherited:
-                hint = "choose them with --project-extra and --project-group; 'none' clears them"
+                hint = f"{prog()} retry {target} --project PATH --project-extra NAME --project-group none"
                 raise InvalidRequest("the tasks have different extras or dependency groups", hint)
             changes |= await asyncio.to_thread(_find_changes, Path(temp), new_files)
     assert options is not None  # the dry run has found a project
     kept = [(name, digest) for name, digest in inputs if is_upload(name) and name not in files]
-    await asyncio.to_thread(_reject_hidden_changes, kept, new_files, changes)
+    if hidden := await asyncio.to_thread(_find_hidden, kept, new_files, changes):
+        paths = [*(str(path) for name, path in files.items() if name != PROJECT), *hidden]
+        args = shlex.join([str(files[PROJECT]), *(arg for path in paths for arg in ("--in", path))])
+        upload, name = min(hidden.items())
+        message = f"the earlier upload {upload} would hide your change to {name}"
+        raise InvalidRequest(message, f"replace it too: {prog()} retry {target} --project {args}")
     return options, changes
 
 
-def _inherit_options(project: Path, old: ProjectOptions, selection: Selection) -> ProjectOptions:
+def _inherit_options(target: str, project: Path, old: ProjectOptions, selection: Selection) -> ProjectOptions:
     if old.script and not is_file(project):
         message = f"the project to replace is the script {old.script}, not a directory"
-        raise InvalidRequest(message, f"--project {shlex.quote(old.script)}")
+        raise InvalidRequest(message, f"{prog()} retry {target} --project {shlex.quote(old.script)}")
     extras = set(selection.extras) - {"none"} if selection.extras else old.extras
     groups = set(selection.groups) - {"none"} if selection.groups else old.groups
     return resolve_project(project, extras, groups)
@@ -115,8 +123,8 @@ def _find_changes(old_root: Path, new: Mapping[str, Path]) -> set[str]:
     return edited | (old.keys() ^ new.keys())
 
 
-def _reject_hidden_changes(uploads: _Inputs, new_files: Mapping[str, Path], changes: Collection[str]) -> None:
-    """Raise if an old upload, which is staged on top of the project, may hold another version of a changed file."""
+def _find_hidden(uploads: _Inputs, new_files: Mapping[str, Path], changes: Collection[str]) -> dict[str, str]:
+    """Map each old upload that may hold another version of a changed file to that file. Uploads are staged last."""
     directories = {f"{parent}/": name for name in sorted(changes) for parent in Path(name).parents}
     hidden = {}
     for name, digest in sorted(uploads):
@@ -126,9 +134,7 @@ def _reject_hidden_changes(uploads: _Inputs, new_files: Mapping[str, Path], chan
             with new_files[name].open("rb") as file:
                 if digest_of_file(file) != digest:
                     hidden[name] = name
-    for upload, name in hidden.items():
-        flags = " ".join(f"--in {shlex.quote(path)}" for path in hidden)
-        raise InvalidRequest(f"the earlier --in {upload} would hide your change to {name}", f"add {flags}")
+    return hidden
 
 
 def _summarize_changes(changes: Collection[str]) -> list[str]:

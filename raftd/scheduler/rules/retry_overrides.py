@@ -215,7 +215,7 @@ def _validate_names(command: Retry, groups: list[_Group], label: str, *, is_grap
             hint = f"retry them one by one; to list them: raftctl task list {label} --state failed,cancelled"
             return Rejection("invalid_request", message, hint)
         if name == PROJECT and name not in names:
-            hint = "name the changed uploads with --in, or submit it again with a project"
+            hint = f"raftctl retry {label} --in PATH, or submit it again with a project"
             return Rejection("invalid_request", f"{label} has no project to replace", hint)
         if name not in names:
             uploads = ", ".join(sorted(filter(is_upload, names))[:_MAX_NAMES_LISTED])
@@ -253,8 +253,9 @@ def _validate_checkpoints(state: State, command: Retry, target: Task | Job, labe
             message = (
                 f"t{task_id} has a checkpoint from the old files: choose whether to resume or start over"
             )
-            retry = f"raftctl retry {label} {'--project' if command.replaces_project else '--in'} PATH"
-            return Rejection("rejected", message, f"{retry} --resume, or {retry} --fresh")
+            option = "--project" if command.replaces_project else "--in"
+            hint = f"raftctl retry {label} {option} PATH --resume, or raftctl retry {label} {option} PATH --fresh"
+            return Rejection("rejected", message, hint)
     return None
 
 
