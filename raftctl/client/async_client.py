@@ -12,7 +12,7 @@ import os
 import time
 import weakref
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Never, Self, TypeVar
@@ -120,7 +120,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         self._connection = connection
         self._router, self._sender = connection.router, connection.sender
         AsyncCaller.__init__(self, connection.maps, connection.runtime_env)
-        FileTransfers.__init__(self, connection.blobs, connection.uploader)
+        FileTransfers.__init__(self, connection.blobs, connection.uploader, connection.collector)
         self.blobs = Blobs(self._sender, connection.blobs)
         self.admin = Administration(self._sender)
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
@@ -169,8 +169,8 @@ class AsyncClient(AsyncCaller, FileTransfers):
     ) -> Accepted:
         """Submit a task, a job array or a task graph, and return the assigned ids.
 
-        Concurrent submissions are batched into one request and one log entry. Logs a warning (`Accepted.note`) if an
-        array exceeds the cluster's retention limit.
+        Concurrent submissions are batched into one request and one log entry. The result stays until you collect it, as
+        with `result` or `download_files`, unless the submission has `no_keep`.
 
         Raises:
             InvalidRequest, Rejected: the cluster rejected the submission.
@@ -258,6 +258,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         return outcomes
 
     async def _describe_files(self, message: pb.Submission, item: Submission, request_id: str) -> None:
+        self._connection.collector.owners.add(item.owner)
         self._connection.uploader.metadata.add_to(message, item)
         message.content_digest = await digest_content(
             self._connection.blobs, request_id, item.env, item.files
@@ -646,6 +647,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         owner: str = "",
         ids: Selector | Iterable[Selector] | None = None,
         without_runs: bool = False,
+        uncollected: bool = False,
         with_unmaterialized: bool = False,
         limit: int | None = None,
         newest_first: bool = False,
@@ -664,6 +666,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
             owner: only this owner's tasks.
             ids: only these tasks. Unknown ids are ignored.
             without_runs: exclude tasks created by schedules.
+            uncollected: only tasks that stay until their owner collects or purges them.
             with_unmaterialized: include the pending or cancelled tasks of a large array that have no record yet,
                 because they are beyond its first 10,000 unfinished ones. Other methods do not accept their ids.
             limit: the maximum number of tasks.
@@ -676,6 +679,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
             return  # an empty filter would match all tasks
         request = pb.ListTasksRequest(
             without_runs=without_runs,
+            uncollected=uncollected,
             with_unmaterialized=with_unmaterialized,
             task_ids=task_ids,
             states=[wire.encode_state(state) for state in states],
@@ -851,8 +855,18 @@ class AsyncClient(AsyncCaller, FileTransfers):
         if not record.state.terminal:
             [record] = await self.wait([record.task_id], timeout=timeout)
         if record.state is not TaskState.SUCCEEDED:
+            self._on_read(record)
             suffix = f": {record.reason}" if record.reason else ""
             raise failure_error(f"{record.task_id} {record.state}{suffix}", record.task_id, record)
+        content = await self._read_result(record)
+        self._on_read(record)
+        return content
+
+    def _on_read(self, task: Task) -> None:
+        if self._connection.collector.is_automatic:
+            self._connection.collector.add_results([task])
+
+    async def _read_result(self, record: Task) -> bytes:
         if record.kind == "shell" and (note := describe_resume(record)):
             log.warning("note: %s", note)
         if record.stdout_tail:
@@ -921,6 +935,11 @@ class AsyncClient(AsyncCaller, FileTransfers):
             if consume and not isinstance(error, errors.RaftdError):
                 await release_output(self._router, task_id, reader.status.cursor.attempt)
             raise
+        if self._connection.collector.is_automatic and not consume:
+            with suppress(errors.RaftdError):
+                async for record in self.tasks(ids=task_id, stale=True):
+                    if reader.status.cursor.has_read_all(record):
+                        self._on_read(record)
 
     # --- function calls -----------------------------------------------------------------------------------------------
 
@@ -949,7 +968,10 @@ class AsyncClient(AsyncCaller, FileTransfers):
         record = await self.task(task_id)  # even for a `Task`, which may have been retried since
         background.validate_collectable(record, owner or (await self.whoami()).owner)
         with task_error_context(task_id):
-            return await self._connection.driver.attach(record)
+            future = await self._connection.driver.attach(record)
+        self._connection.collector.owners.add(owner)
+        self._on_read(record)
+        return future
 
     async def futures(self, name: str) -> list[Future[Any]]:
         """Reattach to your newest `map` with this name, from any process, and return its futures in order.

@@ -41,6 +41,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from raftctl.base.identifiers import parse_id
+from raftctl.client.blobs.collector import Collector
 from raftctl.client.blobs.files import Uploader
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.calls.blob_store import CallBlobStore
@@ -97,6 +98,7 @@ class Connection:
         MAIN_TRACKER.invalidate()
         self.runtime_env = RuntimeEnvPacker(endpoints.state, endpoints.cluster)
         self.keepalive = BlobKeepalive(sender)
+        self.collector = Collector(self.router)
         self.blobs = CallBlobStore(sender, self._on_transfer_progress, self.keepalive)
         self.uploader = Uploader(self.blobs, self.keepalive)
         self.driver = CallDriver(
@@ -112,6 +114,7 @@ class Connection:
             self.watcher,
             self.fork_guard,
             self.uploader.metadata,
+            self.collector,
             self._record_map,
             max_in_flight,
         )
@@ -218,6 +221,7 @@ class Connection:
             if futures and not all(map(is_named, self.driver.unfinished)):
                 self.driver.expedite(futures)
         await self.driver.wait_until_acknowledged(futures)
+        await self.collector.flush()
         await self.driver.flush_releases()
 
     def flush_from_thread(self, interrupt: BaseException | None = None, *, named_only: bool = False) -> None:
@@ -270,6 +274,7 @@ class Connection:
         await self.maps.close()
         try:
             await self.driver.close()
+            await self.collector.close()
         finally:
             await self.keepalive.close()
         await self.router.close()
@@ -314,6 +319,7 @@ class Connection:
 
     def _record_map(self, accepted: Accepted, message: pb.Submission) -> None:
         self.record_last(accepted)
+        self.collector.owners.add(message.owner)
         self.keepalive.mark_submitted(message.files.values())
 
 

@@ -154,6 +154,11 @@ def encode_submission(submission: Submission) -> pb.Submission:
     return message
 
 
+def mark_detached(message: pb.Submission) -> None:
+    """Make the cluster keep a result until it is collected, unless the submitter reads the output as it is written."""
+    message.keep_result = bool(message.edition) and not message.complete_output
+
+
 def validate_submission(submission: Submission) -> None:
     """Raise InvalidRequest for a name or placeholder that the cluster would accept, but that is probably a mistake."""
     array, name = get_array(submission), submission.name
@@ -294,11 +299,12 @@ def encode_graph(graph: Graph, tasks: Iterable[LinkedTask]) -> pb.Graph:
     validate_name(graph.name)
     message = _GRAPH.to_message(graph)
     for key, task in zip(graph.tasks, tasks, strict=True):
-        message.tasks.add(
+        added = message.tasks.add(
             key=key.encode(errors="replace").decode(),
             submission=encode_submission(task.submission),
             after=map(_EDGE.to_message, task.after),
         )
+        mark_detached(added.submission)
     return message
 
 

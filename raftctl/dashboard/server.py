@@ -69,6 +69,7 @@ class Dashboard:
         is_slow: bool = False,
     ) -> None:
         self._client = client
+        get_connection(client).collector.is_automatic = False  # a page in a browser is not a copy
         self._node_actions = node_actions
         self.feed = Feed(client, cluster, tuple(node_actions), is_slow=is_slow)
         self._queries = TaskQueries(client)

@@ -231,6 +231,8 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
         ("reason", Text(sanitize(task.reason), style="red") if task.reason else None),
         ("note", note if note and note != task.reason else None),
         ("warning", format_lost_files(task)),
+        ("kept", _format_task_retention(task)),
+        ("collected", _format_time(task.collected_at_ms, now) if task.collected_at_ms else None),
         ("cron", f"{task.cron}  ({task.timezone or 'UTC'})" if task.cron else None),
         ("next run", format_next_run(task) or None),
         ("last run", format_last_run(task) or None),
@@ -368,6 +370,7 @@ def render_job(
             ("progress", style.render_progress(job.finished / job.total if job.total else 1.0)),
             ("states", counts),
             ("evicted", format_eviction(job) if job.evicted_count else None),
+            ("results kept", _format_job_retention(job)),
             ("paused", f"until `{prog()} resume {job.job_id}`" if job.paused else None),
             ("failures", _render_lines(failures.format_groups(groups))),
             ("max failures", str(job.max_failures) if job.max_failures else None),
@@ -418,6 +421,20 @@ def _format_statistics(job: Job, stats: task_times.JobStatistics) -> list[tuple[
         ),
         *_format_usage(job.usage, memory, cpu, show_small_peak=any(stats.memory_mib)),
     ]
+
+
+def _format_job_retention(job: Job) -> str | None:
+    if job.uncollected_count:
+        return f"until collected or purged ({pluralize(job.uncollected_count, 'task')} uncollected)"
+    return f"until {format_iso(job.expires_at_ms)} at most" if job.expires_at_ms else None
+
+
+def _format_task_retention(task: Task) -> str | None:
+    if not task.uncollected:
+        return None
+    if task.checkpoint or task.partial_files:
+        return "until it is retried or purged"
+    return f"until its {'files are downloaded' if task.output_files else 'result is read'}, or it is purged"
 
 
 def format_eviction(job: Job) -> str:

@@ -87,7 +87,7 @@ def test_retry_of_partly_evicted_job_fails(make_cluster: ClusterFactory, tmp_pat
     cluster = make_cluster(size=1)
     fixed = tmp_path / "fixed"
     cluster.run("settings", "max_finished_tasks=3")
-    cluster.run("run", "-d", "--array", "1-5", "test", "-e", str(fixed))
+    cluster.run("run", "-d", "--no-keep", "--array", "1-5", "test", "-e", str(fixed))
     cluster.run("wait", "j1", code=ExitCode.TASK_FAILED)
 
     fixed.touch()

@@ -102,6 +102,7 @@ class Executor(RemoteExecutor):
             gpus=job.resources.get("gpu") or 0,
             run_timeout=(job.resources.get("runtime") or 0) * 60,
             request_id=uuid.uuid4().hex,
+            no_keep=True,  # Snakemake reads its files, never the result
         )
 
     async def check_active_jobs(self, active_jobs: list[SubmittedJobInfo]) -> AsyncIterator[SubmittedJobInfo]:

@@ -19,6 +19,7 @@ from raftctl.base.arguments import validate_methods
 from raftctl.base.git_ignore import Listing
 from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.client import wire
+from raftctl.client.blobs.collector import Collector
 from raftctl.client.blobs.conflicts import ConflictGuard, conflict_error
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.inputs import input_name, is_renamed, resolve_inputs
@@ -60,7 +61,8 @@ _DEFAULT_OPTIONS = ProjectOptions()
 class FileTransfers(ABC):
     """The file staging methods of `AsyncClient`."""
 
-    def __init__(self, store: BlobStore, uploader: Uploader) -> None:
+    def __init__(self, store: BlobStore, uploader: Uploader, collector: Collector) -> None:
+        self._collector = collector
         self._store = store
         self._uploader = uploader
 
@@ -153,6 +155,7 @@ class FileTransfers(ABC):
         guard = ConflictGuard(task, Path(directory))
         async with ReadAhead(self._store, task) as downloads:
             paths = await download_outputs(downloads, task, Destination(task.task_id, Path(directory)), guard)
+        self._collector.add_files([task])
         if guard.conflicts:
             raise conflict_error(guard.conflicts)
         return paths

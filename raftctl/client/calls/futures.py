@@ -85,6 +85,7 @@ class Future(concurrent.futures.Future[T]):
     _write_error: OSError | None = None
     _attached: Future[T] | None = None  # see `attach_to`
     _failures: UnreadFailures | None = None  # see `watch_failure`
+    _on_read: Callable[[], None] | None = None  # see `on_read`
 
     def __init__(
         self, owner: FutureOwner | None = None, items: Sequence[int] = (), forward_output: bool = False
@@ -166,10 +167,10 @@ class Future(concurrent.futures.Future[T]):
         """
         self._check_deadlock()
         try:
-            return super().result(to_s(timeout))
+            value = super().result(to_s(timeout))
         except BaseException as error:
             if error is self._exception:
-                mark_read(error, self._failures)
+                self._mark_error_read(error)
                 if isinstance(error, SystemExit):  # Python would exit without printing its cause or notes
                     notes = "\n".join(getattr(error, "__notes__", ()))
                     log.warning("a call exited%s\n%s", error.__cause__, notes)
@@ -178,6 +179,15 @@ class Future(concurrent.futures.Future[T]):
             elif isinstance(error, KeyboardInterrupt):
                 record_interrupted_wait([self], error)
             raise
+        if self._on_read is not None:
+            self._on_read()
+        return value
+
+    def _mark_error_read(self, error: BaseException) -> None:
+        mark_read(error, self._failures)
+        # An error of the client or the connection means that the outcome did not arrive.
+        if self._on_read is not None and self.reason_code:
+            self._on_read()
 
     def exception(self, timeout: Duration | None = None) -> BaseException | None:
         """Wait for the call and return its exception, or None if it succeeded. See `result` for `timeout`."""
@@ -189,7 +199,7 @@ class Future(concurrent.futures.Future[T]):
     def error(self) -> BaseException | None:
         """The exception if the call has failed, or None. Unlike `exception`, this never blocks or raises."""
         if self._exception is not None:
-            mark_read(self._exception, self._failures)
+            self._mark_error_read(self._exception)
         return self._exception
 
     def _check_deadlock(self) -> None:
@@ -240,6 +250,11 @@ def attach_to(future: Future[T], task_id: str) -> Future[T]:
     future._attached = mirror = _MirrorFuture(future, task_id)
     add_inline_callback(future, mirror._copy_outcome)
     return mirror
+
+
+def on_read(future: Future[Any], callback: Callable[[], None] | None) -> None:
+    """Run a callback whenever the program reads the outcome of a future or, for a chunk, of one of its items."""
+    future._on_read = callback
 
 
 def source_of(future: object) -> object:

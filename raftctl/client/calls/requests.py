@@ -81,6 +81,7 @@ def encode_submission(submission: Submission) -> pb.Submission:
         PayloadTooLarge: it exceeds the message size limit, which would make the node close the stream.
     """
     message = wire.encode_submission(submission)
+    wire.mark_detached(message)
     message.request_id = message.request_id or new_request_id()
     if message.ByteSize() > MAX_SUBMISSION_BYTES:
         raise PayloadTooLarge(

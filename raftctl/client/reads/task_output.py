@@ -64,6 +64,11 @@ class LogCursor(Record):
         """The number of bytes before this position, in both streams."""
         return self.stdout_offset + self.stderr_offset
 
+    def has_read_all(self, task: Task) -> bool:
+        """Return whether this is the end of the output of a task's latest attempt."""
+        last = task.last_attempt
+        return last is not None and self.attempt in (0, last.number) and not self.unread_streams(last)
+
     def unread_streams(self, lengths: Attempt | LogUpdate) -> list[OutputStream]:
         """Return the streams whose recorded length is beyond this position."""
         unread_bytes = {

@@ -65,17 +65,20 @@ async def _find_work(directory: ClusterDirectory, record: ClusterRecord) -> list
 
 async def _describe_work(client: AsyncClient, *, stale: bool) -> list[str]:
     status = await diagnostics.brief_status(client, stale=stale)
-    file_count = 0
+    file_count = checkpoint_count = 0
     finished = [TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED]
     async with aclosing(client.tasks(states=finished, stale=stale)) as tasks:
         async for task in tasks:
-            file_count += len(task.output_files) + len(task.partial_files)
+            if not task.collected_at_ms and not task.no_keep:
+                file_count += len(task.output_files) + len(task.partial_files)
+                checkpoint_count += task.checkpoint is not None
             if file_count > MAX_COUNTED_FILES:
                 break
     counts = {
         "unfinished task": status.pending + status.running,
         "schedule": status.scheduled,
-        "stored output file": min(file_count, MAX_COUNTED_FILES),
+        "checkpoint": checkpoint_count,
+        "uncollected output file": min(file_count, MAX_COUNTED_FILES),
     }
     work = [pluralize(count, noun) for noun, count in counts.items() if count]
     if file_count > MAX_COUNTED_FILES:

@@ -319,6 +319,7 @@ async def _finish_render(
         raise
     except OSError as error:
         raise CliError(messages.post_submit_error(error, job.job_id).message, hint) from error
+    get_connection(client).collector.add_results(tasks)
     return {
         "output": str(file),
         "sha256": hashlib.sha256(await asyncio.to_thread(file.read_bytes)).hexdigest(),

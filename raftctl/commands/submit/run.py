@@ -156,7 +156,7 @@ async def run(
             f"{'--tag' if tag else '--keep-order'} {problem}",
             f"{prog()} run -k --tag --array 1-5 echo {{}}",
         )
-    downloader = None if detach else Downloader(options, into, submission)
+    downloader = None if detach else Downloader(options, client, into, submission)
     printer = ArrayPrinter(options, client, downloader, keep_order=keep_order, tag=tag)
     if dry_run:
         _print_commands(options, submission, line)

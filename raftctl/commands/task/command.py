@@ -48,6 +48,9 @@ async def list_(
     ] = None,
     owner: listing.Owner = "",
     mine: listing.Mine = False,
+    uncollected: Annotated[
+        bool, typer.Option("--uncollected", help="Only those whose files or result await their owner.")
+    ] = False,
     limit: Annotated[
         int | None,
         typer.Option("--limit", min=1, metavar="N", help="The newest N. [default: 100; all with -o or -q]"),
@@ -67,7 +70,15 @@ async def list_(
     owner = await listing.resolve_owner(client, owner, mine=mine)
     is_data = options.for_scripts or options.quiet
     query = listing.TaskQuery(
-        targets, states, name, owner, stale, search, max_age_ms, with_unmaterialized=is_data
+        targets,
+        states,
+        name,
+        owner,
+        stale,
+        search,
+        max_age_ms,
+        with_unmaterialized=is_data,
+        uncollected=uncollected,
     )
     if options.format is OutputFormat.CSV and limit is None:
         await listing.export_tasks(options, client, query)

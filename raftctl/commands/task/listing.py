@@ -44,7 +44,7 @@ class TaskQuery:
         ids: task and job ids. A job selects its tasks.
         name, search, max_age_ms: passed to `AsyncClient.tasks`, `name` as `name_pattern`.
         stale: whether to allow stale reads from any node.
-        with_unmaterialized: see `AsyncClient.tasks`.
+        with_unmaterialized, uncollected: see `AsyncClient.tasks`.
     """
 
     ids: Sequence[str]
@@ -55,6 +55,7 @@ class TaskQuery:
     search: str = ""
     max_age_ms: int | None = None
     with_unmaterialized: bool = False
+    uncollected: bool = False
 
     async def tasks(self, client: AsyncClient, limit: int | None) -> AsyncIterator[Task]:
         """Yield the matching tasks, oldest first. `limit` restricts them to the newest ones."""
@@ -84,6 +85,7 @@ class TaskQuery:
             search=self.search,
             max_age=self.max_age_ms and self.max_age_ms / 1000,
             owner=self.owner,
+            uncollected=self.uncollected,
             limit=limit,
             newest_first=limit is not None,
             stale=self.stale,

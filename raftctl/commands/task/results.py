@@ -30,7 +30,7 @@ from raftctl.client.serialization.pickling import load_plain
 from raftctl.commands.render import image
 from raftctl.commands.task.listing import print_csv
 from raftctl.commands.task.metrics import warn_omitted
-from raftctl.commands.waiting.bulk_read import format_subject, read_each
+from raftctl.commands.waiting.bulk_read import format_subject, read_each, read_result
 from raftctl.commands.waiting.downloads import Downloader, mention_partial_files, warn_missing_files
 from raftctl.commands.waiting.task_output import format_tag
 from raftctl.errors import CliError, UsageError
@@ -69,14 +69,17 @@ async def print_results(
         _check_map_format(options, tasks[0])
     if (file := options.output_file) is not None and len(tasks) > 1:
         raise UsageError(f"-o {file} requires a single task, got {len(tasks)}", _suggest_file(tasks[0], file))
-    # For a single failed task, let `client.result` raise with the failure reason.
+    if (
+        len(tasks) == 1 and tasks[0].state is not TaskState.SUCCEEDED
+    ):  # `client.result` raises with its reason
+        _collect(client, tasks)
     readable = [task for task in tasks if task.state is TaskState.SUCCEEDED or len(tasks) == 1]
-    results, tiles, lost = {}, [], []
+    results, tiles, lost = {}, [], {}
     async for task, content in read_each(readable, partial(_read_result, client)):
         if isinstance(content, DataLost):
             if options.format is not OutputFormat.JSON or not parse_metrics(task):
                 raise content
-            lost.append(content)  # the record still has the metrics
+            lost[task.task_id] = content  # the record still has the metrics
             continue
         with interrupts.interruptible():  # writing may block on a slow reader
             if file is not None:
@@ -97,9 +100,17 @@ async def print_results(
         values = [_dump_result(task, results.get(task.task_id), versions.get(task.task_id)) for task in tasks]
         with interrupts.interruptible():
             output.emit(options, output.unwrap_single(values), results, lambda: "")
+    _collect(client, [task for task in tasks if task.task_id not in lost])
     if lost:
-        raise lost[0]
+        raise next(iter(lost.values()))
     _raise_if_failed(tasks, _NO_RESULT)
+
+
+def _collect(client: AsyncClient, tasks: Sequence[Task]) -> None:
+    """Collect the tasks whose results were printed, unless the last of them cannot be written."""
+    with interrupts.interruptible():
+        sys.stdout.flush()
+    get_connection(client).collector.add_results(tasks)
 
 
 def _check_map_format(options: GlobalOptions, task: Task) -> None:
@@ -134,7 +145,7 @@ def _draw_tiles(options: GlobalOptions, tasks: Sequence[Task], tiles: Sequence[i
 
 async def _read_result(client: AsyncClient, task: Task) -> bytes | DataLost:
     try:
-        return await client.result(task)
+        return await read_result(client, task)
     except DataLost as error:
         return error
 
@@ -162,6 +173,8 @@ async def print_table(
             ["task_id", *table.parameters, *views.data.RESULT_COLUMNS, *table.extra_columns],
         )
         sys.stdout.flush()  # before the warnings
+    omitted = {*lost, *(task.task_id for task in binary)}
+    _collect(client, [task for task in tasks if task.task_id not in omitted])
     warn_omitted(options, tasks, table)
     if lost:
         output.print_error(f"warning: {format_subject(list(lost))} an empty cell for an incomplete result")
@@ -228,6 +241,7 @@ async def save_image(
         raise CliError(message, hint)
     frame = image.assemble([tile async for _, tile in read_each(tasks, partial(image.fetch_tile, client))])
     image.write_image(frame, file)
+    _collect(client, tasks)
     output.emit(options, {"output": str(file)}, [str(file)], lambda: f"{file}: {frame.width}x{frame.height}")
 
 
@@ -279,7 +293,7 @@ async def save_outputs(
         if not has_files and not unfinished:
             hint = "look in the directory that it ran in, or resubmit it with --out FILE"
             raise CliError(f"{succeeded[0].task_id} has no output files", hint)
-        downloader = Downloader(options, into, None)
+        downloader = Downloader(options, client, into, None)
         for task in sources:  # validate before writing anything
             downloader.validate(task)
         try:

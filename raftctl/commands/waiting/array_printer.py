@@ -4,12 +4,14 @@ import asyncio
 import sys
 from collections import Counter, deque
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
 from raftctl.base.temp_files import open_temp_file
 from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
+from raftctl.cli.runner import background_task
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.connection import get_connection
@@ -64,8 +66,9 @@ class ArrayPrinter:
                 downloads.add(task)
             finished.put_nowait(task)
 
+        syncing = background_task(self.downloader.sync_periodically()) if self.downloader else nullcontext()
         with open_temp_file() as file:
-            async with downloads, task_group() as group:
+            async with downloads, syncing, task_group() as group:
                 spool = Spool(self.client, file, group)
                 group.create_task(self._print_all(spool, downloads, finished, order))
                 tasks = await get_connection(self.client).watcher.wait_tasks(

@@ -17,18 +17,22 @@ from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.transfers import show_transfers
+from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.conflicts import ConflictGuard, conflict_error
 from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.files import download_outputs, is_unchanged
 from raftctl.client.blobs.progress import track, track_batch
 from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.calls.requests import is_generated_id
+from raftctl.client.connection import get_connection
 from raftctl.client.models import Task, TaskState
 from raftctl.client.submission import Submission, get_array
 from raftctl.errors import CliError, format_error
 from raftd.base.durability import sync_file_systems
 from raftd.errors import RaftdError
 from raftd.tasks.files import TASK_DIR
+
+SYNC_INTERVAL_S = 5.0
 
 
 def mention_files(options: GlobalOptions, ids: Sequence[str]) -> None:
@@ -65,8 +69,11 @@ class Downloader:
         conflicts: see `ConflictGuard`.
     """
 
-    def __init__(self, options: GlobalOptions, into: str, submission: Submission | None) -> None:
+    def __init__(
+        self, options: GlobalOptions, client: AsyncClient, into: str, submission: Submission | None
+    ) -> None:
         self._options = options
+        self._collector = get_connection(client).collector
         self._into = into
         self._submission = submission
         array = get_array(submission) if submission and into else None
@@ -77,7 +84,9 @@ class Downloader:
         self._writers: dict[Path, str] = {}
         self._written_dirs: set[Path] = set()
         self._saved_tasks: list[Task] = []
+        self._synced_count = 0  # of `_saved_tasks`
         self._failures: list[CliError] = []
+        self._sync_error: CliError | None = None
 
     def _resolve_destination(self, task: Task) -> Destination:
         if self._submission is None:
@@ -186,18 +195,35 @@ class Downloader:
             output.notify(self._options, f"to download the files after a retry: {hint}")
 
     async def sync(self) -> None:
-        """Make all downloaded files durable. Raises CliError if that fails."""
-        if not self._written_dirs:
-            return
-        try:
+        """Make all downloaded files durable, and collect their tasks. Raises CliError if that fails."""
+        if self._written_dirs:
             async with show_transfers(self._options):
                 with track("syncing the downloaded files"):
-                    await asyncio.to_thread(sync_file_systems, self._written_dirs)
+                    await self._sync()
+
+    async def sync_periodically(self) -> None:
+        """Like `sync`, until cancelled. A job may produce more than the members can keep uncollected."""
+        try:
+            while True:
+                await asyncio.sleep(SYNC_INTERVAL_S)
+                if self._synced_count < len(self._saved_tasks):
+                    await self._sync()
+        except CliError as error:  # a later sync would not report it again
+            self._sync_error = error
+
+    async def _sync(self) -> None:
+        if self._sync_error is not None:
+            raise self._sync_error
+        count = len(self._saved_tasks)
+        try:
+            await asyncio.to_thread(sync_file_systems, set(self._written_dirs))
         except OSError as error:
             raise CliError(
                 f"the downloaded files may be incomplete: cannot sync {format_os_error(error)}",
                 f"check the disk, then download them again: {prog()} result ID --into DIR",
             ) from error
+        self._collector.add_files(self._saved_tasks[self._synced_count : count])
+        self._synced_count = count
 
     async def finish(self) -> None:
         """Sync the files and print a summary. Raises if that or any `fetch` failed, or after a conflict."""

@@ -186,7 +186,9 @@ async def follow_logs(
             await _follow_attempt(options, client, watch, attempt, tail, None)
         else:
             note_earlier_output(options, watch.task)
-            await follow_task(options, client, watch, tail=tail)
+            task = await follow_task(options, client, watch, tail=tail)
+            if tail is None:
+                get_connection(client).collector.add_results([task])
 
 
 async def follow_task(

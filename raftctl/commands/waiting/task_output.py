@@ -144,6 +144,8 @@ async def print_output(
     if not attempt:
         # A stale read, so that output stays available without a leader.
         async for task in client.tasks(ids=task_id, stale=True):
+            if tail is None and reader.status.cursor.has_read_all(task):
+                get_connection(client).collector.add_results([task])
             note_old_attempt(options, task, reader.status.cursor.attempt)
             if note := describe_resume(task):
                 output.notify(options, note)

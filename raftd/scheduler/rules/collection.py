@@ -56,9 +56,10 @@ def validate_budget(state: State, specs: Sequence[TaskSpec], count: int = 1) -> 
     total, limit = count * sum(spec.keep_result for spec in kept), state.settings.max_uncollected_tasks
     if total > limit:
         return Rejection(
-            "rejected",
+            "invalid_request",
             f"the job has {total} tasks, but you may have only {limit} uncollected (max_uncollected_tasks)",
-            f"submit and collect it in batches, or raftctl settings max_uncollected_tasks={total}; {_NO_KEEP}",
+            "submit and collect it in batches, give a map a larger chunksize, or raise the limit: "
+            f"raftctl settings max_uncollected_tasks={total}; {_NO_KEEP}",
         )
     return _validate_totals(state, kept[0].owner)
 

@@ -199,7 +199,7 @@ def _size_error(settings: Settings, name: str, new_bytes: int, used_bytes: int) 
 
 def validate_array(array: ArrayRange, spec: TaskSpec, settings: Settings) -> Rejection | None:
     """Check an array's size, indexes, parameters and limits."""
-    may_lose_results = array.size > settings.max_finished_tasks and not spec.edition
+    may_lose_results = array.size > settings.max_finished_tasks and (spec.no_keep or not spec.keep_result)
     if may_lose_results and any(name.startswith(MAP_INPUT) for name, _ in spec.files):
         return Rejection(
             "invalid_request",

@@ -29,13 +29,8 @@ from raftd.scheduler.state.uncollected import adds_uncollected
 from raftd.services import ownership
 from raftd.services.member_service import ServingMember
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.file_names import MAP_INPUT
-from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
 from raftd.spec.placeholders import has_placeholder
 from raftd.tasks.files import check_files
-
-_RECORD_BYTES = 256
-"""The approximate size of a finished array task's record, without its result."""
 
 MAX_SUBMISSIONS = 10_000
 MAX_TASKS = 20_000
@@ -128,12 +123,12 @@ def validate_ownership(state: State, request: Request) -> Rejection | None:
 
 
 def add_eviction_warning(state: State, reply: Reply) -> Reply:
-    """Add a warning to the reply if the accepted job's results can exceed a retention limit."""
+    """Add a warning to the reply if the accepted job's results can exceed ``max_finished_tasks``."""
     if not isinstance(reply, Accepted) or (job := state.jobs.get(reply.job_id or 0)) is None:
         return reply
     if (spec := sample_spec(state, job)).keep_result and adds_uncollected(spec):
         return reply
-    note = _count_warning(state, job) or _size_warning(state, job)
+    note = _count_warning(state, job)
     return replace(reply, note=note) if note else reply
 
 
@@ -148,28 +143,6 @@ def _count_warning(state: State, job: Job) -> str:
     return (
         f"j{job.id} has {job.total} tasks{others}, but the cluster keeps only your last {limit} finished tasks, so the "
         f"first results will be evicted; to keep them: raftctl settings max_finished_tasks={total + limit}"
-    )
-
-
-def _size_warning(state: State, job: Job) -> str:
-    """Warn if a named map's results can exceed ``max_queue_memory_bytes``.
-
-    Their size is not known yet, but the submitter may be gone by the time it is.
-    """
-    limit_bytes, sizes = state.settings.max_queue_memory_bytes, state.indexes.finished_sizes
-    # Eviction starts with the owner who uses the most, so every owner can keep an equal share.
-    others_bytes = sizes.size_bytes - sizes.by_owner.get(job.owner, 0)
-    capacity_bytes = max(limit_bytes - others_bytes, limit_bytes // len({*sizes.by_owner, job.owner}))
-    worst_bytes = job.total * (MAX_INLINE_RESULT_BYTES + _RECORD_BYTES)
-    if worst_bytes <= capacity_bytes or not any(
-        name.startswith(MAP_INPUT) for name, _ in sample_spec(state, job).files
-    ):
-        return ""
-    result_bytes = max(capacity_bytes // job.total - _RECORD_BYTES, 0)
-    return (
-        f"the first results of j{job.id} will be evicted if its {job.total} pickled results average between "
-        f"{result_bytes} and {MAX_INLINE_RESULT_BYTES} bytes; to keep them, use a larger chunksize, or: "
-        f"raftctl settings max_queue_memory_bytes={limit_bytes + worst_bytes}"
     )
 
 

@@ -62,7 +62,9 @@ def run_array(count: int) -> Figures:
     async def measure() -> Figures:
         async with AsyncClient(timeout=TIMEOUT_S) as client, simulate_workers(count, 0.0) as fleet:
             pid, term = await find_leader(client)
-            job_id = (await client.submit(Submission("noop", array=range(1, 900_001)))).job_id or ""
+            job_id = (
+                await client.submit(Submission("noop", array=range(1, 900_001), no_keep=True))
+            ).job_id or ""
             await asyncio.sleep(WARM_UP_S)
 
             initial_count = (await client.job(job_id)).succeeded
@@ -94,7 +96,7 @@ def run_failover(count: int, lease_ms: int = LEASE_MS) -> Figures:
     async def measure() -> Figures:
         async with AsyncClient(timeout=TIMEOUT_S) as client, simulate_workers(count, BUSY_TASK_S) as fleet:
             pid, term = await find_leader(client)
-            await client.submit(Submission("noop", array=range(100_000)))
+            await client.submit(Submission("noop", array=range(100_000), no_keep=True))
             await fleet.wait_until_steady(lease_ms)
 
             before = await fleet.counts()

@@ -30,12 +30,14 @@ Submitter = Callable[[AsyncClient, range], Awaitable[None]]
 
 async def submit_array(client: AsyncClient, indices: range) -> None:
     """Submit the tasks as one job array."""
-    await client.submit(Submission("noop", array=indices))
+    await client.submit(Submission("noop", array=indices, no_keep=True))
 
 
 async def submit_separately(client: AsyncClient, indices: range) -> None:
     """Submit each task with its own argument and request id."""
-    for reply in await client.submit_many([Submission("sleep", (str(index / 1000),)) for index in indices]):
+    for reply in await client.submit_many(
+        [Submission("sleep", (str(index / 1000),), no_keep=True) for index in indices]
+    ):
         if isinstance(reply, Exception):
             raise reply
 

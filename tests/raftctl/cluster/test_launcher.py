@@ -272,7 +272,7 @@ def test_down_deletes_work_only_after_confirmation(
     raftctl("submit noop --array 1-3 --delay 1h")
     raftctl("submit noop --cron @yearly")
     message = raftctl("cluster down", ExitCode.REJECTED).err
-    assert "3 unfinished tasks, 1 schedule, 1 stored output file" in message
+    assert "3 unfinished tasks, 1 schedule, 1 uncollected output file" in message
     assert "raftctl cluster down c --yes" in message
 
     for keys, code in (("\n", ExitCode.REJECTED), ("y\n", ExitCode.OK)):

@@ -20,7 +20,7 @@ DEADLINE_S = 20
 def job(cli: CliRunner, cluster: ThreadedCluster) -> None:
     """Submit j1 with three tasks and finish two. Finishing t3 evicts t1."""
     cli("settings", "max_finished_tasks=2")
-    cli("submit", "shell", "--array", "1-3", "--out", "*.txt", "--", "echo", "{}")
+    cli("submit", "shell", "--no-keep", "--array", "1-3", "--out", "*.txt", "--", "echo", "{}")
     for task_id in ("t1", "t2"):
         cluster.finish_task(task_id, files={f"{task_id}.txt": b""})
 
@@ -28,12 +28,12 @@ def job(cli: CliRunner, cluster: ThreadedCluster) -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize(("command", "program"), [("submit noop", ""), ("run -d -q", "echo {}")])
 @pytest.mark.parametrize("count", [2, 3])
-def test_detached_job_above_retention_limit_triggers_warning(
+def test_unkept_job_above_retention_limit_triggers_warning(
     cli: CliRunner, monkeypatch: pytest.MonkeyPatch, command: str, program: str, count: int
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
     cli("settings", "max_finished_tasks=2")
-    result = cli(*command.split(), "--array", f"1-{count}", *program.split())
+    result = cli(*command.split(), "--no-keep", "--array", f"1-{count}", *program.split())
     assert result.code == 0
     assert ("max_finished_tasks" in result.err) == (count > 2)
 
@@ -75,7 +75,7 @@ def test_sdk_errors_name_retention_setting(
     cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Client(cluster.endpoints) as client:
-        client.with_options(name="vec").map(abs, [1, 2])
+        client.with_options(name="vec", no_keep=True).map(abs, [1, 2])
         client.admin.set_settings({"max_finished_tasks": 1})
         for task_id in ("t1", "t2"):
             cluster.finish_task(task_id, inline=pickle.dumps(task_id))
@@ -88,5 +88,5 @@ def test_sdk_errors_name_retention_setting(
             client.wait("j1")
 
         # Submitting a job above the limit logs a warning.
-        client.submit(Submission("noop", array=range(1, 3)))
+        client.submit(Submission("noop", array=range(1, 3), no_keep=True))
         assert "max_finished_tasks" in caplog.text

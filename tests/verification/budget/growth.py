@@ -11,6 +11,7 @@ import os
 import sys
 from functools import partial
 
+from raftctl import Submission
 from raftd.app import member_server
 from raftd.base.config import NodeConfig
 from raftd.node.change_feed import ChangeFeed
@@ -26,7 +27,7 @@ class SteadyLoad(workloads.Workloads):
         self._client.admin.set_settings({"max_finished_tasks": 20, "request_retention_ms": 60_000})
         for _ in range(rounds):
             for _ in range(TASKS_PER_ROUND // 2):
-                self.program(1)
+                self._client.result(self._client.submit(Submission("shell", ("true",))))
                 self.call(1)
                 self._loop.run_until_complete(asyncio.sleep(2 * ROUND_S / TASKS_PER_ROUND))
             gc.collect()

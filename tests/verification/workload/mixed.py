@@ -472,7 +472,10 @@ class MixedRun:
         """Return a shell task that logs its start and end to the ledger."""
         line = f"$RAFTD_TASK_ID $RAFTD_ATTEMPT $RAFTD_FENCING_TOKEN $(date +%s%N) $$ >>'{self._ledger}'"
         return Submission(
-            "shell", ("sh", "-ec", f"echo start {line}; {body}; echo done; echo end {line}"), **options
+            "shell",
+            ("sh", "-ec", f"echo start {line}; {body}; echo done; echo end {line}"),
+            no_keep=True,
+            **options,
         )
 
     def _submit(self, client: Client, body: str, **options: Any) -> models.Accepted:

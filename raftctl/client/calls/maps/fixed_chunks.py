@@ -114,6 +114,9 @@ def split_futures(chunks: Iterable[Future[Any]]) -> list[Future[Any]]:
 
 def _on_chunk_done(items: dict[int, ItemFuture], chunk: concurrent.futures.Future[Any]) -> None:
     assert isinstance(chunk, Future)
+    if chunk._on_read is not None:
+        for item in items.values():
+            item._on_read = chunk._on_read
     if chunk.cancelled():
         for item in items.values():
             item.reason_code = chunk.reason_code
@@ -135,7 +138,7 @@ def _distribute_outcomes(chunk: Future[Any], items: dict[int, ItemFuture]) -> No
     if isinstance(chunk._exception, ItemsFailed):
         results, errors = pickling.load_value(task_id, chunk._exception.results), chunk._exception.errors
     else:
-        results, errors = chunk.result(), {}
+        results, errors = chunk._result, {}
     if not isinstance(results, list) or len(results) != len(items):
         raise DeserializationError(
             f"{task_id} did not return a result for each of its {len(items)} items", "rerun the map"

@@ -18,6 +18,7 @@ from typing import Any
 
 from raftctl.base.record import Record
 from raftctl.client import wire
+from raftctl.client.blobs.collector import Collector
 from raftctl.client.blobs.metadata import UploadMetadata
 from raftctl.client.calls import futures
 from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
@@ -94,6 +95,7 @@ class MapRegistry:
         watcher: Watcher,
         fork_guard: ForkGuard,
         upload_metadata: UploadMetadata,
+        collector: Collector,
         on_accepted: Callable[[Accepted, pb.Submission], None],
         max_in_flight: int,
     ) -> None:
@@ -102,6 +104,7 @@ class MapRegistry:
         self.sender = sender
         self.fork_guard = fork_guard
         self.upload_metadata = upload_metadata
+        self.collector = collector
         self.on_accepted = on_accepted
         self.watcher = watcher
         self.max_running = 0 if max_in_flight >= MAX_IN_FLIGHT else max_in_flight
@@ -228,6 +231,7 @@ class NamedMap:
         """Build the job array submission."""
         message, count = self._message, len(self._pending)
         message.CopyFrom(template)
+        message.keep_result = bool(message.edition)  # even if this client forwards the output
         message.array.last_index, message.array.max_running = count - 1, self._maps.max_running
         message.payload, blobs = rows.finish()
         first, *rest = blobs
@@ -429,6 +433,7 @@ class NamedMap:
             text = f"{unit} {index} of map {self._name} has no result: {reason}"
             self._driver.fail(future, errors.TaskNotFound(text, f"rerun the {unit} under a new name"))
             return
+        futures.on_read(future, self._maps.collector.defer_result(task))
         end = wire.encode_finished(task)
         if task.result is not None and task.result.blob is not None:
             self._fetching.add(future)

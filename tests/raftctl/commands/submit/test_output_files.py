@@ -264,7 +264,9 @@ def test_interrupted_download_suggests_result_command(
         async with AsyncClient(cluster.endpoints) as client:
             downloads = ReadAhead(get_connection(client).blobs)
             download = asyncio.create_task(
-                Downloader(GlobalOptions(), ".", submission=None).fetch(await client.task("t1"), downloads)
+                Downloader(GlobalOptions(), client, ".", submission=None).fetch(
+                    await client.task("t1"), downloads
+                )
             )
             asyncio.get_running_loop().call_soon(download.cancel)
             await asyncio.wait([download])

@@ -46,7 +46,7 @@ def test_every_task_keeps_its_row(cli: CliRunner, cluster: ThreadedCluster) -> N
 @pytest.mark.ci
 def test_evicted_task_keeps_its_row(cli: CliRunner, cluster: ThreadedCluster) -> None:
     cli("settings", "max_finished_tasks=1")
-    cli("submit", "noop", "--array", "7-8")
+    cli("submit", "noop", "--no-keep", "--array", "7-8")
     for task_id in "t1", "t2":
         cluster.finish_task(task_id, inline=b"x")
 

@@ -103,21 +103,6 @@ def test_newer_work_with_the_same_name_does_not_hide_a_map(client: Client) -> No
 
 
 @pytest.mark.ci
-def test_map_warns_if_its_results_can_exceed_the_size_limit(
-    client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    client.admin.set_settings({"max_queue_memory_bytes": 1 << 20})
-    caplog.clear()  # the audit line
-    client.with_options(name="chunked").map(bytes, [4_000] * 300, chunksize=10)
-    client.submit(Submission("noop", array="1-300"))
-    assert not caplog.messages
-
-    client.with_options(name="vec").map(bytes, [4_000] * 300)
-    [message] = caplog.messages
-    assert "max_queue_memory_bytes" in message
-
-
-@pytest.mark.ci
 def test_map_warns_if_the_owners_maps_together_exceed_the_count_limit(
     cluster: ThreadedCluster, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -128,7 +113,7 @@ def test_map_warns_if_the_owners_maps_together_exceed_the_count_limit(
     client.with_options(name="first").map(abs, range(6))
     assert not caplog.messages
 
-    client.with_options(name="second").map(abs, range(6))
+    client.with_options(name="second", no_keep=True).map(abs, range(6))
     [message] = caplog.messages
     assert "max_finished_tasks" in message
 
@@ -155,7 +140,7 @@ def test_reattached_futures_reflect_retries(
 @pytest.mark.usefixtures("task_runner")
 @pytest.mark.ci
 def test_map_above_retention_limit_requires_chunks(cluster: ThreadedCluster, client: Client) -> None:
-    client.admin.set_settings({"max_finished_tasks": 2})
+    client.admin.set_settings({"max_uncollected_tasks": 2})
     with Client(cluster.endpoints) as submitter:
         caller = submitter.with_options(name="vec")
 

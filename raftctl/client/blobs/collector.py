@@ -1,0 +1,102 @@
+"""Tells the cluster which tasks' files and results have reached their owner, which starts their retention period."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+
+from raftctl.client.models import Task
+from raftctl.client.routing.router import Router
+from raftd.errors import RaftdError
+from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.limits import MAX_COLLECTED
+
+log = logging.getLogger(__name__)
+
+LINGER_S = 0.2
+"""How long a task waits for others to share its request."""
+
+TIMEOUT_S = 5.0
+"""Outlasts an election. It also bounds how long an unreachable cluster delays closing the client."""
+
+
+class Collector:
+    """Sends ``Collect`` requests in the background, in batches. If one fails, its tasks merely stay uncollected.
+
+    Attributes:
+        is_automatic: whether the SDK's methods collect what they return. Commands collect after writing it instead.
+        owners: those that the program has named, as with ``owner=``. It collects their tasks besides its own.
+    """
+
+    def __init__(self, router: Router) -> None:
+        self._router = router
+        self._pending: deque[tuple[str, int]] = deque()
+        self._is_flushing = asyncio.Event()
+        self._sender: asyncio.Task[None] | None = None
+        self.is_automatic = True
+        self.owners: set[str] = set()
+
+    def add_files(self, tasks: Iterable[Task]) -> None:
+        """Collect tasks whose output files are all downloaded and synced."""
+        self._add(task for task in tasks if task.output_files)
+
+    def add_results(self, tasks: Iterable[Task]) -> None:
+        """Collect tasks whose result or logs were read, unless they have files."""
+        self._add(task for task in tasks if not task.output_files)
+
+    def defer_result(self, task: Task) -> Callable[[], None] | None:
+        """Return a thread-safe function that is like `add_results`, or None if it would have no effect."""
+        if not task.uncollected or task.output_files:
+            return None
+        entries = [(task.task_id, task._changed_index)]
+        return partial(self._add_once, asyncio.get_running_loop(), entries)
+
+    def _add_once(self, loop: asyncio.AbstractEventLoop, entries: list[tuple[str, int]]) -> None:
+        with suppress(IndexError, RuntimeError):  # it was added before, or the loop is closed
+            self._pending.append(entries.pop())
+            if len(self._pending) == 1 or self._sender is None:
+                loop.call_soon_threadsafe(self._start)
+
+    def _add(self, tasks: Iterable[Task]) -> None:
+        self._pending += [(task.task_id, task._changed_index) for task in tasks if task.uncollected]
+        self._start()
+
+    def _start(self) -> None:
+        if self._pending and self._sender is None:
+            self._sender = asyncio.create_task(self._send())
+
+    async def _send(self) -> None:
+        try:
+            while self._pending:
+                if len(self._pending) < MAX_COLLECTED:
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(self._is_flushing.wait(), LINGER_S)
+                batch = [self._pending.popleft() for _ in range(min(len(self._pending), MAX_COLLECTED))]
+                request = pb.CollectRequest(tasks=dict(batch), owners=filter(None, self.owners))
+                await self._router.call(lambda s: s.scheduler.Collect, request, TIMEOUT_S)
+        except RaftdError as error:  # a viewer, for example, may not collect
+            log.debug("cannot collect tasks: %s", error)
+            self._pending.clear()
+        finally:
+            self._sender = None
+
+    async def flush(self) -> None:
+        """Wait until all requests have been sent."""
+        self._start()
+        if self._sender is not None:
+            self._is_flushing.set()
+            try:
+                await self._sender
+            finally:
+                self._is_flushing.clear()
+
+    async def close(self) -> None:
+        """Flush, and ignore the results that are read later."""
+        try:
+            await self.flush()
+        finally:
+            self._pending = deque(maxlen=0)
