@@ -274,7 +274,7 @@ def render_task(task: Task, now: int, row: ExecutingRow | None = None, *, wide: 
 
 def format_checkpoint(checkpoint: Checkpoint, now: int) -> str:
     """Format a checkpoint's size and age: ``1.2 MiB, saved 5m ago by attempt 2``."""
-    size, age = format_size(checkpoint.blob.size_bytes), format_age(checkpoint.saved_at_ms, now)
+    size, age = format_size(checkpoint.size_bytes), format_age(checkpoint.saved_at_ms, now)
     return f"{size}, saved {age} by attempt {checkpoint.attempt}"
 
 

@@ -326,7 +326,7 @@ def test_download_has_the_object_and_the_outputs(attempts: Attempts, cli: CliRun
     write(files := {"out/best.pt": os.urandom(LARGE), "rows.csv": b"1"})
     checkpoint.save("state")
     attempts.leave()
-    assert cli("checkpoint", "download", "t1", "--into", "snapshot").code == 0
+    assert "256" in cli("checkpoint", "download", "t1", "--into", "snapshot").out
     assert read_tree("snapshot") == files | {"checkpoint.pickle": pickle.dumps("state", protocol=5)}
 
 

@@ -127,7 +127,7 @@ class Contents:
             return self._session.read_stdout(offset, size_bytes).data if size_bytes else b""
         with open(self._context.stdout_path, "rb") as file:
             if len(data := b"".join(read_range(file, offset, size_bytes))) < size_bytes:
-                raise errors.Rejected("the --stdout file was truncated while it was being saved")
+                raise errors.Rejected("the task's stdout file was truncated while it was being saved")
         return data
 
     def _record_parts(self, parts: list[Part]) -> None:
