@@ -94,7 +94,7 @@ def test_blob_that_a_result_names_belongs_to_its_task(cluster: ProcessCluster) -
         with raftctl.Client() as client:
             assert client.blobs.list(future.result())[0].ref_count == 1
             client.purge(future)
-            assert client.blobs.list(future.result())[0].ref_count == 0
+            assert not any(stat.ref_count for stat in client.blobs.list() if stat.blob.digest == future.result())
     """
     run_and_check_space(cluster, program)
 
