@@ -56,8 +56,9 @@ from raftctl.client.models import Accepted, Task
 from raftctl.client.process import weak_sets
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
-from raftctl.client.program.main_program import MAIN_TRACKER, ExecutorSetup
+from raftctl.client.program.main_program import MAIN_TRACKER
 from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.program.setup import InterpreterSetup
 from raftctl.client.reads.follower_reads import FollowerReads
 from raftctl.client.reads.selectors import PARTLY_RETRIED, WITHOUT_JOB
 from raftctl.client.reads.watch import Watcher
@@ -88,9 +89,9 @@ class Connection:
         self, endpoints: Endpoints, timeout_s: float | None, unreachable_timeout_s: float, max_in_flight: int
     ) -> None:
         if attempt_token() and in_function_task():
-            import_module(
-                "raftd.tasks.python.reporting.package_versions"
-            )  # a nested call may first need it after an upgrade
+            # A nested call may first need them after an upgrade.
+            import_module("raftd.tasks.python.reporting.package_versions")
+            import_module("raftctl.client.program.snapshots")
         self.fork_guard = ForkGuard()
         self.endpoints = endpoints
         self.router = Router(endpoints, endpoints.timeout_s(timeout_s))
@@ -141,7 +142,7 @@ class Connection:
         self.router.stubs(self.router.nodes.best)
 
     def create_submitter(
-        self, options: Mapping[str, Any], setup: ExecutorSetup | None = None, client_id: str = ""
+        self, options: Mapping[str, Any], setup: InterpreterSetup | None = None, client_id: str = ""
     ) -> CallSubmitter:
         """Return a submitter for an executor's calls. See `Caller.with_options` for the options."""
         runtime_env = self.runtime_env.for_executor(setup)

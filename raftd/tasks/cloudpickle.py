@@ -3,8 +3,8 @@
 Pickles refer to cloudpickle's reconstructors by module name, and a user's project may pin a version that cannot read
 ours. raftd's pickles therefore refer to this module, leaving ``import cloudpickle`` to the user's version.
 
-No other module uses cloudpickle's private names, so review this one before raising the version bound. ``pickles`` and
-``main_program`` also depend on the layout of the tuples that its reducers return.
+No other module uses cloudpickle's private names, so review this one before raising the version bound. The picklers and
+``stored_calls`` also depend on the layout of the tuples that its reducers return.
 
 In a project's interpreter, import this module before the project's packages become visible.
 """
@@ -59,6 +59,11 @@ def sync_by_value_modules() -> None:
     globals()["_PICKLE_BY_VALUE_MODULES"] = by_value_modules()
 
 
+def untrack(cls: type) -> None:
+    """Forget a class's tracker id, so that pickles with that id create another class."""
+    DYNAMIC_CLASS_TRACKER_BY_ID.pop(globals()["_DYNAMIC_CLASS_TRACKER_BY_CLASS"].pop(cls, None), None)
+
+
 # Pickles still refer to these functions by their original names.
 class_setstate = globals()["_class_setstate"]
 code_reduce = globals()["_code_reduce"]
@@ -66,13 +71,14 @@ dynamic_class_reduce = globals()["_dynamic_class_reduce"]
 extract_code_globals = globals()["_extract_code_globals"]
 function_setstate = globals()["_function_setstate"]
 get_cell_contents = globals()["_get_cell_contents"]
-get_or_create_tracker_id = globals()["_get_or_create_tracker_id"]
 is_registered_pickle_by_value = globals()["_is_registered_pickle_by_value"]
 lookup_class_or_track = globals()["_lookup_class_or_track"]
 lookup_module_and_qualname = globals()["_lookup_module_and_qualname"]
 make_skeleton_class = globals()["_make_skeleton_class"]
-should_pickle_by_reference = globals()["_should_pickle_by_reference"]
 DYNAMIC_CLASS_TRACKER_BY_ID = globals()["_DYNAMIC_CLASS_TRACKER_BY_ID"]
+
+SUBMODULES = "_cloudpickle_submodules"
+"""The entry of a function's state that is unpickled only for its side effects."""
 
 CLASS_RECONSTRUCTOR_NAMES = ("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate")
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
-from io import RawIOBase
+from io import FileIO, RawIOBase
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -218,6 +218,10 @@ class TaskContext:
                 self._layout,
             )
         return self._files
+
+    def _open_input(self, digest: str) -> RawIOBase:
+        """Open an input blob, which consecutive attempts may have cached."""
+        return self._open_cached(digest, self.input) if self._open_cached else FileIO(self.input(digest))
 
     @property
     def _output_files(self) -> dict[str, tuple[str, int, int, int]]:

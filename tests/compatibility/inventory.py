@@ -98,12 +98,11 @@ def _wire_field(message: Any, field: FieldDescriptorProto) -> str:
 
 
 def classes() -> dict[str, type]:
-    real_modules = {alias: module for alias, (module, _) in ALIASES.items()}
     return {
         f"{module}:{value.__name__}": value
         for module in MODULES
         for value in vars(import_module(module)).values()
-        if isinstance(value, type) and real_modules.get(value.__module__, value.__module__) == module
+        if isinstance(value, type) and module in ALIASES.get(value.__module__, [value.__module__])
     }
 
 

@@ -13,7 +13,6 @@ import pickle
 import pickletools
 import sys
 import tempfile
-from email.charset import ALIASES
 from types import CodeType, ModuleType
 from typing import Any
 
@@ -25,18 +24,19 @@ from raftd import errors
 from raftd.base.digests import digest_of
 from raftd.tasks import builtin, failure
 from raftd.tasks.python import coroutines, execution, type_hints
-from raftd.tasks.python.pickling import pickles
+from raftd.tasks.python.pickling import pickles, reconstructors, variable_pickles
 from raftd.tasks.python.reporting import call_warnings, locations
 from raftd.tasks.python.runners import chunks, dask_values, memmaps
 from raftd.tasks.python.runners.call_parts import FutureValue
-from raftd.tasks.python.state import library_settings, main_program
+from raftd.tasks.python.state import main_program
 
 FACTOR = 3
 MISSING = object()
 
 UNSAMPLED_RECONSTRUCTORS = (
-    library_settings.load_jax_array,
-    main_program.define,
+    reconstructors.find_sentinel,
+    reconstructors.load_jax_array,
+    variable_pickles.NotSent,
     main_program.set_max_tasks_per_child,
     type_hints.annotate,
     type_hints.make_alias,
@@ -61,10 +61,6 @@ def scale(number: int) -> int:
 
 def compute(number: int) -> object:
     return scale(number), Box.size, Color.RED.name, type(MISSING).__name__
-
-
-def read_imported_object() -> object:
-    return ALIASES is sys.modules["email.charset"].ALIASES, ALIASES["sample"]
 
 
 def execute_dask_tasks(tasks: Any) -> object:
@@ -94,15 +90,13 @@ def portable_calls() -> tuple[dict[str, bytes], dict[str, bytes]]:
     arguments = pickle.dumps((-4,)) + locations.encode_item(7)
     named_map = map_input.MapInput()
     for value in (abs, (-5,)):
-        named_map.add(pickling.dump_value(value, False))
+        named_map.add(pickling.dump_value(value, None))
     map_payload, blobs = named_map.finish()
     dask_payload, dask_blobs = dask_batch()
     whole = pickling.dump_call(abs, (-6,), {})
     describe_error = operator.attrgetter("__class__", "message", "hint")
-    ALIASES["sample"] = "utf-8"
     return {
         "main program": pickling.dump_call(compute, (7,), {}),
-        "imported object": pickling.dump_call(read_imported_object, (), {}),
         "local class": pickling.dump_call(getattr, (type("Local", (), {"size": 9}), "size"), {}),
         "future": parts.pickle_call(abs, (FutureValue(0),), {}).with_values([-3]).payload(),
         "single": function.passed_to(chunks.run_single, arguments).payload(),
@@ -124,9 +118,10 @@ def portable_calls() -> tuple[dict[str, bytes], dict[str, bytes]]:
 
 def other_pickles() -> list[bytes]:
     """Return pickles that depend on a local file, a library version or an interpreter's state."""
-    definition = pickles.dump_definition([compute, Box, Client])
-    assert definition.data
-    payloads = [definition.data, pickles.dump_result(failure.InputError("text"))]
+    payloads = [
+        pickling.dump_call(len, ([compute, Box, Client],), {}),
+        pickles.dump_result(failure.InputError("text")),
+    ]
     with tempfile.NamedTemporaryFile() as file:
         array = np.memmap(file.name, mode="w+", shape=1)
         array.flags.writeable = False
@@ -153,6 +148,9 @@ class NameRecorder(pickle.Unpickler):
         class Stub(dict[object, object]):
             def __init__(self, *args: object) -> None:
                 facts.add(f"{len(args)} arguments")
+
+            def __call__(self, *args: object) -> object:
+                return self
 
             def __setstate__(self, state: Any) -> None:
                 facts.update(state if isinstance(state, dict) else [f"{len(state)} fields"])

@@ -17,6 +17,7 @@ from raftd.base.formats import version_key
 from raftd.security import attempt_tokens
 from raftd.spec.attempt_ids import format_attempt_id, parse_attempt_id
 from raftd.tasks.environment import runtime_env
+from raftd.tasks.pickled_names import STORED_NAMES
 from raftd.tasks.python.pickling.pickles import dump_result
 from raftd.tasks.python.reporting import call_output, call_warnings
 from tests.compatibility.calls import compute_fingerprints, run_call, run_submitter
@@ -25,7 +26,7 @@ from tests.compatibility.releases import LATEST, RELEASES, Release, release_fixt
 
 release = release_fixture(write_samples, level=pytest.mark.ci)
 
-ADDED_NAMES: set[str] = set()
+ADDED_NAMES = {"raftd.tasks.main_program:NotSent", "raftd.tasks.main_program:find_sentinel"}
 """The pickled names that the latest release lacks. Its nodes cannot load them, so only a new edition may send them."""
 
 
@@ -56,7 +57,10 @@ def test_released_failure_decodes_with_exception_and_warnings(
 def test_current_pickles_use_released_names() -> None:
     # `run_submitter` pickles sample calls with the current SDK. "names" has each `module:name` of ours in them.
     names = {name: facts for name, facts in run_submitter()["names"].items() if name not in ADDED_NAMES}
-    assert names == LATEST.load("pickles")["names"]
+    read_only = {f"raftd.tasks.main_program:{name}" for name in STORED_NAMES}
+    assert names == {
+        name: facts for name, facts in LATEST.load("pickles")["names"].items() if name not in read_only
+    }
 
 
 @pytest.mark.ci

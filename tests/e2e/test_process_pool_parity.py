@@ -274,7 +274,7 @@ def test_startup_and_pickling_errors_include_hints(run: ProgramRunner) -> None:
     # The program prints three errors. The initializer's separates the missing guard from the pickling error.
     unguarded, _, rest = run(BROKEN).stdout.partition("invalid literal for int()")
     assert 'if __name__ == "__main__"' in unguarded
-    for hint in ("global variable CONNECTION", "function send", "initializer=", '"spawn"'):
+    for hint in ("global variable CONNECTION", "initializer=", '"spawn"'):
         assert hint in rest
 
 

@@ -73,7 +73,7 @@ SHARED_CODE = (
 """Code whose errors reach both the CLI and the SDK."""
 
 PYTHON_ONLY = re.compile(
-    r"raftctl/client/(calls/|executor|models|serialization/|process/|program/main_program)"
+    r"raftctl/client/(calls/|executor|models|serialization/|process/|program/(main_|setup|snapshots|records))"
     r"|raftd/tasks/(builtin|python/)"
     r"|raftd/scheduler/planning/exclusions"
 )

@@ -290,7 +290,7 @@ class InterpreterPool:
         pin_sdk()
         if kind == "python":
             # Preload, so that all forks share the import.
-            importlib.import_module("raftd.tasks.python.pickling.pickles")
+            importlib.import_module("raftd.tasks.python.state.main_program")
         importlib.import_module("raftd.tasks.files")  # a task may first need it after an upgrade
         slot_pid = os.getpid()
         pid = os.fork()

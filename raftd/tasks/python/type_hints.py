@@ -8,6 +8,7 @@ Pickles refer to `annotate`, `make_alias`, `make_parameter` and `set_alias_value
 
 from __future__ import annotations
 
+import re
 import sys
 import typing
 from collections.abc import Callable, Iterator
@@ -84,7 +85,18 @@ def reduce_forward_ref(reference: Any) -> tuple[Any, ...]:
     return partial(ForwardRef, **options), (reference.evaluate(format=annotationlib.Format.STRING),)
 
 
-def iter_strings(annotation: Any) -> Iterator[str]:
+def iter_annotation_names(owner: Any) -> Iterator[str]:
+    """Yield the names in a function's or class's string annotations, which ``typing.get_type_hints`` looks up."""
+    is_unannotated = (
+        isinstance(owner, type) and not HAS_LAZY_ANNOTATIONS and "__annotations__" not in vars(owner)
+    )
+    hints = {} if is_unannotated else evaluate(owner)  # which would add the attribute
+    for annotation in () if isinstance(hints, Exception) else hints.values():
+        for text in _iter_strings(annotation):
+            yield from re.findall(r"[^\W\d]\w*", text)
+
+
+def _iter_strings(annotation: Any) -> Iterator[str]:
     """Yield the unevaluated parts of an annotation, such as "Row" in ``list["Row"]``."""
     if type(annotation) is str:
         yield annotation
@@ -92,7 +104,7 @@ def iter_strings(annotation: Any) -> Iterator[str]:
         yield annotation.__forward_arg__
     elif type(annotation) is not type and typing.get_origin(annotation) not in (None, typing.Literal):
         for argument in getattr(annotation, "__args__", ()):
-            yield from iter_strings(argument)
+            yield from _iter_strings(argument)
 
 
 # --- type parameters, type aliases and NewType ------------------------------------------------------------------------

@@ -27,6 +27,7 @@ STRUCTS = r"""
     codec.entries:(_BatchHeader|_Changes|_Bootstrap) leader.decommission:DecommissionProgress output.batches:Piece
     rpc.principal:Principal reads.queries:TaskCounts security.join_file:JoinFile
     storage.wal:LogEnd environment.runtime_env:(MainProgram|Setup|RuntimeEnv|_VersionHeader) dask_values:StoredValue
+    environment.snapshot:Patch
     spec.checkpoints:(CheckpointContext|ResumePoint) tasks.projects:(ImportHints|ProjectOptions) install.bundle:Manifest
 """
 ENUMS = r"""
@@ -48,16 +49,16 @@ CONSTANTS = r"""
     spec.checkpoints:IN_CHUNK checkpoints.attempt:_KINDS checkpoints.download:PICKLE_NAME
     base.extras:INSTALLATIONS install.host_script:_BUILD_NAME discovery.cluster_files:_INSTALLED
     kept_outputs:KEPT_DIRECTORY tasks.projects:(HINTS|OPTIONS)_FILE missing_packages:IN_PROJECT_ATTRIBUTE
-    environment.runtime_env:(NO_DECIMAL_CONTEXT|SENT_ON_USE) state.checksums:STATE_SUFFIX install.bundle:_MANIFEST
+    environment.runtime_env:NO_DECIMAL_CONTEXT state.checksums:STATE_SUFFIX install.bundle:_MANIFEST
     spec.file_names:(MAP_INPUT|PINNED_PREFIX|PROJECT|STDIN|RUNTIME_ENV|INDEX_SEPARATOR)
     security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)
     scheduler.status:REMOVED
     system.syscalls:SLOT_NAME
     storage.segment:(TEMP_NAME|_BASE|_ENTRY|_HARD_STATE|_HEADER|_HEADER_CHECKED|_SEGMENT_HEADER|_TAG)
     storage.snapshot_files:(SUFFIX|TEMP_SUFFIX|_BLOCK|_CRC|_HEADER|_TRAILER) storage.wal:_MARK
-    reporting.call_warnings:_ONCE tasks.files:TASK_DIR state.main_program:MEMBERS tasks.registry:GROUP
-    state.module_objects:(NESTED|STATELESS|TABLE) reads.selectors:(PARTLY_RETRIED|WITHOUT_JOB)
-    state.random_generators:STAMP_PREFIX state.unsent_state:LOST
+    reporting.call_warnings:_ONCE tasks.files:TASK_DIR reconstructors:(MEMBERS|IS_GLOBAL) tasks.registry:GROUP
+    stored_calls:(NESTED|STATELESS|TABLE) reads.selectors:(PARTLY_RETRIED|WITHOUT_JOB)
+    stored_calls:(STAMP_PREFIX|SENT_ON_USE) state.unsent_state:LOST
     render.bundle:ROOT_NAME render.tile:HEADER
     transport.channels:(CLUSTER|FROM_NAME|FROM_STORE|TO_STORE)
 """

@@ -123,7 +123,7 @@ def can_send(call):
             __import__('pickle').dumps(call)
         elif sys.argv[1] != 'fork':
             from raftctl.client.serialization.pickling import dump_value
-            dump_value(call, by_name=False)
+            dump_value(call, dict())
     except Exception:
         return False
     return True

@@ -86,6 +86,16 @@ MATCHING_CASES = {
         print(call(lambda: (Planet.HOME.mass, Side(1).other.label, Side.LEFT + 1)))
         print(call(lambda side: side.other, Side.LEFT) is Side.RIGHT)
     """,
+    "assignment that a later import reads": """
+        write("settings", "ready = False")
+        write("models", "import settings\\nassert settings.ready\\ndef f(): return 1")
+        import settings
+
+        settings.ready = True
+        import models
+
+        print(call(models.f))
+    """,
     "enum created by call": """
         def make():
             class Permission(enum.Flag):
@@ -137,13 +147,13 @@ class Csv(lib.Base, name="csv"):
 
 print(call(lambda: Csv.name))
 """
-# The node imports `models` without having run the main module's assignment.
+# The node imports `models` without having run the main module's call.
 SETTING = """
-write("settings", "ready = False")
+write("settings", "ready = []")
 write("models", "import settings\\nassert settings.ready\\ndef f(): pass")
 import settings
 
-settings.ready = True
+settings.ready.append(True)
 import models
 
 call(models.f)

@@ -94,16 +94,17 @@ def call(function, *args, initializer=int):  # in a new process
 
 
 class Program(NamedTuple):
-    """`pools` are the start methods that print the same output."""
+    """`pools` are the start methods that print the same output. Without a guard, the main file is not imported."""
 
     top_level: str
     guarded: str
     output: str
     pools: tuple[str, ...] = POOLS
+    guard: str = "__name__ == '__main__'"
 
     def run(self, directory: Path, executor: str, environment: dict[str, str]) -> str:
         guarded = textwrap.indent(textwrap.dedent(self.guarded), "    ")
-        main = f"{_HELPERS}{textwrap.dedent(self.top_level)}\nif __name__ == '__main__':\n{guarded}"
+        main = f"{_HELPERS}{textwrap.dedent(self.top_level)}\nif {self.guard}:\n{guarded}"
         files = {"main.py": main, "config.py": CONFIG, "services.py": SERVICES, "plugin.py": PLUGIN}
         files["site-packages/library.py"] = LIBRARY
         return run_program(directory, files, executor, environment)
@@ -276,6 +277,8 @@ PROGRAMS = {
         """,
         "print(call(read))",
         "[1]",
+        pools=("fork",),
+        guard="True",
     ),
     "finalizer does not run on a copy that no call needs": Program(
         "from services import RESOURCES, Scratch, is_open",
@@ -335,6 +338,7 @@ PROGRAMS = {
         "print(call(check))",
         "False",
         pools=(),
+        guard="True",
     ),
 }
 
@@ -374,6 +378,8 @@ def test_program_output(one_slot_cluster: ProcessCluster, tmp_path: Path, name: 
     program = PROGRAMS[name]
     for executor in (*program.pools, CLUSTER):
         assert program.run(tmp_path, executor, one_slot_cluster.environment) == program.output, executor
+    unguarded = program._replace(guard="True")
+    assert unguarded.run(tmp_path, CLUSTER, one_slot_cluster.environment) == program.output
 
 
 @pytest.mark.parametrize(
@@ -439,24 +445,23 @@ def test_other_version_of_library_keeps_its_state(make_cluster: ClusterFactory, 
     assert program.run(tmp_path / "program", CLUSTER, remote_environment(cluster, tmp_path)) == program.output
 
 
-def test_state_that_cannot_be_loaded_fails_only_the_calls_that_refer_to_it(
+def test_state_that_cannot_be_loaded_fails_only_the_calls_that_use_it(
     one_slot_cluster: ProcessCluster, tmp_path: Path
 ) -> None:
     program = Program(
         """
-        import warnings
-        from config import cfg, rate
+        from config import cfg, origin, rate
         class Unloadable:
             def __reduce__(self): return int, ("x",)
         cfg.extra = Unloadable()
         def read(): return cfg.lr
         """,
         """
-        with warnings.catch_warnings(record=True) as caught, Pool() as pool:
-            print(pool.submit(rate).result(), type(pool.submit(read).exception()).__name__)
-        print(["config.cfg" in str(warning.message) for warning in caught])
+        with Pool() as pool:
+            print([type(pool.submit(function).exception()).__name__ for function in (origin, rate, read)])
         """,
-        "1.0 ValueError\n[True]",
+        "['NoneType', 'PicklingError', 'PicklingError']",
+        guard="True",
     )
     assert program.run(tmp_path, CLUSTER, one_slot_cluster.environment) == program.output
 
@@ -471,9 +476,9 @@ def test_unregistered_class_suggests_spawn(one_slot_cluster: ProcessCluster, tmp
         """,
         """
         calls = (repr, library.Model()), (library.create, "Layer"), (library.create, "Typo"), (misuse,)
-        with Pool() as pool:
+        with Pool(mp_context=multiprocessing.get_context("fork")) as pool:
             print(["spawn" in str(pool.submit(*call).exception().__notes__) for call in calls])
-        with Pool(mp_context=multiprocessing.get_context("spawn")) as pool:
+        with Pool() as pool:
             print([pool.submit(*call).exception() for call in calls[:2]])
         """,
         "[True, True, False, False]\n[None, None]",

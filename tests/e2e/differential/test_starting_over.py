@@ -61,7 +61,6 @@ PROGRAMS = {
             for name in "abc":
                 model.use(name)
                 assert pool.submit(score).result() == name.upper()
-                assert warned("project.model", "start over") == (name != "a")
         """,
     "all of the main file's state is reset in the same process": """
         MODEL = None
@@ -78,8 +77,7 @@ PROGRAMS = {
         pid = call(os.getpid)
         for name in "abcde":
             assert call(score) == (name,) * 7, call(score)
-            assert warned("name", "start over") == (name != "a")
-        assert call(os.getpid) == pid
+        assert call(os.getpid) == pid and not messages
         """,
     "the __init__ that a protocol adds does not start over": """
         import typing
@@ -154,6 +152,32 @@ PROGRAMS = {
         assert len(set(client.gather(client.map(project.apply, (os.getpid for stats["rows"] in range(6)))))) == 1
         assert not messages
         """,
+    "counter that no call uses neither repeats numbers nor the initializer": """
+        from noise import draw
+        from project import stats
+        def scaled(): return scale, draw()
+        with Pool() as pool:
+            numbers = [pool.submit(scaled).result()[1] for scale in (1,)]
+            for scale in 2, 3, 4:
+                stats["done"] += 1
+                project.progress = scale
+                numbers.append(pool.submit(scaled).result()[1])
+        assert len(set(numbers)) == 4 and not messages
+        """,
+    "assigned variable of a module arrives": """
+        def read(): return project.RATE
+        with Pool() as pool:
+            for project.RATE in 1, 2: assert pool.submit(read).result() == call(read) == project.RATE
+        """,
+    "item of a map names further variables": """
+        class Item:
+            def read(self): return len(TABLE)
+        TABLE = bytes(500_000)
+        def read(item): return item and item.read()
+        with raftctl.Pool() as pool:
+            for run in pool.map, pool.imap:
+                assert list(run(read, [0, 0, Item(), 0])) == [0, 0, 500_000, 0]
+        """,
     "new client checks the objects that no call refers to": """
         from project import CFG
         def call_anew(function):
@@ -199,8 +223,7 @@ PROGRAMS = {
         for index in range(10):
             numbers.update(call(lambda: [rng.random() for _ in range(5)] + [own.random() for _ in range(5)]))
             rng.random(), own.random()
-        assert len(numbers) == 100
-        assert warned("noise.rng") == warned("generator own") == 1 and len(messages) == 2
+        assert len(numbers) == 100 and not messages
         """,
     "generator survives new globals until it is rebound": """
         for _ in range(3):
@@ -245,23 +268,16 @@ PROGRAMS = {
                 global name
                 for name in "ccccdddd": yield score
             assert "".join(pool.map(project.apply, iter_functions())) == "ccccdddd"
-            client.gather(named.map(project.apply, iter_functions()))
-            assert warned("name", "named map") == 1
+            try: named.map(project.apply, iter_functions())
+            except raftctl.InvalidArguments as error: assert "changes a variable" in str(error)
+            else: raise AssertionError
         """,
     "job gets the state as of its enqueue": """
         from project import CFG
         jobs = [client.enqueue(project.read) for CFG["a"] in (5, 6, 5)]
         assert [client.future(job.task_id).result() for job in jobs] == [5, 6, 5]
         """,
-    "schedule names the objects that it freezes": """
-        def register(name): client.cancel(client.with_options(cron="@yearly", name=name).enqueue(project.read).task_id)
-        register("plain")
-        assert not messages
-        from project import CFG
-        register("frozen")
-        assert warned("frozen", "project.CFG") == 1
-        """,
-    "nested call warns when it overwrites a process's changes": """
+    "nested client's calls get copies of the parent's globals": """
         from project import CFG
         def child():
             CFG["b"] += 1
@@ -270,7 +286,7 @@ PROGRAMS = {
             with raftctl.Client() as nested:
                 return [nested.call(child).result() for CFG["a"] in range(10)]
         assert call(parent) == [dict(a=a, b=3) for a in range(10)]
-        assert warned("project.CFG", "replaced") == 1
+        assert not messages
         """,
     "marker with a method is one object in globals and defaults": """
         class Marker:
@@ -308,12 +324,7 @@ PROGRAMS = {
         rng.seed(5)
         assert call(lambda: rng.random()) == random.Random(5).random() and not messages
         with Pool() as pool:
-            assert pool.submit(draw).result() == random.Random(0).random()
-            assert warned("may not see", "noise.rng") == 1
-            rng.seed(6)
-            new_name = 1
-            pool.submit(draw).result()
-            assert warned("reseeded", "noise.rng") == 1
+            assert "value of noise.rng" in str(pool.submit(draw).exception())
         """,
     "first reference to a generator keeps the process's seed and draws": """
         from noise import draw, rng, seed, unseeded
@@ -361,13 +372,11 @@ PROGRAMS = {
             assert (call(digits), pool.submit(digits).result()) == (28, 3)
         """,
     "jobs in different directories share no cache": """
-        import noise
         for name in "aba":
             Path(name).mkdir(exist_ok=True)
             Path(name, "input").write_text(name)
             job = client.with_options(cwd=name).enqueue(project.load)
             assert client.future(job.task_id).result() == name
-        assert warned("cwd=", "noise.rng") == 1
         """,
     "empty namespace is still one object once it has attributes": """
         class Namespace: pass
@@ -414,13 +423,11 @@ PROGRAMS = {
         assert draw() == call(draw)
         assert warned("may not see", "noise.rng") == 1
         """,
-    "notebook warns at its third restart, and its executor follows the decimal context": """
+    "notebook's executor follows the decimal context and the environment": """
         import decimal
-        from project import CFG
         del __file__
-        for CFG["a"] in range(5):
-            call(project.read)
-            assert warned("project.CFG", "start over") == (CFG["a"] >= 3)
+        with Pool() as pool:
+            assert len({pool.submit(os.getpid).result() for os.environ["MODE"] in "ab"}) == 2
         def precision(): return decimal.getcontext().prec
         with Pool() as pool:
             assert [pool.submit(precision).result() for decimal.getcontext().prec in (5, 28)] == [5, 28]

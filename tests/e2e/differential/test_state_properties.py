@@ -77,7 +77,7 @@ case@@ = x@@, change@@
 """
     main = f"""
 def main(pool):
-    from raftd.tasks.python.state.object_state import is_stateless
+    from raftd.tasks.python.pickling.pickles import is_stateless
     for case, get in CASES.items():
         x, change = get()
         check(case, [pool.submit(remember, x, value).result() for value in "ab"], ["a", "b"])
@@ -102,9 +102,7 @@ OTHER_OWNERS = {
 
 
 @pytest.mark.parametrize("access", ["x@@", "sys.modules['__main__'].x@@"], ids=["carried", "definition"])
-def test_new_generation_equals_new_process(
-    one_slot_cluster: ProcessCluster, tmp_path: Path, access: str
-) -> None:
+def test_new_epoch_equals_new_process(one_slot_cluster: ProcessCluster, tmp_path: Path, access: str) -> None:
     functions = f"""
 def case@@():
     x = {access}

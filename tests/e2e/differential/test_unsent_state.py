@@ -1,4 +1,4 @@
-"""Changes to a module that a forking pool would see, but that never reach a call, cause a warning."""
+"""Changes to a module that a forking pool would see, but that never reach a call, break a pool. Clients warn."""
 
 import textwrap
 from collections.abc import Mapping
@@ -23,6 +23,8 @@ def use():
     global MODEL
     MODEL = "loaded"
     CALLS.append(1)
+    return LR, DEVICE, SETTINGS, START, RNG, DEADLINE, ROOT, DATABASE, SEARCH_PATH
+def get_table(): return TABLE
 def set_rate():
     global LR
     LR = 0.1
@@ -37,6 +39,9 @@ def show(message, *_):
 messages = []
 warnings.showwarning = show
 warnings.simplefilter("always")
+def call_in_pool(function, **options):
+    with Pool(**options) as pool:
+        if error := pool.submit(function).exception(): show(error)
 def use_lazily(): importlib.import_module("model").config.use()
 """
 
@@ -44,7 +49,7 @@ MODEL = "import config\nfrom config import ROOT, SETTINGS\nWEIGHTS = ROOT + '/we
 
 
 def run(environment: Mapping[str, str], directory: Path, program: str) -> list[str]:
-    """Return the words that a program prints, and among them the variables that it is warned about."""
+    """Return the words that a program prints, and among them the variables that a warning or error names."""
     main = f"{PRELUDE}if __name__ == '__main__':{textwrap.indent(program, ' ')}"
     files = {"main.py": main, "config.py": CONFIG, "model.py": MODEL}
     return run_program(directory, files, CLUSTER, environment).split()
@@ -59,12 +64,13 @@ def test_only_the_programs_changes_warn_and_each_once(
         def call():
             with raftctl.Client() as client: client.with_options(env={"DATABASE": "b"}).call(use_lazily).result()
             print("called")
-        config.MODEL = "loaded"
+        vars(config).update(MODEL="loaded")
         call()
-        config.DEVICE = config.SETTINGS["depth"] = "secret"
+        vars(config).update(DEVICE="secret")
+        config.SETTINGS.update(depth="secret")
         call()
         importlib.reload(config)
-        config.DEVICE = "cpu"
+        vars(config).update(DEVICE="cpu")
         call()
     """
     environment = (
@@ -83,12 +89,12 @@ def test_only_the_programs_changes_warn_and_each_once(
     ("variables", "code", "expected"),
     [
         ({"DATABASE": "secret"}, "options = {}", ["config.DATABASE"]),
-        ({}, "options, config.DATABASE = {}, 'secret'", ["config.DATABASE"]),
+        ({}, "options = {}; setattr(config, 'DATABASE', 'secret')", ["config.DATABASE"]),
         ({"DATABASE": "secret"}, "options = {'inherit_env': 'DATABASE'}", []),
         ({"PATH": "/the/node/has/its/own"}, "options = {}", []),
     ],
 )
-def test_setting_from_a_variable_that_a_remote_node_lacks_warns(
+def test_setting_from_a_variable_that_a_remote_node_lacks_raises(
     one_slot_cluster: ProcessCluster,
     tmp_path: Path,
     variables: dict[str, str],
@@ -97,14 +103,14 @@ def test_setting_from_a_variable_that_a_remote_node_lacks_warns(
 ) -> None:
     program = f"""
         {code}
-        with Pool(**options) as pool: pool.submit(config.use).result()
+        call_in_pool(config.use, **options)
         assert all("inherit_env=" in message for message in messages)
     """
     assert run(remote_environment(one_slot_cluster, tmp_path) | variables, tmp_path, program) == expected
 
 
 @pytest.mark.requires(modules=["numpy"])
-def test_reseeded_numpy_generator_warns(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
+def test_reseeded_numpy_generator_raises(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
     (tmp_path / "noise.py").write_text(
         "from numpy.random import RandomState\n"
         "reseeded, seeded = RandomState(0), RandomState(0)\n"
@@ -114,36 +120,66 @@ def test_reseeded_numpy_generator_warns(one_slot_cluster: ProcessCluster, tmp_pa
     program = """
         from noise import draw, reseeded, seeded, unseeded
         reseeded.seed(1)
-        with Pool() as pool: pool.submit(draw).result()
+        call_in_pool(draw)
     """
     assert run(one_slot_cluster.environment, tmp_path, program) == ["noise.reseeded"]
 
 
-def test_initializer_and_spawn_do_not_warn(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
+def test_initializer_and_spawn_do_not_raise(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
     program = """
         config.set_rate()
         for options in {"initializer": config.set_rate}, {"mp_context": multiprocessing.get_context("spawn")}, {}:
-            with Pool(**options) as pool: pool.submit(config.use).result()
+            call_in_pool(config.use, **options)
             print("called")
     """
     assert run(one_slot_cluster.environment, tmp_path, program) == ["called", "called", "config.LR", "called"]
 
 
-def test_restart_that_loses_a_large_object_warns(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
+def test_new_processes_get_the_large_objects_of_the_old_ones(
+    one_slot_cluster: ProcessCluster, tmp_path: Path
+) -> None:
     program = """
         from config import SETTINGS, TABLE
         TABLE[25_000] = SETTINGS["depth"] = 2
         with Pool() as pool:
             print(pool.submit(lambda: TABLE[25_000]).result())
             SETTINGS["depth"] = 3
-            print(pool.submit(lambda: SETTINGS.pop("depth")).result())
+            print(pool.submit(lambda: SETTINGS.pop("depth") + config.get_table()[25_000]).result())
     """
-    assert run(one_slot_cluster.environment, tmp_path, program) == ["2", "config.TABLE", "3"]
+    assert run(one_slot_cluster.environment, tmp_path, program) == ["2", "5"]
+
+
+def test_difference_breaks_the_pool_unless_it_is_accepted_by_name(
+    one_slot_cluster: ProcessCluster, tmp_path: Path
+) -> None:
+    program = """
+        from concurrent.futures.process import BrokenProcessPool
+        def attempt(function, *args):
+            try: function(*args)
+            except BrokenProcessPool as error: return str(error)
+        def use(_): config.use()
+        config.set_rate()
+        call_in_pool(config.get_table)  # which cannot reach the variable
+        warnings.simplefilter("ignore")
+        warnings.filterwarnings("ignore", ".*")
+        with Pool() as pool:
+            futures = [pool.submit(config.use), pool.submit(abs, 1)]
+            first, second = (attempt(future.result) for future in futures)
+            assert all(word in first for word in ("config.LR", "has run", "initializer=", "filterwarnings")), first
+            assert "has not run" in second
+            assert attempt(pool.submit, abs, 1)
+        with raftctl.Pool() as pool:
+            assert attempt(pool.map, use, range(100))
+            assert attempt(pool.apply, abs, [1])
+        exec(first.rpartition("difference: ")[2])
+        call_in_pool(config.use)
+    """
+    assert run(one_slot_cluster.environment, tmp_path, program) == []
 
 
 def test_job_warns_on_its_stderr(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
     program = """
-        config.LR = 2
+        config.set_rate()
         with raftctl.Client() as client:
             task_id = client.enqueue(lambda: config.LR).task_id
             assert client.future(task_id).result() == 1

@@ -26,10 +26,11 @@ from raftctl.client.calls.futures import Completer, Future, iter_completed, wait
 from raftctl.client.calls.maps.named_map import NamedMap
 from raftctl.client.calls.submitter import CallSubmitter
 from raftctl.client.process import identity
-from raftctl.client.program import generations, runtime_env
+from raftctl.client.program import runtime_env
 from raftctl.client.program.main_program import MainTracker
 from raftctl.client.program.modules import ModuleTracker
 from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
+from raftctl.client.program.setup import shared_setup
 from raftd.errors import ClientClosed
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
@@ -77,11 +78,13 @@ def test_concurrent_first_calls_both_send_the_main_program(
     exec("def work(): pass", vars(main))
     monkeypatch.setitem(sys.modules, "__main__", main)
     for race in races(MainTracker.refresh):
-        monkeypatch.setattr(generations, "MAIN_TRACKER", MainTracker())  # as before the first call
+        monkeypatch.setattr(runtime_env, "MAIN_TRACKER", MainTracker())  # as before the first call
+        shared_setup.cache_clear()
         for packed in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
             program = decode(packed).main
             assert program is not None
-            assert "work" in program.definitions
+            assert program.setup.snapshot is not None
+            assert [record.place for record in program.setup.snapshot.records] == [("__main__", "work")]
 
 
 @pytest.mark.ci

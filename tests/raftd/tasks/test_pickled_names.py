@@ -22,9 +22,9 @@ assert "cloudpickle" not in sys.modules
 
 @pytest.mark.parametrize("alias", ALIASES)
 def test_names_pickle_by_reference_to_their_alias(alias: str) -> None:
-    module, names = ALIASES[alias]
-    for name in names:
-        value = getattr(import_module(module), name)
+    for value in (
+        getattr(import_module(module), name) for module, names in ALIASES[alias].items() for name in names
+    ):
         data = dump_result(value)
         assert alias.encode() in data
         assert pickle.loads(data) is value

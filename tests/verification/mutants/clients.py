@@ -165,7 +165,7 @@ MUTANTS = (
     Mutant(
         "pickle an SDK class by its internal module",
         "pickles name only raftd.tasks and raftd.errors",
-        (Edit("raftd/tasks/python/pickling/pickles.py", "if _is_sdk_class(value):", "if False:"),),
+        (Edit("raftd/tasks/python/pickling/pickles.py", "if _is_sdk_class(cls):", "if False:"),),
         checks=(TESTS,),
         tests=("tests/compatibility/test_samples.py",),
     ),

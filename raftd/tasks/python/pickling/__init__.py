@@ -1,1 +1,1 @@
-"""Writes the pickles of calls, results and definitions, which ``state`` loads. Start with ``pickles``."""
+"""Writes the pickles of calls, results and variables, which ``state`` loads. Start with ``pickles``."""

@@ -35,7 +35,7 @@ def _read_small_blob(digest: str) -> bytes | None:
 def run_row(digests: Mapping[int, str], table: int) -> Any:
     """Run the call at this task's array index. `digests` maps offsets to blobs; `table` is the span table's offset."""
     from raftd.tasks.python.runners.map_function import load_once
-    from raftd.tasks.python.state.main_program import load
+    from raftd.tasks.python.state.main_program import PROCESS
 
     context = current_context()
     assert context.array_index is not None, "a named map is an array"
@@ -51,7 +51,7 @@ def run_row(digests: Mapping[int, str], table: int) -> Any:
 
     def unpickle(index: int) -> Any:
         spans = read(*SPAN.unpack(read(table + index * SPAN.size, SPAN.size)))
-        return load(b"".join(read(*span) for span in SPAN.iter_unpack(spans)))
+        return PROCESS.load(b"".join(read(*span) for span in SPAN.iter_unpack(spans)))
 
     function = load_once((digests, table), lambda: unpickle(0))
     return function(*unpickle(context.array_index + 1))

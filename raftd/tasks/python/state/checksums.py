@@ -1,4 +1,4 @@
-"""Rough checksums of the variables in the user's modules, for the warning in ``unsent_state``.
+"""Rough checksums of the variables in the user's modules, which ``unsent_state`` compares.
 
 They must be cheap and run no user code, so they sample large values and ignore the state of most library objects.
 """
@@ -34,13 +34,19 @@ _class_mro = vars(type)["__mro__"].__get__
 _class_name = vars(type)["__name__"].__get__
 
 
-def checksum_module(module: str, own_modules: Collection[str]) -> dict[str, int]:
-    """Return a checksum for each variable and class of a module. With 16 bits, it cannot identify a secret."""
+def checksum_module(
+    module: str, own_modules: Collection[str], names: Collection[str] | None = None
+) -> dict[str, int]:
+    """Return a checksum for each variable and class of a module, or for `names`. 16 bits cannot identify a secret."""
     checksums = {}
     for name, value in read_variables(module).items():
-        if name[:2] == "__" or issubclass(type(value), _CODE_TYPES):
+        if (
+            name[:2] == "__"
+            or issubclass(type(value), _CODE_TYPES)
+            or (names is not None and name not in names)
+        ):
             continue
-        # Another thread may resize a container, for example. A missing checksum only means that there is no warning.
+        # Another thread may resize a container, for example. A missing checksum only means that it is not compared.
         with suppress(Exception):
             is_class = issubclass(type(value), type)
             state = _class_settings(value, module) if is_class else value

@@ -10,11 +10,9 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from importlib import import_module
 from typing import Any, NamedTuple
 
 from raftd.tasks.environment.import_hooks import when_imported
-from raftd.tasks.pickled_names import pickled
 
 
 class _Setting(NamedTuple):
@@ -81,12 +79,3 @@ def _apply_pending(module: str) -> None:
     for name, setting in _SETTINGS.items():
         if setting.module == module and name in _pending:
             setting.apply(sys.modules[module], _pending.pop(name))
-
-
-@pickled
-def load_jax_array(factory: Callable[..., Any], args: tuple[Any, ...]) -> Any:
-    """Unpickle a JAX array. JAX itself truncates 64-bit values unless the unpickling thread has enabled them."""
-    jax = import_module("jax")
-    module = jax if hasattr(jax, "enable_x64") else import_module("jax.experimental")  # before JAX 0.8
-    with module.enable_x64(True):
-        return factory(*args)

@@ -1,6 +1,6 @@
 """Finds the variables that a module derives from its process or machine, such as ``START = time.time()``.
 
-This only keeps ``unsent_state`` from warning, so it matches bare names and ignores scopes.
+This only keeps ``unsent_state`` from reporting them, so it matches bare names and ignores scopes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ def find_volatile(namespace: Mapping[str, Any], sources: set[str]) -> set[str]:
     """Return `sources`, and the names that the module with this namespace computes from them, even indirectly."""
     try:
         statements = ast.parse(namespace["__loader__"].get_source(namespace["__name__"])).body
-    except Exception:  # a loader need not have the source, and a needless warning beats a failed call
+    except Exception:  # a loader need not have the source, and then all its variables are compared
         return set()
     volatile = set(sources)
     for statement in statements:

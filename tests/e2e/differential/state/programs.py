@@ -1,8 +1,9 @@
 """Generates programs with several objects, several executors or clients, and changes between their calls."""
 
+import json
 import random
-import zlib
 from collections.abc import Iterator
+from pathlib import Path
 from typing import NamedTuple
 
 
@@ -87,7 +88,6 @@ KINDS = {
         "X.Inner.memo = getattr(X.Inner, 'memo', X.v); return X.v, X.Inner.memo",
         ("main",),
     ),
-    "unseeded generator": Kind("X = random.Random()", "pass", "return None, X.random()", ("from",)),
     "nested executor": Kind(
         "X = 0\n@functools.cache\ndef X_get(): return X_model\n"
         "def X_score(model): global X_model; X_model = model; return base.run_in_new_pool(X_get)",
@@ -108,7 +108,6 @@ KINDS = {
         "X or X.append(io.StringIO()); X[0].write('.'); return 0, X[0].tell()",
         ("main",),
     ),
-    "child process": Kind("", "pass", "return 0, base.start_child()", ("import",), ("executor", "local")),
     "variable's default": Kind(
         "X = os.getenv('STAGE', 0)", "global X; X = v", "return X, 0", ("import",), ("remote",)
     ),
@@ -130,7 +129,7 @@ KINDS = {
 
 _IMPORTS = "import base, functools, glob, io, os, random\n"
 _BASE = """\
-import os, pathlib, subprocess
+import os, pathlib
 DATA = pathlib.Path(__file__).with_name("data")
 class Box:
     def __init__(self, data=None): self.v, self.memo, self.data = 0, None, data
@@ -143,13 +142,56 @@ def run_in_new_pool(function):
     if "RAFTD_NODE" not in os.environ: return function.__wrapped__()  # a new pool has an empty cache
     from raftctl import RaftExecutor
     with RaftExecutor() as pool: return pool.submit(function).result()
-def start_child():
-    "Return how many children were killed with their parents."
-    marker = pathlib.Path(f"{os.getpid()}.child")
-    marker.touch()
-    subprocess.Popen(f"sleep 0.3; rm -f {marker}", shell=True)
-    return sum(not os.path.exists(f"/proc/{path.stem}") and path.exists() for path in pathlib.Path().glob("*.child"))
 """
+
+
+HEADER = """\
+import concurrent.futures, contextlib, multiprocessing, os, sys
+_pools = vars(sys).setdefault("pools", {})
+def _open(initializer=None):
+    _pools.pop("executor", None)
+    _pools["initializer"] = initializer
+def _close():
+    _pools["executor"].shutdown()
+def _change():
+    if sys.argv[1] == "restarted": _pools["is_changed"] = True
+def _create(group, directory):
+    target, initializer = sys.argv[1], _pools.get("initializer")
+    if target == "cluster":
+        import raftctl
+        return raftctl.RaftExecutor(initializer=initializer) if group == "executor" else raftctl.Client()
+    if target == "loky":
+        from joblib.externals.loky import ProcessPoolExecutor
+        return ProcessPoolExecutor(1, initializer=os.chdir, initargs=[os.path.abspath(directory)])
+    context = multiprocessing.get_context("spawn" if target == "spawn" else "fork")
+    return concurrent.futures.ProcessPoolExecutor(1, context, initializer)
+def _call(api, function):
+    target, directory = sys.argv[1], api.partition("enqueue ")[2]
+    group = api if target == "cluster" or api.startswith(("executor", "enqueue")) else "shared"
+    if target == "current" or _pools.pop("is_changed", False):
+        for name in _pools.keys() - {"initializer"}: _pools.pop(name).shutdown()
+    pool = _pools.get(group) or _pools.setdefault(group, _create(group, directory))
+    if target != "cluster" or api == "executor":
+        with contextlib.chdir(directory or "."): return pool.submit(function).result()
+    if api == "joblib":
+        import joblib, raftctl.joblib
+        return joblib.Parallel(2, backend="raft")([joblib.delayed(function)()])[0]
+    if api.startswith("enqueue"):
+        return pool.future(pool.with_options(cwd=directory).enqueue(function).task_id).result()
+    return pool.call(function).result()
+def _exit():
+    for name in _pools.keys() - {"initializer", "is_changed"}: _pools[name].__exit__(None, None, None)
+"""
+"""Runs the calls on the target in ``sys.argv``: "cluster", "fork", "spawn" or "loky". Two more targets fork a new pool:
+"current" for each call, and "restarted" after each change."""
+
+_STATEMENTS = {
+    "open": "_open({code})",
+    "close": "_close()",
+    "call": "print({code!r}, _call({api!r}, {code}))",
+    "change": "{code}; _change()",
+    "run": "{code}; _change()",
+}
 
 
 class Variable(NamedTuple):
@@ -173,14 +215,7 @@ class Variable(NamedTuple):
     @property
     def readers(self) -> list[str]:
         """The functions that use it."""
-        # As with "fork", the calls that refer to an unseeded generator repeat its numbers.
-        is_named = self.place == "from" and self.kind != "unseeded generator"
-        return [f"{self.path}_use", *([f"{self.name}_named"] if is_named else [])]
-
-    def is_global_of(self, reader: str) -> bool:
-        """Return whether a function refers to it. After rebinding, a name from ``from ... import`` no longer does."""
-        is_rebound = "global" in KINDS[self.kind].change
-        return self.place == "main" or (reader.endswith("_named") and not is_rebound)
+        return [f"{self.path}_use", *([f"{self.name}_named"] if self.place == "from" else [])]
 
 
 class Step(NamedTuple):
@@ -209,14 +244,33 @@ class Program(NamedTuple):
     is_remote: bool
 
     @property
-    def checksum(self) -> int:
-        """Identifies the program in recorded results."""
-        return zlib.crc32(str(self).encode())
+    def uses_executors(self) -> bool:
+        return self.steps[0].action == "open"
 
-    def __str__(self) -> str:
-        files = [f"# {module}.py\n{source}" for module, source in self.sources.items()]
-        steps = [f"{step.api or step.action}: {step.code}" for step in self.steps]
-        return "\n".join([*files, "# remote steps" if self.is_remote else "# steps", *steps])
+    @property
+    def references(self) -> tuple[str, ...]:
+        """The targets whose results are acceptable."""
+        return (
+            ("fork", "current", "restarted", "spawn")
+            if self.uses_executors
+            else ("fork", "current", "restarted", "loky")
+        )
+
+    def write(self, directory: Path, environment: dict[str, str]) -> None:
+        """Create the files. The runner adds `environment` to the program's."""
+        lines = [_STATEMENTS[step.action].format(code=step.code, api=step.api) for step in self.steps]
+        lines.append("_exit()")
+        main = f"{HEADER}{self.sources['main']}if __name__ == '__main__':\n    " + "\n    ".join(lines)
+        files = {f"{name}.py": source for name, source in {**self.sources, "main": main}.items()}
+        files |= {
+            "environment.json": json.dumps(environment),
+            "base/data": "",
+            "a/a.input": "",
+            "b/b.input": "",
+        }
+        for name, text in files.items():
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (directory / name).write_text(text)
 
 
 def generate(seed: int) -> Program:

@@ -1,58 +1,88 @@
-"""Calls see the state that ``docs/reference/python.md`` promises, in generated programs.
+"""In generated programs, each call gets a standard tool's result, or the pool raises. A warning excuses nothing.
 
-To investigate a failure: ``python -m tests.e2e.differential.state show SEED``.
+A failure names the program's directory, in which ``python main.py TARGET`` runs it again.
 """
 
+import json
 import os
+import subprocess
+import sys
+from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
-from tests.e2e.differential.state.programs import KINDS, generate
-from tests.e2e.differential.state.runs import BASELINE, CI_SEEDS, read_baseline, run_on_cluster, run_on_pools
-from tests.e2e.differential.state.verdicts import Call, Verdict, find_regressions, judge, summarize
+from tests.e2e.differential.state.programs import Program, generate
 from tests.support import EFFORT
+from tests.support.process_cluster import COMMAND_TIMEOUT_S, ProcessCluster
+from tests.support.sdk_programs import remote_environment
 
 FIRST_SEED = int(os.environ.get("TEST_FIRST_SEED", "0"))
-"""``scripts/nightly state`` sets this to run new programs, also on the real baseline."""
+"""``scripts/nightly state`` sets this to run new programs."""
 
-SEEDS = range(FIRST_SEED, FIRST_SEED + 200) if FIRST_SEED else CI_SEEDS[: 35 * EFFORT]
-"""The first 35 of the recorded programs cover every kind of object."""
+SEEDS = range(FIRST_SEED, FIRST_SEED + (200 if FIRST_SEED else 16 * EFFORT))
 
-pytestmark = [pytest.mark.requires(modules=["joblib"]), pytest.mark.timeout(20 * len(SEEDS))]
+_RUNNER = str(Path(__file__).with_name("runner.py"))
+_PROGRAM_TIMEOUT_S = 30
 
-
-class Calls(NamedTuple):
-    checkout: list[Call]
-    baseline: list[Call]
+pytestmark = [pytest.mark.requires(modules=["joblib"]), pytest.mark.timeout(_PROGRAM_TIMEOUT_S * len(SEEDS))]
 
 
-@pytest.fixture(scope="module")
-def calls() -> Calls:
-    programs = list(map(generate, SEEDS))
-    pools = run_on_pools(programs)
-    baseline = run_on_cluster(programs, BASELINE) if FIRST_SEED else read_baseline(programs)
-    return Calls(judge(programs, pools, run_on_cluster(programs)), judge(programs, pools, baseline))
+class Run(NamedTuple):
+    """A program's output, which has one line for each call, and the error that ended it."""
+
+    lines: list[str]
+    error: str
 
 
-def assert_none(calls: list[Call]) -> None:
-    assert not calls, "\n".join(map(str, calls))
+def run_all(target: str, directories: Iterable[Path], environment: Mapping[str, str]) -> dict[Path, Run]:
+    directories = list(directories)
+    result = subprocess.run(
+        [sys.executable, "-P", _RUNNER, target, *directories],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=COMMAND_TIMEOUT_S + _PROGRAM_TIMEOUT_S * len(directories),
+        check=False,
+    )
+    assert result.returncode == 0, result.stderr
+    return {
+        path: Run(*json.loads(line))
+        for path, line in zip(directories, result.stdout.splitlines(), strict=True)
+    }
 
 
-def test_no_right_program_becomes_wrong_without_a_warning(calls: Calls) -> None:
-    assert_none(find_regressions(calls.checkout, calls.baseline))
+def find_differences(
+    programs: dict[Path, Program], runs: dict[Path, Run], environment: Mapping[str, str]
+) -> list[str]:
+    """Return the calls whose result no reference has. Each reference runs only the programs that still differ."""
+    unexplained = {path: dict(enumerate(run.lines)) for path, run in runs.items()}
+    for target in "fork", "current", "restarted", "spawn", "loky":
+        remaining = [
+            path for path in unexplained if unexplained[path] and target in programs[path].references
+        ]
+        for path, reference in run_all(target, remaining, environment).items():
+            unexplained[path] = dict(unexplained[path].items() - enumerate(reference.lines))
+    return [
+        f"{path}, call {index}: {line}"
+        for path, lines in unexplained.items()
+        for index, line in lines.items()
+    ]
 
 
-def test_call_sees_the_current_value_of_what_it_refers_to(calls: Calls) -> None:
-    assert_none([call for call in calls.checkout if call.misses_current_value])
+def test_each_call_has_a_standard_result_or_raises(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
+    remote = remote_environment(one_slot_cluster, tmp_path).items() - one_slot_cluster.environment.items()
+    programs = {tmp_path / f"seed{seed}": generate(seed) for seed in SEEDS}
+    for path, program in programs.items():
+        program.write(path, dict(remote) if program.is_remote else {})
 
+    runs = run_all("cluster", programs, one_slot_cluster.environment)
 
-def test_every_silent_difference_has_a_known_cause(calls: Calls) -> None:
-    """This includes every result that mixes two states."""
-    print(summarize(calls.checkout))
-    assert_none([call for call in calls.checkout if call.is_silent_difference and not call.cause])
-
-
-def test_programs_cover_every_kind_and_expose_the_bugs_of_the_baseline(calls: Calls) -> None:
-    assert {call.variable.kind for call in calls.baseline} == KINDS.keys()
-    assert {call.verdict for call in calls.baseline if not call.cause} >= {Verdict.STALE, Verdict.IMPOSSIBLE}
+    errors = {path: run.error for path, run in runs.items() if run.error}
+    for path, error in errors.items():
+        assert programs[path].uses_executors, f"{path}: {error}"
+        assert "calls may not see your program's value" in error, f"{path}: {error}"
+    assert len(errors) <= len(programs) // 4
+    differences = find_differences(programs, runs, one_slot_cluster.environment)
+    assert not differences, "\n".join(differences)

@@ -1,11 +1,11 @@
-"""`MainTracker` captures what calls need from the main program: small globals, argv and interpreter options."""
+"""`MainTracker` captures what calls need from the main program: argv and interpreter options."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -21,48 +21,10 @@ def main_globals(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     return vars(module)
 
 
-def define(main_globals: dict[str, Any], code: str) -> None:
-    exec(code, main_globals)
-
-
-def test_refresh_detects_new_and_redefined_globals(main_globals: dict[str, Any]) -> None:
-    tracker = MainTracker()
-    define(main_globals, "RATE = 3")
-    define(main_globals, "def helper(): return RATE")
-    first = tracker.refresh()
-    assert first.definitions.keys() == {"RATE", "helper"}
-    assert tracker.refresh() is first  # cached while nothing changes
-
-    define(main_globals, "def helper(): return 5")
-    define(main_globals, "_i2 = ''")  # IPython adds such a name for each cell
-    second = tracker.refresh()
-    assert second.definitions["helper"] != first.definitions["helper"]
-    assert second.definitions["RATE"] == first.definitions["RATE"]
-
-
 @pytest.mark.usefixtures("main_globals")
 def test_argv_keeps_bytes_that_are_not_utf8(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["program.py", "caf\udce9"])
     assert MainTracker().refresh().argv == (b"program.py", b"caf\xe9")
-
-
-def test_large_unpicklable_and_ipython_globals_are_skipped(main_globals: dict[str, Any]) -> None:
-    class ExitsWhenPickled:
-        def __reduce__(self) -> str:
-            raise SystemExit
-
-    # IPython lists the globals that it injected in user_ns_hidden.
-    shell = SimpleNamespace(user_ns_hidden={"get_ipython": None, "_i1": "RATE = 3"})
-    main_globals.update(get_ipython=lambda: shell, _i1="RATE = 3")
-
-    main_globals["RATE"] = 3
-    main_globals["large_list"] = [0.5] * 100_000
-    main_globals["large_text"] = "x" * 1_000_000
-    main_globals["large_nested"] = {"rows": [[0] * 1000 for _ in range(1000)]}
-    main_globals["unpicklable"] = ExitsWhenPickled()
-    with open(__file__) as file:
-        main_globals["file"] = file  # cloudpickle would send its content
-        assert MainTracker().refresh().definitions.keys() == {"RATE"}
 
 
 PRINT_FLAGS = """

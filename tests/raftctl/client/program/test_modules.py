@@ -214,6 +214,6 @@ def test_installed_package_on_path_is_shipped_but_not_checked_for_changes(
     importlib.import_module("helper")
     tracker = ModuleTracker()
 
-    assert ("pack" in tracker.checksums()) == is_checked
-    assert "helper" in tracker.checksums()
+    assert ("pack" in tracker.checksums(set())) == is_checked
+    assert "helper" in tracker.checksums(set())
     assert "pack/__init__.py" in shipped_files(tracker)

@@ -25,7 +25,6 @@ from raftctl.client.sync_client import Client
 from raftd.errors import BlobNotFound
 from raftd.scheduler.state.commands import DeleteBlobs
 from raftd.spec.limits import MAX_FILES, MAX_PAYLOAD_BYTES
-from raftd.tasks.python.pickling.pickles import stamp
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.raftctl.harness.functions import FunctionRunner
@@ -176,7 +175,6 @@ def hashed_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def test_shared_arrays_of_equal_size_are_hashed_once(hashed_sizes: list[int]) -> None:
     arrays = np.arange(600_000), -np.arange(600_000)
     calls = [pickle_call(len, args=arrays, kwargs={}) for _ in range(3)]
-    stamp(arrays)  # must not hash them again either
     assert hashed_sizes == [values.nbytes for values in arrays]
     assert calls[0].steps == calls[2].steps
 
@@ -195,13 +193,10 @@ def test_one_megabyte_result_needs_no_download(cluster: ThreadedCluster, client:
 @pytest.mark.parametrize("position", [(0, 0), (700, 1), (-1, -1)])
 def test_single_byte_change_in_shared_array_is_detected(order: Any, position: tuple[int, int]) -> None:
     table = np.zeros((2000, 1000), np.uint8, order)
-    first_stamp = stamp(table)
     # While this call is alive, its parts are candidates for reuse.
     first_call = pickle_call(len, args=(table,), kwargs={})
-    assert stamp(table) == first_stamp
 
     table[position] = 1
-    assert stamp(table) != first_stamp
     after = unpickle_argument(pickle_call(len, args=(table,), kwargs={}))
     before = unpickle_argument(first_call)
     assert np.array_equal(after, table)
@@ -261,6 +256,6 @@ def test_task_side_does_not_require_blake3() -> None:
         import sys
         sys.modules["blake3"] = None  # makes its import fail
         import raftd.tasks.python.runners.call_parts
-        import raftd.tasks.python.pickling.pickles
+        import raftd.tasks.python.state.main_program
     """)
     subprocess.run((sys.executable, "-c", code), check=True)

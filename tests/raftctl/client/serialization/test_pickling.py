@@ -1,12 +1,7 @@
-"""Caching pickled functions never changes the result of a call.
-
-`dump_call` reuses the last function's pickle unless something that it captured has changed. Most tests therefore make
-one call to fill the cache, change something, and call again.
-"""
+"""Pickling calls by value, as for nested calls, and unpickling their errors."""
 
 from __future__ import annotations
 
-import math
 import multiprocessing
 import pickle
 import sys
@@ -20,18 +15,6 @@ import pytest
 
 from raftctl.client.serialization import pickling
 from raftctl.client.serialization.pickling import dump_call
-from raftd.tasks.python.pickling import pickles
-
-# Globals for the pickled functions to capture.
-factor = 2
-offsets = [1]
-
-
-@pytest.fixture(autouse=True)
-def _enable_function_cache(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another test module registers itself for pickling by value, which disables the cache."""
-    monkeypatch.setattr("cloudpickle.cloudpickle._PICKLE_BY_VALUE_MODULES", set())
-    monkeypatch.setattr("raftctl.client.serialization.pickling._FunctionCache.last", None)
 
 
 def run_pickled(data: bytes) -> Any:
@@ -50,93 +33,6 @@ def mark_as_main(fn: Callable[..., Any]) -> Callable[..., Any]:
     assert isinstance(fn, FunctionType)
     fn.__module__ = "__main__"
     return fn
-
-
-@pytest.fixture(autouse=True)
-def _clear_cache(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pickling._FunctionCache, "last", None)
-
-
-@pytest.fixture
-def pickled(monkeypatch: pytest.MonkeyPatch) -> list[object]:
-    """Record every object that cloudpickle pickles during the test."""
-    objects: list[object] = []
-
-    class Pickler(pickles.CallPickler):
-        def dump(self, value: object) -> None:
-            objects.append(value)
-            super().dump(value)
-
-    monkeypatch.setattr(pickles, "CallPickler", Pickler)
-    return objects
-
-
-def test_function_is_pickled_once_for_many_calls(pickled: list[object]) -> None:
-    square = mark_as_main(lambda x: math.floor(x * x * factor))
-    assert [round_trip(square, n) for n in range(5)] == [2 * n * n for n in range(5)]
-    assert pickled == [square]
-
-
-def test_closures_with_same_code_are_not_confused() -> None:
-    def times(n: int) -> Callable[[int], int]:
-        return lambda x: x * n
-
-    adders = [mark_as_main(lambda x, n=n: x + n) for n in range(3)]
-    multipliers = [mark_as_main(times(n)) for n in range(3)]
-    assert [round_trip(fn, 10) for fn in adders] == [10, 11, 12]
-    assert [round_trip(fn, 10) for fn in multipliers] == [0, 10, 20]
-
-
-def test_changed_variable_invalidates_cache(monkeypatch: pytest.MonkeyPatch) -> None:
-    count = 1
-
-    def calculate(x: int) -> int:
-        return x * factor + count + offsets[0]
-
-    mark_as_main(calculate)
-    assert round_trip(calculate, 10) == calculate(10)
-
-    count = 2  # a closure variable
-    assert round_trip(calculate, 10) == calculate(10)
-
-    monkeypatch.setitem(globals(), "factor", 3)  # a rebound global
-    assert round_trip(calculate, 10) == calculate(10)
-
-    offsets[0] += 4  # a mutated global
-    try:
-        assert round_trip(calculate, 10) == calculate(10)
-    finally:
-        offsets[0] -= 4
-
-
-def test_changed_default_or_attribute_invalidates_cache() -> None:
-    def calculate(x: int, y: int = 1, *, z: int = 0) -> int:
-        return x + y + z
-
-    mark_as_main(calculate)
-    assert round_trip(calculate, 1) == 1 + 1 + 0
-
-    calculate.__defaults__ = (5,)
-    assert round_trip(calculate, 1) == 1 + 5 + 0
-
-    calculate.__kwdefaults__ = {"z": 3}
-    assert round_trip(calculate, 1) == 1 + 5 + 3
-
-    calculate.__kwdefaults__["z"] = 4
-    assert round_trip(calculate, 1) == 1 + 5 + 4
-
-    calculate.unit = "m"  # type: ignore[attr-defined]  # functions can have attributes
-    function, _args, _kwargs = pickle.loads(dump_call(calculate, args=(1,), kwargs={}))
-    assert function.unit == "m"
-
-
-def test_newly_defined_global_invalidates_cache(monkeypatch: pytest.MonkeyPatch) -> None:
-    # `eval` hides the undefined name from the linters.
-    read = mark_as_main(eval("lambda: later", globals()))
-    with pytest.raises(NameError):
-        round_trip(read)
-    monkeypatch.setitem(globals(), "later", 7)
-    assert round_trip(read) == 7
 
 
 def test_dynamic_module_is_pickled_by_value() -> None:
@@ -201,16 +97,6 @@ def test_aliasing_of_self_and_argument_is_preserved() -> None:
     assert round_trip(point.shift, point)
 
 
-def test_import_invalidates_cache(pickled: list[object]) -> None:
-    """A pickle lists the loaded submodules of the packages that the function uses, so any import may change it."""
-    square = mark_as_main(lambda x: x * x)
-    dump_call(square, args=(1,), kwargs={})
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(sys.modules, "imported_later", ModuleType("imported_later"))
-        dump_call(square, args=(1,), kwargs={})
-    assert pickled == [square, square]
-
-
 def test_register_pickle_by_value_is_honored(monkeypatch: pytest.MonkeyPatch) -> None:
     """Users register modules with the installed cloudpickle, not with raftd's private instance."""
     module = ModuleType("unknown_to_the_node")
@@ -255,9 +141,8 @@ def test_replaced_function_is_no_longer_pickled_by_name(monkeypatch: pytest.Monk
 
 
 def test_pickle_keeps_filename_for_tracebacks() -> None:
-    for argument in (1, ValueError()):  # only calls with plain arguments use the cache
-        function, _, _ = pickle.loads(dump_call(lambda value: value, args=(argument,), kwargs={}))
-        assert function.__code__.co_filename == __file__
+    function, _, _ = pickle.loads(dump_call(lambda: None, args=(), kwargs={}))
+    assert function.__code__.co_filename == __file__
 
 
 @dataclass(frozen=True)

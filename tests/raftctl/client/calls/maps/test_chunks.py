@@ -116,7 +116,7 @@ def misbehave(behavior: Any) -> Any:
 
 def run_chunk(function: Any, *calls: tuple[Any, ...]) -> list[Any]:
     """Run a chunk with one call per argument tuple. Return each executed call's success flag and result."""
-    rows = [dump_arguments(args, by_name=False)[0] for args in calls]
+    rows = [dump_arguments(args, None)[0] for args in calls]
     outcomes, _elapsed_s = chunks.run_chunk(lambda: (function, (), {}), rows)
     return list(outcomes)
 
@@ -387,7 +387,7 @@ def test_chunk_stops_at_time_limit(monkeypatch: pytest.MonkeyPatch, limit: str) 
         return partial(next, itertools.count()), (), {}
 
     def run() -> list[int]:
-        three_calls = dump_arguments((), by_name=False) * 3
+        three_calls = dump_arguments((), None) * 3
         outcomes, _elapsed_s = chunks.run_chunk(load_counter, three_calls)
         return [load_value("t1", data) for _, data in outcomes]
 

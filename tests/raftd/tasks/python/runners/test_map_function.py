@@ -1,4 +1,4 @@
-"""A map's items share one load of its function, unless another load would make a difference.
+"""A map's items share one load of its function, unless it has state.
 
 There is no cluster. One interpreter pickles functions, like a client, and another runs them as items, like a slot.
 """
@@ -18,13 +18,10 @@ pytestmark = pytest.mark.ci
 
 CLIENT = """
 import functools, pathlib, pickle, sys
-from raftctl.client.serialization.pickling import dump_call, dump_value
+from raftctl.client.program.setup import InterpreterSetup
+from raftctl.client.serialization.parts import pickle_call
 
-class CountsLoads:
-    def __reduce__(self):
-        return exec, ("import sys; sys.load_count += 1", {})
-
-TABLE, RATE, SEEN = CountsLoads(), 1, []
+TABLE, RATE, SEEN = {}, 1, []
 
 def plain(*args, **kwargs): return TABLE
 @functools.cache
@@ -43,12 +40,6 @@ def make_attribute_counter():
 class Counter(list):
     __call__ = append
 def remember(items=[]): return items.append(0) or len(items)
-def helper(): return "old"
-def read(): return RATE, helper()
-def delete():
-    global RATE
-    del RATE
-def read_and_delete(): return RATE, delete()
 def count_on(function): return append(vars(function).setdefault("items", []))
 
 functions = {
@@ -64,20 +55,14 @@ functions = {
     "instance": Counter(),
     "global list": lambda: append(SEEN),
     "top-level default": remember,
-    "read": read,
-    "delete": delete,
-    "read and delete": read_and_delete,
     "argument's attribute": functools.partial(count_on, lambda: 0),
     "imported": functools.partial(functools.reduce, plain, (), None),
-    "read with argument": lambda *_: RATE,
 }
-calls = {name: dump_call(function, (), {}) for name, function in functions.items()}
-RATE = 2
-calls["argument with new value"] = dump_value((lambda: RATE,), False)[0]
-calls["new value"] = dump_call(lambda: RATE, (), {})
-def helper(): return "new"
-calls["new helper"] = dump_call(helper, (), {})
-pickle.dump(calls, sys.stdout.buffer)
+def write_calls(setup=InterpreterSetup("fork"), references={}):
+    calls = {name: pickle_call(function, (), {}, references).payload() for name, function in functions.items()}
+    setup.update(references, checks_imports=False)
+    pickle.dump((setup.program[0], calls), sys.stdout.buffer)
+write_calls()
 """
 
 SLOT = """
@@ -87,7 +72,8 @@ from types import SimpleNamespace
 from raftd.slot.attempt.leftovers import LeftoverTracker
 from raftd.tasks.python.runners import call_parts, chunks
 from raftd.tasks.python.reporting import locations
-from raftd.tasks.python.state import main_program
+from raftd.tasks.python.state.main_program import PROCESS
+from msgspec.structs import replace
 from raftd.tasks.environment import runtime_env
 
 def run_item(name):
@@ -99,34 +85,29 @@ def run_chunk(name, *rows):
     outcomes, _ = chunks.run_chunk(loader, [row + locations.encode_item(0) for row in rows or [NO_ARGUMENTS] * 3])
     return tuple(pickle.loads(data) for _, data in outcomes)
 
-def count_checks(name):
-    run_item(name)
-    checks, installed_state = [], main_program.installed_state
-    main_program.installed_state = lambda: checks.append(0) or installed_state()
-    run_chunk(name)
-    return len(checks)
-
 def count_loads(name):
-    sys.load_count = 0
+    loads = []
+    loader = lambda: loads.append(0) or call_parts.load_steps([calls[name]])
     for _ in range(3):
-        run_item(name)
-    return sys.load_count
+        chunks.run_single(loader, NO_ARGUMENTS + locations.encode_item(0))
+    return len(loads)
 
-def run_around_call(name, other):
-    run_item(name)
-    main_program.load(calls[other])[0]()
+def enter(epoch):
+    if PROCESS._restorer.snapshot.epoch != epoch:
+        snapshot = replace(setup.snapshot, epoch=epoch)
+        PROCESS.enter(runtime_env.MainProgram(setup=replace(setup, snapshot=snapshot)), None)
+        PROCESS.set_up()
+
+def run_in_epoch(name, epoch):
+    enter(epoch)
     return run_item(name)
 
-def run_in_generation(name, generation):
-    main_program.enter(runtime_env.entered()[1], None, name + generation)
-    return run_item(name)
-
-NO_ARGUMENTS, sys.load_count = pickle.dumps(()), 0
+NO_ARGUMENTS = pickle.dumps(())
 context = SimpleNamespace(crashes=0, task_id="t1", _leftovers=LeftoverTracker())
 chunks.current_context, chunks.SLOW_CALL_S, chunks.LIMIT_S = lambda: context, 1000, 1000
 expression = sys.argv[1]
-calls, names = pickle.load(sys.stdin.buffer)
-main_program.enter(runtime_env.MainProgram(), None)
+(setup, calls), names = pickle.load(sys.stdin.buffer)
+enter(0)
 print({name: eval(expression) for name in names})
 """
 
@@ -145,7 +126,7 @@ def evaluate(calls: Any, expression: str, names: list[str]) -> Any:
     return literal_eval(run_python(SLOT, expression, stdin=pickle.dumps((calls, names))).decode())
 
 
-def test_globals_are_loaded_once(calls: Any) -> None:
+def test_function_is_loaded_once(calls: Any) -> None:
     names = ["plain", "cached", "lambda", "closure", "partial", "imported"]
     assert evaluate(calls, "count_loads(name)", names) == dict.fromkeys(names, 1)
 
@@ -155,31 +136,12 @@ def test_callable_with_state_is_copied_for_each_item(calls: Any) -> None:
     assert evaluate(calls, "run_item(name), run_item(name)", names) == dict.fromkeys(names, (1, 1))
 
 
-def test_chunk_checks_an_unchanged_function_once(calls: Any) -> None:
-    names = ["plain", "cached", "lambda", "closure", "partial", "imported"]
-    assert evaluate(calls, "count_checks(name)", names) == dict.fromkeys(names, 1)
-
-
 def test_callable_with_state_is_copied_within_a_chunk(calls: Any) -> None:
     names = ["nonlocal", "attribute", "argument's attribute", "default", "partial with list", "instance"]
     assert evaluate(calls, "run_chunk(name)", names) == dict.fromkeys(names, (1, 1, 1))
 
 
-def test_item_gets_back_a_global_that_the_previous_one_deleted(calls: Any) -> None:
-    assert evaluate(calls, "run_chunk(name)", ["read and delete"]) == {"read and delete": ((1, None),) * 3}
-
-
-def test_item_gets_back_a_global_that_the_previous_arguments_replaced(calls: Any) -> None:
-    expression = "run_chunk(name, NO_ARGUMENTS, calls['argument with new value'], NO_ARGUMENTS)"
-    assert evaluate(calls, expression, ["read with argument"]) == {"read with argument": (1, 2, 1)}
-
-
-def test_item_gets_its_globals_back_after_another_call(calls: Any) -> None:
-    names = ["new value", "new helper", "delete"]
-    assert evaluate(calls, "run_around_call('read', name)", names) == dict.fromkeys(names, (1, "old"))
-
-
-def test_new_generation_resets_the_state_of_a_reused_function(calls: Any) -> None:
+def test_new_epoch_resets_the_state_of_a_reused_function(calls: Any) -> None:
     names = ["global list", "top-level default"]
-    counts = evaluate(calls, "tuple(map(partial(run_in_generation, name), 'aabb'))", names)
+    counts = evaluate(calls, "tuple(map(partial(run_in_epoch, name), (1, 1, 2, 2)))", names)
     assert counts == dict.fromkeys(names, (1, 2, 1, 2))

@@ -17,9 +17,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from raftctl.client.program.probes import probe_small
 from raftctl.client.serialization.pickling import dump_call
 from raftd.errors import InvalidArguments
-from raftd.tasks.python.pickling.pickles import dump_definition, dump_result
+from raftd.tasks.python.pickling.pickles import dump_result
 from raftd.tasks.python.runners import memmaps
 
 
@@ -80,7 +81,7 @@ def test_copying_writable_memmap_warns(tmp_path: Path) -> None:
     array = np.memmap(tmp_path / "file", mode="w+", shape=2)
     # Copies and read-only memmaps do not warn.
     dump_call(id, args=(array.copy(), np.memmap(tmp_path / "file", mode="r")), kwargs={})
-    assert dump_definition(array).data  # a global that calls might never use
+    assert probe_small(("__main__", "array"), array)  # a global that calls might never use
     with pytest.warns(RuntimeWarning, match="mode='r'"):
         dump_call(lambda: array.fill(1), args=(), kwargs={})
 

@@ -15,30 +15,32 @@ from typing import Any
 
 import pytest
 
-from raftd.tasks.python.state.main_program import load
+from raftd.tasks.python.state.main_program import PROCESS
 
 # Appended to each program, under `if __name__ == "__main__"`.
 CLIENT = """
-import sys
-from msgspec import msgpack
-from raftctl.client.program.main_program import MAIN_TRACKER, dump_decimal_context
-from raftctl.client.serialization.pickling import dump_call
-from raftd.tasks.environment.runtime_env import RuntimeEnv
-env = RuntimeEnv(main=MAIN_TRACKER.refresh(), path=tuple(sys.path))
-env.main.decimal_context = dump_decimal_context()
-sys.stdout.buffer.write(msgpack.encode((env, dump_call(function, (), {}))))
+def write_call():
+    import pathlib, pickle, sys
+    from raftctl.client.program.runtime_env import RuntimeEnvPacker
+    from raftctl.client.serialization.parts import pickle_call
+    call = pickle_call(function, (), {}, references := {})
+    packed = RuntimeEnvPacker(pathlib.Path("state"), "").pack(references)
+    pickle.dump((dict(packed.env), *packed.blobs.values(), call.payload()), sys.stdout.buffer)
+write_call()
 """
 
 SLOT = """
-import sys
+import pickle, sys
 from pathlib import Path
-from msgspec import msgpack
 from raftd.tasks.environment import runtime_env
-env, call = msgpack.decode(sys.stdin.buffer.read(), type=tuple[runtime_env.RuntimeEnv, bytes])
+from raftd.tasks.python.state.main_program import PROCESS
+variables, blob, call = pickle.load(sys.stdin.buffer)
+Path("blob").write_bytes(blob)
+env = runtime_env.read(variables, "blob", Path)
 runtime_env.enter(env, Path("modules"), Path)
-from raftd.tasks.python.state.main_program import enter, load
-enter(env.main, None)
-function, args, kwargs = load(call)
+PROCESS.enter(env.main, None)
+PROCESS.set_up()
+function, args, kwargs = PROCESS.load(call)
 print(repr(function(*args, **kwargs)))
 """
 
@@ -205,5 +207,5 @@ def test_sys_exit_during_import_raises_import_error(tmp_path: Path, monkeypatch:
     monkeypatch.syspath_prepend(tmp_path)
     expected = r"licensed called sys.exit\('no licence'\) on import"
     with pytest.raises(ImportError, match=expected) as exc_info:
-        load(b"couter\nfunction\n.")  # a pickled reference to outer.function
+        PROCESS.load(b"couter\nfunction\n.")  # a pickled reference to outer.function
     assert isinstance(exc_info.value.__cause__, SystemExit)

@@ -1,0 +1,188 @@
+"""A pool under ``if __name__ == "__main__":`` imports the main file in each process, then restores its variables."""
+
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.differential.start_methods import CLUSTER, run_program
+from tests.support.process_cluster import ProcessCluster
+from tests.support.sdk_programs import remote_environment
+
+PRELUDE = """
+import raftctl
+def call(function, *args, **options):  # in a new process
+    with Pool(**options) as pool: return pool.submit(function, *args).result()
+def error_of(function, *args, **options):
+    with Pool(**options) as pool: error = pool.submit(function, *args).exception()
+    return " ".join([str(error), *error.__notes__])
+FORK, SPAWN = map(multiprocessing.get_context, ("fork", "spawn"))
+"""
+
+LIBRARY = "MODE = 'default'\ndef configure(mode):\n global MODE; MODE = mode"
+
+PROGRAMS = {
+    "top level configures a library, unless the pool forks": (
+        """
+        import library
+        library.configure("top")
+        def read(): return library.MODE
+        """,
+        """
+        assert (call(read), call(read, mp_context=FORK)) == ("top", "default")
+        with raftctl.Client() as client: assert client.call(read).result() == "default"
+        """,
+    ),
+    "set_start_method counts as an explicit fork": (
+        "open('runs', 'a').write('x')",
+        """
+        multiprocessing.set_start_method("fork")
+        call(abs, 1)
+        assert open("runs").read() == "x"
+        """,
+    ),
+    "guard changes variables, which spawn does not send": (
+        """
+        import config, sqlite3
+        CONFIG = {"db": {}}
+        DB, K, CONNECTION = CONFIG["db"], 1, sqlite3.connect(":memory:")
+        def read(): return K, DB, DB is CONFIG["db"], config.LR, CONNECTION.execute("select 1").fetchone()
+        """,
+        """
+        K = DB["url"] = config.LR = 2
+        assert call(read) == (2, {"url": 2}, True, 2, (1,))
+        assert call(read, mp_context=SPAWN) == (1, {}, True, 1, (1,))
+        """,
+    ),
+    "sweep keeps the process, and resets the main file's state": (
+        """
+        MODEL = None
+        @functools.cache
+        def cached(): return K
+        def read():
+            global MODEL
+            MODEL = MODEL or K
+            return MODEL, cached(), os.getpid()
+        """,
+        """
+        with Pool() as pool:
+            pid = pool.submit(os.getpid).result()
+            for K in 5, 6, 5: assert pool.submit(read).result() == (K, K, pid)
+        """,
+    ),
+    "settings of the guard win over those of the import": (
+        """
+        import logging
+        os.environ["MODE"] = "top"
+        sys.setrecursionlimit(2000)
+        logging.root.setLevel(40)
+        def read(): return os.environ["MODE"], sys.getrecursionlimit(), logging.root.level
+        """,
+        """
+        os.environ["MODE"] = "guard"
+        sys.setrecursionlimit(3000)
+        logging.root.setLevel(20)
+        assert call(read) == ("guard", 3000, 20)
+        """,
+    ),
+    "code after the guard does not run": ("", "result = call(abs, -1)\n@@assert result == 1"),
+    "import stops before it destroys a file": (
+        """
+        import pathlib, shutil
+        open("data", "a").close()
+        if __name__ != "__main__": exec(os.environ["CODE"])
+        """,
+        """
+        pathlib.Path("data").write_text("kept")
+        for os.environ["CODE"] in (
+            "open('data', 'w')", "pathlib.Path('data').unlink()", "shutil.rmtree(os.getcwd())",
+            "open('new', 'w').close(); os.replace('new', 'data')", "os.open('data', os.O_WRONLY | os.O_TRUNC)",
+        ):
+            text = error_of(abs, 1)
+            assert all(word in text for word in ("overwrite or delete", "project=", "__main__", '"fork"')), text
+        os.environ["CODE"] = "open(os.devnull, 'w'); open('own', 'w'); os.remove('own'); shutil.rmtree('no', True)"
+        assert (call(abs, -1), open("data").read()) == (1, "kept")
+        """,
+    ),
+    "edited file is not imported": (
+        "def read(): return 'running'",
+        """
+        source = open(__file__).read()
+        open(__file__, "w").write(source.replace("return 'running'", "return 'edited'", 1))
+        assert call(read) == "running"
+        """,
+    ),
+    "large value travels only with a call that names it": (
+        """
+        class Large:
+            nbytes = 10**6
+            def __reduce__(self): raise SystemExit("it was pickled")
+        def by_string(): return len(getattr(sys.modules["__main__"], "TABLE"))
+        """,
+        """
+        TABLE, UNUSED = bytes(500_000), Large()
+        assert "TABLE" in error_of(by_string)
+        assert call(lambda: len(TABLE)) == 500_000
+        """,
+    ),
+    "shared counter is rejected": (
+        "COUNTER = multiprocessing.Value('i')\ndef add(): COUNTER.value += 1",
+        "assert 'cannot share' in error_of(add)",
+    ),
+    "pool rejects an emptied container": (
+        "TABLE = [1, 2]\ndef total(): return sum(TABLE)",
+        """
+        with raftctl.Pool() as pool:
+            TABLE.clear()
+            assert pool.apply(abs, [-1]) == 1
+            result = pool.apply_async(total)
+            result.wait()
+            assert not result.successful()
+            TABLE.append(5)
+            assert pool.apply(total) == 5
+        """,
+    ),
+    "nested calls see the parent's variables, and return its classes": (
+        """
+        import config
+        class Point:
+            def scale(self): return K
+        def child(): return K, config.LR, Point().scale(), Point()
+        def parent():
+            global K
+            K += 1
+            with raftctl.Client() as client: results = [call(child), client.call(child).result()]
+            return [(*numbers, type(point) is Point) for *numbers, point in results], Point()
+        """,
+        """
+        K = config.LR = 2
+        for context in None, FORK:
+            results, point = call(parent, mp_context=context)
+            assert (results, type(point)) == ([(3, 2, 3, True)] * 2, Point), results
+        """,
+    ),
+}
+
+
+def run(top_level: str, guarded: str, directory: Path, environment: dict[str, str]) -> None:
+    """Run a program. In its guarded part, a line that starts with ``@@`` follows the guard."""
+    body = textwrap.indent(textwrap.dedent(guarded), "    ").replace("    @@", "")
+    main = f"{PRELUDE}{textwrap.dedent(top_level)}\nif __name__ == '__main__':\n{body}"
+    files = {"main.py": main, "config.py": "LR = 1", "site-packages/library.py": LIBRARY}
+    run_program(directory, files, CLUSTER, environment)
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_program(one_slot_cluster: ProcessCluster, tmp_path: Path, name: str) -> None:
+    run(*PROGRAMS[name], tmp_path, one_slot_cluster.environment)
+
+
+def test_package_that_the_node_lacks_names_the_ways_out(
+    one_slot_cluster: ProcessCluster, tmp_path: Path
+) -> None:
+    guarded = """
+        text = error_of(abs, 1)
+        assert all(word in text for word in ("library", "project=", "__main__", '"fork"')), text
+        assert call(abs, -1, mp_context=FORK) == 1
+        """
+    run("import library", guarded, tmp_path / "program", remote_environment(one_slot_cluster, tmp_path))
