@@ -228,7 +228,9 @@ class ValueGenerator:
             return source + rng.choice(("", ":a", ":*", ":{}/a"))
         digests = [record.ref.digest for record in state.blobs.values()] or ["ab" * 32]
         strings = ("a", "b", "{}", "{a}", f"r{rng.getrandbits(32)}", rng.choice(digests))
-        return rng.choice(digests if "digest" in name else (*strings, *list(state.nodes)[:2]))
+        return rng.choice(
+            digests if "digest" in name or name == "parts" else (*strings, *list(state.nodes)[:2])
+        )
 
     # --- messages ---------------------------------------------------------------------------------------------------
 
@@ -254,6 +256,8 @@ class ValueGenerator:
         if inner is not None and inner.GetOptions().map_entry:
             key, value = inner.fields
             samples = [entries for _, entries in self._corpus.get(field.name, ()) if self._style == "usual"]
+            # A list of records can have the same field name.
+            samples = [entries for entries in samples if all(isinstance(entry, tuple) for entry in entries)]
             for name, usual in self._rng.choice(samples or [[(None, None)]]):
                 if value.message_type is None:
                     item = self._generate_scalar(value, field.name, usual)
