@@ -4,12 +4,11 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
 
-from tests.support.faulty_worker import mounted
-from tests.support.process_cluster import ProcessCluster, new_home, tear_down
+from tests.support.process_cluster import ProcessCluster
+from tests.support.small_disks import cluster_on_small_disk
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.root
@@ -27,19 +26,6 @@ IMAP = """
             assert result == make(number)
     assert number == {count} - 1
 """
-
-
-@contextmanager
-def cluster_on_small_disk(size: int, disk_size: str) -> Iterator[ProcessCluster]:
-    """Yield a cluster whose members all share one disk."""
-    with new_home() as home:
-        cluster = ProcessCluster("test", home)
-        with mounted(cluster.directory.parent, "-t", "tmpfs", "-o", f"size={disk_size},mode=700", "tmpfs"):
-            try:
-                cluster.up(size, "--slots", "2")
-                yield cluster
-            finally:
-                tear_down(home)
 
 
 @pytest.fixture(scope="module")

@@ -13,13 +13,14 @@ only on the state and the entry.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from heapq import heapify, heapreplace
 from itertools import islice, takewhile
 
 from msgspec.structs import replace
 
+from raftd.scheduler.rules.release import discard_blobs
 from raftd.scheduler.rules.upstream_files import MAX_SOURCE_FILES, MAX_TASKS, iter_outputs
 from raftd.scheduler.state.commands import Evict, Purge
 from raftd.scheduler.state.indexes import key_order, key_task_id, result_blobs
@@ -58,8 +59,10 @@ def _evict_expired(state: State, budget: int) -> int:
         if job is None:
             evict_task(state, state.tasks[key_task_id(key)])
             budget -= 1
-        elif count := _purge_job(state, job.id, budget):
-            budget -= count
+        elif tasks := _first_tasks(state, job, budget):
+            for task in tasks:
+                evict_task(state, task)
+            budget -= len(tasks)
         else:  # a job from a corrupt backup can count tasks that have no record
             state.delete_job(job)
             budget -= 1
@@ -102,25 +105,18 @@ def evict_task(state: State, task: Task) -> None:
 
 def evict(ctx: ApplyContext, command: Evict) -> Reply:
     """Delete collected tasks, and reply with their number."""
-    count = 0
-    for task_id in command.task_ids[:MAX_PURGED]:
-        if (task := ctx.state.tasks.get(task_id)) is not None and task.collected_at_ms:
-            _delete_with_blobs(ctx.state, task)
-            count += 1
-    return Affected(count, None)
+    tasks = filter(None, map(ctx.state.tasks.get, dict.fromkeys(command.task_ids[:MAX_PURGED])))
+    return Affected(_delete_with_blobs(ctx, [task for task in tasks if task.collected_at_ms]), None)
 
 
-def _delete_with_blobs(state: State, task: Task) -> None:
-    """Evict a task, and free the space of what it produced without waiting for ``Settings.blob_retention_ms``.
-
-    A blob that was stored again since the task finished may be an input that a client is about to submit.
-    """
-    records = {key: state.blobs.get(key) for key in result_blobs(task)} if task.spec.edition else {}
-    evict_task(state, task)
-    for key, record in records.items():
-        is_unreferenced = key in state.blobs and key not in state.indexes.blob_refcounts
-        if is_unreferenced and record is not None and record.used_at_ms <= task.finished_at_ms:
-            state.delete_blob(key)
+def _delete_with_blobs(ctx: ApplyContext, tasks: Sequence[Task]) -> int:
+    """Evict tasks, free the space of what they produced without delay, and return their number."""
+    keys = dict.fromkeys(key for task in tasks if task.spec.edition for key in result_blobs(task))
+    digests = [record.ref.digest for record in filter(None, map(ctx.state.blobs.get, keys))]
+    for task in tasks:
+        evict_task(ctx.state, task)
+    discard_blobs(ctx, digests)
+    return len(tasks)
 
 
 def _are_files_needed(state: State, job: Job) -> bool:
@@ -182,11 +178,13 @@ def purge(ctx: ApplyContext, command: Purge) -> Reply:
     if rejection := guard_purge(command):
         return rejection
     if not command.task_ids and not command.job_ids:
-        return Purged(_purge_by_age(state, command.finished_before_ms, command.states))
-    return _purge_by_id(state, command)
+        task_ids = _oldest_ids(state, command.finished_before_ms, command.states)
+        return Purged(_delete_with_blobs(ctx, [state.tasks[task_id] for task_id in task_ids]))
+    return _purge_by_id(ctx, command)
 
 
-def _purge_by_id(state: State, command: Purge) -> Purged:
+def _purge_by_id(ctx: ApplyContext, command: Purge) -> Purged:
+    state = ctx.state
     rejections: list[tuple[str, Rejection]] = []
     count = 0
     for task_id in command.task_ids:
@@ -197,8 +195,7 @@ def _purge_by_id(state: State, command: Purge) -> Purged:
             state_name = task.state.public_state.name.lower()
             rejections.append((f"t{task_id}", _unfinished_error(f"task t{task_id} is {state_name}")))
         else:
-            _delete_with_blobs(state, task)
-            count += 1
+            count += _delete_with_blobs(ctx, [task])
     for job_id in command.job_ids:
         job = state.jobs.get(job_id)
         if job is None:
@@ -207,27 +204,13 @@ def _purge_by_id(state: State, command: Purge) -> Purged:
             message = f"job j{job_id} has {job.pending + job.running} unfinished tasks"
             rejections.append((f"j{job_id}", _unfinished_error(message)))
         else:
-            count += _purge_job(state, job_id, MAX_PURGED - count)
+            count += _delete_with_blobs(ctx, _first_tasks(state, job, MAX_PURGED - count))
     return Purged(count, tuple(rejections))
-
-
-def _purge_job(state: State, job_id: int, limit: int) -> int:
-    tasks = _first_tasks(state, state.jobs[job_id], limit)
-    for task in tasks:
-        _delete_with_blobs(state, task)
-    return len(tasks)
 
 
 def _first_tasks(state: State, job: Job, limit: int) -> list[Task]:
     ids = job.task_ids
     return list(islice(takewhile(lambda task: task.id < ids.stop, state.tasks.values_from(ids.start)), limit))
-
-
-def _purge_by_age(state: State, finished_before_ms: int, states: tuple[TaskState, ...]) -> int:
-    task_ids = _oldest_ids(state, finished_before_ms, states)
-    for task_id in task_ids:
-        _delete_with_blobs(state, state.tasks[task_id])
-    return len(task_ids)
 
 
 def _oldest_ids(state: State, finished_before_ms: int, states: tuple[TaskState, ...]) -> list[int]:

@@ -229,6 +229,6 @@ def test_purge_spares_a_file_that_was_uploaded_again() -> None:
     world = make_world()
     [task_id] = finish(world, DETACHED, file=MODEL)
     world.advance(1)
-    world.propose(RecordBlob(MODEL, ("n1",)))
+    world.propose(RecordBlob(MODEL, ("n1",), outlives_release=True))
     world.propose(Purge((task_id,)))
     assert world.state.blob(MODEL.digest) is not None

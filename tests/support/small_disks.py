@@ -1,0 +1,20 @@
+"""Real clusters on a small tmpfs. They require root."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from tests.support.faulty_worker import mounted
+from tests.support.process_cluster import ProcessCluster, new_home, tear_down
+
+
+@contextmanager
+def cluster_on_small_disk(size: int, disk_size: str) -> Iterator[ProcessCluster]:
+    """Yield a cluster whose members all share one disk."""
+    with new_home() as home:
+        cluster = ProcessCluster("test", home)
+        with mounted(cluster.directory.parent, "-t", "tmpfs", "-o", f"size={disk_size},mode=700", "tmpfs"):
+            try:
+                cluster.up(size, "--slots", "2")
+                yield cluster
+            finally:
+                tear_down(home)
