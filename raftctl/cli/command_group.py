@@ -107,7 +107,9 @@ def _create_client(options: GlobalOptions) -> AsyncClient:
     if len(endpoints.addresses) > 1:
         # Try the cached leader first, so that an unreachable first node does not delay every command.
         endpoints = replace(endpoints, last_leader=last.load_leader(), save_leader=last.save_leader)
-    return AsyncClient(endpoints, timeout=options.configured_timeout_s())
+    client = AsyncClient(endpoints, timeout=options.configured_timeout_s())
+    get_connection(client).collector.is_automatic = False  # commands collect once they have written a result
+    return client
 
 
 class _MissingClient:

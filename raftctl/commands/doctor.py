@@ -459,7 +459,7 @@ async def _check_member_disks(client: AsyncClient, view: ClusterView) -> list[Fi
         total_bytes, task_ids = await _measure_retained_files(client)
         if total_bytes:
             message = f"finished tasks' checkpoints and partial files hold {format_size(total_bytes)}"
-            hint = f"{prog()} task purge {' '.join(task_ids[:MAX_LISTED_TASKS])}, then wait for blob_retention_ms"
+            hint = f"{prog()} task purge {' '.join(task_ids[:MAX_LISTED_TASKS])}"
             if len(task_ids) > MAX_LISTED_TASKS:
                 purge_all = f"{prog()} task purge --older-than 0s --state failed --state cancelled"
                 hint += f"; those are the largest. To delete all failed and cancelled tasks: {purge_all}"

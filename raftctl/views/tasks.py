@@ -426,7 +426,7 @@ def _format_statistics(job: Job, stats: task_times.JobStatistics) -> list[tuple[
 def _format_job_retention(job: Job) -> str | None:
     if job.uncollected_count:
         return f"until collected or purged ({pluralize(job.uncollected_count, 'task')} uncollected)"
-    return f"until {format_iso(job.expires_at_ms)} at most" if job.expires_at_ms else None
+    return f"until {format_iso(job.expires_at_ms // 1000 * 1000)}" if job.expires_at_ms else None
 
 
 def _format_task_retention(task: Task) -> str | None:

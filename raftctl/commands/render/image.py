@@ -18,7 +18,6 @@ from typing import Any, Final
 
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task
-from raftctl.commands.waiting.bulk_read import read_result
 from raftctl.errors import CliError, UsageError
 from raftd.base.extras import install_hint
 from raftd.base.paths import is_dir
@@ -79,7 +78,7 @@ async def fetch_tile(client: AsyncClient, task: Task) -> Tile:
     if task.result is not None and task.result.blob is not None:
         data = await client.blobs.get(task.result.blob.digest, timeout=FETCH_TIMEOUT_S)
     else:
-        data = await read_result(client, task)
+        data = await client.result(task)
     try:
         return read_tile(data)
     except TileError as error:

@@ -30,7 +30,7 @@ from raftctl.client.serialization.pickling import load_plain
 from raftctl.commands.render import image
 from raftctl.commands.task.listing import print_csv
 from raftctl.commands.task.metrics import warn_omitted
-from raftctl.commands.waiting.bulk_read import format_subject, read_each, read_result
+from raftctl.commands.waiting.bulk_read import format_subject, read_each
 from raftctl.commands.waiting.downloads import Downloader, mention_partial_files, warn_missing_files
 from raftctl.commands.waiting.task_output import format_tag
 from raftctl.errors import CliError, UsageError
@@ -145,7 +145,7 @@ def _draw_tiles(options: GlobalOptions, tasks: Sequence[Task], tiles: Sequence[i
 
 async def _read_result(client: AsyncClient, task: Task) -> bytes | DataLost:
     try:
-        return await read_result(client, task)
+        return await client.result(task)
     except DataLost as error:
         return error
 

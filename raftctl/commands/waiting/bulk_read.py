@@ -6,7 +6,6 @@ from typing import Any, TypeVar
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.models import Task
 from raftctl.client.reads.pagination import PAGE_SIZE
 from raftctl.client.reads.snapshots import MAX_CONCURRENT_READS
@@ -39,12 +38,6 @@ def describe_missing(task_ids: Sequence[str], tasks: Sequence[Task]) -> str:
     present_ids = {task.task_id for task in tasks}
     missing = [task_id for task_id in task_ids if task_id not in present_ids]
     return f"{format_subject(missing)} no record: not created yet, {EVICTED}" if missing else ""
-
-
-async def read_result(client: AsyncClient, task: Task) -> bytes:
-    """Like `AsyncClient.result`, but leave collecting to the command, which has yet to write the result."""
-    get_connection(client).collector.is_automatic = False
-    return await client.result(task)
 
 
 def format_subject(task_ids: Sequence[str]) -> str:
