@@ -17,7 +17,7 @@ from raftd.scheduler.state.replies import Affected, Rejection, Reply
 from raftd.scheduler.state.uncollected import adds_uncollected, is_collectable
 from raftd.spec.limits import MAX_COLLECTED
 
-_NO_KEEP = "to let new work expire uncollected, add --no-keep"
+_NO_KEEP = "to let new work expire uncollected, set no_keep: raftctl run --no-keep PROGRAM"
 
 
 def guard_collect(command: Collect) -> Rejection | None:

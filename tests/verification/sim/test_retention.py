@@ -99,7 +99,7 @@ class MemberLowOnSpace(RetentionScenario):
         """Make n2 report this much space, and let the leader act on it."""
         for host in self.hosts:
             report = DiskReport(available_bytes if host.name == "n2" else 50 * GIB, 100 * GIB)
-            host.blobs.local.disk.report = lambda report=report: report  # type: ignore[method-assign,misc]
+            vars(host.blobs.local.disk)["report"] = lambda report=report: report
         leader = await self.leader()
         leader.process.spawn(SpaceReclaimer(leader.member, leader.leadership).run())
         await sleep(5)
