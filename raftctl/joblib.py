@@ -67,12 +67,11 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
-        from raftctl.client.connection import get_connection  # lazy, like the classes
         from raftctl.client.diagnostics import brief_status
 
         target = {name: value for name, value in self.backend_kwargs.items() if name in _TARGET_OPTIONS}
         with raftctl.Client(**target) as client:
-            nodes = get_connection(client).thread.run(brief_status(client)).nodes
+            nodes = client._thread.run(brief_status(client)).nodes  # noqa: SLF001  # it has no blocking version
         slots = sum(node.slots for node in nodes if node.health == "up" and "python" in node.kinds)
         return max(1, (slots or _ASSUMED_SLOTS) + 1 + (n_jobs or -1))
 
@@ -99,7 +98,7 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
 
     def compute_batch_size(self) -> int:
         """Batch short calls like joblib's default backend, unless retries, timeouts or resources apply per call."""
-        if self._pool.allows_chunking and self.parallel.timeout is None:
+        if self._state.allows_chunking and self.parallel.timeout is None:
             return int(super().compute_batch_size())
         return 1
 
@@ -107,18 +106,18 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
         from raftctl.client.executor import SharedProcessExecutor  # lazy: nodes load this module too
 
         self._executor = SharedProcessExecutor(**self._options)
-        self._pool = self._executor._pool  # noqa: SLF001  # nodes load this module, so it cannot import an accessor
-        self._pool.submitter.survives_interrupt = False  # only this `Parallel` can collect its batches
-        self._pool.submitter.sends_chunks = True
+        self._state = self._executor._executor_state  # noqa: SLF001  # nodes load this module, so it cannot import an accessor
+        self._state.submitter.survives_interrupt = False  # only this `Parallel` can collect its batches
+        self._state.submitter.sends_chunks = True
 
     def submit(
         self, func: Any, callback: Callable[[concurrent.futures.Future[Any]], object] | None = None
     ) -> concurrent.futures.Future[Any]:
         """Schedule a batch and return its future, which is passed to `callback` on completion."""
         if operator.length_hint(func) > 1:  # a large batch does not imply a large call
-            self._pool.submitter.muted_functions.add(memmaps.joblib_batch.__name__)
+            self._state.submitter.muted_functions.add(memmaps.joblib_batch.__name__)
         func.items = [(invoke, (function, *args), kwargs) for function, args, kwargs in func.items]
-        is_local = self._pool.submitter.runtime_env.is_local
+        is_local = self._state.submitter.runtime_env.is_local
         with memmaps.in_calls(is_local=is_local):
             future = self._executor.submit(memmaps.joblib_batch, func, is_local)
         if callback is not None:
@@ -131,7 +130,7 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         """Cancel all batches, including running ones, after an exception, a timeout or Ctrl-C."""
-        self._pool.interrupt()
+        self._state.interrupt()
         if ensure_ready:
             self._start_executor()
 

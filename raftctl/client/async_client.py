@@ -20,22 +20,23 @@ from typing import Any, Never, Self, TypeVar
 from raftctl.base.arguments import Duration, on_empty_list, to_ms, to_s, validate_call, validate_methods
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, is_task_id
-from raftctl.client import (
-    at_exit,  # noqa: F401  # registers the exit hooks
-    wire,
-)
+from raftctl.client import wire
 from raftctl.client.administration import Administration
 from raftctl.client.blobs.api import Blobs
 from raftctl.client.blobs.files import FileTransfers, task_error_context
-from raftctl.client.calls import background, requests
+from raftctl.client.calls import (
+    at_exit,  # noqa: F401  # registers the exit hooks
+    background,
+)
 from raftctl.client.calls.caller import AsyncCaller
-from raftctl.client.calls.content_digest import digest_content
-from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
-from raftctl.client.calls.futures import Future, collect_results, iter_completed, wait_all
+from raftctl.client.calls.futures import Future
 from raftctl.client.calls.interrupts import current_interrupt
-from raftctl.client.calls.requests import new_request_id, set_request_age
+from raftctl.client.calls.session import CallSession, is_failure
+from raftctl.client.calls.submitter import CallSubmitter
+from raftctl.client.calls.waiting import collect_results, iter_completed, wait_all
 from raftctl.client.checkpoints.download import download_checkpoint
-from raftctl.client.connection import Connection, is_failure
+from raftctl.client.connection import Connection
+from raftctl.client.environment.runtime_env import RuntimeEnvPacker
 from raftctl.client.models import (
     Accepted,
     Affected,
@@ -53,6 +54,7 @@ from raftctl.client.models import (
     TaskState,
     is_unacknowledged,
 )
+from raftctl.client.program.call_env import PACKERS_BY_KIND
 from raftctl.client.reads import selectors
 from raftctl.client.reads.cluster_view import RECENT_COUNT
 from raftctl.client.reads.dependencies import DependencyResolver, resolve_dependencies
@@ -65,9 +67,13 @@ from raftctl.client.reasons import failure_error
 from raftctl.client.requeue import encode_overrides, requeue, requeued_ids
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.channels import UnaryRpc, attempt_token
-from raftctl.client.routing.latency import limit_extensions
-from raftctl.client.routing.upgrade import send_after_upgrade
+from raftctl.client.stream.outages import UNREACHABLE_TIMEOUT_S
+from raftctl.client.stream.task_stream import MAX_IN_FLIGHT
 from raftctl.client.submission import Graph, Submission
+from raftctl.client.submit.request_ids import new_request_id
+from raftctl.client.submit.validation import (
+    submission_type_error,
+)
 from raftctl.discovery import last
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
@@ -113,13 +119,15 @@ class AsyncClient(AsyncCaller, FileTransfers):
     ) -> None:
         """Create a client. It connects on the first request. See `Client` for the arguments."""
         endpoints = find_endpoints(cluster, address, token)
-        connection = Connection(endpoints, to_s(timeout), to_s(unreachable_timeout), max_in_flight)
+        runtime_env = RuntimeEnvPacker(endpoints.state, endpoints.cluster, by_kind=PACKERS_BY_KIND)
+        connection = Connection(endpoints, to_s(timeout), runtime_env)
+        self._session = session = CallSession(connection, to_s(unreachable_timeout), max_in_flight)
         current_interrupt()  # so that it spares this client's calls, whichever task makes them
-        self._finalizer = weakref.finalize(self, connection.retain_if_busy)
+        self._finalizer = weakref.finalize(self, session.retain_if_busy)
         self._finalizer.atexit = False
         self._connection = connection
         self._router, self._sender = connection.router, connection.sender
-        AsyncCaller.__init__(self, connection.maps, connection.runtime_env)
+        AsyncCaller.__init__(self, CallSubmitter(session, session.runtime_env))
         FileTransfers.__init__(self, connection.blobs, connection.uploader, connection.collector)
         self.blobs = Blobs(self._sender, connection.blobs)
         self.admin = Administration(self._sender)
@@ -141,26 +149,26 @@ class AsyncClient(AsyncCaller, FileTransfers):
         await self._close(None)
 
     async def _close(self, error: BaseException | None) -> None:
-        connection, interrupt = self._connection, current_interrupt()
+        session, interrupt = self._session, current_interrupt()
         try:
             if interrupt is not None:
-                await connection.canceller.cancel_uncollected_async(interrupt)
+                await session.canceller.cancel_uncollected_async(interrupt)
             if interrupt is not None or not is_failure(error):
-                await connection.flush(interrupt)
+                await session.flush(interrupt)
             elif attempt_token():
-                await connection.flush(named_only=True)
+                await session.flush(named_only=True)
         except asyncio.CancelledError:
-            await connection.canceller.cancel_uncollected_async(None)
+            await session.canceller.cancel_uncollected_async(None)
             raise
         finally:
-            await connection.close()
-        connection.report_unretrieved(error or interrupt)
+            await session.close()
+        session.report_unretrieved(error or interrupt)
 
     def _load_last(self) -> tuple[str, str]:
         return last.load_submission(self._connection.endpoints.place)
 
     def _save_last(self) -> None:
-        self._connection.save_last()
+        self._connection.last.save()
 
     # --- submit and cancel --------------------------------------------------------------------------------------------
 
@@ -184,14 +192,15 @@ class AsyncClient(AsyncCaller, FileTransfers):
             [b'0.1', b'0.01']
         """
         if extra_args or extra_kwargs:  # mistaken for `RaftExecutor.submit(fn, *args, **kwargs)`
-            raise wire.submission_type_error(submission, *extra_args, **extra_kwargs)
+            raise submission_type_error(submission, *extra_args, **extra_kwargs)
         if not isinstance(submission, Submission):
             if isinstance(submission, Graph):
-                return await self._submit_graph(submission)
-            raise wire.submission_type_error(submission)
+                tasks = await DependencyResolver(self).link_graph(submission)
+                return await self._connection.submitter.submit_graph(submission, tasks)
+            raise submission_type_error(submission)
         if submission.after or submission.inputs:
             submission = await resolve_dependencies(self, submission)
-        [accepted] = await self._submit_many([submission], None)
+        [accepted] = await self._connection.submitter.submit([submission], None)
         if isinstance(accepted, Exception):
             raise accepted
         if accepted.note:
@@ -217,80 +226,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         """
         resolver = DependencyResolver(self)
         resolved = [await resolver.resolve(item) for item in submissions]
-        return await self._submit_many(resolved, timeout)
-
-    async def _submit_many(
-        self, submissions: Sequence[Submission], timeout: Duration | None
-    ) -> list[Accepted | Exception]:
-        connection, timeout_s = self._connection, self._sender.resolve_timeout(timeout)
-        messages, invalid, blobs = requests.encode_submissions(submissions, connection.runtime_env)
-        try:
-            valid = (item for position, item in enumerate(submissions) if position not in invalid)
-            for item, message in zip(valid, messages, strict=True):
-                await self._describe_files(message, item, message.request_id)
-            if blobs:
-                await connection.blobs.store(blobs)
-            outcomes = await connection.driver.submit(messages, timeout_s)
-            if blobs and errors.BlobNotFound in map(type, outcomes):  # the environment blob may be lost
-                connection.blobs.invalidate(blobs)
-                await connection.blobs.store(blobs)
-                rejected = {
-                    i: msg for i, msg in enumerate(messages) if type(outcomes[i]) is errors.BlobNotFound
-                }
-                retried = await connection.driver.submit(rejected.values(), timeout_s)
-                for index, outcome in zip(rejected, retried, strict=True):
-                    outcomes[index] = outcome
-        except errors.Unavailable as failure:
-            with limit_extensions(None if timeout is None else 0):  # an explicit timeout has expired
-                raise await self._sender.explain(failure) from failure
-        for position in sorted(invalid):
-            outcomes.insert(position, invalid[position])
-        if connection.keepalive.unsubmitted:
-            for submission, outcome in zip(submissions, outcomes, strict=True):
-                if isinstance(outcome, Accepted):
-                    connection.keepalive.mark_submitted(submission.files.values())
-        for outcome in reversed(outcomes):
-            if isinstance(outcome, Accepted):
-                connection.record_last(outcome)
-                if submissions[-1].complete_output:  # the caller is about to read the output
-                    self._router.connect_output()
-                break
-        return outcomes
-
-    async def _describe_files(self, message: pb.Submission, item: Submission, request_id: str) -> None:
-        self._connection.collector.owners.add(item.owner)
-        self._connection.uploader.metadata.add_to(message, item)
-        message.content_digest = await digest_content(
-            self._connection.blobs, request_id, item.env, item.files
-        )
-
-    async def _submit_graph(self, graph: Graph) -> Accepted:
-        tasks = await DependencyResolver(self).link_graph(graph)
-        request = pb.SubmitGraphRequest(graph=wire.encode_graph(graph, tasks))
-        request.graph.request_id = graph.request_id or new_request_id()
-        submissions = [task.submission for task in tasks]
-        messages = dict(enumerate(task.submission for task in request.graph.tasks))
-        blobs, failures = self._connection.runtime_env.add_to_all(messages, submissions)
-        for error in failures.values():
-            raise error
-        self._connection.blobs.invalidate(blobs)  # they may be lost, and a graph is too large to resend
-        try:
-            for item, message in zip(submissions, messages.values(), strict=True):
-                await self._describe_files(message, item, request.graph.request_id)
-            await self._connection.blobs.store(blobs)
-        except errors.Unavailable as failure:
-            raise await self._sender.explain(failure) from failure
-
-        async def send() -> Accepted:
-            response = await self._sender.call(
-                lambda s: s.scheduler.SubmitGraph, request, None, lambda r: set_request_age(r.graph)
-            )
-            return wire.unwrap_reply(response.reply)
-
-        accepted = await send_after_upgrade(self._sender, send)
-        for submission in submissions:
-            self._connection.keepalive.mark_submitted(submission.files.values())
-        return self._connection.record_last(accepted)
+        return await self._connection.submitter.submit(resolved, timeout)
 
     async def retry(
         self,
@@ -357,7 +293,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         if ids:
             find = partial(self.tasks, newest_first=True, limit=1, missing_ok=True)
             async for task in find(job=ids[0]) if is_job(ids[0]) else find(ids=ids[0]):
-                self._connection.record_retry(task, ids, is_exact=is_exact)
+                self._connection.last.record_retry(task, ids, is_exact=is_exact)
         return replies
 
     @on_empty_list(lambda: Purged(0, (), ()))
@@ -439,7 +375,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         """
 
         async def send(batch: Sequence[str]) -> Iterable[Affected]:
-            self._connection.maps.record_cancel(frozenset(batch))
+            self._session.maps.record_cancel(frozenset(batch))
             # Do not resend it early: that would not count the tasks that the first request has cancelled.
             request, work_s = pb.CancelRequest(ids=batch), _estimate_work_s(batch)
             sent: list[pb.CancelRequest] = []
@@ -968,7 +904,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
         record = await self.task(task_id)  # even for a `Task`, which may have been retried since
         background.validate_collectable(record, owner or (await self.whoami()).owner)
         with task_error_context(task_id):
-            future = await self._connection.driver.attach(record)
+            future = await self._session.driver.attach(record)
         self._connection.collector.owners.add(owner)
         self._on_read(record)
         return future
@@ -987,7 +923,7 @@ class AsyncClient(AsyncCaller, FileTransfers):
             >>> client.gather(client.futures("lengths"))  # later, in any process
             [1, 3]
         """
-        return await self._connection.maps.find(name, (await self.whoami()).owner)
+        return await self._session.maps.find(name, (await self.whoami()).owner)
 
     async def gather(
         self,

@@ -8,10 +8,11 @@ from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.client import models as m
-from raftctl.client.calls.requests import MAX_BATCH_SIZE, set_request_age
 from raftctl.client.options.option_parsers import parse_duration_s
 from raftctl.client.routing.sender import Sender
 from raftctl.client.routing.upgrade import send_after_upgrade
+from raftctl.client.submit.batches import MAX_BATCH_SIZE
+from raftctl.client.submit.request_ids import set_request_age
 from raftctl.client.wire import decode_error
 from raftd.errors import EVICTED, InvalidRequest, OutcomeUnknown, Rejected, Unavailable
 from raftd.pb import scheduler_pb2 as pb

@@ -14,11 +14,11 @@ from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.files import resolve_project
 from raftctl.client.blobs.projects import list_project_files
 from raftctl.client.blobs.store import BlobStore
-from raftctl.client.calls.requests import new_request_id
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Requeued
 from raftctl.client.process.edition import current_edition
 from raftctl.client.requeue import preview
+from raftctl.client.submit.request_ids import new_request_id
 from raftd.base.digests import digest_of_file
 from raftd.base.paths import is_file
 from raftd.errors import InvalidRequest

@@ -17,15 +17,19 @@ from raftctl.base.arguments import Duration, to_s, validate_call
 from raftctl.client.administration import Administration
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.api import Blobs
+from raftctl.client.calls.blocking_session import BlockingSession
 from raftctl.client.calls.caller import BlockingCaller
-from raftctl.client.calls.driver import MAX_IN_FLIGHT, UNREACHABLE_TIMEOUT_S
-from raftctl.client.calls.futures import Future, collect_results, record_interrupted_wait, wait_all
+from raftctl.client.calls.futures import Future, record_interrupted_wait
 from raftctl.client.calls.interrupts import current_interrupt
 from raftctl.client.calls.progress import CallProgress, show_progress
-from raftctl.client.connection import get_connection, is_failure
+from raftctl.client.calls.session import is_failure
+from raftctl.client.calls.submitter import CallSubmitter
+from raftctl.client.calls.waiting import collect_results, wait_all
 from raftctl.client.process.loop_thread import LoopThread, guard_callback
 from raftctl.client.reads.dependencies import resolve_dependencies
 from raftctl.client.routing.channels import attempt_token
+from raftctl.client.stream.outages import UNREACHABLE_TIMEOUT_S
+from raftctl.client.stream.task_stream import MAX_IN_FLIGHT
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 
@@ -184,15 +188,18 @@ class Client(BlockingCaller, _SyncWrapper[AsyncClient]):
         except BaseException:
             self._thread.close()
             raise
-        self._connection = get_connection(self._async)
-        self._connection.attach(
-            self._thread, functools.partial(resolve_dependencies, weakref.proxy(self._async))
+        self._connection, session = self._async._connection, self._async._session  # noqa: SLF001  # this class wraps it
+        self._blocking = BlockingSession(session, self._thread)
+        run, resolve = self._thread.run, functools.partial(resolve_dependencies, weakref.proxy(self._async))
+        super().__init__(
+            CallSubmitter(
+                session, session.runtime_env, resolve_dependencies=lambda submission: run(resolve(submission))
+            )
         )
-        super().__init__(self._connection.maps, self._connection.runtime_env)
         lifetime = _Lifetime()
         self.admin = BlockingAdministration(self._async.admin, self._thread, lifetime)
         self.blobs = BlockingBlobs(self._async.blobs, self._thread, lifetime)
-        self._finalizer = weakref.finalize(lifetime, self._connection.abandon)
+        self._finalizer = weakref.finalize(lifetime, self._blocking.abandon)
         self._finalizer.atexit = False
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
 
@@ -221,22 +228,22 @@ class Client(BlockingCaller, _SyncWrapper[AsyncClient]):
         self._close(None)
 
     def _close(self, error: BaseException | None) -> None:
-        connection, interrupt = self._connection, current_interrupt()
+        session, interrupt = self._blocking.calls, current_interrupt()
         try:
             if interrupt is not None:
-                connection.canceller.cancel_uncollected(interrupt=interrupt)
+                session.canceller.cancel_uncollected(interrupt=interrupt)
             if interrupt is not None or not is_failure(error):
-                connection.flush_from_thread(interrupt)
+                session.flush_from_thread(interrupt)
             elif attempt_token():
-                connection.flush_from_thread(named_only=True)
+                session.flush_from_thread(named_only=True)
         except BaseException:
             if current_interrupt() is not interrupt:
-                connection.canceller.cancel_uncollected()
+                session.canceller.cancel_uncollected()
             raise
         finally:
-            connection.close_thread()
+            self._blocking.close()
         self._finalizer.detach()
-        connection.report_unretrieved(error or interrupt)
+        session.report_unretrieved(error or interrupt)
 
     submit = _blocking(AsyncClient.submit)
     submit_many = _blocking(AsyncClient.submit_many)

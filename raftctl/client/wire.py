@@ -14,27 +14,16 @@ from msgspec.structs import fields, replace
 
 from raftctl.base.arguments import coerce_argument, to_ms
 from raftctl.base.hints import prog, with_target_note
-from raftctl.base.identifiers import MAX_RANGE, is_selector
 from raftctl.base.record import Record
 from raftctl.client import models as m
 from raftctl.client import nodes as n
-from raftctl.client.options.placeholders import (
-    reject_path_traversal,
-    reject_placeholders,
-    reject_unused_parameters,
-    validate_log_path,
-    validate_separators,
-    validate_templates,
-)
-from raftctl.client.options.value_checks import reject_empty_paths, validate_size
 from raftctl.client.process.edition import current_edition
-from raftctl.client.submission import OPTIONS, Graph, Submission, get_array
+from raftctl.client.submission import Graph, Submission
 from raftd.base import cron
 from raftd.errors import BlobNotFound, InvalidRequest, PermissionDenied, RaftdError, from_code
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.placeholders import fill
 from raftd.spec.resources import Resources, new_resources
 from raftd.wire.proto_mapper import ProtoMapper
 
@@ -133,16 +122,13 @@ _BLOB_ARGUMENT = r"blob:([0-9a-f]{64})"
 
 
 def encode_submission(submission: Submission) -> pb.Submission:
-    """Validate and encode a submission, without its runtime environment (see `runtime_env`).
+    """Encode a submission, without its runtime environment (see `runtime_env`).
 
     ``blob:DIGEST`` arguments are added to its files, so that the cluster retains those blobs.
 
     Raises:
-        InvalidRequest: a field is invalid.
-        TypeError: the argument is not a `Submission`.
+        InvalidRequest: a value does not fit its field.
     """
-    if not isinstance(submission, Submission):
-        raise submission_type_error(submission)
     try:
         message = _to_message(submission)
     except _ENCODING_ERRORS as error:
@@ -150,64 +136,12 @@ def encode_submission(submission: Submission) -> pb.Submission:
     for argument in submission.args:
         if argument.startswith("blob:") and (match := re.fullmatch(_BLOB_ARGUMENT, argument)):
             message.files[argument] = match[1]
-    validate_submission(submission)
     return message
 
 
 def mark_detached(message: pb.Submission) -> None:
     """Make the cluster keep a result until it is collected, unless the submitter reads the output as it is written."""
     message.keep_result = bool(message.edition) and not message.complete_output
-
-
-def validate_submission(submission: Submission) -> None:
-    """Raise InvalidRequest for a name or placeholder that the cluster would accept, but that is probably a mistake."""
-    array, name = get_array(submission), submission.name
-    if submission.each:
-        validate_size(submission.each)
-        reject_empty_paths((*submission.args, *path_templates(submission)), submission.each)
-    if name:
-        validate_name(name, array)
-    if not submission.literal_braces:
-        validate_separators(submission.args)
-        if array is not None:
-            validate_templates(
-                submission.args,
-                (*path_templates(submission), name),
-                array.names,
-                env=submission.env,
-                inherit_env=submission.inherit_env,
-            )
-            reject_placeholders("env", list(submission.env.values()), array.names)
-            reject_placeholders("cwd", [submission.cwd], array.names)
-        if submission.stdout or submission.stderr:
-            validate_log_path("stdout", submission.stdout, array)
-            validate_log_path("stderr", submission.stderr, array)
-    if submission.each and not submission.files:  # a parameter may have selected each task's files
-        reject_unused_parameters((*submission.args, *path_templates(submission)), submission.each)
-    if array is not None:
-        reject_path_traversal("stdout", submission.stdout, array)
-        reject_path_traversal("stderr", submission.stderr, array)
-
-
-def path_templates(submission: Submission) -> tuple[str, ...]:
-    """Return the file names in which a job array expands placeholders."""
-    return *submission.outputs, *submission.inputs, submission.stdout, submission.stderr
-
-
-def validate_name(name: str, array: ArrayRange | None = None) -> None:
-    """Raise InvalidRequest if commands would parse the name of new work as a selector, and so act on other work.
-
-    Listings show a name with its placeholders replaced, so that form is validated too, for the first `MAX_RANGE` tasks.
-    """
-    titles = [name]
-    if array is not None and "{" in name:
-        indexes = map(array.index_at, range(min(array.size, MAX_RANGE)))
-        titles = [fill(name, index, array.values_at(index)) for index in indexes]
-    if selector := next(filter(is_selector, titles), None):
-        raise InvalidRequest(
-            f"invalid name {selector!r}: reserved for ids, ranges and keywords",
-            f"another name, such as 'run-{name}'",
-        )
 
 
 def _to_message(submission: Submission) -> pb.Submission:
@@ -232,39 +166,6 @@ def _to_message(submission: Submission) -> pb.Submission:
         message.timezone = message.timezone or cron.local_timezone()
         next(cron.fire_times(message.cron, message.timezone, m.now_ms()))  # raises InvalidRequest
     return message
-
-
-def _format_call(fn: object, args: Iterable[object], kwargs: dict[str, object]) -> str:
-    """Rewrite Dask's ``submit(fn, *args, **kwargs)``, whose keywords mix task options with function arguments."""
-    arguments = [getattr(fn, "__name__", reprlib.repr(fn)), *map(reprlib.repr, args)]
-    options = []
-    for name, value in kwargs.items():
-        text = repr(value) if isinstance(value, int | float) else "..."  # other values may be secrets
-        if name in OPTIONS and OPTIONS[name].for_calls:
-            options.append(f"{name}={text}")
-        else:
-            arguments.append(f"{name}={text}")
-    prefix = f"with_options({', '.join(options)})." if options else ""
-    return f"{prefix}call({', '.join(arguments)})"
-
-
-def submission_type_error(value: object, /, *args: object, **kwargs: object) -> TypeError:
-    """Return the error for ``submit(value, *args)`` with anything but one `Submission`, suggesting the right call."""
-    if callable(value):
-        return TypeError(f"submit does not call functions; try: {_format_call(value, args, kwargs)}")
-    if isinstance(value, str) and " " in value:
-        value = ["sh", "-c", value]
-    if isinstance(value, list | tuple) and all(isinstance(item, str) for item in value):
-        example = f"Submission('shell', {value!r})"
-        return TypeError(
-            f"submit requires a Submission, which also takes the options; try: submit({example})"
-        )
-    if isinstance(value, str):
-        example = f"Submission({value!r}{f', {reprlib.repr(args)}' if args else ''})"
-        return TypeError(f"submit requires a Submission, not a kind name; try: submit({example})")
-    return TypeError(
-        "submit requires one Submission or Graph; try: submit(Submission('shell', ['ls'], cpus=2))"
-    )
 
 
 def task_count(message: pb.Submission) -> int:
@@ -295,8 +196,7 @@ def _field_error(submission: Submission, error: Exception) -> InvalidRequest:
 
 
 def encode_graph(graph: Graph, tasks: Iterable[LinkedTask]) -> pb.Graph:
-    """Validate and encode a task graph with its resolved tasks. Raises InvalidRequest for an invalid field."""
-    validate_name(graph.name)
+    """Encode a task graph with its resolved tasks. Raises InvalidRequest for an invalid field."""
     message = _GRAPH.to_message(graph)
     for key, task in zip(graph.tasks, tasks, strict=True):
         added = message.tasks.add(

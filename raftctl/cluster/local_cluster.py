@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from raftctl.base.arguments import Duration, attribute_error, to_s, validate_call
 from raftctl.base.text import pluralize
 from raftctl.client.calls import interrupts
-from raftctl.client.connection import fail_calls_on
-from raftctl.client.executor import RaftExecutor, wait_at_exit
+from raftctl.client.calls.executor.state import wait_at_exit
+from raftctl.client.calls.session import fail_calls_on
+from raftctl.client.executor import RaftExecutor
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
 from raftctl.client.sync_client import Client

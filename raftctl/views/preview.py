@@ -4,7 +4,7 @@ from rich.console import Group
 from rich.text import Text
 
 from raftctl.base.identifiers import parse_id
-from raftctl.client.calls.progress import TaskProgress
+from raftctl.base.progress_bar import TaskProgress
 from raftctl.client.models import Attempt, AttemptOutcome, Task, TaskState
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views.canvas import Canvas, Rgb

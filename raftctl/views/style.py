@@ -15,8 +15,8 @@ from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
+from raftctl.base import progress_bar
 from raftctl.base.text import sanitize
-from raftctl.client.calls import progress
 from raftctl.client.models import ReadInfo
 from raftctl.client.reads.health import Finding
 
@@ -163,7 +163,7 @@ def render_progress(fraction: float | None, message: str = "") -> Text:
     if fraction is None:
         return Text(message or "-", style="" if message else "dim")
     fraction = min(max(fraction, 0.0), 1.0)
-    return progress.render_bar(fraction, _BAR_WIDTH, BUSY_COLOUR).append(f" {fraction:>4.0%}")
+    return progress_bar.render_bar(fraction, _BAR_WIDTH, BUSY_COLOUR).append(f" {fraction:>4.0%}")
 
 
 class SafeConsole(Console):

@@ -3,7 +3,6 @@
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from raftctl.client.connection import get_connection
 from raftctl.client.sync_client import Client
 
 T = TypeVar("T")
@@ -11,4 +10,4 @@ T = TypeVar("T")
 
 def run_on(client: Client, operation: Coroutine[Any, Any, T]) -> T:
     """Run an operation on a blocking client's event loop, and return its result."""
-    return get_connection(client).thread.run(operation)
+    return client._thread.run(operation)

@@ -1,1 +1,1 @@
-"""Submission of tasks and function calls, and delivery of their results. Start with `core`, then `driver`."""
+"""Python function calls, on top of the task client. Start with `session`, then `submitter` and `driver`."""

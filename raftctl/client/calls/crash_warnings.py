@@ -6,7 +6,7 @@ import logging
 import time
 from typing import Any
 
-from raftctl.client.calls.futures import Future, map_items
+from raftctl.client.calls.futures import Future, state_of
 from raftctl.client.models import Attempt
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.reasons import PROCESS_CRASH_CODES
@@ -34,7 +34,7 @@ class CrashWarner:
         key = (attempt.reason_code, *map(attempt.reason_fields.get, ("signal", "status", "line")))
         if key not in self._expiry_s and len(self._expiry_s) < MAX_WARNINGS:
             self._expiry_s[key] = now_s + REPEAT_INTERVAL_S
-            subject, items = task_id, map_items(future)
+            subject, items = task_id, state_of(future).items
             if len(items) == 1 and "item" not in attempt.reason_fields:
                 subject += f" (item {items[0]})"
             log.warning("note: %s crashed on %s and will rerun: %s", subject, attempt.node, attempt.reason)

@@ -22,16 +22,13 @@ from types import FrameType
 from typing import Any, TypeVar
 
 from raftctl.base.text import pluralize
-from raftctl.client.calls.driver import FLUSH_TIMEOUT_S, CallDriver
+from raftctl.client.calls.call_state import first_seen_s
+from raftctl.client.calls.driver import CallDriver
 from raftctl.client.calls.futures import (
     Future,
     count_calls,
-    first_seen_s,
     interrupted_waits,
-    is_cleanup,
-    is_named,
-    mark_cleanup,
-    submit_time_s,
+    state_of,
 )
 from raftctl.client.process import weak_sets
 from raftctl.client.process.exit import uncaught_exception
@@ -39,6 +36,7 @@ from raftctl.client.process.identity import ForkGuard
 from raftctl.client.routing.router import Router
 from raftctl.client.routing.sender import Sender
 from raftctl.client.serialization.pickling import RemoteTraceback
+from raftctl.client.stream.cancellations import FLUSH_TIMEOUT_S
 from raftctl.discovery.endpoints import Endpoints
 from raftd.errors import RaftdError
 from raftd.pb import scheduler_pb2 as pb
@@ -121,7 +119,7 @@ class Canceller:
 
     def is_from_earlier_task(self, future: Future[Any]) -> bool:
         """Return whether a call was made before the previous task in this process finished."""
-        return submit_time_s(future) < self._spared_before_s
+        return state_of(future).submitted_s < self._spared_before_s
 
     def record_cleanup(
         self, interrupt: BaseException, futures: Iterable[Future[Any]], arguments: Iterable[object] = ()
@@ -131,9 +129,9 @@ class Canceller:
         # So will the callback that runs after a stopped function.
         if isinstance(interrupt, asyncio.CancelledError | AttemptCancelled):
             for future in futures:
-                mark_cleanup(future)
-        for future in self._driver.find_ancestors(arguments):
-            mark_cleanup(future)
+                state_of(future).is_cleanup = True
+        for future in self._driver.arguments.find_ancestors(arguments):
+            state_of(future).is_cleanup = True
 
     def cancel_uncollected(
         self, futures: Collection[Future[Any]] | None = None, interrupt: BaseException | None = None
@@ -143,27 +141,27 @@ class Canceller:
         Args:
             interrupt: its cleanup calls are spared.
         """
-        driver, loop = self._driver, self._driver.loop
+        driver, loop = self._driver, self._driver.inbox.loop
         driver.output.is_interrupted |= futures is None
-        if loop is None or driver.is_closed or not self._fork_guard.is_owner:
+        if loop is None or driver.inbox.is_closed or not self._fork_guard.is_owner:
             return
         if not loop.is_running():  # an `AsyncClient` outlived its event loop
             _cancellers.discard(self)
             asyncio.run(self._cancel_on_new_connection(interrupt))
-        elif threading.get_ident() == driver.thread_id:  # waiting would deadlock
+        elif threading.get_ident() == driver.inbox.thread_id:  # waiting would deadlock
             self._abort(futures, interrupt)
         else:
-            driver.call_soon(partial(self._abort, futures, interrupt))
+            driver.inbox.call_soon(partial(self._abort, futures, interrupt))
             with self._confirming(), contextlib.suppress(TimeoutError, concurrent.futures.CancelledError):
                 # Another thread may close the client and stop its loop meanwhile.
-                asyncio.run_coroutine_threadsafe(driver.flush_cancels(), loop).result(FLUSH_TIMEOUT_S)
+                asyncio.run_coroutine_threadsafe(driver.stream.flush_cancels(), loop).result(FLUSH_TIMEOUT_S)
 
     async def cancel_uncollected_async(self, interrupt: BaseException | None) -> None:
         """Like `cancel_uncollected`, on the client's event loop."""
         self._driver.output.is_interrupted = True
-        if not self._driver.is_closed and self._abort(None, interrupt):
+        if not self._driver.inbox.is_closed and self._abort(None, interrupt):
             with self._confirming():
-                await self._driver.flush_cancels()
+                await self._driver.stream.flush_cancels()
 
     def _select(
         self, futures: Collection[Future[Any]] | None, interrupt: BaseException | None
@@ -172,7 +170,9 @@ class Canceller:
             unfinished = self._driver.unfinished
             futures = [future for future in unfinished if not self.is_from_earlier_task(future)]
         uncollected = [
-            future for future in futures if not is_named(future) and not is_cleanup(future, interrupt)
+            future
+            for future in futures
+            if not state_of(future).is_named and not state_of(future).responds_to(interrupt)
         ]
         if uncollected:
             interrupted_clusters.add(self.endpoints.cluster)
@@ -186,10 +186,10 @@ class Canceller:
     def _abort(self, futures: Collection[Future[Any]] | None, interrupt: BaseException | None) -> bool:
         """Start cancelling calls. Return whether any cancellation is outstanding."""
         self._driver.abort(self._select(futures, interrupt))
-        return bool(self._driver.unconfirmed_cancels)
+        return bool(self._driver.stream.unconfirmed_cancels)
 
     async def _cancel_on_new_connection(self, interrupt: BaseException | None) -> None:
-        task_ids = self._driver.unconfirmed_cancels
+        task_ids = self._driver.stream.unconfirmed_cancels
         task_ids += [future.task_id for future in self._select(None, interrupt) if not future.done()]
         request = pb.CancelRequest(ids=filter(None, task_ids))
         router = Router(self.endpoints)
@@ -208,8 +208,8 @@ class Canceller:
         try:
             yield
         finally:
-            if task_ids := self._driver.unconfirmed_cancels:
-                self._driver.waits_for_cancels = False  # or each enclosing block would wait again
+            if task_ids := self._driver.stream.unconfirmed_cancels:
+                self._driver.stream.cancels.is_abandoned = True  # or each enclosing block would wait again
                 self._warn_unconfirmed(task_ids)
 
     def _warn_unconfirmed(self, task_ids: list[str | None]) -> None:

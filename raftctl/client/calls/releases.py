@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from raftctl.client.calls.blob_store import CallBlobStore
-from raftctl.client.calls.core import Call
+from raftctl.client.blobs.cache import CachingBlobStore
+from raftctl.client.calls.call import Call
 from raftctl.client.routing.retry import retry
 from raftctl.client.routing.sender import Sender
 from raftd import errors
@@ -43,7 +43,7 @@ class Releaser:
     """
 
     def __init__(
-        self, sender: Sender, blobs: CallBlobStore, list_calls: Callable[[], Iterable[Call]]
+        self, sender: Sender, blobs: CachingBlobStore, list_calls: Callable[[], Iterable[Call]]
     ) -> None:
         self._sender = sender
         self._blobs = blobs

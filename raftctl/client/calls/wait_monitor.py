@@ -43,15 +43,19 @@ _EXPECTED_CODES = (
 class WaitMonitor:
     """Explains a client's first stall, and each outage that blocks its calls. Runs on the client's event loop.
 
+    Args:
+        list_unfinished: returns the unfinished calls, oldest first.
+
     Attributes:
-        sources: functions that return unfinished calls, oldest first.
         has_progress: set when a call finishes.
     """
 
-    def __init__(self, sender: Sender, endpoints: Endpoints) -> None:
+    def __init__(
+        self, sender: Sender, endpoints: Endpoints, list_unfinished: Callable[[], Iterable[Future[Any]]]
+    ) -> None:
         self._sender = sender
         self._endpoints = endpoints
-        self.sources: list[Callable[[], Iterable[Future[Any]]]] = []
+        self._list_unfinished = list_unfinished
         self.has_progress = False
         self._has_warned = False
         self._task: asyncio.Task[None] | None = None
@@ -67,7 +71,7 @@ class WaitMonitor:
         return [task] if task is not None and task.cancel() else []
 
     def _accepted(self) -> Iterator[Future[Any]]:
-        return (future for source in self.sources for future in source() if future.task_id)
+        return (future for future in self._list_unfinished() if future.task_id)
 
     def _sample(self) -> list[str]:
         """Return the task ids of the oldest and the newest call."""

@@ -12,7 +12,7 @@ from raftctl.client.calls.futures import (
     add_inline_callback,
     mark_read,
     peek_error,
-    unread_failures,
+    state_of,
 )
 from raftctl.client.calls.maps.chunks import ChunkDriver
 from raftctl.client.calls.maps.outcomes import Deferred, Outcomes
@@ -93,7 +93,7 @@ def _outcome_of(future: Future[Any]) -> object:
     if future.cancelled():
         return Failure(CANCELLED)
     if (error := peek_error(future)) is not None:
-        return Failure(partial(_read, error, unread_failures(future)))
+        return Failure(partial(_read, error, state_of(future).failures))
     return future.result()
 
 

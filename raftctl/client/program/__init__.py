@@ -1,1 +1,1 @@
-"""Captures the submitting program's directory, environment and modules for its tasks. Start with `runtime_env`."""
+"""Captures the Python state that calls inherit: modules, the main module and variables. Start with `call_env`."""

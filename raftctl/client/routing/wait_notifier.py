@@ -27,16 +27,13 @@ RETRY_DELAY_S = 0.5
 class WaitNotifier:
     """Holds a DeclareWaiting RPC open while the current task waits. Does nothing outside a task.
 
-    Args:
-        on_rejected: called if the node rejects the wait, for example because too many of its tasks are waiting.
-
     Attributes:
-        error: the node's rejection, if any.
+        error: the node's rejection, if any, for example because too many of its tasks are waiting.
     """
 
-    def __init__(self, router: Router, on_rejected: Callable[[Exception], None]) -> None:
+    def __init__(self, router: Router) -> None:
         self._router = router
-        self._on_rejected = on_rejected
+        self._subscribers: list[Callable[[Exception], None]] = []
         self._address = os.environ.get("RAFTCTL_ADDRESS", "")
         self._is_task = bool(self._address and attempt_token())
         self._token = ""  # identifies the attempt behind `_declare_task`; a client can outlive it
@@ -52,6 +49,10 @@ class WaitNotifier:
         Recursion then proceeds depth-first, which keeps the number of waiting tasks low.
         """
         return int(os.environ.get("RAFTD_PRIORITY", "0")) + 1 if self._is_task else 0
+
+    def subscribe(self, on_rejected: Callable[[Exception], None]) -> None:
+        """Call a function whenever the node rejects a wait."""
+        self._subscribers.append(on_rejected)
 
     def begin(self) -> None:
         """Register a wait, and notify the node if it is the first."""
@@ -99,7 +100,8 @@ class WaitNotifier:
             await self._declare()
         except Exception as error:  # an undeclared wait could deadlock, so it must fail
             self.error = error
-            self._on_rejected(error)
+            for on_rejected in self._subscribers:
+                on_rejected(error)
 
     async def _declare(self) -> None:
         """Keep the RPC open, reconnecting as needed. The current attempt counts as waiting while it is open."""

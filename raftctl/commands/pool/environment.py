@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
-from raftctl.client.program.runtime_env import check_inherited
+from raftctl.client.environment.runtime_env import check_inherited
 from raftctl.cluster.node_variables import is_for_pool_worker
 from raftctl.errors import UsageError
 from raftd.base.capacity import THREAD_VARIABLES

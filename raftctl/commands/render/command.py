@@ -22,11 +22,11 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.input_files import read_file
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls.requests import new_request_id
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Accepted, Task, TaskState
 from raftctl.client.options.option_parsers import split_pair
 from raftctl.client.submission import Submission
+from raftctl.client.submit.request_ids import new_request_id
 from raftctl.commands.render import image
 from raftctl.commands.render.differences import (
     DEFAULT_FILM,

@@ -13,7 +13,7 @@ from raftctl.client.options.option_parsers import split_parameter
 from raftctl.client.options.placeholders import reject_placeholders, validate_templates
 from raftctl.client.options.value_checks import reject_empty_paths
 from raftctl.client.submission import Submission, option_errors
-from raftctl.client.wire import path_templates
+from raftctl.client.submit.validation import path_templates
 from raftctl.commands.submit.csv_rows import read_table
 from raftctl.commands.submit.task_options import LocalFiles
 from raftctl.commands.submit.value_files import read_lines

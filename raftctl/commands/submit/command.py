@@ -12,8 +12,8 @@ from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.output import is_interactive, notify
 from raftctl.cli.selectors import create_resolver
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls.requests import new_request_id
 from raftctl.client.submission import Graph, Panel
+from raftctl.client.submit.request_ids import new_request_id
 from raftctl.commands.submit.common_mistakes import warn_detached
 from raftctl.commands.submit.send import Workload, submit_and_wait, submit_detached
 from raftctl.commands.submit.submission import build_submission

@@ -11,10 +11,11 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.programs import looks_like_program
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls.requests import is_generated_id, split_batches
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Accepted, Job
 from raftctl.client.submission import Graph, Submission, get_array
+from raftctl.client.submit.batches import split_batches
+from raftctl.client.submit.request_ids import is_generated_id
 from raftctl.commands.waiting import messages
 from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.wait import emit_tasks, exit_if_failed, wait_for
@@ -87,7 +88,7 @@ def prepare_for_wait(client: AsyncClient, submission: Submission, *, follow: boo
     Nested submissions get a higher priority, which keeps the number of blocked parent tasks low.
     """
     _reject_schedules(submission)
-    priority = submission.priority + get_connection(client).driver.notifier.priority
+    priority = submission.priority + get_connection(client).notifier.priority
     return replace(submission, priority=priority, complete_output=follow)
 
 

@@ -5,9 +5,9 @@ from typing import Any
 
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls.requests import new_request_id
 from raftctl.client.submission import Submission, get_array
-from raftctl.client.wire import validate_submission
+from raftctl.client.submit.request_ids import new_request_id
+from raftctl.client.submit.validation import validate_submission
 from raftctl.commands.submit import common_mistakes
 from raftctl.commands.submit.arrays import read_sweep, warn_index_mistakes
 from raftctl.commands.submit.directives import check_directives

@@ -13,7 +13,7 @@ from typing import Any
 from raftctl.cli.input_files import decode_input, name_input, read_input
 from raftctl.client.reads.dependencies import DependencyResolver
 from raftctl.client.submission import OPTIONS, Graph, Submission, reject_unknown
-from raftctl.client.wire import validate_submission
+from raftctl.client.submit.validation import validate_submission
 from raftctl.errors import CliError, UsageError
 from raftd.base.text_files import validate_text
 from raftd.errors import InvalidRequest, NotFound

@@ -23,10 +23,10 @@ from raftctl.client.blobs.destination import Destination
 from raftctl.client.blobs.files import download_outputs, is_unchanged
 from raftctl.client.blobs.progress import track, track_batch
 from raftctl.client.blobs.read_ahead import ReadAhead
-from raftctl.client.calls.requests import is_generated_id
 from raftctl.client.connection import get_connection
 from raftctl.client.models import Task, TaskState
 from raftctl.client.submission import Submission, get_array
+from raftctl.client.submit.request_ids import is_generated_id
 from raftctl.errors import CliError, format_error
 from raftd.base.durability import sync_file_systems
 from raftd.errors import RaftdError

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from raftctl.base.durations import format_rough_duration
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, parse_id
+from raftctl.base.progress_bar import BAR_WIDTH, TaskProgress, render_bar
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
@@ -20,7 +21,6 @@ from raftctl.cli.transfers import TransferDisplay
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.progress import observe
-from raftctl.client.calls.progress import BAR_WIDTH, TaskProgress, render_bar
 from raftctl.client.models import Job, Task, TaskState, now_ms
 from raftctl.client.reads.explanations import format_summary
 from raftctl.client.routing.polling import poll_for

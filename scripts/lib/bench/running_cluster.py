@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.calls.futures import Future
-from raftctl.client.connection import get_connection
 from raftctl.client.submission import Submission
 from raftd.errors import RaftdError
 from scripts.lib.bench import timing
@@ -44,7 +43,7 @@ class BenchClient:
         self._noop = Submission("noop", name=self._name)
         # Never runs: it is deleted before its one-hour delay expires.
         self._delayed = replace(self._noop, delay=DELAY_MS / 1000)
-        self._submitter = get_connection(client).create_submitter({"name": self._name})
+        self._caller = client.with_options(name=self._name)
         self._tasks: list[str | Future[Any]] = []
         self._jobs: list[str] = []
 
@@ -78,8 +77,8 @@ class BenchClient:
 
     async def call_many(self, count: int) -> None:
         """Submit `count` separate Python calls, and wait for their results."""
-        with self._submitter.batch():  # `map` would submit named calls as a single array
-            futures = [self._submitter.send(self._submitter.prepare(abs, (i,), {})) for i in range(count)]
+        # `map` would submit named calls as a single array.
+        futures = [self._caller.call(abs, i) for i in range(count)]
         self._tasks += futures
         await self.client.gather(futures)
 

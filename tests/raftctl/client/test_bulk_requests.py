@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from raftctl.client.calls.requests import MAX_BATCH_SIZE
 from raftctl.client.submission import Submission
+from raftctl.client.submit.batches import MAX_BATCH_SIZE
 from raftd import errors
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster

@@ -13,7 +13,7 @@ import pytest
 from raftctl import AsyncClient, Client, RaftExecutor
 from raftctl.client.calls import unread_failures
 from raftctl.client.calls.futures import add_inline_callback
-from raftctl.client.connection import fail_calls_on
+from raftctl.client.calls.session import fail_calls_on
 from raftd import errors
 from raftd.blobs.ref import FRAME_BYTES
 from raftd.errors.futures import ClusterLost
@@ -182,7 +182,7 @@ class TestLossWithAcceptedCalls:
             wait_until_accepted(accepted := executor.submit(abs, 1))
             add_inline_callback(accepted, submit_again)
             executor.submit(print, concurrent.futures.Future[int]())
-            shorten_timeouts(executor._pool._client, unreachable_timeout_s=0.3)
+            shorten_timeouts(executor._cluster_client, unreachable_timeout_s=0.3)
             cluster.stop("n1")
 
     def test_close_raises_if_no_error_was_read(self, cluster: ThreadedCluster) -> None:
@@ -199,7 +199,7 @@ class TestLossWithAcceptedCalls:
     ) -> None:
         with RaftExecutor(cluster=cluster.endpoints) as executor:
             wait_until_accepted(executor.submit(abs, 1))
-            shorten_timeouts(executor._pool._client, unreachable_timeout_s=0.3)
+            shorten_timeouts(executor._cluster_client, unreachable_timeout_s=0.3)
             cluster.stop("n1")
         unread_failures.warn_all()
         assert "never read the error" in caplog.text

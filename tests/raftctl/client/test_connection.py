@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from raftctl import AsyncClient, Client, RaftdError, Submission
-from raftctl.client.connection import get_connection
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import wait_until
@@ -21,7 +20,7 @@ TCP_TABLES = list(Path("/proc/net").glob("tcp*"))
 
 async def test_connection_does_not_keep_client_alive(cluster: ThreadedCluster) -> None:
     client = AsyncClient(cluster.endpoints)
-    connection = get_connection(client)
+    session = client._session
     reference = weakref.ref(client)
     try:
         await client.submit(Submission("noop"))
@@ -29,7 +28,7 @@ async def test_connection_does_not_keep_client_alive(cluster: ThreadedCluster) -
         gc.collect()
         assert reference() is None
     finally:
-        await connection.close()
+        await session.close()
 
 
 @pytest.fixture

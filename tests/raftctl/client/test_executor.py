@@ -220,7 +220,7 @@ def test_executor_breaks_when_cluster_is_lost(cluster: ThreadedCluster, task_run
     with RaftExecutor(cluster=cluster.endpoints) as executor:
         executor.submit(square, 2).result(TIMEOUT_S)
 
-        shorten_timeouts(executor._pool._client, unreachable_timeout_s=0.5)
+        shorten_timeouts(executor._cluster_client, unreachable_timeout_s=0.5)
         cluster.stop(*cluster.nodes)
 
         # The first call fails through its future. After that, `submit` itself raises.

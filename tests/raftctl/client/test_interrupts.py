@@ -169,7 +169,7 @@ async def test_cancelled_async_block_cancels_only_unnamed_calls(cluster: Threade
 def test_unconfirmed_cancellation_is_reported_with_its_command(
     cluster: ThreadedCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.client.calls.driver.FLUSH_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("raftctl.client.stream.cancellations.FLUSH_TIMEOUT_S", 0.05)
     cluster.nodes["n1"].hangs.add("Cancel")
     client = Client(cluster.endpoints)
     future = client.call(abs, 1)
@@ -340,7 +340,7 @@ def test_interrupt_spares_arguments_of_cleanup_call(cluster: ThreadedCluster) ->
 def test_executor_does_not_wait_for_call_whose_submission_was_interrupted(cluster: ThreadedCluster) -> None:
     def main() -> None:
         with FunctionRunner(cluster), RaftExecutor(cluster=cluster.endpoints) as executor:
-            executor._pool.track(Future[None]())  # `submit` does this before it sends the call
+            executor._executor_state.track(Future[None]())  # `submit` does this before it sends the call
             try:
                 raise KeyboardInterrupt
             finally:

@@ -169,7 +169,10 @@ def test_ctrl_c_during_close_still_fails_pending_futures(cluster: ThreadedCluste
     wait_until(lambda: cluster.rpc_count("Cancel"), TIMEOUT_S, "the task is being cancelled")
 
     # `close` sets this flag and then waits for the hanging Cancel RPC, which is when the interrupt arrives.
-    with ctrl_c_when(lambda: client._connection.driver._closed), pytest.raises(KeyboardInterrupt):
+    with (
+        ctrl_c_when(lambda: client._submitter.session.driver.inbox.is_closed),
+        pytest.raises(KeyboardInterrupt),
+    ):
         client.close()
     with pytest.raises(errors.ClientClosed):
         remaining.result(TIMEOUT_S)

@@ -22,14 +22,17 @@ import pytest
 
 from raftctl import Client
 from raftctl.client.calls.caller import Caller
-from raftctl.client.calls.futures import Completer, Future, iter_completed, wait_all
+from raftctl.client.calls.completer import Completer
+from raftctl.client.calls.futures import Future
 from raftctl.client.calls.maps.named_map import NamedMap
 from raftctl.client.calls.submitter import CallSubmitter
+from raftctl.client.calls.waiting import iter_completed, wait_all
+from raftctl.client.environment.runtime_env import PackedEnv
 from raftctl.client.process import identity
-from raftctl.client.program import runtime_env
+from raftctl.client.program import call_env
+from raftctl.client.program.call_env import CallEnvPacker
 from raftctl.client.program.main_program import MainTracker
 from raftctl.client.program.modules import ModuleTracker
-from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
 from raftctl.client.program.setup import shared_setup
 from raftd.errors import ClientClosed
 from raftd.spec.file_names import RUNTIME_ENV
@@ -52,7 +55,7 @@ def _treat_checkout_as_installed() -> None:
 
 def capture(state_dir: Path) -> PackedEnv:
     """Return the runtime environment that a new client of a local cluster sends with a call."""
-    return RuntimeEnvPacker(state_dir=state_dir, cluster="").pack()
+    return CallEnvPacker(state_dir=state_dir, cluster="").pack()
 
 
 def decode(packed: PackedEnv) -> RuntimeEnv:
@@ -78,7 +81,7 @@ def test_concurrent_first_calls_both_send_the_main_program(
     exec("def work(): pass", vars(main))
     monkeypatch.setitem(sys.modules, "__main__", main)
     for race in races(MainTracker.refresh):
-        monkeypatch.setattr(runtime_env, "MAIN_TRACKER", MainTracker())  # as before the first call
+        monkeypatch.setattr(call_env, "MAIN_TRACKER", MainTracker())  # as before the first call
         shared_setup.cache_clear()
         for packed in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
             program = decode(packed).main
@@ -92,7 +95,7 @@ def test_concurrent_first_calls_both_send_the_modules(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for race in races(ModuleTracker.refresh):
-        monkeypatch.setattr(runtime_env, "MODULE_TRACKER", ModuleTracker())  # as before the first call
+        monkeypatch.setattr(call_env, "MODULE_TRACKER", ModuleTracker())  # as before the first call
         for packed in race.run(partial(capture, tmp_path), partial(capture, tmp_path)):
             assert __file__ in decode(packed).sources
 
@@ -174,8 +177,8 @@ async def test_call_during_close_keeps_callbacks_off_event_loop(cluster: Threade
             future = client.call(int)
             future.add_done_callback(lambda _: callback_threads.put(threading.get_ident()))
 
-            driver = client._connection.driver
-            driver._closed = True  # the first step of `close`, which then fails the futures
-            race.run(partial(driver.fail, future, ClientClosed("closed")), partial(client.call, int))
-            driver._closed = False  # let the real `close` run
+            driver = client._submitter.session.driver
+            driver.inbox.is_closed = True  # the first step of `close`, which then fails the futures
+            race.run(partial(driver.results.fail, future, ClientClosed("closed")), partial(client.call, int))
+            driver.inbox.is_closed = False  # let the real `close` run
         assert callback_threads.get(timeout=TIMEOUT_S) != threading.get_ident()

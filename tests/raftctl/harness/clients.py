@@ -14,5 +14,5 @@ def make_client(cluster: ThreadedCluster, timeout_s: float = 10.0) -> AsyncClien
 
 def shorten_timeouts(client: Client, unreachable_timeout_s: float) -> None:
     """Shorten a connected client's timeouts. Starting out with them could fail the first RPC on a busy machine."""
-    client._connection.driver._sender.timeout_s = 0.1
-    client._connection.driver._unreachable_timeout_s = unreachable_timeout_s
+    client._connection.sender.timeout_s = 0.1
+    client._submitter.session.driver.stream.outages.timeout_s = unreachable_timeout_s

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftctl.client.calls import futures
+from raftctl.client.calls.completer import WorkerThread
 from raftctl.client.process.loop_thread import LoopThread
 from raftd.storage.writer_thread import StorageThread
 
@@ -125,7 +126,7 @@ def _replace_client_threads(loop: asyncio.AbstractEventLoop) -> None:
         )
 
     replace(LoopThread, __init__=use_shared_loop, run=lambda _, coroutine: loop.run_until_complete(coroutine))
-    replace(futures.WorkerThread, start=lambda _: None, run=lambda _, step: loop.call_soon(step))
+    replace(WorkerThread, start=lambda _: None, run=lambda _, step: loop.call_soon(step))
     replace(futures, bind_to_thread=lambda *_: None)
     replace(threading.Condition, wait=wait)
     replace(threading.Thread, start=forbid_start)

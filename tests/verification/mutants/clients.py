@@ -23,7 +23,7 @@ MUTANTS = (
     Mutant(
         "cancel named calls on Ctrl-C",
         "an interrupt cancels only the calls that nobody can collect",
-        (Edit("raftctl/client/calls/interrupts.py", "not is_named(future) and ", ""),),
+        (Edit("raftctl/client/calls/interrupts.py", "not state_of(future).is_named and ", ""),),
         checks=(TESTS,),
         tests=("tests/raftctl/client/test_interrupts.py",),
     ),
@@ -79,15 +79,15 @@ MUTANTS = (
         "a call has one request id, however often it is sent",
         (
             Edit(
-                "raftctl/client/calls/core.py",
+                "raftctl/client/stream/core.py",
                 "        elif error.retryable:\n",
-                '        elif error.retryable:\n            self._sent.pop(call.request_id).request_id = ""\n',
+                '        elif error.retryable:\n            self._sent.pop(task.request_id).request_id = ""\n',
             ),
         ),
         checks=(TESTS,),
         tests=(
-            "tests/raftctl/client/calls/test_core.py",
-            "tests/raftctl/client/calls/test_core_interleavings.py",
+            "tests/raftctl/client/stream/test_core.py",
+            "tests/raftctl/client/stream/test_core_interleavings.py",
         ),
     ),
     Mutant(
@@ -176,7 +176,7 @@ MUTANTS = (
             Edit(
                 "raftctl/client/calls/output/forwarding.py",
                 "task.completions.append((future, end, data))",
-                "futures.set_outcome(future, end, data)",
+                "set_outcome(future, end, data)",
             ),
         ),
         checks=(TESTS,),

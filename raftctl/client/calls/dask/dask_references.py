@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Self
 
 from raftctl.client.blobs.keepalive import BlobKeepalive
-from raftctl.client.calls.core import Call
+from raftctl.client.calls.call import Call
 from raftctl.client.models import BlobRef
 from raftctl.client.process.loop_thread import LoopThread
 from raftd.errors import BlobNotFound, RaftdError

@@ -16,7 +16,8 @@ from functools import partial
 from itertools import islice
 from typing import Any, cast
 
-from raftctl.client.calls.futures import Future, add_inline_callback, notify_cancelled, set_outcome
+from raftctl.client.calls.decoding import set_outcome
+from raftctl.client.calls.futures import Future, add_inline_callback, notify_cancelled
 from raftctl.client.serialization import pickling
 from raftd.errors import DeserializationError
 from raftd.pb import scheduler_pb2 as pb
@@ -83,7 +84,7 @@ class ItemFuture(Future[Any]):
         super().__init__(chunk._owner, (index,))
         self._condition = cast(threading.Condition, _LazyCondition())
         self._chunk = chunk
-        self._is_named = chunk._is_named
+        self._call.is_named = chunk._call.is_named
 
     @property
     def task_id(self) -> str | None:  # type: ignore[override]  # only the chunk's id is ever assigned
@@ -106,7 +107,7 @@ def split_futures(chunks: Iterable[Future[Any]]) -> list[Future[Any]]:
     """Return a future for each item in the chunks, in order."""
     futures: list[Future[Any]] = []
     for chunk in chunks:
-        items = {index: ItemFuture(chunk, index) for index in chunk._items}
+        items = {index: ItemFuture(chunk, index) for index in chunk._call.items}
         futures += items.values()
         add_inline_callback(chunk, partial(_on_chunk_done, items))
     return futures
@@ -114,9 +115,9 @@ def split_futures(chunks: Iterable[Future[Any]]) -> list[Future[Any]]:
 
 def _on_chunk_done(items: dict[int, ItemFuture], chunk: concurrent.futures.Future[Any]) -> None:
     assert isinstance(chunk, Future)
-    if chunk._on_read is not None:
+    if chunk._call.on_read is not None:
         for item in items.values():
-            item._on_read = chunk._on_read
+            item._call.on_read = chunk._call.on_read
     if chunk.cancelled():
         for item in items.values():
             item.reason_code = chunk.reason_code
@@ -147,11 +148,11 @@ def _distribute_outcomes(chunk: Future[Any], items: dict[int, ItemFuture]) -> No
         task_id=task_id, node=chunk.node, state=pb.TASK_STATE_FAILED, reason_code=chunk.reason_code or ""
     )
     for (index, item), result in zip(items.items(), results, strict=True):
-        item.node, item._write_error = chunk.node, chunk._write_error
+        item.node, item._call.write_error = chunk.node, chunk._call.write_error
         if index in errors:
             set_outcome(item, failed, errors[index])
-        elif chunk._write_error is not None:
-            item.set_exception(chunk._write_error)
+        elif chunk._call.write_error is not None:
+            item.set_exception(chunk._call.write_error)
         else:
             item.set_result(result)
     results.clear()  # the items own them now

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sized
 
-from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
+from raftctl.client.environment.runtime_env import PackedEnv
+from raftctl.client.program.call_env import CallEnvPacker
 from raftctl.client.serialization.pickling import References
 
 
@@ -23,7 +24,7 @@ class MapEnv:
         is_frozen: whether later calls keep the earlier values even if the program has changed them since.
     """
 
-    def __init__(self, packer: RuntimeEnvPacker, *, is_lazy: bool = False) -> None:
+    def __init__(self, packer: CallEnvPacker, *, is_lazy: bool = False) -> None:
         self.is_frozen = False
         self._packer = packer
         self._is_lazy = is_lazy
@@ -31,7 +32,7 @@ class MapEnv:
         self._references: References = {}  # those of all calls so far
 
     def pack(self, references: References | None) -> PackedEnv:
-        """Return the environment for a call. Raises like `RuntimeEnvPacker.pack`."""
+        """Return the environment for a call. Raises like `CallEnvPacker.pack`."""
         references = references or {}
         if (env := self._env) is None:
             env = self._packer.pack(references)

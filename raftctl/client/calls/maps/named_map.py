@@ -18,25 +18,23 @@ from typing import Any
 
 from raftctl.base.record import Record
 from raftctl.client import wire
-from raftctl.client.blobs.collector import Collector
-from raftctl.client.blobs.metadata import UploadMetadata
 from raftctl.client.calls import futures
-from raftctl.client.calls.driver import MAX_IN_FLIGHT, CallDriver
-from raftctl.client.calls.futures import Future
+from raftctl.client.calls.driver import CallDriver
+from raftctl.client.calls.futures import Future, state_of
 from raftctl.client.calls.interrupts import Canceller, interrupt_for_new_calls
 from raftctl.client.calls.maps.fixed_chunks import split_futures
-from raftctl.client.calls.requests import new_request_id, set_request_age
 from raftctl.client.calls.unretrieved import loop_stopped_error, mark_retrieved
+from raftctl.client.calls.wait_monitor import WaitMonitor
+from raftctl.client.connection import Connection
+from raftctl.client.environment.runtime_env import PackedEnv
 from raftctl.client.models import Accepted, BlobRef, Task, TaskState
 from raftctl.client.process.identity import ForkGuard
-from raftctl.client.program.runtime_env import PackedEnv
 from raftctl.client.reads.pagination import list_tasks, paginate
-from raftctl.client.reads.watch import Watcher, WatchFilter
+from raftctl.client.reads.watch import WatchFilter
 from raftctl.client.routing.retry import retry
-from raftctl.client.routing.sender import Sender
-from raftctl.client.routing.upgrade import send_after_upgrade
 from raftctl.client.serialization.map_input import MapInput
-from raftctl.client.submission import Submission
+from raftctl.client.stream.task_stream import MAX_IN_FLIGHT
+from raftctl.client.submit.request_ids import new_request_id
 from raftd import errors
 from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
@@ -80,39 +78,29 @@ class MapRegistry:
     """A client's named maps and the components that they share.
 
     Attributes:
-        upload_metadata: describes the files that the client has uploaded.
-        on_accepted: called when the cluster accepts a map.
         runners: the background task for each unfinished map.
         is_closing: whether the client is waiting to close. The unreachable timeout then applies to unaccepted maps.
-        resolve_dependencies: looks up the names of upstream tasks. Only a blocking client can wait for that.
     """
 
     def __init__(
         self,
+        connection: Connection,
         driver: CallDriver,
         canceller: Canceller,
-        sender: Sender,
-        watcher: Watcher,
+        monitor: WaitMonitor,
         fork_guard: ForkGuard,
-        upload_metadata: UploadMetadata,
-        collector: Collector,
-        on_accepted: Callable[[Accepted, pb.Submission], None],
         max_in_flight: int,
     ) -> None:
+        self.connection = connection
+        self.sender = connection.sender
         self.driver = driver
         self.canceller = canceller
-        self.sender = sender
+        self.monitor = monitor
         self.fork_guard = fork_guard
-        self.upload_metadata = upload_metadata
-        self.collector = collector
-        self.on_accepted = on_accepted
-        self.watcher = watcher
         self.max_running = 0 if max_in_flight >= MAX_IN_FLIGHT else max_in_flight
         self.runners: dict[NamedMap, asyncio.Task[None]] = {}
-        self.resolve_dependencies: Callable[[Submission], Submission] | None = None
         self.is_closing = False
         self.is_closed = False
-        driver.wait_monitor.sources.append(lambda: self.unfinished)
 
     @property
     def unfinished(self) -> Iterable[Future[Any]]:
@@ -126,20 +114,7 @@ class MapRegistry:
             future for named_map in self.runners if named_map.job_id in ids for future in named_map.unfinished
         ]
         for future in own:
-            futures.mark_cancel_requested(future)
-
-    async def submit_alone(self, message: pb.Submission) -> Accepted:
-        """Submit in a separate RPC, for what the shared stream does not support."""
-
-        async def send() -> Accepted:
-            response = await self.sender.call(
-                lambda s: s.scheduler.Submit,
-                pb.SubmitRequest(submissions=[message]),
-                before_send=lambda request: set_request_age(request.submissions[0]),
-            )
-            return wire.unwrap_reply(response.replies[0])
-
-        return await send_after_upgrade(self.sender, send)
+            state_of(future).is_cancel_requested = True
 
     async def find(self, name: str, owner: str) -> list[Future[Any]]:
         """See `AsyncClient.futures`."""
@@ -205,7 +180,7 @@ class NamedMap:
             enumerate(Future[Any](self, items, layout.forward_output) for items in layout.task_items())
         )
         for future in self._pending.values():
-            futures.mark_named(future)
+            state_of(future).is_named = True
         if interrupt is not None:
             maps.canceller.record_cleanup(interrupt, self._pending.values())
         self._indexes = {id(future): index for index, future in self._pending.items()}
@@ -246,10 +221,10 @@ class NamedMap:
         """
         self._maps.fork_guard.check()
         item_futures = self._split(list(self._pending.values()))
-        if self._driver.adopt(self._pending.values()):
+        if self._driver.inbox.adopt(self._pending.values()):
             self._start(self._submit)
         else:
-            self._driver.call_soon(partial(self._start, self._submit))
+            self._driver.inbox.call_soon(partial(self._start, self._submit))
             try:
                 if self._maps.is_closed:  # check after `call_soon`: a stopped loop drops callbacks
                     raise errors.ClientClosed(
@@ -258,7 +233,7 @@ class NamedMap:
                 self._accepted.result()
             except BaseException as error:  # including Ctrl-C: the caller never receives the futures
                 mark_retrieved(error)
-                self._driver.call_soon(self._abort)
+                self._driver.inbox.call_soon(self._abort)
                 raise
         return item_futures
 
@@ -269,12 +244,12 @@ class NamedMap:
         for future in self._pending.values():
             item_futures += self._split([future])
             await asyncio.sleep(0)  # a million items take seconds
-        self._driver.adopt(self._pending.values())
+        self._driver.inbox.adopt(self._pending.values())
         for task in tasks:
             self._pending[task.array_index or 0].task_id = task.task_id
         self.job_id = job_id
         self._start(partial(self._resume, tasks))
-        self._driver.wait_monitor.start()
+        self._maps.monitor.start()
         return item_futures
 
     def _split(self, task_futures: list[Future[Any]]) -> list[Future[Any]]:
@@ -288,7 +263,7 @@ class NamedMap:
 
     def on_cancelled(self, future: Future[Any]) -> None:
         """See `FutureOwner`."""
-        self._driver.call_soon(partial(self._cancel_call, future))
+        self._driver.inbox.call_soon(partial(self._cancel_call, future))
 
     def run_callback(self, fn: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
         """See `FutureOwner`."""
@@ -302,13 +277,13 @@ class NamedMap:
 
     def _cancel_call(self, future: Future[Any]) -> None:
         futures.notify_cancelled(future)
-        self._driver.changed.set()
+        self._driver.stream.changed.set()
         index = self._indexes[id(future)]
         self.refs.pop(index, None)
         if self._pending.pop(index, None) is None:
             return
         if future.task_id is not None:
-            self._driver.queue_cancel(future.task_id)
+            self._driver.stream.cancels.add(future.task_id)
         if index not in self._seen:
             self._deferred_cancels.add(index)
         self._cancel_job()
@@ -316,7 +291,7 @@ class NamedMap:
     def _cancel_job(self) -> None:
         """Cancel the job if all remaining calls are cancelled. This is the only way to reach tasks not yet created."""
         if self.job_id and (self._is_aborted or (self._deferred_cancels and not self._pending)):
-            self._driver.queue_cancel(self.job_id)
+            self._driver.stream.cancels.add(self.job_id)
 
     def _start(self, work: Callable[[], Awaitable[None]]) -> None:
         if self._maps.is_closed:
@@ -345,7 +320,7 @@ class NamedMap:
         # `_cancel_call` still needs the cancelled futures.
         self._pending = {index: future for index, future in self._pending.items() if future.cancelled()}
         for future in unfinished:
-            self._driver.fail(future, error)
+            self._driver.results.fail(future, error)
         if not self._accepted.done():
             self._accepted.set_exception(error)
 
@@ -353,23 +328,23 @@ class NamedMap:
         accepted = await retry(self._send, self._should_resend)
         if accepted.note:
             log.warning("map %s: %s", self._name, accepted.note)
-        self._maps.on_accepted(accepted, self._message)
-        self._driver.wait_monitor.start()
+        self._maps.connection.submitter.on_accepted(accepted, self._message)
+        self._maps.monitor.start()
         self.job_id, self._blobs = accepted.job_id, {}
         for index in self._pending:  # a loop variable would keep the last future alive during the watch
             self._pending[index].task_id = accepted.task_ids[index]
         self._accepted.set_result(None)
-        self._driver.changed.set()
+        self._driver.stream.changed.set()
         await self._watch()
 
     async def _send(self) -> Accepted:
         message = self._message
-        await self._driver.blobs.store(self._blobs)
+        await self._maps.connection.blobs.store(self._blobs)
         if not self._pending and not message.request_id:
             raise TaskCancelled(f"map {self._name} was cancelled")
         message.request_id = message.request_id or new_request_id()
         try:
-            return await self._maps.submit_alone(message)
+            return await self._maps.connection.submitter.submit_alone(message)
         except errors.QueueFull:
             message.request_id = ""  # it could expire before the queue drains
             raise
@@ -384,7 +359,9 @@ class NamedMap:
         if not self._pending:
             return
         scope = WatchFilter(job_id=self.job_id)
-        updates = self._maps.watcher.list_and_watch(self._sync, scope, should_retry=self._should_retry)
+        updates = self._maps.connection.watcher.list_and_watch(
+            self._sync, scope, should_retry=self._should_retry
+        )
         async with contextlib.aclosing(updates):
             async for update in updates:
                 self._warn(update.interruption)
@@ -410,7 +387,7 @@ class NamedMap:
         self._seen.add(index)
         if index in self._deferred_cancels:
             self._deferred_cancels.remove(index)
-            self._driver.queue_cancel(task.task_id)
+            self._driver.stream.cancels.add(task.task_id)
         future = self._pending.get(index)
         if future is None:
             return
@@ -431,30 +408,30 @@ class NamedMap:
             reason = f"its task was cancelled before it was created, {errors.EVICTED}"
             unit = "chunk" if self._layout.chunksize > 1 else "call"
             text = f"{unit} {index} of map {self._name} has no result: {reason}"
-            self._driver.fail(future, errors.TaskNotFound(text, f"rerun the {unit} under a new name"))
+            self._driver.results.fail(future, errors.TaskNotFound(text, f"rerun the {unit} under a new name"))
             return
-        futures.on_read(future, self._maps.collector.defer_result(task))
+        state_of(future).on_read = self._maps.connection.collector.defer_result(task)
         end = wire.encode_finished(task)
         if task.result is not None and task.result.blob is not None:
             self._fetching.add(future)
             self._group.create_task(self._fetch(future, end, task.result.blob))
         else:
-            self._driver.complete(future, end, (task.result and task.result.inline) or b"")
+            self._driver.results.complete(future, end, (task.result and task.result.inline) or b"")
 
     async def _fetch(self, future: Future[Any], end: pb.TaskFinished, blob: BlobRef) -> None:
         try:
             data = await retry(
-                partial(self._driver.blobs.fetch, blob.digest, blob.size_bytes), self._should_retry
+                partial(self._maps.connection.blobs.fetch, blob.digest, blob.size_bytes), self._should_retry
             )
         except errors.RaftdError as error:
-            self._driver.fail(future, error)
+            self._driver.results.fail(future, error)
         else:
-            self._driver.complete(future, end, data)
+            self._driver.results.complete(future, end, data)
         self._fetching.remove(future)
 
     def _should_resend(self, error: errors.RaftdError) -> bool:
         """Like `_should_retry`, but raise ClusterLost if the unreachable timeout expires while the client closes."""
-        should_retry, timeout_s = self._should_retry(error), self._driver.unreachable_timeout_s
+        should_retry, timeout_s = self._should_retry(error), self._driver.stream.outages.timeout_s
         if not isinstance(error, errors.Unavailable):
             self._last_contact_s = time.monotonic()
         elif should_retry and self._maps.is_closing and time.monotonic() - self._last_contact_s >= timeout_s:

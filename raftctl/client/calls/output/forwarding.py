@@ -19,8 +19,8 @@ from typing import Any
 
 from msgspec import Struct
 
-from raftctl.client.calls import futures
-from raftctl.client.calls.futures import Future, add_inline_callback, output_context
+from raftctl.client.calls.decoding import add_note, set_outcome
+from raftctl.client.calls.futures import Future, add_inline_callback, state_of
 from raftctl.client.calls.output.output_losses import Loss, LossReporter
 from raftctl.client.calls.output.output_printer import OutputPrinter, hide_progress_bars
 from raftctl.client.calls.unretrieved import UnretrievedErrors
@@ -117,7 +117,7 @@ class OutputForwarder:
 
     def finish(self, future: Future[Any], end: pb.TaskFinished, data: bytes) -> None:
         """Forward the rest of a finished call's output, then complete its future on the result thread."""
-        if self._is_closing and output_context(future) is not None:  # its output is no longer read
+        if self._is_closing and state_of(future).output_context is not None:  # its output is no longer read
             closed = ClientClosed(f"the client was closed before {end.task_id} finished")
             self._run_in_thread(partial(_fail, future, closed))
         elif task := self._tasks.get(end.task_id) or self._track(end.task_id, future):
@@ -125,7 +125,7 @@ class OutputForwarder:
             task.is_finished = True
             self._follower.finish(end.task_id)
         else:
-            self._run_in_thread(partial(futures.set_outcome, future, end, data))
+            self._run_in_thread(partial(set_outcome, future, end, data))
 
     def flush(self) -> None:
         """See `OutputFollower.flush`."""
@@ -139,7 +139,7 @@ class OutputForwarder:
 
     def announce_rerun(self, future: Future[Any], text: str) -> None:
         """Announce that the client is resubmitting a task's calls, which will print their output again."""
-        if (context := output_context(future)) is not None:
+        if (context := state_of(future).output_context) is not None:
             self._deliver([partial(OutputPrinter(context).announce_rerun, text)])
 
     async def drain(self) -> None:
@@ -178,14 +178,14 @@ class OutputForwarder:
 
     def _track(self, task_id: str, future: Future[Any]) -> _ForwardedTask | None:
         """Add a task, or return None if its caller has turned forwarding off."""
-        context = output_context(future)
+        context = state_of(future).output_context
         if context is None:
             return None
         if self._reader is None or self._reader.done():
             self._loop = asyncio.get_running_loop()
             self._reader = asyncio.create_task(self._read())
         task = self._tasks[task_id] = _ForwardedTask(
-            task_id, OutputPrinter(context), context, futures.submit_time_s(future), futures.is_named(future)
+            task_id, OutputPrinter(context), context, state_of(future).submitted_s, state_of(future).is_named
         )
         return task
 
@@ -308,7 +308,7 @@ class OutputForwarder:
         stdout, stderr = task.printer.stdout_writer, task.printer.stderr_writer
         if stdout.error is not None:
             task.write_error = error = stdout.error
-            futures.add_note(
+            add_note(
                 error,
                 f"{stdout.dropped_bytes:,} bytes of the output of {task.task_id} could not be written to this "
                 f"program's stdout\ntry: raftctl logs {task.task_id}",
@@ -323,15 +323,15 @@ class OutputForwarder:
 
     def _complete(self, task: _ForwardedTask, future: Future[Any], end: pb.TaskFinished, data: bytes) -> None:
         if (error := task.write_error) is None:
-            futures.set_outcome(future, end, data)
+            set_outcome(future, end, data)
             return
-        futures.set_write_error(future, error)
+        state_of(future).write_error = error
         if end.state == pb.TASK_STATE_SUCCEEDED or (
             task.is_cancelled and end.state == pb.TASK_STATE_CANCELLED
         ):
             _fail(future, error)
         else:
-            futures.set_outcome(future, end, data)  # the call's own failure takes precedence
+            set_outcome(future, end, data)  # the call's own failure takes precedence
 
 
 def _fail(future: Future[Any], error: Exception) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from raftctl.client.calls.futures import Future, add_inline_callback
-from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.program.call_env import CallEnvPacker
 from raftctl.client.serialization import pickling
 from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
@@ -88,7 +88,7 @@ def test_runtime_env_error_fails_every_future(client: Client, monkeypatch: pytes
     def fail_to_pack(_: object) -> None:
         raise OSError("the disk is full")
 
-    monkeypatch.setattr(RuntimeEnvPacker, "pack", fail_to_pack)
+    monkeypatch.setattr(CallEnvPacker, "pack", fail_to_pack)
     for future in client.map(abs, range(2)):
         with pytest.raises(OSError, match="the disk is full"):
             future.result(TIMEOUT_S)
@@ -225,13 +225,13 @@ def test_thread_pool_future_is_accepted_as_argument(client: Client) -> None:
 def test_close_does_not_wait_for_a_call_whose_argument_failed(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftctl.client.calls.driver.FLUSH_TIMEOUT_S", 2 * TIMEOUT_S)
+    monkeypatch.setattr("raftctl.client.stream.cancellations.FLUSH_TIMEOUT_S", 2 * TIMEOUT_S)
     argument = concurrent.futures.Future[int]()
     dependent = client.call(untyped_add, argument, 1)
-    driver = client._connection.driver
+    driver = client._submitter.session.driver
     # Hold the thread that fails the call, so that the client closes before it has removed the call.
     add_inline_callback(
-        dependent, lambda _: wait_until(lambda: driver._closed, TIMEOUT_S, "the client closes")
+        dependent, lambda _: wait_until(lambda: driver.inbox.is_closed, TIMEOUT_S, "the client closes")
     )
     argument.set_exception(ValueError())
     assert type(dependent.exception(TIMEOUT_S)) is ValueError

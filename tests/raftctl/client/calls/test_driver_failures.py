@@ -19,9 +19,9 @@ import grpc
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls import core as call_core
-from raftctl.client.calls.requests import encode_submission
+from raftctl.client.stream import core as stream_core
 from raftctl.client.submission import Submission
+from raftctl.client.submit.submitter import build_message
 from raftctl.client.sync_client import Client
 from raftd import errors
 from raftd.blobs.ref import FRAME_BYTES
@@ -108,7 +108,7 @@ def test_unknown_outcome_does_not_duplicate_task(cluster: ThreadedCluster, clien
 def test_call_is_retried_while_queue_is_full(
     cluster: ThreadedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(call_core, "INITIAL_BACKOFF_S", 0.01)
+    monkeypatch.setattr(stream_core, "INITIAL_BACKOFF_S", 0.01)
     full = Failure("queue_full", status=grpc.StatusCode.RESOURCE_EXHAUSTED)
     cluster.nodes["n1"].failures["Submit"] = [full, full]
     assert client.call(add, 1, 2).result(TIMEOUT_S) == 3
@@ -210,9 +210,9 @@ async def test_submissions_time_out_independently(cluster: ThreadedCluster) -> N
     """The driver uses one timer for all submissions."""
     async with AsyncClient(cluster.endpoints) as client:
         cluster.nodes["n1"].hangs.add("Submit")
-        message = encode_submission(Submission("noop"))
+        message = build_message(Submission("noop"))
         long, middle, short = (
-            asyncio.create_task(client._connection.driver.submit([message], timeout_s))
+            asyncio.create_task(client._connection.submitter.queue.submit([message], timeout_s))
             for timeout_s in (3_600, 0.2, 0.05)
         )
 
@@ -244,9 +244,9 @@ def test_failed_calls_are_not_sent_after_recovery(
 
         cluster.fail_rpcs(method, None)
         # Lift the short timeouts, so that the next call succeeds even on a busy machine.
-        driver = client._connection.driver
-        driver._sender.timeout_s = TIMEOUT_S
-        driver._unreachable_timeout_s = TIMEOUT_S
+        driver = client._submitter.session.driver
+        client._connection.sender.timeout_s = TIMEOUT_S
+        driver.stream.outages.timeout_s = TIMEOUT_S
         assert client.call(add, 1, 2).result(TIMEOUT_S) == 3
         wait_until(lambda: not driver.pending_count, TIMEOUT_S, "no transfers are in progress")
         assert len(cluster.tasks) == 1  # only the last call
@@ -265,7 +265,9 @@ def test_failed_call_is_not_resent_with_next_call(cluster: ThreadedCluster, clie
     with pytest.raises(errors.RaftdError, match="injected error"):
         client.call(add, 1, 2).result(TIMEOUT_S)
     assert client.call(add, 3, 4).result(TIMEOUT_S) == 7
-    wait_until(lambda: not client._connection.driver.pending_count, TIMEOUT_S, "no transfers are in progress")
+    wait_until(
+        lambda: not client._submitter.session.driver.pending_count, TIMEOUT_S, "no transfers are in progress"
+    )
     assert len(cluster.tasks) == 1
 
 
@@ -311,7 +313,7 @@ async def test_background_exception_fails_pending_calls(
     async with make_client(cluster) as client, asyncio.timeout(TIMEOUT_S):
         assert await client.call(add, 1, 2) == 3
         with monkeypatch.context() as patch:
-            patch.setattr(call_core.CallCore, method, Mock(side_effect=ZeroDivisionError))
+            patch.setattr(stream_core.StreamCore, method, Mock(side_effect=ZeroDivisionError))
             with pytest.raises(ZeroDivisionError):
                 await client.call(add, 1, 2)
         assert await client.call(add, 1, 2) == 3
@@ -328,7 +330,7 @@ async def test_health_warnings_resume_after_fatal_error(
 
         with monkeypatch.context() as patch:
             # A bug in the client fails all pending calls.
-            patch.setattr(call_core.CallCore, "send", Mock(side_effect=ZeroDivisionError))
+            patch.setattr(stream_core.StreamCore, "send", Mock(side_effect=ZeroDivisionError))
             with pytest.raises(ZeroDivisionError):
                 await client.call(add, 1, 2)
 

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftctl.client.calls import blob_store
-from raftctl.client.calls import run_stream as client_stream
+from raftctl.client.blobs import cache as blob_store
+from raftctl.client.routing import run_stream as client_stream
 from raftctl.client.sync_client import Client
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
 from tests.raftctl.client.calls.sample_calls import add

@@ -16,14 +16,10 @@ import pytest
 import rich.console
 
 from raftctl.base.durations import format_rough_duration
+from raftctl.base.progress_bar import TaskProgress, render_bar
 from raftctl.client.calls.futures import Future
 from raftctl.client.calls.output.output_printer import OutputPrinter, hide_progress_bars
-from raftctl.client.calls.progress import (
-    CallProgress,
-    TaskProgress,
-    render_bar,
-    show_progress,
-)
+from raftctl.client.calls.progress import CallProgress, show_progress
 from raftctl.client.models import LogChunk, OutputStream
 from raftd.errors.futures import ClusterLost
 from raftd.tasks.python.reporting import call_output

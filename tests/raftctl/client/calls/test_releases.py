@@ -174,5 +174,5 @@ def test_submitter_cannot_release_another_owners_call(cluster: ThreadedCluster, 
     client.with_options(name="kept").call(bytes, PACKED_BYTES).result(TIMEOUT_S)
     with Client(cluster.invite("anna", "submitter")) as anna:
         connection, request = get_connection(anna), pb.ReleaseRequest(task_ids=["t1"])
-        connection.thread.run(connection.sender.call(lambda s: s.scheduler.Release, request))
+        anna._thread.run(connection.sender.call(lambda s: s.scheduler.Release, request))
     assert count_large(cluster) == 1

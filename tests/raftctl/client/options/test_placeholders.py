@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftctl.client.submission import Submission
-from raftctl.client.wire import encode_submission
+from raftctl.client.submit.submitter import build_message
 from raftd.errors import InvalidRequest
 from raftd.spec.arrays import ArrayRange
 
@@ -114,24 +114,24 @@ def command_forms(command: str) -> list[list[str]]:
 def test_unknown_placeholders_are_rejected_unless_braces_are_literal(command: str) -> None:
     for args in command_forms(command):
         with pytest.raises(InvalidRequest):
-            encode_submission(Submission("shell", args, array=ARRAY))
-        assert encode_submission(Submission("shell", args, array=ARRAY, literal_braces=True)).args == args
-        assert encode_submission(Submission("shell", args)).args == args  # only arrays have placeholders
+            build_message(Submission("shell", args, array=ARRAY))
+        assert build_message(Submission("shell", args, array=ARRAY, literal_braces=True)).args == args
+        assert build_message(Submission("shell", args)).args == args  # only arrays have placeholders
 
 
 @pytest.mark.parametrize("command", COMMANDS_WITH_OTHER_BRACES)
 def test_other_braces_pass_without_masking_unknown_placeholder(command: str) -> None:
     for args in command_forms(command):
-        assert encode_submission(Submission("shell", args, array=ARRAY)).args == args
+        assert build_message(Submission("shell", args, array=ARRAY)).args == args
         with pytest.raises(InvalidRequest, match=r"\{sample\}"):
-            encode_submission(Submission("shell", [*args, "{sample}"], array=ARRAY))
+            build_message(Submission("shell", [*args, "{sample}"], array=ARRAY))
 
 
 @pytest.mark.parametrize("field", ["outputs", "inputs", "stdout", "stderr", "name"])
 def test_every_field_with_placeholders_is_validated(field: str) -> None:
     fields: dict[str, Any] = {field: "t1:{sample}"}
     with pytest.raises(InvalidRequest) as exc_info:
-        encode_submission(Submission("shell", ["true"], array=ARRAY, **fields))
+        build_message(Submission("shell", ["true"], array=ARRAY, **fields))
     assert "{depth}" in exc_info.value.hint  # the hint lists the defined placeholders
     assert exc_info.value.parameter == "literal_braces"
 
@@ -139,21 +139,21 @@ def test_every_field_with_placeholders_is_validated(field: str) -> None:
 def test_modifier_requires_defined_parameter() -> None:
     """The modifier `.` strips the extension. `{.}` applies it to the unnamed parameter, which this array lacks."""
     array = ArrayRange.each({"file": ["a.txt"]})
-    assert encode_submission(Submission("shell", ("{file.}",), array=array)).args == ["{file.}"]
+    assert build_message(Submission("shell", ("{file.}",), array=array)).args == ["{file.}"]
     with pytest.raises(InvalidRequest):
-        encode_submission(Submission("shell", ("{file}", "{.}"), array=array))
+        build_message(Submission("shell", ("{file}", "{.}"), array=array))
 
 
 @pytest.mark.parametrize("separator", [":::", "::::", ":::+", "::::+"])
 def test_gnu_parallel_separator_is_rejected_without_parallel(separator: str) -> None:
     for args in command_forms(f"./parallel.sh --parallel {separator} parallel b"):
         with pytest.raises(InvalidRequest, match=":::"):
-            encode_submission(Submission("shell", args))
-        encode_submission(Submission("shell", args, literal_braces=True))
+            build_message(Submission("shell", args))
+        build_message(Submission("shell", args, literal_braces=True))
 
 
 @pytest.mark.parametrize("separator", [":::", "::::", ":::+", "::::+"])
 def test_gnu_parallel_separator_is_accepted_with_parallel_or_in_quotes(separator: str) -> None:
     for command in ("parallel gzip %s a", "nice /bin/parallel gzip %s a", "echo 'a %s b'"):
         for args in command_forms(command % separator):
-            encode_submission(Submission("shell", args))
+            build_message(Submission("shell", args))

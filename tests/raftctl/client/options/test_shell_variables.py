@@ -13,7 +13,7 @@ import pytest
 
 from raftctl.client.options.shell_variables import find_unset_variables
 from raftctl.client.submission import Submission
-from raftctl.client.wire import encode_submission
+from raftctl.client.submit.submitter import build_message
 from raftd.errors import InvalidRequest
 from raftd.spec.arrays import ArrayRange
 
@@ -24,7 +24,7 @@ ARRAY = ArrayRange.each({"f": ["a.fq"], "i": [1], "a": [1]})
 def is_accepted(*args: str, **fields: Any) -> bool:
     """Return whether this command passes validation, by default as a job array over `ARRAY`."""
     try:
-        encode_submission(Submission("shell", args, **{"array": ARRAY, **fields}))
+        build_message(Submission("shell", args, **{"array": ARRAY, **fields}))
     except InvalidRequest:
         return False
     return True

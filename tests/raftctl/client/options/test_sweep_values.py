@@ -4,7 +4,7 @@ import pytest
 
 from raftctl.client.options.option_parsers import split_parameter
 from raftctl.client.submission import Submission
-from raftctl.client.wire import validate_submission
+from raftctl.client.submit.validation import validate_submission
 from raftd.errors import InvalidRequest, PayloadTooLarge
 
 

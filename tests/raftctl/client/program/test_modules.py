@@ -16,8 +16,8 @@ import pytest
 from msgspec import msgpack
 
 from raftctl.client.program import modules as program_module
+from raftctl.client.program.call_env import CallEnvPacker
 from raftctl.client.program.modules import ModuleTracker
-from raftctl.client.program.runtime_env import RuntimeEnvPacker
 from raftctl.client.sync_client import Client
 from raftd.errors import InvalidRequest
 from raftd.spec.file_names import PROJECT, RUNTIME_ENV
@@ -56,7 +56,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(f"# {name}")
     # The global tracker has cached the modules of earlier tests.
-    monkeypatch.setattr("raftctl.client.program.runtime_env.MODULE_TRACKER", ModuleTracker())
+    monkeypatch.setattr("raftctl.client.program.call_env.MODULE_TRACKER", ModuleTracker())
     monkeypatch.setattr(sys, "path", [str(tmp_path), *(path for path in sys.path if "site-packages" in path)])
     # The tracker reads .pyc headers to tell whether a file was edited before or after its import.
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
@@ -154,7 +154,7 @@ def test_main_program_can_come_from_stdin(directory: Path, monkeypatch: pytest.M
 
 def test_oversized_modules_are_rejected(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(program_module, "MAX_MODULES_BYTES", 10)
-    packer = RuntimeEnvPacker(state_dir=None, cluster="")
+    packer = CallEnvPacker(state_dir=None, cluster="")
     for _ in range(2):  # the first failure must not leave a partial result in the cache
         with pytest.raises(InvalidRequest, match="local modules") as exc_info:
             packer.pack()

@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from raftctl.client.program.runtime_env import PackedEnv, RuntimeEnvPacker
+from raftctl.client.environment.runtime_env import PackedEnv
+from raftctl.client.program.call_env import CallEnvPacker
 from raftctl.client.program.setup import InterpreterSetup
 from raftctl.client.serialization.parts import pickle_call
 from raftctl.client.serialization.pickling import References
@@ -24,7 +25,7 @@ class Program:
     def __init__(self, main: ModuleType) -> None:
         self.variables = vars(main)
         self.setup = InterpreterSetup("fork")
-        self._packer = RuntimeEnvPacker(Path(), "test").for_executor(self.setup)
+        self._packer = CallEnvPacker(Path(), "test").for_executor(self.setup)
 
     def call(self, statements: str, function: str = "f") -> PackedEnv:
         """Run statements in the main file, and return the environment for a call."""

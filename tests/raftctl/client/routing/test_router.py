@@ -16,11 +16,11 @@ import pytest
 
 from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls import requests
 from raftctl.client.reads.health import diagnose, is_degraded
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.router import Router
 from raftctl.client.submission import Submission
+from raftctl.client.submit import request_ids
 from raftctl.discovery.endpoints import Endpoints
 from raftd import errors
 from raftd.errors import ExitCode
@@ -282,7 +282,7 @@ async def test_request_age_is_updated_on_each_retry(
     cluster.nodes["n1"].failures["Submit"] = [lost]
     tick_ms = 60_000  # the clock advances whenever it is read
     elapsed = itertools.count(start=1_000_000, step=tick_ms)
-    monkeypatch.setattr(requests, "_elapsed_ms", lambda: next(elapsed))
+    monkeypatch.setattr(request_ids, "_elapsed_ms", lambda: next(elapsed))
 
     async with make_client(cluster) as client:
         await client.submit(NOOP)
@@ -304,5 +304,5 @@ async def test_submit_returns_task_if_client_closes_after_response(
             client._router._closed = True
 
         # `record_last` runs between the response and the pre-connect that `complete_output` triggers.
-        monkeypatch.setattr(client._connection, "record_last", close_router)
+        monkeypatch.setattr(client._connection.last, "record", close_router)
         assert (await client.submit(Submission("noop", complete_output=True))).task_id == "t1"

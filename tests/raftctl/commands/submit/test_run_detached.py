@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Condition, Dependency
 from raftctl.client.submission import Submission
+from raftctl.client.submit.submitter import TaskSubmitter
 from raftd.errors import ExitCode
 from tests.raftctl.harness.cli_runner import CliRunner, CommandResult
 
@@ -21,13 +21,13 @@ def submissions(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Submiss
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
     recorded: list[Submission] = []
-    submit_many = AsyncClient._submit_many
+    submit_many = TaskSubmitter.submit
 
-    async def record(client: AsyncClient, batch: list[Submission], timeout_s: float | None) -> object:
+    async def record(submitter: TaskSubmitter, batch: list[Submission], timeout_s: float | None) -> object:
         recorded.extend(batch)
-        return await submit_many(client, batch, timeout_s)
+        return await submit_many(submitter, batch, timeout_s)
 
-    monkeypatch.setattr(AsyncClient, "_submit_many", record)
+    monkeypatch.setattr(TaskSubmitter, "submit", record)
     return recorded
 
 

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls import requests
 from raftctl.client.submission import Submission
+from raftctl.client.submit import batches
 from raftd.errors import ExitCode, NoLeader
 from raftd.pb import scheduler_pb2 as pb
 from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
@@ -54,7 +54,7 @@ def test_accepted_tasks_are_printed_if_the_cluster_is_lost(
     cli: CliRunner, cluster: ThreadedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With the printed request id the command can be repeated without submitting a task twice."""
-    monkeypatch.setattr(requests, "MAX_BATCH_SIZE", 2)
+    monkeypatch.setattr(batches, "MAX_BATCH_SIZE", 2)
     file = tmp_path / "tasks"
     file.write_text(json.dumps([{"kind": "noop"}] * 5))
     submit_many = AsyncClient.submit_many

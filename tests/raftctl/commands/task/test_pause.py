@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftctl.base.progress_bar import TaskProgress
 from raftctl.cli import output
-from raftctl.client.calls.progress import TaskProgress
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
 from raftd.scheduler.state.commands import Cancel

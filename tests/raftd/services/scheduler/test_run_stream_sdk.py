@@ -15,9 +15,10 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls import core as call_core
+from raftctl.client.calls.call import Call
 from raftctl.client.calls.futures import Future
 from raftctl.client.serialization.parts import NO_CALL
+from raftctl.client.stream import core as stream_core
 from raftctl.client.submission import Submission
 from raftctl.discovery.endpoints import Endpoints
 from raftd.errors import NodeUnreachable, Overloaded
@@ -42,7 +43,7 @@ async def test_sdk_retries_while_leader_is_overloaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(submissions, "MAX_CONCURRENT_SUBMITS", 0)
-    monkeypatch.setattr(call_core, "OVERLOAD_BACKOFF_S", 0.1)
+    monkeypatch.setattr(stream_core, "OVERLOAD_BACKOFF_S", 0.1)
     async with grpc_cluster(tmp_path, size=1) as cluster:
         _, executor = await attach_executor(cluster)
         async with AsyncClient(make_endpoints(cluster)) as client:
@@ -74,7 +75,7 @@ async def test_sdk_resubmits_once_after_stream_loss(tmp_path: Path) -> None:
             submitting = asyncio.create_task(client.submit(submission))
             await asyncio.sleep(0)  # let the submission begin
             # Drop the stream while the submission is in flight.
-            client._connection.driver._stream.reconnect(NodeUnreachable("the connection was lost"))
+            client._connection.submitter.queue._stream.reconnect(NodeUnreachable("the connection was lost"))
             accepted = await submitting
             assert (await client.submit(submission)).task_id == accepted.task_id == "t2"
 
@@ -101,11 +102,9 @@ async def test_sdk_limits_resubmissions_while_queue_is_full(
         leader.member.state.settings = replace(leader.member.state.settings, max_queue=4)
         async with AsyncClient(make_endpoints(cluster)) as client:
             # Give the SDK's driver plain noop tasks, which need no Python function to be pickled.
-            calls = [
-                call_core.Call(Future(client._connection.driver), make_task(), NO_CALL) for _ in range(count)
-            ]
+            calls = [Call(Future(client._session.driver), make_task(), NO_CALL) for _ in range(count)]
             for call in calls:
-                client._connection.driver.start(call)
+                client._session.driver.start(call)
 
             def all_finished() -> bool:
                 finish_all(executor)

@@ -45,11 +45,11 @@ site_packages = sys.argv[1]
 sys.path.append(site_packages)
 
 from raftctl import RaftExecutor  # loads the SDK's own dependencies, which must not be reported
-from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.program.call_env import CallEnvPacker
 from raftd.tasks.environment.runtime_env import read
 
 # No state directory means a remote cluster. Without modules, the runtime environment is the only blob.
-packer = RuntimeEnvPacker(state_dir=None, cluster="").with_options(send_modules=False)
+packer = CallEnvPacker(state_dir=None, cluster="").with_options(send_modules=False)
 
 def decrypt_like_node(packed):
     [(digest, blob)] = packed.blobs.items()

@@ -18,6 +18,11 @@ DATA = b"value"
 STORED = StoredValue(digest_of(DATA), (len(DATA),))
 
 
+def create_references(executor: RaftExecutor) -> GraphReferences:
+    client = executor._cluster_client
+    return GraphReferences(client._connection.keepalive, client._thread, set())
+
+
 @pytest.fixture
 def executor(cluster: ThreadedCluster) -> Iterator[RaftExecutor]:
     with RaftExecutor(cluster=cluster.endpoints) as executor:
@@ -27,7 +32,7 @@ def executor(cluster: ThreadedCluster) -> Iterator[RaftExecutor]:
 @pytest.fixture
 def references(executor: RaftExecutor) -> GraphReferences:
     """A graph whose key ``a`` holds `STORED`."""
-    references = executor._pool.create_references(set())
+    references = create_references(executor)
     finish(references, "a", STORED)
     return references
 
@@ -37,8 +42,8 @@ def finish(references: GraphReferences, key: str, value: object, *released: str)
 
 
 def is_retained(executor: RaftExecutor) -> bool:
-    connection = executor._pool._connection
-    connection.thread.run(asyncio.sleep(0))  # runs after the loop's pending callbacks
+    connection = executor._cluster_client._connection
+    executor._cluster_client._thread.run(asyncio.sleep(0))  # runs after the loop's pending callbacks
     return bool(connection.keepalive._retained)
 
 
@@ -46,7 +51,7 @@ def test_blob_is_renewed_until_its_last_key_is_released(
     cluster: ThreadedCluster, executor: RaftExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftctl.client.blobs.keepalive.RENEW_INTERVAL_S", 0.01)
-    references = executor._pool.create_references(set())
+    references = create_references(executor)
     finish(references, "a", STORED)
     finish(references, "b", STORED, "a")
     assert is_retained(executor)
@@ -76,14 +81,14 @@ def test_users_os_error_is_not_reported_as_expiry(references: GraphReferences) -
 def test_existing_blob_is_not_reported_as_expired(
     executor: RaftExecutor, references: GraphReferences
 ) -> None:
-    executor._pool._client.blobs.put(DATA)
+    executor._cluster_client.blobs.put(DATA)
     with pytest.raises(OSError, match="permission denied") as exc_info, references:
         raise InputError(f"blob {STORED.digest}: permission denied")
     assert exc_info.type is OSError
 
 
 def test_pins_are_limited_and_private_to_the_call(executor: RaftExecutor) -> None:
-    call, other = [executor._pool.submitter.prepare(abs, (1,), {}) for _ in range(2)]
+    call, other = [executor._executor_state.submitter.prepare(abs, (1,), {}) for _ in range(2)]
     files = dict(other.encode().files)
     inputs = {number: StoredValue(f"{number:064x}", (1,)) for number in range(600)}
     pin_inputs(call, [("key", (len, inputs))])

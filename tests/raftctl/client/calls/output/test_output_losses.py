@@ -290,7 +290,7 @@ def test_close_waits_for_a_slow_stdout(
 
     with concurrent.futures.ThreadPoolExecutor() as threads:
         closed = threads.submit(client.close)
-        wait_until(lambda: client._connection.driver.output._is_closing, TIMEOUT_S, "closing to begin")
+        wait_until(lambda: client._submitter.session.driver.output._is_closing, TIMEOUT_S, "closing to begin")
         run_task(cluster, "t3")  # finishes too late to be printed, so it must not succeed
         wait_until(lambda: late.node, TIMEOUT_S, "the late result")
         stdout.may_write.set()
@@ -309,7 +309,7 @@ def test_short_output_is_read_while_stdout_is_blocked(
     futures = client.map(abs, [7] * 6)
 
     def has_read(task_count: int) -> bool:
-        return client._connection.driver.output._waiting_count == task_count
+        return client._submitter.session.driver.output._waiting_count == task_count
 
     for number in range(1, 7):
         run_task(cluster, f"t{number}")

@@ -21,10 +21,10 @@ from raftd.tasks.python.state.main_program import PROCESS
 CLIENT = """
 def write_call():
     import pathlib, pickle, sys
-    from raftctl.client.program.runtime_env import RuntimeEnvPacker
+    from raftctl.client.program.call_env import CallEnvPacker
     from raftctl.client.serialization.parts import pickle_call
     call = pickle_call(function, (), {}, references := {})
-    packed = RuntimeEnvPacker(pathlib.Path("state"), "").pack(references)
+    packed = CallEnvPacker(pathlib.Path("state"), "").pack(references)
     pickle.dump((dict(packed.env), *packed.blobs.values(), call.payload()), sys.stdout.buffer)
 write_call()
 """

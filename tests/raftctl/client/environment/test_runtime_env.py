@@ -19,9 +19,10 @@ from typing import Any
 import pytest
 
 from raftctl.base.mounts import file_system_type, is_network_device
+from raftctl.client.environment import runtime_env as runtime_env_module
+from raftctl.client.environment.runtime_env import RuntimeEnvPacker
 from raftctl.client.models import Accepted
-from raftctl.client.program import runtime_env as runtime_env_module
-from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.program.call_env import CallEnvPacker
 from raftctl.client.submission import Submission
 from raftctl.client.sync_client import Client
 from raftd import __version__
@@ -34,9 +35,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.tasks.runtime_env import decode_runtime_env
 
 
-def attach_env(
-    packer: RuntimeEnvPacker, message: pb.Submission, submission: Submission
-) -> Mapping[str, bytes]:
+def attach_env(packer: CallEnvPacker, message: pb.Submission, submission: Submission) -> Mapping[str, bytes]:
     """Attach a task's runtime environment to its message. Return the blobs to upload, or raise."""
     blobs, failed = packer.add_to_all({0: message}, [submission])
     for error in failed.values():
@@ -47,7 +46,7 @@ def attach_env(
 def capture_env(kind: str = "shell", **fields: Any) -> RuntimeEnv | None:
     """Return the runtime environment that a remote task would receive, or None if it is empty."""
     message = pb.Submission()
-    blobs = attach_env(RuntimeEnvPacker(state_dir=None, cluster=""), message, Submission(kind, **fields))
+    blobs = attach_env(CallEnvPacker(state_dir=None, cluster=""), message, Submission(kind, **fields))
     if not blobs:
         return None
     blob = blobs[message.files[RUNTIME_ENV]]
@@ -224,13 +223,13 @@ def test_deleted_cwd_is_rejected_only_on_local_cluster(
     with pytest.raises(InvalidRequest, match=f"the current directory {directory} was deleted") as exc_info:
         local_packer.pack()
     assert exc_info.value.parameter == "cwd"
-    remote_packer = RuntimeEnvPacker(state_dir=None, cluster="")
+    remote_packer = CallEnvPacker(state_dir=None, cluster="")
     assert remote_packer.pack().env
 
 
 @pytest.mark.parametrize("is_local", [True, False])
 def test_other_task_kinds_get_only_explicit_variables(tmp_path: Path, is_local: bool) -> None:
-    packer = RuntimeEnvPacker(state_dir=tmp_path if is_local else None, cluster="c")
+    packer = CallEnvPacker(state_dir=tmp_path if is_local else None, cluster="c")
     message = pb.Submission()
     for kind in ("noop", "custom"):
         assert not attach_env(packer, message, Submission(kind))
@@ -244,7 +243,7 @@ def test_other_task_kinds_get_only_explicit_variables(tmp_path: Path, is_local: 
 
 @pytest.mark.parametrize("is_local", [True, False])
 def test_other_task_kinds_reject_cwd_and_inherit_env(tmp_path: Path, is_local: bool) -> None:
-    packer = RuntimeEnvPacker(state_dir=tmp_path if is_local else None, cluster="c")
+    packer = CallEnvPacker(state_dir=tmp_path if is_local else None, cluster="c")
     message = pb.Submission()
     for option in ({"cwd": "/"}, {"inherit_env": ("HOME",)}):
         with pytest.raises(InvalidRequest, match="custom tasks do not inherit"):
@@ -272,7 +271,7 @@ def test_explicit_cwd_must_exist_unless_it_is_a_remote_path(tmp_path: Path) -> N
     with pytest.raises(InvalidRequest, match="nowhere"):
         capture_env(cwd="nowhere")
     with pytest.raises(InvalidRequest, match="nowhere"):
-        RuntimeEnvPacker(state_dir=tmp_path, cluster="").with_options(cwd="/nowhere")
+        CallEnvPacker(state_dir=tmp_path, cluster="").with_options(cwd="/nowhere")
 
     runtime_env = capture_env(cwd="/nowhere")
     assert runtime_env is not None
@@ -434,11 +433,11 @@ def test_array_variables_are_not_part_of_the_request_digest(cluster: ThreadedClu
 
 PRINT_INTERPRETER = """
 import os, pathlib
-from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.program.call_env import CallEnvPacker
 from raftd.tasks.environment.runtime_env import read
 
 os.remove("current")  # a deployment can repoint it while this program runs
-packed = RuntimeEnvPacker(pathlib.Path(), "default").pack()
+packed = CallEnvPacker(pathlib.Path(), "default").pack()
 [(digest, data)] = packed.blobs.items()
 pathlib.Path(digest).write_bytes(data)
 runtime = read(packed.env, digest, pathlib.Path)

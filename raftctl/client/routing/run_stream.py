@@ -1,6 +1,6 @@
 """The ``Scheduler.Run`` stream, on which a client submits tasks to the leader and receives results.
 
-This module handles connecting and failover. `core` decides what to send and resend.
+This module handles connecting and failover. Its observer decides what to send and resend.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`CallCore` completes every submission exactly once, however client, network and cluster events interleave.
+"""`StreamCore` completes every submission exactly once, however client, network and cluster events interleave.
 
 The base `Harness` owns the core and the clock, and passes the core's actions to ``apply``. The task for request id X
 is t-X, and "a" is the only input blob.
@@ -13,21 +13,20 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftctl.client.calls.core import (
+from raftctl.client.calls.call import Call
+from raftctl.client.stream.core import (
     Action,
-    Call,
     CancelTask,
-    FinishCall,
+    FailTask,
+    FinishTask,
     Reconnect,
     ReportStatus,
-    Request,
-    Resolve,
     Send,
     Stage,
     UploadBlobs,
 )
 from raftd.pb import scheduler_pb2 as pb
-from tests.raftctl.client.calls.core_harness import (
+from tests.raftctl.client.stream.core_harness import (
     MAX_IN_FLIGHT,
     Harness,
     accepted_reply,
@@ -49,17 +48,16 @@ class RandomHarness(Harness):
         self.is_finished: dict[str, bool] = {}  # the cluster's tasks, by request id
         self.awaited: set[str] = set()  # request ids that this connection waits for
         self.acknowledged: set[str] = set()  # accepted or finished, in the client's view
-        self.submitted: list[Call | Request] = []
+        self.submitted: list[Call] = []
         self.uploading: list[Call] = []
         self.fetching: list[Call] = []
         self.cancelled: set[str] = set()
-        self.outcomes: Counter[object] = Counter()  # how often each call or request has completed
+        self.outcomes: Counter[object] = Counter()  # how often each call has completed
 
     def random_step(self) -> None:
         """Apply one random event. Those that make progress are listed several times, to be more likely."""
         events: list[Callable[[], None]] = [
             lambda: self.submitted.append(self.add_call(blobs=self.rng.choice([(), ("a",)]))),
-            lambda: self.submitted.append(self.add_request()),
             self._cancel,
             self._toggle_connection,
             self._upload,
@@ -74,14 +72,14 @@ class RandomHarness(Harness):
 
         self.now_s += self.rng.choice([0, 0.01, 1])
         self.send()
-        in_cluster = [call for call in self.core.calls if call.stage in (Stage.SENT, Stage.ACCEPTED)]
+        in_cluster = [call for call in self.core.tasks if call.stage in (Stage.SENT, Stage.ACCEPTED)]
         assert len(in_cluster) <= MAX_IN_FLIGHT
 
     def settle(self) -> None:
         """Accept and finish all outstanding work."""
         self.rng = Random(0)
         for _ in range(10_000):
-            if not self.core.calls and self.core.is_idle:
+            if not self.core.tasks and self.core.is_idle:
                 return
             if not self.is_connected:
                 self._toggle_connection()
@@ -89,7 +87,7 @@ class RandomHarness(Harness):
                 event()
             self.now_s += 10
             self.send()
-        raise AssertionError(f"unfinished calls: {self.core.calls}")
+        raise AssertionError(f"unfinished calls: {self.core.tasks}")
 
     def apply(self, actions: Sequence[Action]) -> None:
         for action in actions:
@@ -101,25 +99,25 @@ class RandomHarness(Harness):
                         )
                     self.requests.append(action.message)
                 case UploadBlobs():
-                    self.uploading += action.calls
-                case FinishCall():
-                    if action.call.stage is Stage.FETCHING:
-                        self.fetching.append(action.call)
+                    self.uploading += action.tasks
+                case FinishTask():
+                    if action.task.stage is Stage.FETCHING:
+                        self.fetching.append(action.task)
                     else:
-                        self.outcomes[action.call] += 1
-                case Resolve():
-                    self.outcomes[action.operation] += 1
+                        self.outcomes[action.task] += 1
+                case FailTask():
+                    self.outcomes[action.task] += 1
                 case CancelTask():
                     self.cancelled.add(action.task_id)
                     self.is_finished[action.task_id.removeprefix("t-")] = True
                 case Reconnect():
                     self._disconnect()
                 case ReportStatus():
-                    assert action.call.future.task_id
+                    assert action.task.future.task_id
 
     def _cancel(self) -> None:
-        if self.core.calls:
-            call = self.rng.choice(self.core.calls)
+        if self.core.tasks:
+            call = self.rng.choice(self.core.tasks)
             call.future.cancel()
             self.apply(self.core.cancel(call.future))
 
@@ -160,7 +158,6 @@ class RandomHarness(Harness):
         for task_id in message.wait_for:
             self._await(task_id.removeprefix("t-"), response)
 
-        is_request_batch = bool(message.correlation_id)  # otherwise it contains calls
         replies = []
         for submission in message.submit.submissions:
             # A known request id is deduplicated, never rejected.
@@ -168,15 +165,11 @@ class RandomHarness(Harness):
             if outcome == "accepted":
                 self.is_finished.setdefault(submission.request_id, False)
                 replies.append(accepted_reply(submission.request_id))
-                if not is_request_batch:
-                    self._await(submission.request_id, response)
+                self._await(submission.request_id, response)
             else:
                 replies.append(rejected_reply(submission.request_id, outcome))
 
-        if is_request_batch:
-            response.responses.add(correlation_id=message.correlation_id, replies=replies)
-        else:
-            response.replies.extend(replies)
+        response.replies.extend(replies)
         self.responses.append(response)
 
     def _await(self, request_id: str, response: pb.RunResponse) -> None:
@@ -215,7 +208,7 @@ def test_every_submission_finishes_exactly_once(seed: int, length: int) -> None:
     harness.settle()
 
     for operation in harness.submitted:
-        if isinstance(operation, Call) and operation.future.cancelled():
+        if operation.future.cancelled():
             assert harness.outcomes[operation] <= 1
             # A call that was cancelled before it was sent has no task.
             assert harness.is_finished.get(operation.request_id, True), "the task is still running"

@@ -9,17 +9,11 @@ from concurrent.futures import ProcessPoolExecutor
 import pytest
 
 from raftctl.client import wire
-from raftctl.client.calls.requests import (
-    MAX_BATCH_BYTES,
-    MAX_BATCH_SIZE,
-    MAX_BATCH_TASKS,
-    MAX_SUBMISSION_BYTES,
-    encode_submissions,
-    new_request_id,
-    split_batches,
-)
-from raftctl.client.program.runtime_env import RuntimeEnvPacker
+from raftctl.client.program.call_env import CallEnvPacker
 from raftctl.client.submission import Submission
+from raftctl.client.submit.batches import MAX_BATCH_BYTES, MAX_BATCH_SIZE, MAX_BATCH_TASKS, split_batches
+from raftctl.client.submit.request_ids import new_request_id
+from raftctl.client.submit.submitter import MAX_SUBMISSION_BYTES, build_messages
 from raftd.errors import PayloadTooLarge
 
 ARRAY = Submission("noop", array=range(MAX_BATCH_TASKS))
@@ -63,8 +57,8 @@ def test_empty_list_has_no_batches() -> None:
 def test_oversized_submission_is_rejected_individually() -> None:
     """Sending it would make the node close the stream that other submissions share."""
     large = Submission("noop", stdin=bytes(MAX_SUBMISSION_BYTES))
-    messages, errors_by_position, _blobs = encode_submissions(
-        [Submission("noop"), large], RuntimeEnvPacker(state_dir=None, cluster="")
+    messages, errors_by_position, _blobs = build_messages(
+        [Submission("noop"), large], CallEnvPacker(state_dir=None, cluster="")
     )
     assert [len(message.payload) for message in messages] == [0]  # only the small submission
     assert isinstance(errors_by_position[1], PayloadTooLarge)

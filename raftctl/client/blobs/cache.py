@@ -1,11 +1,11 @@
-"""Blob transfers for function calls: results, and shared inputs such as the runtime environment or a large table."""
+"""Transfers of in-memory blobs: results, and shared inputs such as the runtime environment or a large table."""
 
 from __future__ import annotations
 
 import asyncio
 import io
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.store import BlobStore
@@ -24,11 +24,16 @@ CACHE_PRUNE_SIZE = 1000
 MAX_CONCURRENT_TRANSFERS = 8  # more could slow each other down until they time out
 
 
-class CallBlobStore(BlobStore):
-    """Uploads each blob once, and again only if the cluster may have deleted it."""
+class CachingBlobStore(BlobStore):
+    """Uploads each blob once, and again only if the cluster may have deleted it.
 
-    def __init__(self, sender: Sender, on_progress: Callable[[], None], keepalive: BlobKeepalive) -> None:
-        super().__init__(sender, on_progress, keepalive)
+    Attributes:
+        last_progress_s: the event loop's time when a frame was last sent or received.
+    """
+
+    def __init__(self, sender: Sender, keepalive: BlobKeepalive) -> None:
+        super().__init__(sender, self._on_progress, keepalive)
+        self.last_progress_s = 0.0
         self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_TRANSFERS)
         self._stored_at_s: dict[str, float] = {}
         self._in_progress: dict[str, asyncio.Event] = {}
@@ -57,6 +62,9 @@ class CallBlobStore(BlobStore):
         """Download a result. Raises like `Blobs.get`."""
         async with self._semaphore:
             return await self.read(digest, size_bytes)
+
+    def _on_progress(self) -> None:
+        self.last_progress_s = asyncio.get_running_loop().time()
 
     async def _put_hashed(self, digest: str, data: bytes, *, is_argument: bool) -> None:
         async with self._semaphore:

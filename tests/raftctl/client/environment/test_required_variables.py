@@ -5,7 +5,7 @@ import shlex
 import pytest
 
 from raftctl import Submission
-from raftctl.client.program.required_variables import find_required_variables
+from raftctl.client.environment.required_variables import find_required_variables
 from raftd.spec.file_names import PROJECT
 
 

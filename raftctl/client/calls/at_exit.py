@@ -10,7 +10,7 @@ import logging
 import sys
 
 from raftctl.client.calls import interrupts, task_callbacks, unread_failures, unretrieved
-from raftctl.client.connection import open_connections
+from raftctl.client.calls.session import open_sessions
 from raftctl.client.process.exit import (
     fail_exit,
     is_multiprocessing_child,
@@ -30,18 +30,18 @@ def _flush(interrupt: BaseException | None) -> None:
         interrupts.cancel_all_uncollected(interrupt=interrupt)
     elif has_failed and not attempt_token():
         return
-    for connection in open_connections():
-        connection.flush_from_thread(interrupt, named_only=has_failed)
+    for session in open_sessions():
+        session.flush_from_thread(interrupt, named_only=has_failed)
 
 
 def _flush_and_report() -> None:
     interrupts.run_exit_wait(_flush)
-    for connection in open_connections():
-        loop = connection.driver.loop
+    for session in open_sessions():
+        loop = session.driver.inbox.loop
         if loop is not None and not loop.is_running():
-            connection.drop_unacknowledged(unretrieved.loop_stopped_error())
+            session.drop_unacknowledged(unretrieved.loop_stopped_error())
         else:  # the program has failed, or a callback or daemon thread has made further calls
-            connection.warn_unacknowledged("the program exited first")
+            session.warn_unacknowledged("the program exited first")
     unread_failures.warn_all()
     errors = unretrieved.take_all_errors()
     if sys.stderr is not None and not getattr(sys.stderr, "closed", False):
@@ -63,15 +63,15 @@ def _before_joining_threads() -> None:
 def _after_task(has_returned: bool) -> None:
     """Treat a task's end like an exit. Its clients may stay open for later tasks, but this one's token expires."""
     task_callbacks.finish_task()
-    for connection in open_connections():
-        loop = connection.driver.loop
+    for session in open_sessions():
+        loop = session.driver.inbox.loop
         if loop is None or loop.is_running():
-            connection.flush_from_thread(named_only=not has_returned)
+            session.flush_from_thread(named_only=not has_returned)
         elif loop.is_closed():
-            connection.drop_unacknowledged(unretrieved.loop_stopped_error())
-        elif connection.list_unacknowledged():
-            loop.run_until_complete(connection.flush(named_only=not has_returned))
-        connection.canceller.spare_existing_calls()
+            session.drop_unacknowledged(unretrieved.loop_stopped_error())
+        elif session.list_unacknowledged():
+            loop.run_until_complete(session.flush(named_only=not has_returned))
+        session.canceller.spare_existing_calls()
     errors = unretrieved.take_all_errors()  # also after a failure, or they would fail the next task
     if errors and has_returned:
         raise errors[0]
@@ -82,9 +82,9 @@ def _after_task(has_returned: bool) -> None:
 def _after_stop() -> None:
     """Treat a stopped task like an exit after Ctrl-C, except that only named cleanup calls outlive it."""
     interrupts.cancel_all_uncollected()
-    for connection in open_connections():
-        connection.flush_from_thread(AttemptCancelled(), named_only=True)
-        connection.warn_unacknowledged("the task was stopped first")
+    for session in open_sessions():
+        session.flush_from_thread(AttemptCancelled(), named_only=True)
+        session.warn_unacknowledged("the task was stopped first")
 
 
 STOP_CALLBACKS.append(_after_stop)

@@ -5,7 +5,7 @@
 On a local cluster, ``shell`` and ``python`` tasks inherit everything, including the umask and resource limits. Remote
 machines have different software and paths, so tasks there inherit only `FORWARDED_VARIABLES`, the time zone, the local
 Python modules, and the working directory if it is on a network file system. Other task kinds receive only
-`Submission.env`. Functions always see the main program (`main_program`).
+`Submission.env`. ``raftctl.client.program.call_env`` adds what only Python calls inherit.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ import logging
 import os
 import shutil
 import sys
-import threading
 from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import cache
@@ -26,32 +25,23 @@ from msgspec.structs import replace
 
 from raftctl.base.mounts import is_network_device
 from raftctl.base.record import Record
-from raftctl.client.process.identity import current_submitter_id, submitter_id_for
+from raftctl.client.environment.process_limits import process_limits
+from raftctl.client.environment.required_variables import find_required_variables
+from raftctl.client.process.identity import current_submitter_id
 from raftctl.client.process.omitted_files import find_omitted
-from raftctl.client.program.main_file import is_script
-from raftctl.client.program.main_program import MAIN_TRACKER, dump_decimal_context, pin_to_virtual_env
-from raftctl.client.program.modules import MODULE_TRACKER
-from raftctl.client.program.process_limits import process_limits
-from raftctl.client.program.required_variables import find_required_variables
-from raftctl.client.program.setup import InterpreterSetup, shared_setup
-from raftctl.client.serialization.pickling import References
 from raftctl.client.submission import Submission, get_array
 from raftd.base.cron import UTC_NAMES, local_timezone
 from raftd.base.digests import digest_of
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import SLURM_RANGE_VARIABLES
-from raftd.spec.file_names import PINNED_PREFIX, PRIVATE_CWD, PROJECT, RUNTIME_ENV, input_files
+from raftd.spec.file_names import PRIVATE_CWD, PROJECT, RUNTIME_ENV, input_files
 from raftd.spec.shells import USER_SHELLS
-from raftd.spec.submitter_ids import with_variant
-from raftd.spec.task_variables import GLOBALS_VARIABLE, RELOADS_VARIABLE, RUNTIME_ENV_VARIABLE, SHELL_VARIABLE
+from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE, SHELL_VARIABLE
 from raftd.tasks.environment.runtime_env import (
-    NO_DECIMAL_CONTEXT,
     SETUP,
-    MainProgram,
     RuntimeEnv,
     encrypt,
-    entered,
 )
 
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_TOKEN_FILE", "RAFTCTL_OWN_NODE")
@@ -63,15 +53,7 @@ FORWARDED_VARIABLES = ("LANG", "LANGUAGE", "LC_*", "TZ", "*_NUM_THREADS", "PYTHO
 PROGRAM_KINDS = ("shell", "python")
 """The task kinds that inherit this process's working directory and environment."""
 
-_CACHE_SIZE = 16  # distinct `_Options` whose packed environment a client caches
-
-_sent_variables: set[bytes] = set()  # the names in `os.environ` that calls have inherited
-
-_program_lock = threading.RLock()
-"""Guards both trackers and all setups, which threads share. Reentrant, because pickling runs user code."""
-os.register_at_fork(
-    before=_program_lock.acquire, after_in_parent=_program_lock.release, after_in_child=_program_lock.release
-)
+_CACHE_SIZE = 16  # distinct `EnvOptions` whose packed environment a client caches
 
 
 class PackedEnv(Record):
@@ -105,7 +87,7 @@ class PackedEnv(Record):
 _Variables = tuple[tuple[str, bytes], ...]
 
 
-class _Options(Record):
+class EnvOptions(Record):
     """The user's runtime environment options for a task.
 
     Attributes:
@@ -115,8 +97,6 @@ class _Options(Record):
         send_modules: whether to send local modules to remote machines.
         forward_output: whether this program receives its calls' output and log records.
         extra_env: the distinct `env` values of a batch that has job arrays, or tasks with different variables.
-        is_executor: whether the calls are those of an executor or joblib, rather than a client.
-        setup: the executor's interpreter setup; None if the calls use the program's shared interpreters.
         programs, git_ignored, required_variables: as in `RuntimeEnv`.
     """
 
@@ -127,18 +107,16 @@ class _Options(Record):
     send_modules: bool = True
     forward_output: bool = False
     extra_env: tuple[_Variables, ...] = ()
-    is_executor: bool = False
-    setup: InterpreterSetup | None = None
     programs: tuple[bytes, ...] = ()
     git_ignored: tuple[str, ...] = ()
     required_variables: tuple[str, ...] = ()
 
 
-_DEFAULTS = _Options(forward_output=True)
+_DEFAULTS = EnvOptions("shell")
 
 
-def _normalize(name: str, value: Any) -> Any:
-    """Convert a user-supplied value to the type of its `_Options` field.
+def normalize_option(name: str, value: Any) -> Any:
+    """Convert a user-supplied value to the type of its `EnvOptions` field.
 
     Raises:
         InvalidRequest: an environment variable has an invalid name or value.
@@ -162,7 +140,7 @@ def _encode_variable(name: Any, value: Any) -> tuple[str, bytes]:
     return name, os.fsencode(value)
 
 
-def _extract_options(submission: Submission) -> _Options:
+def _extract_options(submission: Submission) -> EnvOptions:
     """Return a submission's options. Raises InvalidRequest if they do not apply to this task."""
     kind, cwd = submission.kind, submission.cwd
     if kind not in PROGRAM_KINDS and (cwd or submission.inherit_env):
@@ -171,11 +149,13 @@ def _extract_options(submission: Submission) -> _Options:
             "omit it",
             parameter="cwd" if cwd else "inherit_env",
         )
-    _validate_cwd(cwd, submission)
-    values = {name: _normalize(name, getattr(submission, name)) for name in ("cwd", "inherit_env", "env")}
+    validate_cwd(cwd, submission)
+    values = {
+        name: normalize_option(name, getattr(submission, name)) for name in ("cwd", "inherit_env", "env")
+    }
     if PROJECT in submission.files:
         values["git_ignored"] = find_omitted(submission.files, submission.inputs, submission.outputs)
-    return _Options(kind, **values)
+    return EnvOptions(kind, **values)
 
 
 def _find_programs(submission: Submission, found: dict[str, str | None]) -> tuple[bytes, ...]:
@@ -196,7 +176,7 @@ def _find_programs(submission: Submission, found: dict[str, str | None]) -> tupl
     return (os.fsencode(file),) if file and os.path.isabs(file) else ()
 
 
-def _validate_cwd(cwd: str, submission: Submission) -> None:
+def validate_cwd(cwd: str, submission: Submission) -> None:
     """Raise InvalidRequest if the task would not run in the directory that the user chose."""
     if cwd not in ("", PRIVATE_CWD) and _needs_private_directory(submission):
         cause = "a project" if PROJECT in submission.files else "input or output files"
@@ -239,7 +219,7 @@ def _inherited_variables(inherit: Sequence[str], *, inherit_all: bool) -> dict[b
     """
     names = [name for name in os.environ if not name.startswith("RAFTD_") and name not in _CREDENTIALS]
     check_inherited(inherit, names)
-    patterns = _inherited_patterns(inherit, inherit_all=inherit_all)
+    patterns = inherited_patterns(inherit, inherit_all=inherit_all)
     return {
         os.fsencode(name): os.environb[os.fsencode(name)]
         for name in names
@@ -264,7 +244,8 @@ def _warn_once(text: str) -> None:
     logging.getLogger(__name__).warning("%s", text)
 
 
-def _inherited_patterns(inherit: Sequence[str], *, inherit_all: bool) -> tuple[str, ...]:
+def inherited_patterns(inherit: Sequence[str], *, inherit_all: bool) -> tuple[str, ...]:
+    """Return the patterns of the variables that tasks inherit."""
     return ("*",) if inherit_all else (*FORWARDED_VARIABLES, *inherit)
 
 
@@ -278,13 +259,14 @@ def check_inherited(patterns: Sequence[str], names: Collection[str]) -> None:
 def _logical_directory() -> str:
     """Return ``$PWD``, which preserves symlinks, or an empty string if it is stale."""
     pwd = os.environ.get("PWD", "")
-    return pwd if os.path.realpath(pwd) == _current_directory() else ""
+    return pwd if os.path.realpath(pwd) == current_directory() else ""
 
 
-def _current_directory() -> str:
+def current_directory() -> str:
+    """Return the working directory, or an empty string if it was deleted."""
     try:
         return os.getcwd()
-    except FileNotFoundError:  # it was deleted
+    except FileNotFoundError:
         return ""
 
 
@@ -296,44 +278,19 @@ def _deleted_directory() -> str:
         return os.environ.get("PWD", "")
 
 
-def _read_environ() -> dict[bytes, bytes]:
+def read_environ() -> dict[bytes, bytes]:
+    """Return a copy of the environment variables."""
     # Hot path: copying the private dict of os.environ takes 1 microsecond, whereas os.environ.copy() takes 40.
     return dict(getattr(os.environ, "_data", os.environb))
 
 
-def _with_setup(main: MainProgram, setup: InterpreterSetup) -> MainProgram:
-    """Replace the state that a nested executor's program has inherited."""
-    fields, checksums = setup.program
-    return replace(main, setup=fields, checksums=checksums, definitions={}, stamps={}, module_objects={})
-
-
-def _with_blobs(packed: PackedEnv, spec: RuntimeEnv, setup: InterpreterSetup | None) -> PackedEnv:
-    """Add the blobs that the setup depends on. A parent task has uploaded its own."""
-    if spec.main is not None:
-        files = {PINNED_PREFIX + digest: digest for digest in spec.main.setup.blobs}
-        packed = replace(packed, files={**packed.files, **files})
-    if setup is not None:
-        packed = replace(packed, blobs={**packed.blobs, **setup.blobs}, submitter_id=setup.submitter_id)
-    return packed
-
-
-def _state_of(setup: InterpreterSetup) -> tuple[object, ...]:
-    return setup.program, setup.patch, setup.restarts + MODULE_TRACKER.reloads
-
-
-def _with_state(packed: PackedEnv, setup: InterpreterSetup | None) -> PackedEnv:
-    """Add the variables that select a task's processes, and patch its snapshot. Nested calls join their parent's."""
-    count = MODULE_TRACKER.reloads + (setup.restarts if setup else 0)
-    variables = {
-        RELOADS_VARIABLE: os.environ.get(RELOADS_VARIABLE, "") + (f"{count:06}" if count else ""),
-        GLOBALS_VARIABLE: setup.patch if setup else os.environ.get(GLOBALS_VARIABLE, ""),
-    }
-    env = {**packed.env, **{name: value for name, value in variables.items() if value}}
-    return (
-        replace(packed, env=env, epoch=setup.epoch, state=_state_of(setup))
-        if setup
-        else replace(packed, env=env)
-    )
+def reject_during_setup() -> None:
+    """Raise InvalidRequest if this process is an interpreter that is still initializing."""
+    if SETUP.is_running:  # the task would start another interpreter, which would recurse
+        raise InvalidRequest(
+            "cannot submit tasks while importing the main file or running the initializer",
+            'guard the submitting code with if __name__ == "__main__":',
+        )
 
 
 class RuntimeEnvPacker:
@@ -342,79 +299,26 @@ class RuntimeEnvPacker:
     Args:
         state_dir: the local cluster's state directory; None for a remote cluster.
         cluster: the cluster name, passed on so that clients inside tasks can find the cluster.
-        options: the user's options. The default is for function calls.
+        options: the user's options. `add_to_all` takes them from each submission instead.
+        by_kind: the subclasses for task kinds that inherit more.
     """
 
-    def __init__(self, state_dir: Path | None, cluster: str, options: _Options = _DEFAULTS) -> None:
+    def __init__(
+        self,
+        state_dir: Path | None,
+        cluster: str,
+        options: EnvOptions = _DEFAULTS,
+        *,
+        by_kind: Mapping[str, type[RuntimeEnvPacker]] = {},
+    ) -> None:
         self._state_dir = state_dir
         self.is_local = state_dir is not None
         self._cluster = cluster
         self._options = options
         self._cache_key: tuple[object, ...] | None = None
-        self._decimal_context = NO_DECIMAL_CONTEXT
-        self._encoded = self._packed = PackedEnv()  # without and with the variables of `_with_state`
-        self._variants: dict[_Options, RuntimeEnvPacker] = {}
-
-    @property
-    def is_private(self) -> bool:
-        """Whether each task runs in an empty private directory at the user's request."""
-        return self._options.cwd == PRIVATE_CWD
-
-    @property
-    def explicit_env(self) -> dict[str, str]:
-        """The variables that the user has set for tasks, as opposed to inherited ones."""
-        return {name: os.fsdecode(value) for name, value in self._options.env}
-
-    @property
-    def forward_output(self) -> bool:
-        """Whether this program receives its calls' output and log records."""
-        return self._options.forward_output
-
-    def new_references(self) -> References | None:
-        """Return the `references` to pickle a call with, or None if it must carry its code and globals.
-
-        That is so for nested calls in their program's interpreters, whose variables may differ from the parent's.
-        """
-        parent = entered()[1]
-        is_spawn = parent is not None and bool(parent.setup.source) and parent.setup.snapshot is None
-        return {} if parent is None or self._options.setup or is_spawn else None
-
-    def with_options(self, **changes: Any) -> RuntimeEnvPacker:
-        """Return a copy with other `_Options`, such as `cwd` or `env`.
-
-        Raises:
-            InvalidRequest: the directory does not exist, or an environment variable is invalid.
-        """
-        changes = {name: _normalize(name, value) for name, value in changes.items()}
-        variant = RuntimeEnvPacker(self._state_dir, self._cluster, replace(self._options, **changes))
-        variant._add_directory(RuntimeEnv())  # raises InvalidRequest if the directory does not exist
-        return variant
-
-    def validate_cwd(self, template: Submission) -> None:
-        """Raise InvalidRequest if calls with these options would ignore this packer's working directory."""
-        _validate_cwd(self._options.cwd, template)
-
-    def for_executor(self, setup: InterpreterSetup | None) -> RuntimeEnvPacker:
-        """Return a copy for an executor. Without `setup`, it shares the processes of the program's clients."""
-        return self.with_options(is_executor=True, setup=setup)
-
-    def shared_submitter_id(self, owner: str | None) -> str:
-        """Return the id for calls without an executor's own processes. `owner` is None for the default.
-
-        A process caches what it derives from its variables and directory, so calls with other options get another id.
-        """
-        env = sorted(self._options.env)
-        patterns = [] if self.is_local else sorted(self._options.inherit_env)
-        cwd = self._options.cwd and Path(_current_directory(), self._options.cwd)
-        if env or patterns or cwd or owner is not None:
-            return submitter_id_for((env, patterns, cwd, owner))
-        if entered()[1] is not None and not self.is_local:  # it does not inherit its parent's variables
-            return with_variant(current_submitter_id(), "nested")
-        return current_submitter_id()
-
-    def without_forwarding(self) -> RuntimeEnvPacker:
-        """Return the cached packer for calls whose output stays on the nodes."""
-        return self._get_variant(replace(self._options, forward_output=False))
+        self._by_kind = by_kind
+        self._packed = PackedEnv()
+        self._variants: dict[EnvOptions, RuntimeEnvPacker] = {}
 
     def add_to_all(
         self, messages: Mapping[int, pb.Submission], submissions: Sequence[Submission]
@@ -428,7 +332,7 @@ class RuntimeEnvPacker:
         """
         blobs: dict[str, bytes] = {}
         errors: dict[int, InvalidRequest] = {}
-        groups: dict[_Options, dict[int, _Variables]] = {}
+        groups: dict[EnvOptions, dict[int, _Variables]] = {}
         found: dict[str, str | None] = {}
         for position, message in messages.items():
             if not _needs_runtime_env(submission := submissions[position]):
@@ -478,114 +382,33 @@ class RuntimeEnvPacker:
         spec = self._get_variant(_extract_options(submission)).capture()
         return "" if _needs_private_directory(submission) else spec.cwd
 
-    def _get_variant(self, options: _Options) -> RuntimeEnvPacker:
+    def _get_variant(self, options: EnvOptions) -> RuntimeEnvPacker:
         variant = self._variants.get(options)
         if variant is None:
             if len(self._variants) >= _CACHE_SIZE:
                 self._variants.clear()
-            variant = RuntimeEnvPacker(self._state_dir, self._cluster, options)
+            variant = self._by_kind.get(options.kind, RuntimeEnvPacker)(
+                self._state_dir, self._cluster, options
+            )
             self._variants[options] = variant
         return variant
 
-    def pack(self, references: References | None = None) -> PackedEnv:
+    def pack(self) -> PackedEnv:
         """Serialize the current runtime environment. The result is the same object as long as nothing changes.
 
-        Args:
-            references: those of the call whose variables it must include.
-
         Raises:
-            InvalidRequest: the directory does not exist, an ``inherit_env`` entry matches no variable, the modules are
-                too large, or this process is an interpreter that is still initializing.
-            Exception: as in `InterpreterSetup.update`.
+            InvalidRequest: the directory does not exist, an ``inherit_env`` entry matches no variable, or this process
+                is an interpreter that is still initializing.
         """
-        if SETUP.is_running:  # the task would start another interpreter, which would recurse
-            raise InvalidRequest(
-                "cannot submit tasks while importing the main file or running the initializer",
-                'guard the submitting code with if __name__ == "__main__":',
-            )
-        options = self._options
-        if options.kind != "python":  # submitted on the event loop, which must not wait for pickling
-            return self._refresh(None, _read_environ())
-        with _program_lock:
-            setup, environ = self._get_setup(), _read_environ()
-            MODULE_TRACKER.refresh()  # first, because a reload starts new processes
-            if setup is not None:
-                setup.check_environ(
-                    environ, _inherited_patterns(options.inherit_env, inherit_all=self.is_local)
-                )
-                # As in a process pool, an object that no call names must not cost an open executor its processes.
-                setup.update(references or {}, checks_imports=not options.is_executor)
-            return self._refresh(setup, environ)
-
-    def extend(self, env: PackedEnv, references: References) -> PackedEnv:
-        """Return an earlier result of `pack`, or a new one if that lacks the variables of another call."""
-        with _program_lock:
-            if (setup := self._get_setup()) is None:
-                return env
-            MODULE_TRACKER.refresh()
-            setup.update(references, checks_imports=False)
-            return env if env.state == _state_of(setup) else self._refresh(setup, _read_environ())
-
-    def _get_setup(self) -> InterpreterSetup | None:
-        """Return None for nested calls that run in their program's interpreters, and so inherit its setup."""
-        return self._options.setup or (shared_setup() if entered()[1] is None else None)
-
-    def _refresh(self, setup: InterpreterSetup | None, variables: dict[bytes, bytes]) -> PackedEnv:
-        options = self._options
-        is_function = options.kind == "python"
-        cwd = "" if options.cwd else _current_directory()
-        limits = process_limits() if self._state_dir is not None and options.kind in PROGRAM_KINDS else None
-        version, main = 0, None
-        if is_function:
-            version, main = MODULE_TRACKER.version, MAIN_TRACKER.refresh()
-            self._decimal_context = self._select_decimal_context(main, setup)
-        cache_key = (version, main, setup and setup.program, cwd, variables, limits, self._decimal_context)
+        reject_during_setup()
+        limits = process_limits() if self.is_local and self._options.kind in PROGRAM_KINDS else None
+        cache_key = ("" if self._options.cwd else current_directory(), read_environ(), limits)
         if cache_key != self._cache_key:
             spec = self.capture()
-            if main is not None:
-                forwarding = main.forwarding if options.forward_output else None
-                spec.main = replace(main, forwarding=forwarding, decimal_context=self._decimal_context)
-                spec.main = _with_setup(spec.main, setup) if setup else spec.main
             if limits is not None:
                 spec.umask, spec.limits = limits
-            modules = b""
-            if is_function:
-                spec.path_modules = MODULE_TRACKER.path_modules()
-                _sent_variables.update(spec.env.keys() & variables.keys())
-                spec.deleted_env = tuple(sorted(_sent_variables - variables.keys()))
-            if is_function and self._state_dir is not None:
-                spec.path = tuple(pin_to_virtual_env(os.path.abspath(entry)) for entry in sys.path)
-                spec.sources = MODULE_TRACKER.sources()
-            elif is_function and options.send_modules:
-                spec.modules, modules = MODULE_TRACKER.modules()
-                spec.git_ignored = MODULE_TRACKER.git_ignored
-            if is_function and not (self.is_local and options.send_modules):  # a project sends no modules
-                # Lazy: importlib.metadata is slow.
-                from raftd.tasks.python.reporting import package_versions
-
-                spec.packages = package_versions.imported()
-            self._encoded = _with_blobs(self._encode(spec, modules), spec, setup)
-            self._packed = _with_state(self._encoded, setup) if is_function else self._encoded
-            # Update the key last, so that a failure above cannot make a stale value look current.
-            self._cache_key = cache_key
-        elif setup is not None and self._packed.state != _state_of(setup):
-            self._packed = _with_state(
-                self._encoded, setup
-            )  # the same blob, so a sweep over a global uploads nothing
+            self._packed, self._cache_key = self._encode(spec, b""), cache_key
         return self._packed
-
-    def _select_decimal_context(self, main: MainProgram, setup: InterpreterSetup | None) -> bytes:
-        """Return the context for the next call, which is normally this thread's.
-
-        Like a forking pool, an executor keeps that of its first call, also when joblib submits from other threads.
-        Only a notebook's cells change it later.
-        """
-        if setup is None:
-            return main.decimal_context  # another would replace what the initializer has set
-        is_open = self._options.is_executor and self._cache_key is not None
-        if is_open and (is_script() or threading.current_thread() is not threading.main_thread()):
-            return self._decimal_context
-        return dump_decimal_context()
 
     def _encode(self, spec: RuntimeEnv, modules: bytes) -> PackedEnv:
         """Encrypt `spec` and package it with `modules`, the archive whose digest is ``spec.modules``."""

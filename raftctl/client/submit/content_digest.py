@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from typing import BinaryIO
 
 from raftctl.client.blobs.store import BlobStore
-from raftctl.client.calls.requests import request_age_ms
 from raftctl.client.process.edition import current_edition
+from raftctl.client.submit.request_ids import request_age_ms
 from raftd.errors import BlobNotFound
 from raftd.spec.editions import Edition
 from raftd.spec.task_variables import SHELL_VARIABLE

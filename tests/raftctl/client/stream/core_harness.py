@@ -1,19 +1,13 @@
-"""Drives a `CallCore` without I/O, and builds cluster responses for it."""
+"""Drives a `StreamCore` without I/O, and builds cluster responses for it."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
-from raftctl.client.calls.core import (
-    Action,
-    Call,
-    CallCore,
-    Request,
-    Send,
-)
+from raftctl.client.calls.call import Call
 from raftctl.client.calls.futures import Future
 from raftctl.client.serialization.parts import PickledCall
+from raftctl.client.stream.core import Action, Send, StreamCore
 from raftd.pb import scheduler_pb2 as pb
 
 MAX_IN_FLIGHT = 5
@@ -37,13 +31,12 @@ def task_finished(request_id: str, *, is_blob: bool = False) -> pb.TaskFinished:
 
 
 class Harness:
-    """Drives a `CallCore`. Blob uploads complete only when the test triggers them."""
+    """Drives a `StreamCore`. Blob uploads complete only when the test triggers them."""
 
     def __init__(self, max_in_flight: int = MAX_IN_FLIGHT) -> None:
         self.uploaded: set[str] = set()
-        self.core = CallCore(max_in_flight, are_stored=self.uploaded.issuperset, jitter=lambda: 1.0)
+        self.core = StreamCore[Call](max_in_flight, are_stored=self.uploaded.issuperset)
         self.now_s = 0.0
-        self.request_count = 0
         self.sent: list[pb.RunRequest] = []
         self.actions: list[Action] = []
 
@@ -52,15 +45,6 @@ class Harness:
         call = Call(Future(), pb.Submission(), pickled, blobs=dict.fromkeys(blobs, b""))
         self.core.add(call)
         return call
-
-    def add_request(self, name: str = "") -> Request:
-        self.request_count += 1
-        request_id = f"request-{self.request_count}"
-        # An asyncio future needs an event loop, and the core uses the future only as a key.
-        future: Any = object()
-        request = Request(future, pb.Submission(request_id=request_id, name=name))
-        self.core.add(request)
-        return request
 
     def connect(self) -> None:
         self.core.on_connected()

@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from raftctl.client.calls.requests import is_generated_id, new_request_id, request_age_ms
+from raftctl.client.submit.request_ids import is_generated_id, new_request_id, request_age_ms
 
 HOUR_MS = 3_600_000
 

@@ -1,36 +1,33 @@
-"""Scenario tests of `CallCore`, the sans-I/O submission state machine.
+"""Scenario tests of `StreamCore`, the sans-I/O state machine for awaited tasks.
 
-A *call* runs a function and completes with its result. A *request* submits a task and completes with its id.
-
-The harness queues them with ``add_call`` and ``add_request``; ``connect``, ``send`` and ``receive`` then let the core
-send. ``take_sent`` drains the sent messages, each as a list of request ids, and ``take_actions`` drains all other
-actions. Requests get the ids request-1, request-2, ..., and the task for request id X is t-X.
+The harness queues tasks with ``add_call``; ``connect``, ``send`` and ``receive`` then let the core send. ``take_sent``
+drains the sent messages, each as a list of request ids, and ``take_actions`` drains all other actions. The task for
+request id X is t-X.
 """
 
 from __future__ import annotations
 
-from raftctl.client.calls.core import (
+from raftctl.client.calls.call import Call
+from raftctl.client.calls.futures import Future
+from raftctl.client.serialization.parts import NO_CALL
+from raftctl.client.stream.core import (
     INITIAL_BACKOFF_S,
     MAX_LINGER_S,
-    OVERLOAD_BACKOFF_S,
     CancelTask,
-    FinishCall,
-    Resolve,
+    FailTask,
+    FinishTask,
     SetTimer,
     UploadBlobs,
 )
-from raftctl.client.calls.futures import Future
-from raftctl.client.calls.requests import MAX_BATCH_BYTES
+from raftctl.client.submit.batches import MAX_BATCH_BYTES
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
-from tests.raftctl.client.calls.core_harness import (
+from tests.raftctl.client.stream.core_harness import (
     Harness,
     accepted_reply,
     rejected_reply,
     task_finished,
 )
-
-# --- calls ------------------------------------------------------------------------------------------------------------
 
 
 def test_calls_are_sent_in_order_up_to_in_flight_limit() -> None:
@@ -42,7 +39,7 @@ def test_calls_are_sent_in_order_up_to_in_flight_limit() -> None:
     assert calls[2].request_id == ""  # request ids expire, so they are assigned on send
 
     harness.receive(pb.RunResponse(finished=[task_finished(first), task_finished(first)]))
-    assert [type(action) for action in harness.take_actions()] == [FinishCall]  # duplicates are ignored
+    assert [type(action) for action in harness.take_actions()] == [FinishTask]  # duplicates are ignored
     assert harness.take_sent() == [[calls[2].request_id]]
 
 
@@ -76,7 +73,7 @@ def test_rejoined_call_confirms_a_failure_that_may_predate_a_retry() -> None:
     assert list(harness.sent[-1].wait_for) == [failure.task_id]
 
     harness.receive(pb.RunResponse(finished=[failure]))
-    assert harness.take_actions() == [FinishCall(call, failure)]
+    assert harness.take_actions() == [FinishTask(call, failure)]
 
 
 def test_retried_task_is_attached_while_its_old_outcome_downloads() -> None:
@@ -90,7 +87,7 @@ def test_retried_task_is_attached_while_its_old_outcome_downloads() -> None:
     assert harness.core.rejoin(call.request_id) is None
     future = Future[int]()
     future.task_id = failure.task_id
-    harness.core.attach(future, call.request_id, is_running=False)
+    harness.core.attach(Call(future, pb.Submission(), NO_CALL, request_id=call.request_id), is_running=False)
     harness.core.remove(call)
     harness.receive(pb.RunResponse(finished=[task_finished(call.request_id)]))
     assert harness.core.is_idle
@@ -161,7 +158,7 @@ def test_cancel_drops_unsent_call_and_cancels_accepted_task() -> None:
         call.future.cancel()
         harness.apply(harness.core.cancel(call.future))
     assert harness.take_actions() == [CancelTask(f"t-{accepted.request_id}")]
-    assert harness.core.calls == [unacknowledged]  # its task id is not known yet
+    assert harness.core.tasks == [unacknowledged]  # its task id is not known yet
 
     harness.receive(pb.RunResponse(replies=[accepted_reply(unacknowledged.request_id)]))
     assert harness.take_actions() == [CancelTask(f"t-{unacknowledged.request_id}")]
@@ -178,8 +175,8 @@ def test_call_fails_if_task_was_purged() -> None:
     harness.receive(pb.RunResponse(missing=[f"t-{call.request_id}"]))
 
     [action] = harness.take_actions()
-    assert isinstance(action, Resolve)
-    assert isinstance(action.outcome, errors.TaskNotFound)
+    assert isinstance(action, FailTask)
+    assert isinstance(action.error, errors.TaskNotFound)
 
 
 def test_large_calls_do_not_share_a_message() -> None:
@@ -237,77 +234,8 @@ def test_call_does_not_linger_after_pause() -> None:
 
 def test_lingering_call_is_sent_once_all_others_finish() -> None:
     harness = make_busy_harness()
-    finished = [task_finished(in_flight.request_id) for in_flight in harness.core.calls]
+    finished = [task_finished(in_flight.request_id) for in_flight in harness.core.tasks]
     call = harness.add_call()
     harness.send()
     harness.receive(pb.RunResponse(finished=finished))
     assert harness.take_sent() == [[call.request_id]]
-
-
-# --- requests ---------------------------------------------------------------------------------------------------------
-
-
-def reject_request(request_id: str, code: str) -> pb.RunResponse:
-    """Return the response to a batch of one request. Request batches always have the correlation id 1."""
-    response = pb.SubmitResponse(correlation_id=1, replies=[rejected_reply(request_id, code)])
-    return pb.RunResponse(responses=[response])
-
-
-def test_requests_are_batched_while_response_is_outstanding() -> None:
-    harness = Harness()
-    harness.add_request()
-    harness.connect()
-    assert harness.take_sent() == [["request-1"]]
-
-    abandoned = harness.add_request()
-    harness.add_request()
-    harness.add_request()
-    harness.core.remove(abandoned)
-    harness.send()
-    assert harness.take_sent() == []
-
-    # Any response releases the next batch, even a rejection.
-    harness.receive(reject_request("request-1", "queue_full"))
-    assert harness.take_sent() == [["request-3", "request-4"]]
-
-
-def test_request_fails_if_queue_is_full() -> None:
-    """Unlike for a call, the caller decides whether to retry."""
-    harness = Harness()
-    harness.add_request()
-    harness.connect()
-
-    harness.receive(reject_request("request-1", "queue_full"))
-
-    [action] = harness.take_actions()
-    assert isinstance(action, Resolve)
-    assert isinstance(action.outcome, errors.QueueFull)
-
-
-def test_reconnect_resends_requests_unless_abandoned() -> None:
-    harness = Harness()
-    abandoned = harness.add_request()
-    harness.add_request()
-    harness.connect()
-    assert harness.take_sent() == [["request-1", "request-2"]]
-
-    harness.core.on_disconnected()
-    harness.core.remove(abandoned)
-    harness.connect()
-    assert harness.take_sent() == [["request-2"]]
-
-
-def test_overloaded_leader_triggers_backoff() -> None:
-    harness = Harness()
-    harness.connect()
-    harness.add_request()
-    harness.send()
-    harness.take_sent()
-
-    harness.receive(reject_request("request-1", "overloaded"))
-    assert isinstance(harness.core.last_error, errors.Overloaded)
-    assert harness.take_sent() == []
-
-    harness.now_s += OVERLOAD_BACKOFF_S
-    harness.send()
-    assert harness.take_sent() == [["request-1"]]

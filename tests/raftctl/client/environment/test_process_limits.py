@@ -13,8 +13,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftctl.client.program import process_limits as module
-from raftctl.client.program.process_limits import process_limits
+from raftctl.client.environment import process_limits as module
+from raftctl.client.environment.process_limits import process_limits
 
 
 @pytest.fixture(autouse=True)
@@ -55,7 +55,7 @@ def test_umask_is_read_without_procfs(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_umask_is_read_after_fork_and_closed_descriptors() -> None:
     program = """
 import os
-from raftctl.client.program.process_limits import process_limits
+from raftctl.client.environment.process_limits import process_limits
 
 set_umask = os.umask
 os.umask = None  # reading the umask by setting it would race with other threads

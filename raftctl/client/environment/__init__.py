@@ -1,0 +1,1 @@
+"""Captures the working directory, variables and limits that tasks inherit. Start with `runtime_env`."""
