@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftd.base.paths import LOST_AND_FOUND, is_dir, is_file
-from raftd.tasks.files import iter_files
+from raftd.files.trees import iter_files
 
 if TYPE_CHECKING:
     from pathspec import Pattern

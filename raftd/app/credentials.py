@@ -28,7 +28,7 @@ from raftd.security.certificates import (
 from raftd.security.join_file import JoinFile, read
 from raftd.security.tls import CertificateSubject, TlsConfig, key_id
 from raftd.services.admin.signing_keys import create_identity
-from raftd.slot.system.syscalls import boottime_ms
+from raftd.slot.system.lease_clock import boottime_ms
 from raftd.storage.identity import Identity
 from raftd.storage.key_files import (
     TRUSTED_FILE,

@@ -44,7 +44,7 @@ from raftd.errors import (
 )
 from raftd.monitoring.json_log import JsonFormatter
 from raftd.security.join_file import WORKER, JoinFile
-from raftd.slot.system.syscalls import boottime_ms, exclude_suspend
+from raftd.slot.system.lease_clock import boottime_ms, exclude_suspend
 from raftd.spec.resources import GPUS_LABEL, MAJOR_VERSION, PYTHON_LABEL, VERSION_LABEL, check_labels
 from raftd.storage.directory import DataDirectory, WorkerDirectory
 from raftd.storage.errors import EntryFailed

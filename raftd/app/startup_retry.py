@@ -17,7 +17,7 @@ from raftd.base.addresses import DEFAULT_PORT, split_address
 from raftd.base.config import NodeConfig
 from raftd.errors import Unavailable
 from raftd.security.join_file import JoinFile, reread
-from raftd.slot.system.syscalls import boottime_ms
+from raftd.slot.system.lease_clock import boottime_ms
 
 log = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from raftd.base.config import NodeConfig
 from raftd.base.filesystem import LockHeld, LocksUnsupported, RealFileSystem, lock_file
 from raftd.base.tree_removal import remove_tree
 from raftd.errors import StorageError
-from raftd.slot.system.syscalls import boottime_ms
+from raftd.slot.system.lease_clock import boottime_ms
 from raftd.storage.directory import LOCK_FILE, acquire_lock
 
 log = logging.getLogger(__name__)

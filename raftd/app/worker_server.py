@@ -26,7 +26,7 @@ from raftd.security.certificates import is_newer, read_validity
 from raftd.security.join_file import read, reread
 from raftd.services.context import ServingNode
 from raftd.services.worker import WorkerService
-from raftd.slot.system.syscalls import boottime_ms
+from raftd.slot.system.lease_clock import boottime_ms
 from raftd.storage.directory import WorkerDirectory
 from raftd.storage.key_files import read_certificate, read_trusted
 from raftd.transport.admission import LogOnce

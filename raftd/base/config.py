@@ -79,7 +79,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
         temporary: set for a worker without ``--data-dir``. Its directory is deleted on exit.
         any_host: set for a worker without ``--listen``. It listens on the address that routes to the members.
         any_port: set for a worker with neither ``--listen`` nor ``--advertise``. It may fall back to other ports.
-        shutdown_at_ms: the worker's shutdown deadline (``raftd.slot.system.syscalls.boottime_ms``), or 0 for none.
+        shutdown_at_ms: the worker's shutdown deadline (``raftd.slot.system.lease_clock.boottime_ms``), or 0 for none.
         stops_on_oom: whether systemd stops the node after any OOM kill in its cgroup (``raftd.app.systemd``).
         gpu_variable: the environment variable that lists a task's GPUs.
         gpu_uuids: the full UUIDs of the GPUs that the ``gpus`` label abbreviates.

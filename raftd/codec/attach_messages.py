@@ -1,4 +1,4 @@
-"""Converts Attach stream records (``raftd.scheduler.state.attach``) to and from protobuf.
+"""Converts Attach stream records (``raftd.scheduler.attach.messages``) to and from protobuf.
 
 Unknown fields are ignored, but an unknown enum value raises ``IncompatibleVersion``.
 """
@@ -6,7 +6,7 @@ Unknown fields are ignored, but an unknown enum value raises ``IncompatibleVersi
 from __future__ import annotations
 
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.attach import Assignment, AttachDown, AttachUp, Hello
+from raftd.scheduler.attach.messages import Assignment, AttachDown, AttachUp, Hello
 from raftd.wire.proto_mapper import ProtoMapper
 
 _HELLO = ProtoMapper(Hello, pb.Hello, only_record=["name", "store_id"])

@@ -16,7 +16,7 @@ from typing import Protocol, TypeAlias
 from raftd.base.blob_files import OwnedFile
 from raftd.base.config import NodeConfig
 from raftd.blobs.ref import UploadProgress
-from raftd.scheduler.state.attach import AttachDown, AttachUp
+from raftd.scheduler.attach.messages import AttachDown, AttachUp
 from raftd.scheduler.state.members import Leader
 from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
 from raftd.spec.records import BlobRef
@@ -92,7 +92,7 @@ NextIncarnation: TypeAlias = Callable[[], Awaitable[int]]
 
 
 Clock: TypeAlias = Callable[[], int]
-"""The lease clock: milliseconds since boot, like ``syscalls.boottime_ms``."""
+"""The lease clock: milliseconds since boot, like ``lease_clock.boottime_ms``."""
 
 
 class BlobSource(Protocol):

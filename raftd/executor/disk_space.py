@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.slot_core import SlotCore
-from raftd.scheduler.state.attach import AttemptFinished, DiskSpace
+from raftd.scheduler.attach.messages import AttemptFinished, DiskSpace
 from raftd.spec.reasons import ReasonCode
 from raftd.spec.resources import MIB
 

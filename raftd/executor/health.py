@@ -24,7 +24,7 @@ from raftd.errors import StorageError
 from raftd.executor.attach_loop import AttachLoop
 from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_states import AttemptState
-from raftd.scheduler.state.attach import AttemptFinished
+from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.reasons import Reason, ReasonCode, code_of
 

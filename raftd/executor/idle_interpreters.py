@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from raftd.executor.slot_states import AttemptState
 from raftd.slot.protocol.owners import InterpreterOwner
-from raftd.slot.system.syscalls import ProcessId, is_running
+from raftd.slot.system.proc_table import ProcessId, is_running
 
 _Key = tuple[int, InterpreterOwner]
 """(slot index, owner). A slot has at most one interpreter per owner."""

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 
 from raftd.executor.config import Clock
-from raftd.scheduler.state.attach import AttemptFinished
+from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.spec.records import FencingToken
 
 MAX_REPORTS_PER_MESSAGE = 256

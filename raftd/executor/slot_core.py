@@ -69,7 +69,7 @@ from raftd.executor.slot_states import (
     SlotProcessState,
     SlotState,
 )
-from raftd.scheduler.state.attach import MAX_WAITING, Assignment, AttemptFinished
+from raftd.scheduler.attach.messages import MAX_WAITING, Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import BlobRef, FencingToken

@@ -35,7 +35,7 @@ from raftd.output.store import STDERR, STDOUT, AttemptOutput
 from raftd.slot.protocol.attempt_queue import QueueWriter
 from raftd.slot.protocol.channel import Decoder, encode
 from raftd.slot.protocol.frames import KILLED_CHILDREN, BlobResponse, Frame, OutputPipes, StoreBlob
-from raftd.slot.system import syscalls
+from raftd.slot.system import fds, proc_table
 from raftd.spec.records import BlobRef
 
 log = logging.getLogger(__name__)
@@ -168,13 +168,13 @@ class SlotLink:
         for fd, stream in zip(fds, (STDOUT, STDERR), strict=False):
             self._output_pipes.append(_OutputPipe(self, self._handler, fd, stream, pipes))
 
-    def live_interpreters(self, submitter_id: str) -> set[syscalls.ProcessId]:
+    def live_interpreters(self, submitter_id: str) -> set[proc_table.ProcessId]:
         """Return a program's live interpreters in this slot."""
         registered = [pipe.pipes for pipe in self._output_pipes if pipe.pipes is not None]
         return {
             pipes.interpreter
             for pipes in registered
-            if pipes.submitter_id == submitter_id and syscalls.is_running(pipes.interpreter)
+            if pipes.submitter_id == submitter_id and proc_table.is_running(pipes.interpreter)
         }
 
     def drain_output(self) -> None:
@@ -182,7 +182,7 @@ class SlotLink:
         for pipe in self._output_pipes:
             pipe.drain()
 
-    def drain_exited(self, interpreters: set[syscalls.ProcessId]) -> None:
+    def drain_exited(self, interpreters: set[proc_table.ProcessId]) -> None:
         """Read the last output of these interpreters, which were idle when they exited."""
         for pipe in self._output_pipes:
             if pipe.pipes is not None and pipe.pipes.interpreter in interpreters:
@@ -249,14 +249,14 @@ class _OutputPipe:
         self._loop = asyncio.get_running_loop()
         self._resume_timer: asyncio.TimerHandle | None = None
         self._shrink_timer: asyncio.TimerHandle | None = None
-        self._normal_bytes = syscalls.pipe_capacity(fd)
+        self._normal_bytes = fds.pipe_capacity(fd)
         os.set_blocking(fd, False)
         self._loop.add_reader(fd, self._on_readable)
 
     def drain(self) -> None:
         """Read what is currently buffered. Writers may still be active."""
         if self.fd >= 0:
-            self._read(syscalls.unread_bytes(self.fd))
+            self._read(fds.unread_bytes(self.fd))
 
     def close(self) -> None:
         for timer in (self._resume_timer, self._shrink_timer):
@@ -269,20 +269,20 @@ class _OutputPipe:
 
     def _enlarge(self) -> None:
         """Enlarge the pipe for ``_SHRINK_DELAY_S``. Linux's default quota allows only 64 such pipes per user."""
-        syscalls.resize_pipe(self.fd, _PIPE_BYTES)
+        fds.resize_pipe(self.fd, _PIPE_BYTES)
         if self._shrink_timer is not None:
             self._shrink_timer.cancel()
         self._shrink_timer = self._loop.call_later(_SHRINK_DELAY_S, self._shrink)
 
     def _shrink(self) -> None:
-        syscalls.resize_pipe(self.fd, self._normal_bytes)
-        if syscalls.pipe_capacity(self.fd) > self._normal_bytes:  # it holds too much
+        fds.resize_pipe(self.fd, self._normal_bytes)
+        if fds.pipe_capacity(self.fd) > self._normal_bytes:  # it holds too much
             self._shrink_timer = self._loop.call_later(_SHRINK_DELAY_S, self._shrink)
 
     def _on_readable(self) -> None:
-        size = syscalls.unread_bytes(self.fd)
+        size = fds.unread_bytes(self.fd)
         if not size:
-            if self._is_hung_up() and not syscalls.unread_bytes(self.fd):
+            if self._is_hung_up() and not fds.unread_bytes(self.fd):
                 self.close()
             return
         if self._link.read():

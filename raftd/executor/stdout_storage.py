@@ -28,7 +28,7 @@ from raftd.executor.slot_link import BlobTransfers
 from raftd.executor.slot_states import AttemptState
 from raftd.output.program_stdout import ProgramStdout
 from raftd.output.store import AttemptOutput
-from raftd.scheduler.state.attach import MAX_REPORTED_BYTES, AttemptFinished
+from raftd.scheduler.attach.messages import MAX_REPORTED_BYTES, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.attempt_stats import STORING
 from raftd.spec.limits import STDOUT_RESULT_BYTES

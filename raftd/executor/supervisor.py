@@ -17,7 +17,7 @@ The supervisor's parent is the *guard*, which kills all descendants if the super
 process name, command line and session, so it survives when all raftd processes are killed by name. As a subreaper, it
 also catches daemonized processes. If the guard is killed as well, the kernel kills the task programs (see
 ``raftd.slot.program.programs``), and the next supervisor finds the remaining processes by their mark (see
-``syscalls.mark_process``).
+``killing.mark_process``).
 """
 
 from __future__ import annotations
@@ -36,19 +36,10 @@ from typing import NoReturn
 
 from raftd.base import installation
 from raftd.base.backoff import ExponentialBackoff
-from raftd.slot.system import syscalls
-from raftd.slot.system.syscalls import (
-    HASH_SEED,
-    LOCK_FD,
-    QUEUE_FD,
-    SOCKET_FD,
-    ProcessTable,
-    children,
-    kill_descendants,
-    kill_marked,
-    process_table,
-    send_signal,
-)
+from raftd.slot.system import conventions, killing, lease_clock, proc_table, syscalls
+from raftd.slot.system.conventions import HASH_SEED, LOCK_FD, QUEUE_FD, SOCKET_FD
+from raftd.slot.system.killing import kill_descendants, kill_marked, send_signal
+from raftd.slot.system.proc_table import ProcessTable, children, process_table
 
 _LAYOUT = struct.Struct("!BBHIIxxxxq")
 
@@ -85,9 +76,9 @@ class Op(IntEnum):
     """Message opcodes. raftd sends ``LEASE`` through ``RECEIVED``; the supervisor sends the rest."""
 
     LEASE = 1
-    """Kill all slots when ``syscalls.boottime_ms`` reaches ``value``, or immediately if it already has."""
+    """Kill all slots when ``lease_clock.boottime_ms`` reaches ``value``, or immediately if it already has."""
     TERM = 2
-    """Send ``syscalls.STOP_SIGNAL`` to a slot process."""
+    """Send ``conventions.STOP_SIGNAL`` to a slot process."""
     KILL = 3
     """Kill a slot's process tree and respawn the slot."""
     QUIT = 4
@@ -189,7 +180,7 @@ class SlotProcess:
         self.index = index
         self.serial = serial
         self.pid = pid
-        self.spawned_at_ms = syscalls.boottime_ms()
+        self.spawned_at_ms = lease_clock.boottime_ms()
         self.status: int | None = None
         self.lease_ms = 0
         self.lease_expired = False
@@ -204,7 +195,7 @@ class Supervisor:
     Args:
         control: the socket to raftd.
         directory: the node's data directory.
-        mark: identifies this data directory's processes (see ``syscalls.mark_process``).
+        mark: identifies this data directory's processes (see ``killing.mark_process``).
         slots: the number of slots.
         nice: the niceness for slot processes.
     """
@@ -266,7 +257,7 @@ class Supervisor:
         self._poll.register(reader, select.POLLIN)
 
     def _timeout_ms(self) -> int:
-        now = syscalls.boottime_ms()
+        now = lease_clock.boottime_ms()
         timeouts_ms = [60_000]
         if any(slot.dying for slot in self._slots):
             timeouts_ms.append(self._next_kill_ms - now)
@@ -334,7 +325,7 @@ class Supervisor:
         for slot in self._slots:
             if slot.serial == message.serial and slot.status is None:
                 if message.op is Op.TERM:
-                    send_signal((slot.pid,), syscalls.STOP_SIGNAL)
+                    send_signal((slot.pid,), conventions.STOP_SIGNAL)
                 elif message.op is Op.KILL:
                     self._start_killing(slot, ExitCause.KILLED)
                 elif message.op is Op.SLOT_LEASE:
@@ -373,13 +364,13 @@ class Supervisor:
     def _acquire_lock(self) -> bool:
         """Wait for the lock. Return False if raftd exits first."""
         self._lock_fd = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        deadline = syscalls.boottime_ms() + _LOCK_TIMEOUT_MS
+        deadline = lease_clock.boottime_ms() + _LOCK_TIMEOUT_MS
         while not self._closing:
             try:
                 fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 return True
             except BlockingIOError:
-                if syscalls.boottime_ms() >= deadline:
+                if lease_clock.boottime_ms() >= deadline:
                     self._kill_leftovers()
             self._wait(_LOCK_POLL_MS)
             self._receive()
@@ -398,7 +389,7 @@ class Supervisor:
 
     def _start_due_slot(self) -> None:
         """Spawn at most one slot. Spawning hundreds takes seconds, during which leases must still be enforced."""
-        now = syscalls.boottime_ms()
+        now = lease_clock.boottime_ms()
         index = next((index for index, due_ms in self._start_at_ms.items() if due_ms <= now), None)
         if index is not None and len(self._fds_in_flight) < _MAX_UNRECEIVED:
             del self._start_at_ms[index]
@@ -442,14 +433,19 @@ class Supervisor:
                 os.close(fd)
 
     def _slot_command(self, index: int) -> list[str]:
-        is_added, with_suspend = index >= self._base_count, syscalls.includes_suspend()
+        is_added, with_suspend = index >= self._base_count, lease_clock.includes_suspend()
         int_args = (self._serial, self._nice, os.getpid(), int(is_added), int(with_suspend))
         seed = os.environ.get("PYTHONHASHSEED", "")
-        return [*installation.module_command(syscalls.SLOT_MODULE), *map(str, int_args), seed, self._work_dir]
+        return [
+            *installation.module_command(conventions.SLOT_MODULE),
+            *map(str, int_args),
+            seed,
+            self._work_dir,
+        ]
 
     def _schedule_respawn(self, index: int) -> None:
         if not self._closing:
-            self._start_at_ms[index] = syscalls.boottime_ms() + self._start_backoffs[index].next_delay()
+            self._start_at_ms[index] = lease_clock.boottime_ms() + self._start_backoffs[index].next_delay()
 
     def _start_killing(self, slot: SlotProcess, cause: ExitCause) -> None:
         if not slot.dying:
@@ -475,7 +471,7 @@ class Supervisor:
                     self._start_killing(slot, ExitCause.EXITED)
 
     def _check_lease(self) -> None:
-        now = syscalls.boottime_ms()
+        now = lease_clock.boottime_ms()
         if self._deadline_ms is not None and now >= self._deadline_ms:
             self._deadline_ms = None
             for slot in self._slots:
@@ -487,28 +483,28 @@ class Supervisor:
     def _kill_dying(self) -> None:
         """Send SIGKILL to the process trees of all dying slots, and report the slots whose trees are gone."""
         dying = [slot for slot in self._slots if slot.dying]
-        if not dying or syscalls.boottime_ms() < self._next_kill_ms:
+        if not dying or lease_clock.boottime_ms() < self._next_kill_ms:
             return
         # A dying slot's orphans are reparented to this process, so kill every child that is not a healthy slot. Healthy
         # slots are subreapers and keep their own orphans.
         healthy_pids = {slot.pid for slot in self._slots if not slot.dying}
         if syscalls.LINUX:
             # Signal first: the scan allocates memory, so it stalls in a cgroup that exceeds memory.high. The kernel
-            # kills a dead slot's program and interpreters (``syscalls.kill_group_on_hangup``), and we adopt the rest.
+            # kills a dead slot's program and interpreters (``fds.kill_group_on_hangup``), and we adopt the rest.
             self._kill_groups()
             # If the tasks starve the node of CPU time, both a slot's exit and the scan take seconds.
             for _ in range(2):  # the second pass finds the processes that were orphaned during the first
-                _kill_trees(syscalls.main_thread_children(os.getpid()) - healthy_pids)
+                _kill_trees(proc_table.main_thread_children(os.getpid()) - healthy_pids)
         table = process_table()
         roots = children(os.getpid(), table) - healthy_pids
         if not syscalls.LINUX:  # the table lists a dead slot's orphans under that slot
             dead_pids = {slot.pid for slot in dying} - table.keys()
             roots |= {pid for pid, parent in table.items() if parent in dead_pids}
         # Kill parents first, or a slot could report its child's death as a task crash.
-        kill_order = [*roots, *syscalls.descendants_in_order(roots, table)]
+        kill_order = [*roots, *proc_table.descendants_in_order(roots, table)]
         to_kill = set(kill_order)
         # A slot leads a session, which identifies most of its orphans.
-        sessions = {pid: syscalls.get_session(pid) for pid in roots}
+        sessions = {pid: proc_table.get_session(pid) for pid in roots}
         for slot in dying:
             slot.tree |= {pid for pid in roots if sessions[pid] == slot.pid}
         update_trees(self._slots, to_kill, table)
@@ -518,7 +514,7 @@ class Supervisor:
         if survivors != self._survivors:
             self._kill_backoff.reset()
         self._survivors = survivors
-        self._next_kill_ms = syscalls.boottime_ms() + self._kill_backoff.next_delay()
+        self._next_kill_ms = lease_clock.boottime_ms() + self._kill_backoff.next_delay()
         if self._reap():
             return  # scan again: a process that exited during the scan may have hidden its children from it
         for slot in dying:
@@ -538,7 +534,7 @@ class Supervisor:
         if self._closing or slot.index not in self._desired_slots:
             return
         # An early exit with a nonzero status is a startup failure, so back off.
-        failed_early = slot.status != 0 and syscalls.boottime_ms() - slot.spawned_at_ms < _MIN_UPTIME_MS
+        failed_early = slot.status != 0 and lease_clock.boottime_ms() - slot.spawned_at_ms < _MIN_UPTIME_MS
         if slot.cause is ExitCause.EXITED and failed_early:
             self._schedule_respawn(slot.index)
         else:
@@ -551,7 +547,7 @@ def _kill_trees(roots: set[int]) -> None:
     pending = list(roots)
     while pending:
         pid = pending.pop()
-        pending += syscalls.main_thread_children(pid)
+        pending += proc_table.main_thread_children(pid)
         send_signal((-pid, pid), signal.SIGKILL)
 
 
@@ -613,7 +609,7 @@ def main(arguments: list[str]) -> int:
     """Run the supervisor. Arguments: ``CONTROL_FD DATA_DIR MARK SLOTS NICE OPEN_FILES WITH_SUSPEND``."""
     control_fd, directory, mark, slots, nice, open_files, with_suspend = arguments
     if not int(with_suspend):
-        syscalls.exclude_suspend()
+        lease_clock.exclude_suspend()
     # An ignored SIGCHLD is inherited. It would make the kernel reap children automatically, and the guard could not
     # wait for the supervisor.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -622,7 +618,7 @@ def main(arguments: list[str]) -> int:
         resource.RLIMIT_NOFILE, (int(open_files), resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     )
     try:
-        syscalls.mark_process(int(mark))
+        killing.mark_process(int(mark))
     except ValueError:
         print(
             "raftd supervisor: cannot mark task processes under a hard RLIMIT_RTTIME. If raftd and its "

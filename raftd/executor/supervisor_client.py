@@ -36,7 +36,7 @@ from raftd.executor.supervisor import (
     SupervisorMessage,
     decode,
 )
-from raftd.slot.system import syscalls
+from raftd.slot.system import killing, lease_clock
 from raftd.storage.errors import storage_errors
 
 log = logging.getLogger(__name__)
@@ -103,7 +103,7 @@ class SlotListener(Protocol):
 
 
 def process_mark(config: ExecutorConfig) -> int:
-    """Return the mark inherited by every process under this node's supervisors (see ``syscalls.mark_process``).
+    """Return the mark inherited by every process under this node's supervisors (see ``killing.mark_process``).
 
     It is derived from the store id and the data directory's inode, so a copied directory has a different mark.
     """
@@ -176,7 +176,7 @@ class SupervisorClient:
         return bool(self._outbox)
 
     def set_lease(self, deadline_ms: int) -> None:
-        """Set the deadline (``syscalls.boottime_ms``) at which slots without their own lease are killed."""
+        """Set the deadline (``lease_clock.boottime_ms``) at which slots without their own lease are killed."""
         self._deadline_ms = deadline_ms
         self._send(SupervisorMessage(Op.LEASE, value=deadline_ms))
 
@@ -236,7 +236,7 @@ class SupervisorClient:
 
         Its successor normally does this, but none can start until the node restarts, and a drain would wait forever.
         """
-        if syscalls.kill_marked(process_mark(self._config), exclude=()):
+        if killing.kill_marked(process_mark(self._config), exclude=()):
             return False
         with (self._config.node.data_dir / LOCK_FILE).open("rb") as lock:
             try:
@@ -256,7 +256,7 @@ class SupervisorClient:
                 *installation.module_command("raftd.executor.supervisor"),
                 str(child_sock.fileno()), str(config.node.data_dir.absolute()), str(process_mark(config)),
                 str(config.node.slots), str(config.node.slot_nice), str(INHERITED_LIMIT),
-                str(int(syscalls.includes_suspend())),
+                str(int(lease_clock.includes_suspend())),
             ]  # fmt: skip
             self._process = subprocess.Popen(
                 command,
@@ -328,7 +328,7 @@ class SupervisorClient:
         timer = asyncio.get_running_loop().call_later(_STALL_POLL_MS / 1000, self._check_stall)
         self._stall_timer = timer
         self._flush()
-        has_lease = syscalls.boottime_ms() < self._deadline_ms
+        has_lease = lease_clock.boottime_ms() < self._deadline_ms
         if self._stalled_ms >= (_MAX_STALL_MS if has_lease else _MAX_EXPIRED_STALL_MS):
             log.error(
                 "supervisor is unresponsive: it has read nothing for %.0f s; killing it",

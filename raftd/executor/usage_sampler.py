@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from raftd.base.backoff import until_next_multiple_s
 from raftd.executor.config import Clock
 from raftd.executor.slot_states import AttemptState
-from raftd.scheduler.state.attach import UsageSample
+from raftd.scheduler.attach.messages import UsageSample
 from raftd.slot.system.resource_limits import SlotProcesses, UsageMeter, read_trees
 
 log = logging.getLogger(__name__)

@@ -7,7 +7,8 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 
 from raftd.node.member_context import MemberContext
-from raftd.scheduler.state.attach import AttemptLease, LeasePolicy, LeaseTable
+from raftd.scheduler.attach.leases import LeasePolicy, LeaseTable
+from raftd.scheduler.attach.messages import AttemptLease
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import Attempt, Health, Node
 from raftd.scheduler.state.replicated import State

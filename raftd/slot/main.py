@@ -52,11 +52,11 @@ from raftd.slot.protocol.frames import (
 )
 from raftd.slot.protocol.reports import not_started_reason, read_report, shorten
 from raftd.slot.python.interpreter_pool import InterpreterPool, InterpreterProcess
-from raftd.slot.system import oom_score, syscalls
+from raftd.slot.system import conventions, killing, lease_clock, oom_score, syscalls
 from raftd.slot.system.children import ChildReaper
+from raftd.slot.system.conventions import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.slot.system.resource_limits import USAGE_POLL_MS, is_sigkill, status_reason
 from raftd.slot.system.stdio import ReservedFd, has_unread_output, open_placeholders, set_up_stdio
-from raftd.slot.system.syscalls import LOCK_FD, QUEUE_FD, SOCKET_FD
 from raftd.spec.attempt_stats import Usage
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.tasks import builtin
@@ -134,7 +134,7 @@ class Slot:
             The next attempt, if the interpreter dequeued one that belongs to another program.
         """
         self._children.exit_grace_ms = request.exit_grace_ms
-        syscalls.stop_interpreters(request.stop_first, request.exit_grace_ms)
+        killing.stop_interpreters(request.stop_first, request.exit_grace_ms)
         # The slot knows only the built-in kinds. Third-party kinds are imported in interpreters.
         kind = builtin.KINDS.get(request.kind)
         if kind is not None and kind.program is not None:
@@ -190,7 +190,7 @@ class Slot:
         return AttemptReport(request.token, outcome, reason=reason)
 
     def _run_program(self, argv: Sequence[str], request: RunRequest) -> AttemptReport:
-        started_at_ms = syscalls.boottime_ms()
+        started_at_ms = lease_clock.boottime_ms()
         if started_at_ms >= request.deadline_ms:
             return AttemptReport(request.token, "not_started", Reason.of(ReasonCode.LEASE_EXPIRED))
         self._oom_kills.start()
@@ -202,22 +202,24 @@ class Slot:
         # Some programs, such as Node.js, leave the pipes non-blocking. The next program would then lose output.
         for fd in (1, 2):
             os.set_blocking(fd, True)
-        if self._link.stopped:
+        if self._link.stops.stopped:
             report.outcome, report.result, report.only_status = "stopped", "none", False
         report.started_at_ms = started_at_ms
-        if self._programs.has_outputs and self._link.has_partial_files(report):
-            report.finished_at_ms = syscalls.boottime_ms()
+        if self._programs.has_outputs and self._link.outputs.has_partial_files(
+            report, in_setup=self._link.in_setup
+        ):
+            report.finished_at_ms = lease_clock.boottime_ms()
             self._programs.store_partial_files(request, self._link.diagnose(report))
         self._programs.clean_up(report)
-        report.finished_at_ms = syscalls.boottime_ms()
+        report.finished_at_ms = lease_clock.boottime_ms()
         if report.oom_kills and report.outcome == "succeeded":
             self._wait_for_victim()
         return self._link.diagnose(report)
 
     def _wait_for_victim(self) -> None:
         """Wait ``VICTIM_WAIT_MS``. A stop request ends the wait, so that the success is reported in time."""
-        deadline_ms = syscalls.boottime_ms() + VICTIM_WAIT_MS
-        while not self._children.was_terminated and (left_ms := deadline_ms - syscalls.boottime_ms()) > 0:
+        deadline_ms = lease_clock.boottime_ms() + VICTIM_WAIT_MS
+        while not self._children.was_terminated and (left_ms := deadline_ms - lease_clock.boottime_ms()) > 0:
             self._children.wait((), left_ms)
 
     def _send_report(self, report: AttemptReport, *, from_interpreter: bool = False) -> None:
@@ -244,7 +246,7 @@ class Slot:
         Returns:
             The next attempt, if the interpreter dequeued one that belongs to another program.
         """
-        started_at_ms = syscalls.boottime_ms()
+        started_at_ms = lease_clock.boottime_ms()
         while True:
             has_exited = self._children.has_exited(process.pid)
             frame = process.receive()
@@ -269,12 +271,12 @@ class Slot:
                 return None
             if self._children.was_terminated:
                 self._children.was_terminated, process.was_terminated = False, True
-                syscalls.signal_main_thread(process.pid, signal.SIGTERM)
-                syscalls.send_signal((process.pid,), signal.SIGCONT)  # in case it is suspended
+                killing.signal_main_thread(process.pid, signal.SIGTERM)
+                killing.send_signal((process.pid,), signal.SIGCONT)  # in case it is suspended
             if process.usage is not None and (violation := process.usage.check_limits()):
                 report = AttemptReport(request.token, "failed", violation, started_at_ms=started_at_ms)
-                report.finished_at_ms = syscalls.boottime_ms()
-                syscalls.send_signal((process.pid,), debugging.FAULTHANDLER_SIGNAL)
+                report.finished_at_ms = lease_clock.boottime_ms()
+                killing.send_signal((process.pid,), debugging.FAULTHANDLER_SIGNAL)
                 time.sleep(debugging.DUMP_WAIT_S)
                 self._finish_call(process, report)
                 return None
@@ -342,9 +344,9 @@ def main(arguments: list[str]) -> None:
     """
     serial, nice, supervisor_pid, is_added, with_suspend, hash_seed, work_dir = arguments
     if not int(with_suspend):
-        syscalls.exclude_suspend()
+        lease_clock.exclude_suspend()
     enter_session(int(nice))
-    syscalls.set_process_name(syscalls.ADDED_SLOT_NAME if int(is_added) else syscalls.SLOT_NAME)
+    syscalls.set_process_name(conventions.ADDED_SLOT_NAME if int(is_added) else conventions.SLOT_NAME)
     oom_score.raise_for_slot()
     syscalls.become_subreaper()
     set_up_stdio()

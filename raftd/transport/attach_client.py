@@ -15,7 +15,7 @@ import grpc
 from raftd.codec.attach_messages import DOWN, UP
 from raftd.errors import PeerUnreachable
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
-from raftd.scheduler.state.attach import AttachDown, AttachUp
+from raftd.scheduler.attach.messages import AttachDown, AttachUp
 from raftd.transport.channels import Metadata, RemoteNode
 from raftd.transport.peer_client import PeerClient, wrap_rpc_error
 from raftd.wire.stream import Stream

@@ -22,7 +22,7 @@ from contextlib import aclosing
 from raftd.base.backoff import ExponentialBackoff
 from raftd.base.cancellation import cancel_and_wait
 from raftd.errors import RaftdError, StoreRemoved
-from raftd.scheduler.state.attach import LeasePolicy
+from raftd.scheduler.attach.leases import LeasePolicy
 from raftd.scheduler.state.members import Leader, Member
 from raftd.transport.channels import RemoteNode
 from raftd.transport.member_client import MemberReport

@@ -14,7 +14,7 @@ import pytest
 
 from raftctl import Client, Submission, Task, TaskState
 from raftd.errors import ExitCode, Rejected
-from raftd.tasks.files import list_files
+from raftd.files.trees import list_files
 from tests.support import EFFORT
 from tests.support.process_cluster import ProcessCluster, plain_cluster, shell
 from tests.support.waiting import wait_until

@@ -37,7 +37,9 @@ from raftctl.discovery.process import wait_for_exit
 from raftd import __version__
 from raftd.base.formats import FORMAT, MIN_FORMAT
 from raftd.errors import ExitCode
-from raftd.slot.system.syscalls import SLOT_MODULE, descendants, process_table, send_signal
+from raftd.slot.system.conventions import SLOT_MODULE
+from raftd.slot.system.killing import send_signal
+from raftd.slot.system.proc_table import descendants, process_table
 from tests.compatibility.next_version import NEXT_FORMAT, NEXT_VERSION, build_next_version, copy_checkout
 from tests.compatibility.releases import Release, newest_format
 from tests.e2e import upgrade_client

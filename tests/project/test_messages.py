@@ -65,6 +65,7 @@ SHARED_CODE = (
     "raftd/leader/*.py",
     "raftd/spec/*.py",
     "raftd/tasks/*.py",
+    "raftd/files/*.py",
     "raftd/tasks/environment/*.py",
     "raftd/tasks/python/**/*.py",
     "raftd/base/cron.py",

@@ -5,7 +5,7 @@ from typing import cast
 import pytest
 
 from raftd.executor.attach_loop import AttachLoop
-from raftd.scheduler.state.attach import AttemptFinished
+from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from scripts.lib.bench import workers
 from scripts.lib.bench.fleet import count_overlaps

@@ -15,7 +15,8 @@ import pytest
 from raftctl import Client
 from raftd.base.digests import digest_of
 from raftd.errors import ExitCode
-from raftd.tasks.files import list_files, pack
+from raftd.files.packing import pack
+from raftd.files.trees import list_files
 from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.slot.projects import write_files

@@ -27,10 +27,10 @@ from raftd.base.formats import FORMAT
 from raftd.errors import RaftdError
 from raftd.pb import admin_pb2, blobs_pb2
 from raftd.pb import scheduler_pb2 as pb
+from raftd.scheduler.attach.messages import MAX_REPORTED_BYTES
 from raftd.scheduler.rules.guards import MAX_KINDS
 from raftd.scheduler.rules.nodes import MAX_KNOWN_KINDS
 from raftd.scheduler.state import commands
-from raftd.scheduler.state.attach import MAX_REPORTED_BYTES
 from raftd.scheduler.state.model import TaskState
 from raftd.security.attempt_tokens import SECRET_BYTES
 from raftd.services.worker import WorkerService

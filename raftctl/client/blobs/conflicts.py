@@ -15,9 +15,9 @@ from raftctl.client.models import Task, TaskState
 from raftd.base.digests import digest_of_file
 from raftd.base.paths import is_file, is_symlink
 from raftd.errors import Rejected
+from raftd.files.names import TASK_DIR
 from raftd.spec.file_layout import FileStat
 from raftd.spec.file_names import PROJECT
-from raftd.tasks.files import TASK_DIR
 
 _MAX_STEM_BYTES = 230  # NAME_MAX is 255
 

@@ -16,9 +16,9 @@ from raftctl.client.models import Task, Value
 from raftctl.client.submission import Submission, get_array
 from raftd.base.paths import exists, is_symlink
 from raftd.errors import UnsafePath
+from raftd.files.names import TASK_DIR, is_output
 from raftd.spec.file_names import from_utf8
 from raftd.spec.placeholders import fill, placeholder_regex, placeholders
-from raftd.tasks.files import TASK_DIR, is_output
 
 _SYMLINK_HINT = "another directory, or remove the symlink"
 

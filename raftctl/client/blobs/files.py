@@ -38,17 +38,14 @@ from raftd.base.digests import digest_of_file
 from raftd.base.durability import sync_file_systems
 from raftd.base.paths import exists, is_file
 from raftd.base.replacing import replacing
+from raftd.files.extraction import unpack_to
+from raftd.files.names import TASK_DIR
+from raftd.files.packing import INPUT_DIGEST_HEADER, pack
+from raftd.files.trees import archive_entries
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_layout import FileStat
 from raftd.spec.file_names import PROJECT, RUNTIME_ENV, without_index
 from raftd.spec.input_files import check_file_limits
-from raftd.tasks.files import (
-    INPUT_DIGEST_HEADER,
-    TASK_DIR,
-    archive_entries,
-    pack,
-    unpack_to,
-)
 from raftd.tasks.projects import ProjectOptions
 
 if TYPE_CHECKING:

@@ -9,10 +9,11 @@ from pathlib import Path
 
 from raftd import errors
 from raftd.base.paths import exists, is_dir
+from raftd.files.names import TASK_DIR, check_name
+from raftd.files.trees import expand_pattern, reject_special_file
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import name_for_index
 from raftd.spec.placeholders import fill, has_placeholder
-from raftd.tasks.files import TASK_DIR, check_name, expand_pattern, reject_special_file
 
 _Path = str | os.PathLike[str]
 

@@ -24,9 +24,9 @@ from raftctl.client.routing.sender import Sender
 from raftd import errors
 from raftd.base.digests import digest_of, digest_of_file
 from raftd.base.replacing import remove_abandoned
+from raftd.files.trees import reject_special_file
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb.admin_pb2 import Member, MembersRequest, NodeInfoRequest
-from raftd.tasks.files import reject_special_file
 
 DIGEST = re.compile(r"[0-9a-f]{64}")
 

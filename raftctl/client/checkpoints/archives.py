@@ -16,9 +16,9 @@ from typing import BinaryIO
 from raftctl.base.hints import prog
 from raftd import errors
 from raftd.base.paths import exists, is_dir, is_file, is_symlink, lexists
+from raftd.files import extraction, packing, trees
+from raftd.files.undeclared_files import FileState, file_state
 from raftd.spec.file_names import from_utf8
-from raftd.tasks import files
-from raftd.tasks.undeclared_files import FileState, file_state
 
 _Scan = dict[str, FileState | None]
 """Each entry's state by name. A directory has none, since its entries show what has changed."""
@@ -102,7 +102,7 @@ def pack(paths: Sequence[str | os.PathLike[str]], root: Path, archive: BinaryIO)
     named = NamedFiles(paths, root)
     with named.reading():
         members = {name: root / name for name in named.names}
-        files.pack(members, archive, directory_times=True, links=named.links)
+        packing.pack(members, archive, directory_times=True, links=named.links)
 
 
 def unpack(
@@ -115,7 +115,7 @@ def unpack(
 
     Args:
         may_overwrite: whether the existing file of that name gives way. It may raise.
-        before_write: see ``files.unpack_to``.
+        before_write: see ``extraction.unpack_to``.
 
     Raises:
         OSError: the archive is corrupt, or a write failed.
@@ -124,7 +124,7 @@ def unpack(
     def resolve(name: str) -> Path | None:
         return root / name if name.endswith("/") or not lexists(root / name) or may_overwrite(name) else None
 
-    files.unpack_to(archive, resolve, "the checkpoint", before_write=before_write, any_links=True)
+    extraction.unpack_to(archive, resolve, "the checkpoint", before_write=before_write, any_links=True)
 
 
 def _relative_name(path: str | os.PathLike[str], root: Path) -> str:
@@ -171,14 +171,14 @@ def _find_links(entries: Mapping[str, object], root: Path) -> set[str]:
     links = set()
     for name in entries:
         path = root / name
-        if is_symlink(path) and exists(path) and files.resolve_link(name, os.readlink(path)) in entries:
+        if is_symlink(path) and exists(path) and packing.resolve_link(name, os.readlink(path)) in entries:
             links.add(name)
         elif is_symlink(path) and is_dir(path):
             raise errors.InvalidArguments(
                 f"cannot save {name}: it links to a directory outside this checkpoint, or by an absolute path",
                 "save the directory too, and link to it by a relative path",
             )
-        elif kind := files.describe_special(path):
+        elif kind := trees.describe_special(path):
             raise errors.InvalidArguments(
                 f"cannot save {name}: it is {kind}", "delete it, or move it elsewhere"
             )

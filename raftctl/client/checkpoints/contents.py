@@ -19,10 +19,10 @@ from raftctl.client.checkpoints.restoring import FILE_KINDS, Restorer
 from raftd import errors
 from raftd.base.paths import is_file
 from raftd.base.replacing import replacing
+from raftd.files import output_search, trees
+from raftd.files.undeclared_files import FileState
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.checkpoints import BASELINE_FILE, CheckpointContext, ResumePoint
-from raftd.tasks import files
-from raftd.tasks.undeclared_files import FileState
 
 
 class Contents:
@@ -106,8 +106,10 @@ class Contents:
 
     def _iter_outputs(self) -> Iterator[str]:
         if self._context.output_dir:
-            for name, path in files.list_outputs(self._context.outputs, self._root, self._baseline).items():
-                yield from files.archive_entries(path, name) if name.endswith("/") else [name]
+            for name, path in output_search.list_outputs(
+                self._context.outputs, self._root, self._baseline
+            ).items():
+                yield from trees.archive_entries(path, name) if name.endswith("/") else [name]
 
     def measure_stdout(self) -> int | None:
         """Return the size of the task's stdout so far, or None if the checkpoint cannot include it."""
@@ -204,4 +206,4 @@ class Contents:
         if entry.is_named or str(path) in self._baseline or not self._context.output_dir:
             return replaced.may_overwrite(entry.name)
         # This attempt has created it. A program that it has built may come from a fixed source.
-        return not (is_file(path) and files.is_program(path))
+        return not (is_file(path) and trees.is_program(path))

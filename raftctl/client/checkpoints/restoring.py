@@ -10,8 +10,8 @@ from typing import BinaryIO
 from raftctl.client.checkpoints.manifest import Entry, Kind, have_same_content, read_range
 from raftd.base.paths import is_dir, is_file, is_symlink, lexists
 from raftd.base.tree_removal import remove_tree
-from raftd.tasks import files
-from raftd.tasks.undeclared_files import FileState, file_state
+from raftd.files import packing, trees
+from raftd.files.undeclared_files import FileState, file_state
 
 FILE_KINDS = (Kind.FILE, Kind.DIRECTORY, Kind.LINK)
 
@@ -63,7 +63,7 @@ class Restorer:
         is_in_place = is_file(path) and not is_symlink(path)
         if is_in_place and _is_same(path, blob, entry):
             return  # an input must not become an output
-        is_in_place = is_in_place and not files.is_program(path)  # it may be running
+        is_in_place = is_in_place and not trees.is_program(path)  # it may be running
         if is_in_place:
             path.chmod(0o600)
         else:
@@ -114,6 +114,6 @@ def _validate(entries: dict[str, Entry]) -> None:
     for name, entry in entries.items():
         is_valid = {"", ".", ".."}.isdisjoint(name.split("/")) and b"\0" not in entry.path + entry.target
         is_valid = is_valid and (not links or links.isdisjoint(map(str, Path(name).parents)))
-        target = files.resolve_link(name, os.fsdecode(entry.target)) if name in links else name
+        target = packing.resolve_link(name, os.fsdecode(entry.target)) if name in links else name
         if not is_valid or target.partition("/")[0] in ("", ".."):
             raise OSError(f"the checkpoint has a forbidden entry: {name[:80]!r}")

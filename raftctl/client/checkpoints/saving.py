@@ -25,9 +25,9 @@ from raftctl.client.checkpoints.manifest import (
 )
 from raftd import errors
 from raftd.base.digests import digest_of_file
+from raftd.files import packing
+from raftd.files.undeclared_files import file_state
 from raftd.spec.records import BlobRef
-from raftd.tasks import files
-from raftd.tasks.undeclared_files import file_state
 
 MIN_PART_BYTES = 256 * 1024
 """Less than this is sent again with each save, so that frequent saves do not each leave a part."""
@@ -57,7 +57,7 @@ def list_entries(root: Path, named: NamedFiles | None, outputs: Iterable[str]) -
                 if not (entry.is_named or is_private(name)):
                     continue
                 target = os.readlink(path)
-                if name in links or (not entry.is_named and files.resolve_link(name, target) in present):
+                if name in links or (not entry.is_named and packing.resolve_link(name, target) in present):
                     links.add(name)
                     entry = replace(entry, kind=Kind.LINK, target=os.fsencode(target))
                 else:

@@ -18,9 +18,9 @@ from raftctl.client.blobs.inputs import glob_paths, is_renamed
 from raftctl.client.submission import Submission, get_array
 from raftctl.commands.submit.command_words import Word, iter_all_words, split_command
 from raftctl.errors import UsageError
+from raftd.files.names import TASK_DIR, check_name, is_output
 from raftd.spec.file_names import INDEX_SEPARATOR, from_utf8, name_for_index, without_index
 from raftd.spec.placeholders import fill, has_placeholder
-from raftd.tasks.files import TASK_DIR, check_name, is_output
 
 MAX_CHECKED_TASKS = 100_000
 """How many of an array's tasks are validated individually, which keeps a submission fast."""

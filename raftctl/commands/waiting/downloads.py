@@ -30,7 +30,7 @@ from raftctl.client.submit.request_ids import is_generated_id
 from raftctl.errors import CliError, format_error
 from raftd.base.durability import sync_file_systems
 from raftd.errors import RaftdError
-from raftd.tasks.files import TASK_DIR
+from raftd.files.names import TASK_DIR
 
 SYNC_INTERVAL_S = 5.0
 

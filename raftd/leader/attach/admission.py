@@ -24,9 +24,9 @@ from raftd.errors import (
 from raftd.leader.attach.session import COMMIT_TIMEOUT_S, Session
 from raftd.leader.leases import NodeLeases
 from raftd.node.member_context import MemberContext
+from raftd.scheduler.attach.messages import Hello
 from raftd.scheduler.rules.guards import MAX_KINDS, MAX_NAME_CHARS
 from raftd.scheduler.rules.nodes import still_leaving_error
-from raftd.scheduler.state.attach import Hello
 from raftd.scheduler.state.commands import Command, DeleteNode, RegisterNode
 from raftd.scheduler.state.model import Health, Node, NodeRole
 from raftd.scheduler.state.released_formats import reset_newer_fields

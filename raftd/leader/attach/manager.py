@@ -26,8 +26,16 @@ from raftd.leader.attach.results import ResultRecorder, assigned_tokens, to_clus
 from raftd.leader.attach.session import COMMIT_TIMEOUT_S, MESSAGE_BYTES, Session, assignment_bytes
 from raftd.leader.leases import NodeLeases
 from raftd.node.member_context import MemberContext
+from raftd.scheduler.attach.messages import (
+    Assignment,
+    AttachDown,
+    AttachUp,
+    Heartbeat,
+    Renewal,
+    Stop,
+    Welcome,
+)
 from raftd.scheduler.reads.queries import node_assignments
-from raftd.scheduler.state.attach import Assignment, AttachDown, AttachUp, Heartbeat, Renewal, Stop, Welcome
 from raftd.scheduler.state.capacity import early_stop_ms, total_capacity
 from raftd.scheduler.state.commands import NodeLost
 from raftd.scheduler.state.model import Health, Node, Task

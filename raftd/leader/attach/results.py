@@ -10,12 +10,13 @@ from msgspec.structs import replace
 from raftd.base.digests import digest_of
 from raftd.blobs.ref import SMALL_BLOB_BYTES, compute_ref, find_full_nodes
 from raftd.errors import InvalidArguments, RaftdError
+from raftd.files.names import check_name as check_file_name
 from raftd.leader.attach.session import COMMIT_TIMEOUT_S, Session, split_batches
 from raftd.node.member_context import MemberContext
+from raftd.scheduler.attach.messages import MAX_REPORTED_BYTES, AttachDown, AttachUp, AttemptFinished, Waiting
 from raftd.scheduler.planning.disk_space import DiskTable
 from raftd.scheduler.planning.exclusions import Exclusions
 from raftd.scheduler.rules.occupy_vacate import validate_outputs, validate_result
-from raftd.scheduler.state.attach import MAX_REPORTED_BYTES, AttachDown, AttachUp, AttemptFinished, Waiting
 from raftd.scheduler.state.commands import SetWaiting, Vacate
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.scheduler.state.released_formats import reset_newer_fields
@@ -25,7 +26,6 @@ from raftd.spec.encoding import encoded_bytes
 from raftd.spec.limits import MAX_INLINE_RESULT_BYTES
 from raftd.spec.reasons import MAX_REASON_CHARS, Reason, ReasonCode
 from raftd.spec.records import BlobRef, FencingToken
-from raftd.tasks.files import check_name as check_file_name
 
 log = logging.getLogger(__name__)
 

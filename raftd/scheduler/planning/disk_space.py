@@ -18,8 +18,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
+from raftd.scheduler.attach.messages import AttemptFinished, DiskSpace
 from raftd.scheduler.rules.received_files import input_files
-from raftd.scheduler.state.attach import AttemptFinished, DiskSpace
 from raftd.scheduler.state.indexes import blob_key
 from raftd.scheduler.state.model import AttemptOutcome, BlobRecord, Health, Task
 from raftd.scheduler.state.replicated import State

@@ -21,10 +21,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.scheduler.planning.machine_sizes import MachineSizes
 from raftd.scheduler.rules.crashes import MAX_OOM_MACHINES, crash_signature
 from raftd.scheduler.rules.occupy_vacate import is_exempt_requeue
-from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.capacity import can_run
 from raftd.scheduler.state.model import Attempt, AttemptOutcome, Node, Task, TaskSpec
 from raftd.scheduler.state.replicated import State

@@ -17,6 +17,7 @@ from copy import copy
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
 
+from raftd.scheduler.attach.leases import NodeKey
 from raftd.scheduler.planning.exclusions import missed_modules
 from raftd.scheduler.planning.fair_share import (
     MAX_PROBES,
@@ -28,7 +29,6 @@ from raftd.scheduler.planning.fair_share import (
 from raftd.scheduler.planning.placement import Hold, Ranking
 from raftd.scheduler.planning.prefetch import Prefetcher
 from raftd.scheduler.planning.throttle import covering
-from raftd.scheduler.state.attach import NodeKey
 from raftd.scheduler.state.commands import (
     Cancel,
     Command,

@@ -11,10 +11,10 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
+from raftd.scheduler.attach.messages import MAX_WAITING
 from raftd.scheduler.rules.blob_records import remove_location
 from raftd.scheduler.rules.guards import MAX_TEXT_CHARS, guard_registration
 from raftd.scheduler.rules.occupy_vacate import finish_attempt
-from raftd.scheduler.state.attach import MAX_WAITING
 from raftd.scheduler.state.commands import (
     DeclareDead,
     DeleteNode,

@@ -11,7 +11,7 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import Context
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import current_principal
-from raftd.scheduler.state.attach import AttachDown, AttachUp
+from raftd.scheduler.attach.messages import AttachDown, AttachUp
 from raftd.services.member_service import ServingMember
 from raftd.wire.stream import respond
 

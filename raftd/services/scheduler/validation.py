@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from raftd.codec.api import job_name, task_count, task_name
 from raftd.errors import InvalidArguments, InvalidRequest, UnknownKind
+from raftd.files.names import check_files
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import to_rejection
 from raftd.scheduler.reads.job_progress import sample_spec
@@ -30,7 +31,6 @@ from raftd.services import ownership
 from raftd.services.member_service import ServingMember
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.placeholders import has_placeholder
-from raftd.tasks.files import check_files
 
 MAX_SUBMISSIONS = 10_000
 MAX_TASKS = 20_000

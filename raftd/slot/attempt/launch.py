@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from raftd.base import capacity
 from raftd.slot.attempt.time_zone import describe_missing_zone
 from raftd.slot.protocol.frames import RunRequest, has_attempt_token
-from raftd.slot.system import environ, syscalls
+from raftd.slot.system import environ, lease_clock, proc_table, syscalls
 from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, CheckpointContext
 from raftd.spec.editions import Edition
 from raftd.spec.file_names import PROJECT, from_utf8
@@ -70,9 +70,9 @@ class ThreadBudget:
 
     def threads_for(self, slots: int) -> int:
         """Return the thread count for an attempt that occupies ``slots`` slots."""
-        now_ms = syscalls.boottime_ms()
+        now_ms = lease_clock.boottime_ms()
         if now_ms >= self._recount_at_ms:
-            self._slot_count = max(1, syscalls.count_slots())
+            self._slot_count = max(1, proc_table.count_slots())
             self._recount_at_ms = now_ms + _RECOUNT_INTERVAL_MS
         return max(1, self._core_count * slots // self._slot_count)
 

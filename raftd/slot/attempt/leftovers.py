@@ -10,7 +10,7 @@ import sys
 import threading
 from typing import Any
 
-from raftd.slot.system import syscalls
+from raftd.slot.system import proc_table
 from raftd.tasks.context import Leftovers
 from raftd.tasks.python import coroutines
 
@@ -31,14 +31,14 @@ class _Baseline:
             return True
         try:
             new_pids = list_children() - self.child_pids
-            return bool(new_pids and new_pids & syscalls.process_table().keys())  # zombies are harmless
+            return bool(new_pids and new_pids & proc_table.process_table().keys())  # zombies are harmless
         except OSError:  # the call used up the descriptors
             return True
 
 
 def list_children() -> set[int]:
     """Return the child processes of all Python threads."""
-    return syscalls.child_pids(thread.native_id for thread in threading.enumerate() if thread.native_id)
+    return proc_table.child_pids(thread.native_id for thread in threading.enumerate() if thread.native_id)
 
 
 def _list_workers() -> set[Any]:

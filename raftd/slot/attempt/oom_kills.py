@@ -69,9 +69,9 @@ class ChildOomKillCounter(OomKillCounter):
 def warn_caller(link: AttemptLink, request: RunRequest, kills: tuple[int, int]) -> Reason | None:
     """Warn about the kills during a call and return the warning, unless each has a known victim."""
     deadline_s = time.monotonic() + VICTIM_WAIT_MS / 1000
-    while not link.stopped and time.monotonic() < deadline_s:
+    while not link.stops.stopped and time.monotonic() < deadline_s:
         time.sleep(_STOP_POLL_S)
-        link.poll_stop()
+        link.stops.poll_stop()
     if link.channel.intact and link.channel.send(OomQuery(kills)):
         response = link.channel.wait_for(OomResponse)
         if response is not None and response.are_victims_known:

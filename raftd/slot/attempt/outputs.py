@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Self
 
 from raftd.base.paths import is_symlink
-from raftd.tasks.files import archive_entries
+from raftd.files.trees import archive_entries
 
 MARKER_SUFFIX = ".storing"
 

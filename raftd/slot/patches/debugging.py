@@ -26,7 +26,7 @@ from functools import wraps
 from itertools import islice
 from typing import Any, NoReturn
 
-from raftd.slot.system import syscalls
+from raftd.slot.system import fds, syscalls
 from raftd.tasks.python.reporting import locations
 
 # Both signals are ignored by default, so they cannot kill a task that has reset its handlers or called ``exec``.
@@ -51,7 +51,7 @@ class _Dumper:
     """Writes stacks to the dump file, in faulthandler's format."""
 
     def __init__(self) -> None:
-        self.fd = syscalls.move_to_high_fd(_open_anonymous_file())
+        self.fd = fds.move_to_high_fd(_open_anonymous_file())
         os.write(self.fd, bytes(STACKS_OFFSET))
         self.header = mmap.mmap(self.fd, STACKS_OFFSET)
         self.reader = _ReaderThread(self.header)

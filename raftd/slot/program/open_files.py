@@ -32,7 +32,7 @@ def find_pipe_readers(pids: Iterable[int]) -> set[int]:
 
 def find_open_output(pids: Iterable[int], directory: Path | str, patterns: Sequence[str]) -> str:
     """Return the name of an output file that one of the processes has open for writing, or ""."""
-    from raftd.tasks.files import is_output  # lazy: only tasks with files need this module
+    from raftd.files.names import is_output  # lazy: only tasks with files need this module
 
     root = os.path.realpath(directory) + os.sep
     for file in _iter_open_files(pids):

@@ -18,8 +18,9 @@ from typing import IO
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from raftd.slot.attempt.attempt_link import AttemptLink, OutputsNotStored
+from raftd.slot.attempt.attempt_link import AttemptLink
 from raftd.slot.attempt.launch import Launch, set_limits
+from raftd.slot.attempt.output_storage import OutputsNotStored
 from raftd.slot.attempt.work_dirs import visible_files
 from raftd.slot.program.launcher import has_raftctl, write_launcher
 from raftd.slot.program.log_files import REPLICATION_INTERVAL_MS, LogFiles, open_log_files
@@ -28,7 +29,7 @@ from raftd.slot.program.scripts import describe_exec_error, diagnose_script, exe
 from raftd.slot.program.termination import Termination
 from raftd.slot.protocol.frames import WAITING_FOR_PIPE, AttemptReport, RunRequest
 from raftd.slot.protocol.reports import describe_error, shorten
-from raftd.slot.system import oom_score, syscalls
+from raftd.slot.system import fds, killing, lease_clock, oom_score, proc_table, syscalls
 from raftd.slot.system.children import ChildReaper
 from raftd.slot.system.process_tree import ProcessTree, RootFinder
 from raftd.slot.system.resource_limits import (
@@ -138,7 +139,7 @@ class ProgramRunner:
         if report.outcome == "succeeded" and self.has_outputs:
             try:
                 with self._measure(STORING):
-                    self._link.store_outputs(request, context)
+                    self._link.outputs.store(request, context)
             except AttemptFailed as error:  # possibly because a leftover process was killed
                 is_unstored = isinstance(error, OutputsNotStored)
                 code = ReasonCode.OUTPUTS_NOT_STORED if is_unstored else ReasonCode.TASK_ERROR
@@ -182,9 +183,9 @@ class ProgramRunner:
             launch.env[b"PATH"] = os.fsencode(path + os.pathsep + write_launcher(self._link.run_dir))
 
     def store_partial_files(self, request: RunRequest, report: AttemptReport) -> None:
-        """Call ``AttemptLink.store_partial_files``, and measure it."""
+        """Call ``OutputStorage.store_partial_files``, and measure it."""
         with self._measure(STORING):
-            self._link.store_partial_files(request, report)
+            self._link.outputs.store_partial_files(request, report)
 
     def clean_up(self, report: AttemptReport) -> None:
         """Empty the working directory after ``run``, even if that raised, and add the file times to the report."""
@@ -207,11 +208,11 @@ class ProgramRunner:
 
     @contextmanager
     def _measure(self, phase: str) -> Iterator[None]:
-        started_at_ms = syscalls.boottime_ms()
+        started_at_ms = lease_clock.boottime_ms()
         try:
             yield
         finally:
-            self._times_ms[phase] = self._times_ms.get(phase, 0) + syscalls.boottime_ms() - started_at_ms
+            self._times_ms[phase] = self._times_ms.get(phase, 0) + lease_clock.boottime_ms() - started_at_ms
 
     def enter_project(self, launch: Launch, directory: Path, stack: ExitStack) -> dict[str, str]:
         """Return the variables that activate a project's virtualenv, building it if necessary.
@@ -287,7 +288,7 @@ class ProgramRunner:
                 message = describe_exec_error(error, argv, str(directory), path)
                 return replace(_exec_failure(request.token, error, message), warning=launch.check_programs())
             self._link.in_setup = False
-            syscalls.kill_group_on_hangup(pipe, child.pid)
+            fds.kill_group_on_hangup(pipe, child.pid)
             child.returncode = 0  # `children` reaps it, so Popen must not
             try:
                 usage = usage_monitor(request, child.pid, children.task_roots)
@@ -296,9 +297,9 @@ class ProgramRunner:
                 status = children.pop_status(child.pid)
                 if violation:  # the whole tree is being killed, so do not report stragglers
                     children.kill_task_processes()
-                is_interrupted = self._link.stopped or shell_status(status) == 128 + signal.SIGINT
+                is_interrupted = self._link.stops.stopped or shell_status(status) == 128 + signal.SIGINT
                 wait_ms = _INTERRUPT_GRACE_MS if is_interrupted else request.leftover_wait_ms
-                if self._link.stopped:  # a shell exits immediately, but its child may be checkpointing
+                if self._link.stops.stopped:  # a shell exits immediately, but its child may be checkpointing
                     wait_ms += self._remaining_grace_ms if request.edition else request.grace_ms
                 violation = self._wait_for_leftovers(child.pid, usage, wait_ms, termination) or violation
                 if request.edition and not (violation or is_interrupted) and children.has_task_processes():
@@ -370,12 +371,12 @@ class ProgramRunner:
             A failure reason if a stop request, signal or limit cut the wait short. The attempt must not succeed in that
                 case, because their output may be incomplete.
         """
-        deadline_ms = syscalls.boottime_ms() + wait_ms
-        while self._children.has_task_processes() and syscalls.boottime_ms() < deadline_ms:
+        deadline_ms = lease_clock.boottime_ms() + wait_ms
+        while self._children.has_task_processes() and lease_clock.boottime_ms() < deadline_ms:
             termination.poll()
             self._receive(USAGE_POLL_MS)
             self._children.has_exited(pid)  # reap zombies
-            if self._link.consume_stop() or self._link.consume_signals():
+            if self._link.stops.consume_stop() or self._link.stops.consume_signals():
                 return Reason.of(ReasonCode.STOPPED, "interrupted after the program exited")
             if usage is not None and (violation := usage.check_limits()):
                 return violation
@@ -385,12 +386,12 @@ class ProgramRunner:
         self, request: RunRequest, pid: int, usage: UsageMonitor | None, termination: Termination
     ) -> Reason | None:
         """Like `_wait_for_leftovers`, but wait longer, and only while some of them are finishing their input."""
-        deadline_ms = syscalls.boottime_ms() + request.pipe_wait_ms
+        deadline_ms = lease_clock.boottime_ms() + request.pipe_wait_ms
         if readers := find_pipe_readers(self._children.list_task_processes()):
-            names = _describe_processes({reader: syscalls.process_name(reader) for reader in readers})
+            names = _describe_processes({reader: proc_table.process_name(reader) for reader in readers})
             note = f"{names}, for up to {request.pipe_wait_ms / 60_000:g} min\n"
             os.write(2, WAITING_FOR_PIPE + note.encode(errors="replace"))
-        while readers and syscalls.boottime_ms() < deadline_ms:
+        while readers and lease_clock.boottime_ms() < deadline_ms:
             if violation := self._wait_for_leftovers(pid, usage, USAGE_POLL_MS, termination):
                 return violation
             readers = find_pipe_readers(self._children.list_task_processes())
@@ -411,7 +412,7 @@ class ProgramRunner:
 
     @property
     def _remaining_grace_ms(self) -> int:
-        return max(self._link.kill_at_ms - syscalls.boottime_ms(), 0)
+        return max(self._link.stops.kill_at_ms - lease_clock.boottime_ms(), 0)
 
     def _receive(self, timeout_ms: int | None) -> None:
         """Block until raftd sends a frame, a child exits or the timeout expires."""
@@ -421,17 +422,17 @@ class ProgramRunner:
 
     def _forward_signals(self, request: RunRequest, pid: int, termination: Termination) -> None:
         """Forward signals to the program's process group, like a terminal, and stop requests to its whole tree."""
-        for signum in self._link.consume_signals():
+        for signum in self._link.stops.consume_signals():
             if signum == signal.SIGKILL:  # its grace period is over
                 self._signal_all(signal.SIGKILL)
             else:
-                syscalls.send_signal((-pid,), signal.Signals(signum))
-        if self._link.consume_stop():
+                killing.send_signal((-pid,), signal.Signals(signum))
+        if self._link.stops.consume_stop():
             termination.begin(self._remaining_grace_ms // 2 if request.edition else 0)
         termination.poll()
 
     def _signal_all(self, signum: signal.Signals) -> None:
-        syscalls.send_signal(self._children.list_task_processes(), signum)
+        killing.send_signal(self._children.list_task_processes(), signum)
 
 
 class BuildFailed(Exception):
@@ -453,7 +454,7 @@ def _has_undeclared_files(report: AttemptReport, context: TaskContext, workdir: 
     with suppress(OSError):  # the full scan handles errors
         if not os.listdir(workdir):
             return False
-    from raftd.tasks.undeclared_files import find_undeclared  # lazy: most programs write no files
+    from raftd.files.undeclared_files import find_undeclared  # lazy: most programs write no files
 
     skipped: list[str] = []
     try:
@@ -485,14 +486,14 @@ def search_path(env: Mapping[bytes, bytes]) -> str:
 
 @contextmanager
 def hangup_pipe() -> Iterator[int]:
-    """Yield the read end of a pipe for ``syscalls.kill_group_on_hangup``.
+    """Yield the read end of a pipe for ``fds.kill_group_on_hangup``.
 
     Only the slot holds the write end, so the kernel kills the program's process group when the slot dies. This works
     even if raftd, the supervisor and its parent, the guard, are all killed simultaneously.
     """
     reader, writer = os.pipe()
-    reader = syscalls.move_to_high_fd(reader)
-    syscalls.resize_pipe(reader, 1)
+    reader = fds.move_to_high_fd(reader)
+    fds.resize_pipe(reader, 1)
     try:
         yield reader
     finally:

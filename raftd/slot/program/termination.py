@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import signal
 
-from raftd.slot.system import syscalls
+from raftd.slot.system import killing, lease_clock, proc_table
 from raftd.slot.system.children import ChildReaper
 
 
@@ -36,18 +36,20 @@ class Termination:
         """Signal the program's process group, and spare the others for at most `delay_ms`."""
         pids = self._children.list_task_processes()
         self._spared_pids = {pid for pid in pids if delay_ms > 0 and _get_group(pid) != self._pgid}
-        self._deadline_ms = syscalls.boottime_ms() + delay_ms
-        syscalls.send_signal([pid for pid in pids if pid not in self._spared_pids], signal.SIGTERM)
-        syscalls.send_signal(pids, signal.SIGCONT)  # a suspended process handles SIGTERM only after SIGCONT
+        self._deadline_ms = lease_clock.boottime_ms() + delay_ms
+        killing.send_signal([pid for pid in pids if pid not in self._spared_pids], signal.SIGTERM)
+        killing.send_signal(pids, signal.SIGCONT)  # a suspended process handles SIGTERM only after SIGCONT
 
     def poll(self) -> None:
         """Signal the spared processes and their descendants if it is time."""
         if not self._spared_pids:
             return
         pids = self._children.list_task_processes()
-        if syscalls.boottime_ms() >= self._deadline_ms or self._pgid not in map(_get_group, pids):
-            targets = self._spared_pids | syscalls.descendants(self._spared_pids, syscalls.process_table())
-            syscalls.send_signal([pid for pid in pids if pid in targets], signal.SIGTERM)
+        if lease_clock.boottime_ms() >= self._deadline_ms or self._pgid not in map(_get_group, pids):
+            targets = self._spared_pids | proc_table.descendants(
+                self._spared_pids, proc_table.process_table()
+            )
+            killing.send_signal([pid for pid in pids if pid in targets], signal.SIGTERM)
             self._spared_pids = set()
 
 

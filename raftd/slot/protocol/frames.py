@@ -10,7 +10,7 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
-from raftd.slot.system.syscalls import ProcessId
+from raftd.slot.system.proc_table import ProcessId
 from raftd.spec.arrays import SLURM_TASK_ID
 from raftd.spec.attempt_stats import NO_STATS, AttemptStats
 from raftd.spec.checkpoints import ResumePoint
@@ -52,7 +52,7 @@ class RunRequest(Frame, tag=1):
 
     Attributes:
         token: the formatted fencing token, which identifies the attempt in all other frames.
-        deadline_ms: the lease expiry (``syscalls.boottime_ms``). The slot will not start the attempt after it.
+        deadline_ms: the lease expiry (``lease_clock.boottime_ms``). The slot will not start the attempt after it.
         inline_bytes: the result size limit for kinds with ``result="inline"``.
         result_limit_bytes: the result size limit for all kinds. Exceeding either limit fails the attempt.
         node_limit_bytes: the node's memory limit per task, or 0.
@@ -145,7 +145,7 @@ class StopRequest(Frame, tag=2):
     """Stop this attempt if it is running. Unless it has timed out, it stores no partial files.
 
     Attributes:
-        kill_at_ms: the end of its grace period (``syscalls.boottime_ms``).
+        kill_at_ms: the end of its grace period (``lease_clock.boottime_ms``).
     """
 
     token: str
@@ -271,7 +271,7 @@ class ProcessExited(Frame, tag=22):
 
 
 class StopAcknowledged(Frame, tag=24):
-    """The slot has received ``syscalls.STOP_SIGNAL``, and every process that it signalled in turn has exited."""
+    """The slot has received ``conventions.STOP_SIGNAL``, and every process that it signalled in turn has exited."""
 
 
 class OomQuery(Frame, tag=25):
@@ -305,7 +305,7 @@ class AttemptReport(Frame, tag=21):
         reason: why it did not succeed, or a note on its success. The text is one line.
         result: the result's location: ``none``, ``inline`` (in ``data``), ``file`` (at ``path``, which raftd
             deletes) or ``stdout`` (the output that raftd captured).
-        started_at_ms, finished_at_ms: in ``syscalls.boottime_ms``; both 0 if the attempt never started.
+        started_at_ms, finished_at_ms: in ``lease_clock.boottime_ms``; both 0 if the attempt never started.
         sigterm: the attempt received SIGTERM, from raftd or elsewhere.
         sigkill: the process, or the program that its shell ran, died of a SIGKILL unrelated to a limit.
         only_status: the reason is a bare exit status, so raftd appends the last line of stderr.

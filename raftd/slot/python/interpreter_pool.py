@@ -29,11 +29,11 @@ from raftd.slot.protocol.channel import Channel
 from raftd.slot.protocol.frames import Frame, RunRequest
 from raftd.slot.protocol.owners import InterpreterOwner, interpreter_owner
 from raftd.slot.python.interpreter import Interpreter, main, serve
-from raftd.slot.system import oom_score, syscalls
+from raftd.slot.system import fds, lease_clock, oom_score, syscalls
 from raftd.slot.system.children import ChildReaper
+from raftd.slot.system.conventions import HASH_SEED
 from raftd.slot.system.resource_limits import UsageMonitor
 from raftd.slot.system.stdio import task_fds
-from raftd.slot.system.syscalls import HASH_SEED
 from raftd.spec.file_names import PROJECT
 from raftd.spec.submitter_ids import MAX_VARIANTS, with_variant
 from raftd.tasks.environment.runtime_env import MainProgram
@@ -184,7 +184,7 @@ class InterpreterPool:
                         pid = self._fork(owner.kind, child_sock.detach(), pipe, tmp_dir, threads)
                     else:
                         pid = self._spawn(command, launch, child_sock.fileno(), pipe, tmp_dir, threads)
-            syscalls.kill_group_on_hangup(pipe, pid)
+            fds.kill_group_on_hangup(pipe, pid)
             self._children.interpreter_pids.add(pid)
             program_fd = _open_submitter_pidfd(launch)
             if program_fd >= 0:
@@ -207,7 +207,7 @@ class InterpreterPool:
 
     def set_idle(self, process: InterpreterProcess) -> None:
         """Return an interpreter to the pool after it releases the queue. A dedicated interpreter is removed."""
-        process.idle_since_ms = syscalls.boottime_ms()
+        process.idle_since_ms = lease_clock.boottime_ms()
         if process.owner.token:
             self.remove(process)
         elif process.program_fd >= 0:
@@ -229,7 +229,7 @@ class InterpreterPool:
 
         No interpreter may be holding the queue.
         """
-        now_ms = syscalls.boottime_ms()
+        now_ms = lease_clock.boottime_ms()
         by_age = sorted(self._by_owner.values(), key=lambda process: process.idle_since_ms, reverse=True)
         max_idle = 1 if len(by_age) > 1 and syscalls.is_memory_low() else MAX_IDLE
         variants: dict[str, set[str]] = {}  # by program
@@ -246,7 +246,7 @@ class InterpreterPool:
     def timeout_ms(self) -> int | None:
         """Return the time until ``evict_idle`` is next due, or None if no interpreter is idle."""
         since_ms = [p.idle_since_ms for p in self._by_owner.values() if p.pid not in self._children.deadlines]
-        return max(0, min(since_ms) + self._keep_alive_ms - syscalls.boottime_ms()) if since_ms else None
+        return max(0, min(since_ms) + self._keep_alive_ms - lease_clock.boottime_ms()) if since_ms else None
 
     # --- starting ---------------------------------------------------------------------------------------------------
 
@@ -332,7 +332,7 @@ class InterpreterPool:
     ) -> int:
         fds = (slot_fd, self._channel.fileno(), self._queue.fileno(), self._lock_fd)
         in_project = PROJECT in launch.request.files
-        int_args = (os.getpid(), *fds, threads, int(in_project), int(syscalls.includes_suspend()))
+        int_args = (os.getpid(), *fds, threads, int(in_project), int(lease_clock.includes_suspend()))
         env = self._environment.original | _startup_variables(launch.env)
         if in_project:  # PYTHONPATH would shadow the project's packages
             env.pop(b"PYTHONPATH", None)

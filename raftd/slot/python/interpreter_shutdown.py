@@ -17,7 +17,7 @@ from operator import attrgetter
 from subprocess import Popen
 
 from raftd.slot.protocol.frames import KILLED_CHILDREN
-from raftd.slot.system import syscalls
+from raftd.slot.system import conventions, killing, proc_table, syscalls
 from raftd.slot.system.stdio import stderr_backup
 from raftd.tasks.python.reporting import call_output
 
@@ -46,7 +46,7 @@ def exit_normally(on_joined: Callable[[], None] | None) -> None:
     Args:
         on_joined: if given, the requester may wait for non-daemon threads, and this is called once they have finished.
     """
-    signal.signal(syscalls.EXIT_SIGNAL, signal.SIG_IGN)
+    signal.signal(conventions.EXIT_SIGNAL, signal.SIG_IGN)
     threads = set(threading.enumerate()) - {threading.main_thread()}
     if on_joined is not None and not all(thread.daemon for thread in threads):
         _announce_joining(on_joined)
@@ -58,24 +58,24 @@ def exit_normally(on_joined: Callable[[], None] | None) -> None:
 
 
 def _announce_joining(on_joined: Callable[[], None]) -> None:
-    """Make ``syscalls.is_joining_threads`` true until Python has joined the threads, or nobody is waiting any more."""
-    name = syscalls.process_name(os.getpid())
+    """Make ``killing.is_joining_threads`` true until Python has joined the threads, or nobody is waiting any more."""
+    name = proc_table.process_name(os.getpid())
 
     def finish() -> None:
-        signal.signal(syscalls.EXIT_SIGNAL, signal.SIG_IGN)
+        signal.signal(conventions.EXIT_SIGNAL, signal.SIG_IGN)
         signal.alarm(0)
         syscalls.set_process_name(name)
         on_joined()
 
     def give_up(*_: object) -> None:
-        signal.signal(syscalls.EXIT_SIGNAL, signal.SIG_IGN)
+        signal.signal(conventions.EXIT_SIGNAL, signal.SIG_IGN)
         syscalls.set_process_name(name)
 
     atexit.register(finish)  # the first handler to run
     signal.signal(signal.SIGALRM, give_up)
-    signal.signal(syscalls.EXIT_SIGNAL, lambda *_: signal.alarm(UNATTENDED_JOIN_S))
+    signal.signal(conventions.EXIT_SIGNAL, lambda *_: signal.alarm(UNATTENDED_JOIN_S))
     signal.alarm(UNATTENDED_JOIN_S)
-    syscalls.set_process_name(syscalls.JOINING_NAME)
+    syscalls.set_process_name(conventions.JOINING_NAME)
 
 
 def wait_for_threads(threads: list[threading.Thread], timeout_s: float) -> None:
@@ -117,17 +117,17 @@ def wait_for_children(pids: set[int], deadline_s: float) -> None:
     """Wait for these processes and their descendants, except pool helpers, until a ``time.monotonic`` deadline."""
     while pids and time.monotonic() < deadline_s:
         table = _read_process_table()
-        if pids := ((pids | syscalls.descendants(pids, table)) & table.keys()) - _list_pool_helpers():
+        if pids := ((pids | proc_table.descendants(pids, table)) & table.keys()) - _list_pool_helpers():
             time.sleep(_POLL_S)
 
 
 def describe_children() -> list[str]:
     """Return the name and pid of each descendant, except pool helpers."""
-    return [f"{syscalls.process_name(pid)} (pid {pid})" for pid in sorted(_list_descendants())]
+    return [f"{proc_table.process_name(pid)} (pid {pid})" for pid in sorted(_list_descendants())]
 
 
 def _list_descendants() -> set[int]:
-    return syscalls.descendants((os.getpid(),), _read_process_table()) - _list_pool_helpers()
+    return proc_table.descendants((os.getpid(),), _read_process_table()) - _list_pool_helpers()
 
 
 def _list_pool_helpers() -> set[int]:
@@ -138,9 +138,9 @@ def _list_pool_helpers() -> set[int]:
     return pids
 
 
-def _read_process_table() -> syscalls.ProcessTable:
+def _read_process_table() -> proc_table.ProcessTable:
     try:
-        return syscalls.process_table()
+        return proc_table.process_table()
     except OSError as error:  # the job used up the descriptors
         text = f"raftd: cannot list child processes, so any are killed: {error}\n"
         call_output.WRITER.write(call_output.Diagnostic(text))
@@ -167,14 +167,14 @@ def final_cleanup(children_deadline_s: float | None) -> None:
         children_deadline_s: the ``time.monotonic`` until which they may finish, or None to kill them immediately.
     """
     _flush_files()
-    if children_deadline_s is not None and syscalls.child_pids():
+    if children_deadline_s is not None and proc_table.child_pids():
         _let_children_finish(children_deadline_s)
     denied: set[int] = set()
-    while syscalls.child_pids() and (
-        survivors := syscalls.descendants((os.getpid(),), syscalls.process_table()) - denied
+    while proc_table.child_pids() and (
+        survivors := proc_table.descendants((os.getpid(),), proc_table.process_table()) - denied
     ):
-        denied |= syscalls.send_signal(survivors, signal.SIGKILL)
-        time.sleep(syscalls.EXIT_POLL_S)
+        denied |= killing.send_signal(survivors, signal.SIGKILL)
+        time.sleep(killing.EXIT_POLL_S)
 
 
 def _flush_files() -> None:

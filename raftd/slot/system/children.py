@@ -12,7 +12,7 @@ import signal
 from collections.abc import Iterable, Mapping
 from typing import NoReturn
 
-from raftd.slot.system import syscalls
+from raftd.slot.system import conventions, fds, killing, lease_clock, proc_table, syscalls
 
 _PARENT_POLL_MS = 1_000
 """Polling interval for supervisor liveness on macOS, which has no parent-death signal."""
@@ -57,13 +57,13 @@ class ChildReaper:
         self._unkillable_pids: set[int] = set()  # other users' processes, which we cannot kill
         self._leftover_pids: set[int] = set()  # the children that `has_task_processes` last found
         self._wakeup_reader, self._wakeup_writer = os.pipe()
-        syscalls.resize_pipe(self._wakeup_reader, 1)
+        fds.resize_pipe(self._wakeup_reader, 1)
         for fd in (self._wakeup_reader, self._wakeup_writer):
             os.set_blocking(fd, False)
         signal.set_wakeup_fd(self._wakeup_writer, warn_on_full_buffer=False)
         for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
             signal.signal(signum, lambda *_: None)
-        for signum in (signal.SIGTERM, syscalls.STOP_SIGNAL):
+        for signum in (signal.SIGTERM, conventions.STOP_SIGNAL):
             signal.signal(signum, self._on_terminated)
         syscalls.die_with_parent(signal.SIGTERM)
         self._exit_if_orphaned()
@@ -75,14 +75,14 @@ class ChildReaper:
         os.close(self._wakeup_writer)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
-        signal.signal(syscalls.STOP_SIGNAL, signal.SIG_DFL)
+        signal.signal(conventions.STOP_SIGNAL, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
     def _on_terminated(self, signum: int, _: object) -> None:
         if os.getpid() != self._pid:
             return  # a forked interpreter that has not installed its own handler yet
         self.was_terminated = True
-        if signum == syscalls.STOP_SIGNAL:
+        if signum == conventions.STOP_SIGNAL:
             self.has_stop_signal = True
         self._exit_if_orphaned()
 
@@ -108,10 +108,10 @@ class ChildReaper:
         if not syscalls.LINUX:
             timeout_ms = _PARENT_POLL_MS if timeout_ms is None else min(timeout_ms, _PARENT_POLL_MS)
         if self.deadlines:
-            joining = set(filter(syscalls.is_joining_threads, self.deadlines))
-            syscalls.send_signal(self.deadlines.keys() - joining, syscalls.EXIT_SIGNAL)
+            joining = set(filter(killing.is_joining_threads, self.deadlines))
+            killing.send_signal(self.deadlines.keys() - joining, conventions.EXIT_SIGNAL)
             for pid in joining & self._unhurried_pids:
-                self.deadlines[pid] = syscalls.boottime_ms() + self.exit_grace_ms
+                self.deadlines[pid] = lease_clock.boottime_ms() + self.exit_grace_ms
             timeout_ms = _EXIT_POLL_MS if timeout_ms is None else min(timeout_ms, _EXIT_POLL_MS)
         readable = [fd for fd, _ in poll.poll(timeout_ms)]
         if self._wakeup_reader in readable:
@@ -122,9 +122,11 @@ class ChildReaper:
                 readable.remove(fd)
                 self.request_exit(pid)
         for pid, deadline_ms in list(self.deadlines.items()):
-            if syscalls.boottime_ms() >= deadline_ms:
+            if lease_clock.boottime_ms() >= deadline_ms:
                 # `kill_task_processes` would also kill any program that is running.
-                syscalls.send_signal(syscalls.descendants((pid,), syscalls.process_table()), signal.SIGKILL)
+                killing.send_signal(
+                    proc_table.descendants((pid,), proc_table.process_table()), signal.SIGKILL
+                )
                 self.kill(pid)
                 self._counts_orphans = False
         if not syscalls.LINUX:
@@ -142,7 +144,7 @@ class ChildReaper:
         elif pid not in self.deadlines:
             self._unhurried_pids.add(pid)
         if pid not in self._statuses:
-            self.deadlines.setdefault(pid, syscalls.boottime_ms() + self.exit_grace_ms)
+            self.deadlines.setdefault(pid, lease_clock.boottime_ms() + self.exit_grace_ms)
 
     def reset_usage(self) -> None:
         """Reset the usage counters for the next program."""
@@ -170,7 +172,7 @@ class ChildReaper:
             if reaped_pid in self.interpreter_pids:
                 self.deadlines.pop(reaped_pid, None)
                 # Its children have been reparented to us. Do not charge them to a running program.
-                syscalls.send_signal((-reaped_pid,), signal.SIGKILL)
+                killing.send_signal((-reaped_pid,), signal.SIGKILL)
                 self._counts_orphans = False
             elif reaped_pid == pid or self._counts_orphans:
                 self._add_usage(usage)
@@ -191,28 +193,28 @@ class ChildReaper:
         self._unhurried_pids.discard(pid)
         self.interpreter_pids.discard(pid)
         if self._statuses.pop(pid, None) is None and _is_child(pid):
-            syscalls.send_signal((-pid, pid), signal.SIGKILL)
+            killing.send_signal((-pid, pid), signal.SIGKILL)
             _reap(pid)
 
     def task_roots(self, table: Mapping[int, int]) -> set[int]:
         """Return the roots of the task's process trees: all our children except interpreters."""
-        return syscalls.children(os.getpid(), table) - self.interpreter_pids
+        return proc_table.children(os.getpid(), table) - self.interpreter_pids
 
     def list_task_processes(self) -> list[int]:
         """Return the task's live processes in the order in which to signal them.
 
         Parents come first: a shell that saw its child exit could finish without running its trap.
         """
-        table = syscalls.process_table()
+        table = proc_table.process_table()
         roots = self.task_roots(table)
-        return [*roots, *syscalls.descendants_in_order(roots, table)]
+        return [*roots, *proc_table.descendants_in_order(roots, table)]
 
     def has_task_processes(self) -> bool:
         """Return whether ``kill_task_processes`` has any child to kill or reap."""
         spared = self.interpreter_pids | self._unkillable_pids
         # Callers poll, and on some kernels `child_pids` scans all of /proc.
         if not any(map(_is_child, self._leftover_pids - spared)):
-            self._leftover_pids = syscalls.child_pids() - spared
+            self._leftover_pids = proc_table.child_pids() - spared
         return bool(self._leftover_pids)
 
     def kill_task_processes(self) -> dict[int, str]:
@@ -225,11 +227,11 @@ class ChildReaper:
         """
         names: dict[int, str] = {}
         unkillable = self._unkillable_pids = set()
-        while to_kill := syscalls.child_pids() - self.interpreter_pids - unkillable:
-            table = syscalls.process_table()
-            tree = [*to_kill, *syscalls.descendants_in_order(to_kill, table)]
-            names |= {pid: name for pid in tree if pid in table and (name := syscalls.process_name(pid))}
-            unkillable |= syscalls.send_signal(tree, signal.SIGKILL)
+        while to_kill := proc_table.child_pids() - self.interpreter_pids - unkillable:
+            table = proc_table.process_table()
+            tree = [*to_kill, *proc_table.descendants_in_order(to_kill, table)]
+            names |= {pid: name for pid in tree if pid in table and (name := proc_table.process_name(pid))}
+            unkillable |= killing.send_signal(tree, signal.SIGKILL)
             for pid in to_kill - unkillable:
                 if (usage := _reap(pid)) is not None and self._counts_orphans:
                     self._add_usage(usage)
@@ -241,7 +243,7 @@ def _is_child(pid: int) -> bool:
     try:
         syscalls.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
-        return not syscalls.LINUX and syscalls.get_session(pid) == os.getpid()
+        return not syscalls.LINUX and proc_table.get_session(pid) == os.getpid()
     return True
 
 

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from raftd.slot.system.syscalls import descendants_in_order, parse_stat
+from raftd.slot.system.proc_table import descendants_in_order, parse_stat
 
 RootFinder = Callable[[Mapping[int, int]], set[int]]
 """Given the parent pids of some processes, returns the roots of an attempt's process trees."""

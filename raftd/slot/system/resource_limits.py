@@ -19,8 +19,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftd.slot.system.proc_table import descendants_in_order, parse_stat, read_stats
 from raftd.slot.system.process_tree import ProcessTree
-from raftd.slot.system.syscalls import descendants_in_order, parse_stat, read_stats
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.resources import MIB, format_memory, format_memory_request
 

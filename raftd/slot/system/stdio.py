@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from raftd.slot.system import syscalls
+from raftd.slot.system import fds, syscalls
 
 
 class ReservedFd:
@@ -25,7 +25,7 @@ class ReservedFd:
     """
 
     def __init__(self, fd: int) -> None:
-        self.fd = syscalls.move_to_high_fd(fd)
+        self.fd = fds.move_to_high_fd(fd)
         self.file_id = _file_id(self.fd)
 
     @property
@@ -152,7 +152,7 @@ def restore_stdio() -> None:
 def has_unread_output() -> bool:
     """Return whether stdout or stderr may hold output that raftd has not read yet."""
     try:
-        return not syscalls.LINUX or syscalls.unread_bytes(1) > 0 or syscalls.unread_bytes(2) > 0
+        return not syscalls.LINUX or fds.unread_bytes(1) > 0 or fds.unread_bytes(2) > 0
     except OSError:
         # The task closed a stream and its backup, so the descriptor now refers to /dev/null.
         return True

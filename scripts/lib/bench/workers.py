@@ -34,11 +34,12 @@ from raftd.executor.executor import REPORT_POLL_S
 from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_states import AttemptState
 from raftd.executor.usage_sampler import MIN_RUN_TIME_MS
-from raftd.scheduler.state.attach import Assignment, LeasePolicy, UsageSample
+from raftd.scheduler.attach.leases import LeasePolicy
+from raftd.scheduler.attach.messages import Assignment, UsageSample
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.security import join_file
 from raftd.security.tls import TlsConfig
-from raftd.slot.system.syscalls import boottime_ms
+from raftd.slot.system.lease_clock import boottime_ms
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.records import FencingToken
 from raftd.storage.key_files import read_certificate, read_trusted

@@ -53,10 +53,10 @@ CONSTANTS = r"""
     spec.file_names:(MAP_INPUT|PINNED_PREFIX|PROJECT|STDIN|RUNTIME_ENV|INDEX_SEPARATOR)
     security.join_file:(MEMBER|WORKER) security.tls:(_CLUSTER_NAME|_INVITATION_NAME|_SIGNER_NAME|_STORE_NAME)
     scheduler.status:REMOVED
-    system.syscalls:SLOT_NAME
+    system.conventions:SLOT_NAME
     storage.segment:(TEMP_NAME|_BASE|_ENTRY|_HARD_STATE|_HEADER|_HEADER_CHECKED|_SEGMENT_HEADER|_TAG)
     storage.snapshot_files:(SUFFIX|TEMP_SUFFIX|_BLOCK|_CRC|_HEADER|_TRAILER) storage.wal:_MARK
-    reporting.call_warnings:_ONCE tasks.files:TASK_DIR reconstructors:(MEMBERS|IS_GLOBAL) tasks.registry:GROUP
+    reporting.call_warnings:_ONCE files.names:TASK_DIR reconstructors:(MEMBERS|IS_GLOBAL) tasks.registry:GROUP
     stored_calls:(NESTED|STATELESS|TABLE) reads.selectors:(PARTLY_RETRIED|WITHOUT_JOB)
     stored_calls:(STAMP_PREFIX|SENT_ON_USE) state.unsent_state:LOST
     render.bundle:ROOT_NAME render.tile:HEADER

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from raftd.slot.system.syscalls import is_running, process_id
+from raftd.slot.system.proc_table import is_running, process_id
 from tests.e2e.differential.start_methods import CLUSTER, run_program
 from tests.support.process_cluster import ProcessCluster, new_home
 

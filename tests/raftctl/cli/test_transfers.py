@@ -17,7 +17,7 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.transfers import TransferDisplay
 from raftctl.client.blobs import progress
 from raftctl.client.blobs.progress import Step, observe, track
-from raftd.tasks.files import pack
+from raftd.files.packing import pack
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import eventually

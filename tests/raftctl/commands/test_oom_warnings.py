@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftd.executor.oom_monitor import OomMonitor
-from raftd.slot.system.syscalls import boottime_ms
+from raftd.slot.system.lease_clock import boottime_ms
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 

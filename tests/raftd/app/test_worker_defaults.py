@@ -16,7 +16,7 @@ from raftd.app.worker_defaults import SLURM_MARGIN_S, apply_defaults, deadline_m
 from raftd.base.config import NodeConfig, check_name, load
 from raftd.errors import ConfigError
 from raftd.security.join_file import WORKER, read
-from raftd.slot.system.syscalls import boottime_ms
+from raftd.slot.system.lease_clock import boottime_ms
 from tests.support.certificates import write_join_file
 from tests.support.ports import free_port
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from raftd.codec.attach_messages import DOWN, UP, decode_up
 from raftd.errors import IncompatibleVersion
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.attach import (
+from raftd.scheduler.attach.messages import (
     Assignment,
     AttachDown,
     AttachUp,

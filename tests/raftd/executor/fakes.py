@@ -20,7 +20,7 @@ from raftd.executor.config import ExecutorConfig
 from raftd.executor.executor import Executor
 from raftd.executor.slot_core import SlotCore
 from raftd.executor.slot_states import AttemptState
-from raftd.scheduler.state.attach import (
+from raftd.scheduler.attach.messages import (
     Assignment,
     AttachDown,
     AttachUp,

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from raftd.slot.system.syscalls import process_table, send_signal
+from raftd.slot.system.killing import send_signal
+from raftd.slot.system.proc_table import process_table
 from tests.support.waiting import wait_until
 
 

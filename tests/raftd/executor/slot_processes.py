@@ -5,8 +5,8 @@ import select
 import sys
 from pathlib import Path
 
-from raftd.scheduler.state.attach import Assignment
-from raftd.slot.system.syscalls import children, process_table
+from raftd.scheduler.attach.messages import Assignment
+from raftd.slot.system.proc_table import children, process_table
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.support.waiting import eventually
 

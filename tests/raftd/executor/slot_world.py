@@ -14,7 +14,7 @@ from typing import Any
 
 from raftd.executor.slot_core import SlotCore, SlotPort
 from raftd.executor.slot_states import AttemptState, Phase, SlotProcessState
-from raftd.scheduler.state.attach import Assignment, AttemptFinished
+from raftd.scheduler.attach.messages import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.protocol.frames import AttemptReport, Frame, ProcessExited, RunRequest, StopAcknowledged
 from raftd.spec.reasons import Reason, ReasonCode

@@ -18,7 +18,7 @@ from raftd.errors import (
     StorageError,
     VersionTooOld,
 )
-from raftd.scheduler.state.attach import AttachDown, Hello
+from raftd.scheduler.attach.messages import AttachDown, Hello
 from tests.raftd.executor.attach_harness import WAIT_S, start_harness
 from tests.raftd.executor.fakes import (
     make_assignment,

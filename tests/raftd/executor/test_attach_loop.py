@@ -12,7 +12,7 @@ from raftd.errors import (
     NotLeader,
     WrongIdentity,
 )
-from raftd.scheduler.state.attach import AttachDown, AttemptLease, Renewal
+from raftd.scheduler.attach.messages import AttachDown, AttemptLease, Renewal
 from tests.raftd.executor.attach_harness import LEASE_MS, WAIT_S, start_harness
 from tests.raftd.executor.fakes import (
     make_assignment,
@@ -138,7 +138,7 @@ async def test_executor_reconnects_to_unresponsive_leader() -> None:
     "limit", ["response_timeout_s", "connect_timeout_s"], ids=["timeout", "health check"]
 )
 async def test_executor_reconnects_if_no_welcome_arrives(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(f"raftd.scheduler.state.attach.LeasePolicy.{limit}", 0.2)
+    monkeypatch.setattr(f"raftd.scheduler.attach.leases.LeasePolicy.{limit}", 0.2)
     async with start_harness() as harness:
         harness.n1.welcoming = False
         await eventually(lambda: len(harness.n1.streams) > 1, WAIT_S, "another stream")

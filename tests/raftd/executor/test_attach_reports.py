@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftd.base.cancellation import cancel_and_wait
 from raftd.executor.report_queue import MAX_INFLIGHT_REPORTS, MAX_REPORTS_PER_MESSAGE
-from raftd.scheduler.state.attach import AttachDown, AttemptFinished
+from raftd.scheduler.attach.messages import AttachDown, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.records import FencingToken
 from tests.raftd.executor.attach_harness import WAIT_S, AttachHarness, start_harness

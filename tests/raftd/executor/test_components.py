@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from raftd.executor.attach_loop import Lease, ReconcilePlan, reconcile
-from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.attach.messages import Assignment
 from raftd.scheduler.state.model import StopReason
 from raftd.spec.records import FencingToken
 from tests.raftd.executor.fakes import FakeClock, make_assignment, token

@@ -13,7 +13,7 @@ import pytest
 from raftd.errors import StaleToken
 from raftd.executor import slot_core
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.system.syscalls import process_table
+from raftd.slot.system.proc_table import process_table
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import slot_pid, wait_until_started
 from tests.support.waiting import eventually

@@ -13,24 +13,24 @@ import pytest
 from raftd.base.config import NodeConfig
 from raftd.executor.config import ExecutorConfig
 from raftd.slot.program.programs import ProgramRunner
-from raftd.slot.system import syscalls
+from raftd.slot.system import killing, lease_clock, proc_table
 from raftd.slot.system.children import ChildReaper
+from raftd.slot.system.proc_table import descendants_in_order
 from raftd.slot.system.resource_limits import status_reason
-from raftd.slot.system.syscalls import descendants_in_order
 from raftd.spec.reason_messages import describe_reason
 
 
 def test_descendants_and_children() -> None:
     table = {1: 0, 10: 1, 11: 10, 12: 11, 20: 1, 21: 20}  # pid -> parent pid
-    assert syscalls.descendants((10,), table) == {11, 12}
-    assert syscalls.children(1, table) == {10, 20}
+    assert proc_table.descendants((10,), table) == {11, 12}
+    assert proc_table.children(1, table) == {10, 20}
 
 
 def test_slot_signals_a_shell_before_its_child(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise ``trap save TERM; work & wait`` can exit without saving. A set would yield 16 before 15."""
     signalled: list[int] = []
-    monkeypatch.setattr(syscalls, "process_table", lambda: {15: 1, 16: 15})
-    monkeypatch.setattr(syscalls, "send_signal", lambda pids, _: signalled.extend(pids))
+    monkeypatch.setattr(proc_table, "process_table", lambda: {15: 1, 16: 15})
+    monkeypatch.setattr(killing, "send_signal", lambda pids, _: signalled.extend(pids))
     children: Any = SimpleNamespace(task_roots=lambda _: {15})
     children.list_task_processes = partial(ChildReaper.list_task_processes, children)
     link: Any = None
@@ -47,8 +47,8 @@ def test_parents_are_listed_before_their_children() -> None:
 
 
 def test_process_tables_of_ps_and_proc_agree() -> None:
-    assert syscalls._table_from_ps()[os.getpid()] == os.getppid()
-    assert syscalls.process_table()[os.getpid()] == os.getppid()
+    assert proc_table._table_from_ps()[os.getpid()] == os.getppid()
+    assert proc_table.process_table()[os.getpid()] == os.getppid()
 
 
 @pytest.mark.parametrize(
@@ -79,10 +79,10 @@ def test_lease_clock_includes_suspend_unless_excluded(monkeypatch: pytest.Monkey
     clocks = {time.CLOCK_MONOTONIC: awake_ms, time.CLOCK_BOOTTIME: awake_ms + asleep_ms}
     monkeypatch.setattr(time, "clock_gettime_ns", lambda number: clocks[number] * 1_000_000)
     # ``exclude_suspend`` changes this global. Patching it to itself restores it after the test.
-    monkeypatch.setattr(syscalls._Clock, "clock_id", syscalls._Clock.clock_id)
-    assert syscalls.includes_suspend()
-    assert syscalls.boottime_ms() == awake_ms + asleep_ms
+    monkeypatch.setattr(lease_clock._Clock, "clock_id", lease_clock._Clock.clock_id)
+    assert lease_clock.includes_suspend()
+    assert lease_clock.boottime_ms() == awake_ms + asleep_ms
 
-    syscalls.exclude_suspend()
-    assert not syscalls.includes_suspend()
-    assert syscalls.boottime_ms() == awake_ms
+    lease_clock.exclude_suspend()
+    assert not lease_clock.includes_suspend()
+    assert lease_clock.boottime_ms() == awake_ms

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from raftd.executor.slot_link import SlotLink
-from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.attach.messages import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.protocol.attempt_queue import QueueReader, QueueWriter
 from raftd.slot.protocol.frames import Frame, LargeRequest, RunRequest

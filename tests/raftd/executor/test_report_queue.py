@@ -10,7 +10,7 @@ from raftd.executor.report_queue import (
     RESEND_TIMEOUT_MS,
     ReportQueue,
 )
-from raftd.scheduler.state.attach import AttemptFinished
+from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from tests.raftd.executor.fakes import FakeClock, token
 

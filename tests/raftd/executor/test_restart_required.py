@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from raftctl.client.serialization.pickling import dump_call
 from raftd import __version__
 from raftd.base import installation
-from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.attach.messages import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.reasons import ReasonCode, code_of
 from raftd.tasks.builtin import PYTHON_VERSION

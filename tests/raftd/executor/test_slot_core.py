@@ -15,7 +15,7 @@ import pytest
 from raftd.executor.slot_core import (
     SIGTERM_WAIT_MS,
 )
-from raftd.scheduler.state.attach import MAX_WAITING, Assignment
+from raftd.scheduler.attach.messages import MAX_WAITING, Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.spec.reason_messages import describe_reason
 from tests.raftd.executor.fakes import make_assignment

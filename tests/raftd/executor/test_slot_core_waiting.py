@@ -18,7 +18,7 @@ from raftd.executor.slot_core import (
     IDLE_TIMEOUT_MS,
     RESUME_DEBOUNCE_MS,
 )
-from raftd.scheduler.state.attach import MAX_WAITING
+from raftd.scheduler.attach.messages import MAX_WAITING
 from raftd.scheduler.state.model import AttemptOutcome
 from tests.raftd.executor.fakes import make_assignment, token
 from tests.raftd.executor.slot_world import SlotWorld

@@ -24,7 +24,7 @@ from raftctl.client.calls.futures import Future
 from raftd.errors import InvalidRequest, NotRunning, Unavailable
 from raftd.executor import stack_dumps
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.attach.messages import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.spec.reason_messages import describe_reason
 from raftd.spec.reasons import Reason

@@ -13,7 +13,7 @@ from raftd.base.blob_files import HEADROOM_BYTES
 from raftd.blobs.ref import UploadStalled, compute_ref
 from raftd.executor import stdout_storage
 from raftd.output.segments import SegmentWriter
-from raftd.scheduler.state.attach import Assignment, AttachDown, AttemptFinished
+from raftd.scheduler.attach.messages import Assignment, AttachDown, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.editions import Edition
 from raftd.spec.reasons import ReasonCode, code_of

@@ -19,9 +19,10 @@ from raftd.base.fd_limits import INHERITED_LIMIT
 from raftd.errors import IncarnationLost, StorageError
 from raftd.executor import supervisor_client
 from raftd.executor.supervisor import FDS_COUNT
-from raftd.scheduler.state.attach import AttemptLease
+from raftd.scheduler.attach.messages import AttemptLease
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.system.syscalls import boottime_ms, children, process_table
+from raftd.slot.system.lease_clock import boottime_ms
+from raftd.slot.system.proc_table import children, process_table
 from raftd.spec.limits import MAX_SLOTS
 from raftd.spec.reason_messages import describe_reason
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token

@@ -21,7 +21,8 @@ from typing import Any
 
 import pytest
 
-from raftd.slot.system.syscalls import children, descendants, process_table, send_signal
+from raftd.slot.system.killing import send_signal
+from raftd.slot.system.proc_table import children, descendants, process_table
 from tests.raftd.executor.process_fixtures import ProcessTree
 from tests.support.waiting import wait_until
 

@@ -16,8 +16,8 @@ import pytest
 
 from raftd.executor import supervisor
 from raftd.executor.supervisor import ExitCause, Op, SupervisorMessage
-from raftd.slot.system import syscalls
-from raftd.slot.system.syscalls import boottime_ms
+from raftd.slot.system import conventions, proc_table, syscalls
+from raftd.slot.system.lease_clock import boottime_ms
 from tests.support.waiting import wait_until
 
 WAIT_S = 30.0
@@ -49,7 +49,7 @@ class FakeKernel:
         return table
 
     def children(self, pid: int) -> set[int]:
-        return syscalls.children(pid, self.table) - self.unlisted
+        return proc_table.children(pid, self.table) - self.unlisted
 
     def send(self, pids: Iterable[int], number: signal.Signals) -> set[int]:
         """Kill the processes, and reparent their children to the supervisor."""
@@ -68,7 +68,7 @@ class FakeKernel:
 def kernel(monkeypatch: pytest.MonkeyPatch) -> FakeKernel:
     kernel = FakeKernel()
     monkeypatch.setattr(syscalls, "LINUX", True)
-    monkeypatch.setattr(syscalls, "main_thread_children", kernel.children)
+    monkeypatch.setattr(proc_table, "main_thread_children", kernel.children)
     monkeypatch.setattr(supervisor, "process_table", kernel.scan)
     monkeypatch.setattr(supervisor, "send_signal", kernel.send)
     monkeypatch.setattr(os, "waitpid", kernel.waitpid)
@@ -165,7 +165,7 @@ def test_sockets_stay_open_until_received_on_macos(tmp_path: Path, monkeypatch: 
     slot_ends: list[socket.socket] = []
 
     def spawn(*_: object, file_actions: list[tuple[int, ...]]) -> int:
-        [fd] = (action[1] for action in file_actions if action[2] == syscalls.SOCKET_FD)
+        [fd] = (action[1] for action in file_actions if action[2] == conventions.SOCKET_FD)
         slot_ends.append(socket.socket(fileno=os.dup(fd)))
         return 10
 

@@ -13,7 +13,9 @@ from raftd.output.store import OutputStore
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.protocol.channel import encode
 from raftd.slot.protocol.frames import Continue
-from raftd.slot.system.syscalls import boottime_ms, is_running, process_id, unread_bytes
+from raftd.slot.system.fds import unread_bytes
+from raftd.slot.system.lease_clock import boottime_ms
+from raftd.slot.system.proc_table import is_running, process_id
 from tests.raftd.executor.fakes import ExecutorHarness, FakeStore, make_assignment
 
 
@@ -72,7 +74,7 @@ async def test_task_that_reads_its_own_output_pipe_succeeds(
         """Act like a ``cat /dev/stdout`` that runs between raftd's size query and its read."""
         return len(os.read(fd, unread_bytes(fd)))
 
-    monkeypatch.setattr("raftd.slot.system.syscalls.unread_bytes", count_and_consume)
+    monkeypatch.setattr("raftd.slot.system.fds.unread_bytes", count_and_consume)
     errors: list[BaseException] = []
     with halt_on_errors(errors.append):
         async with ExecutorHarness(tmp_path) as harness:

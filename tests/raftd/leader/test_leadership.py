@@ -15,7 +15,7 @@ import pytest
 from raftd.blobs.ref import NotEnoughReplicas, compute_ref
 from raftd.errors import IncarnationLost, NoLeader, StaleStore, Unavailable, WrongIdentity
 from raftd.leader import leadership
-from raftd.scheduler.state.attach import AttachDown, AttemptLease
+from raftd.scheduler.attach.messages import AttachDown, AttemptLease
 from raftd.scheduler.state.commands import Cancel, SetSettings
 from raftd.scheduler.state.model import AttemptOutcome, Health, TaskSpec, TaskState
 from raftd.spec.limits import MAX_INLINE_RESULT_BYTES

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.scheduler.state.attach import AttemptLease, LeasePolicy, LeaseTable
+from raftd.scheduler.attach.leases import LeasePolicy, LeaseTable
+from raftd.scheduler.attach.messages import AttemptLease
 from raftd.spec.records import FencingToken
 
 POLICY = LeasePolicy(lease_ms=6_000, drift_permille=10, margin_ms=500)

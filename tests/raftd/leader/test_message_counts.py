@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from raftd.raft.messages import Message
-from raftd.scheduler.state.attach import AttachDown
+from raftd.scheduler.attach.messages import AttachDown
 from raftd.scheduler.state.model import AttemptOutcome
 from tests.raftd.node.cluster import MemberCluster
 from tests.raftd.node.executors import FakeExecutor

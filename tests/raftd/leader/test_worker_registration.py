@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftd.errors import IncarnationLost, NameTaken, Unavailable
 from raftd.leader.attach.admission import register_command
-from raftd.scheduler.state.attach import AttachUp
+from raftd.scheduler.attach.messages import AttachUp
 from raftd.scheduler.state.model import AttemptOutcome, Health, TaskState
 from tests.raftd.leader.submissions import submit_task
 from tests.raftd.node.cluster import MemberCluster

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 from raftd.errors import RaftdError
-from raftd.scheduler.state.attach import (
+from raftd.scheduler.attach.messages import (
     Assignment,
     AttachDown,
     AttachUp,

@@ -7,9 +7,9 @@ from typing import NamedTuple
 import pytest
 from msgspec.structs import replace
 
+from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.scheduler.planning.exclusions import MAX_BACKOFF_MS, MAX_FAILURES, MAX_UNCHARGED_ATTEMPTS
 from raftd.scheduler.rules.occupy_vacate import backoff_ms, splitmix64
-from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.commands import Occupy
 from raftd.scheduler.state.model import AttemptOutcome, StopReason, TaskSpec, TaskState
 from raftd.spec.reasons import Reason, ReasonCode

@@ -11,7 +11,7 @@ import pytest
 from raftd.base.formats import FORMAT
 from raftd.errors import NoLeader
 from raftd.pb import scheduler_pb2 as pb
-from raftd.scheduler.state.attach import Assignment, AttachDown
+from raftd.scheduler.attach.messages import Assignment, AttachDown
 from raftd.scheduler.state.model import Invitation
 from raftd.spec.records import FencingToken
 from raftd.transport.channels import RemoteNode, rpc_metadata

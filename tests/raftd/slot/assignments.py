@@ -8,7 +8,7 @@ from typing import Any
 import cloudpickle
 from msgspec.structs import replace
 
-from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.attach.messages import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE

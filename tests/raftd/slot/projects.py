@@ -6,9 +6,10 @@ from typing import Any
 from msgspec import json
 from msgspec.structs import replace
 
-from raftd.scheduler.state.attach import Assignment
+from raftd.files.packing import pack
+from raftd.files.trees import list_files
+from raftd.scheduler.attach.messages import Assignment
 from raftd.spec.file_names import PROJECT
-from raftd.tasks.files import list_files, pack
 from raftd.tasks.projects import OPTIONS_FILE, ProjectOptions
 from tests.raftd.executor.fakes import ExecutorHarness
 

@@ -7,7 +7,7 @@ from typing import Any
 import cloudpickle
 from msgspec.structs import replace
 
-from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.attach.messages import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.reason_messages import describe_reason
 from raftd.spec.resources import MIB

@@ -24,7 +24,8 @@ from msgspec.structs import replace
 from raftd.errors import Unavailable
 from raftd.executor.supervisor_client import process_mark
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.system.syscalls import descendants, find_marked, process_table, send_signal
+from raftd.slot.system.killing import find_marked, send_signal
+from raftd.slot.system.proc_table import descendants, process_table
 from raftd.spec.reason_messages import describe_reason
 from raftd.tasks.context import current_context
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token

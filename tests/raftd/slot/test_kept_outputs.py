@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftd.blobs.ref import LocalDiskFull
 from raftd.errors import PayloadTooLarge, StorageError
-from raftd.scheduler.state.attach import Assignment, AttemptFinished
+from raftd.scheduler.attach.messages import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.spec.attempt_stats import STORING
 from raftd.spec.reason_messages import describe_reason

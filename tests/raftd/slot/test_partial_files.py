@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftd.blobs.ref import PartialFileRefused
 from raftd.errors import StorageError
-from raftd.scheduler.state.attach import Assignment, AttemptFinished
+from raftd.scheduler.attach.messages import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.spec.reason_messages import describe_reason
 from raftd.spec.reasons import ReasonCode, code_of

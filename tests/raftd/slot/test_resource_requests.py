@@ -16,7 +16,7 @@ import pytest
 
 from raftd.base.capacity import AMD, NVIDIA
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.system.syscalls import is_running, process_id, process_table
+from raftd.slot.system.proc_table import is_running, process_id, process_table
 from raftd.spec.reason_messages import describe_reason
 from raftd.spec.resources import MIB
 from tests.raftd.executor.fakes import WAIT_S, make_assignment, token

@@ -12,7 +12,7 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.attach.messages import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.program.log_files import LogFiles
 from raftd.spec.attempt_stats import STAGING

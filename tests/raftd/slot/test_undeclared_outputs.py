@@ -7,11 +7,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.state.attach import Assignment, AttemptFinished
+from raftd.files.names import TASK_DIR
+from raftd.files.packing import pack
+from raftd.files.trees import archive_entries
+from raftd.scheduler.attach.messages import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.file_layout import FileLayout
 from raftd.tasks.environment.runtime_env import RuntimeEnv
-from raftd.tasks.files import TASK_DIR, archive_entries, pack
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import with_runtime_env
 

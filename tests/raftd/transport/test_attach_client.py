@@ -13,7 +13,7 @@ import pytest
 from raftd.errors import IncarnationLost, PeerUnreachable, RaftdError
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.grpc_status import rpc_handler
-from raftd.scheduler.state.attach import AttachUp, Heartbeat, Renewal
+from raftd.scheduler.attach.messages import AttachUp, Heartbeat, Renewal
 from raftd.transport.attach_client import GrpcAttachStream, GrpcAttachTransport
 from tests.raftd.services.servers import FakeScheduler, Host, make_host, serving
 from tests.support.ports import free_port

@@ -20,7 +20,7 @@ from raftd.executor.supervisor_client import SlotPipes
 from raftd.slot.protocol.channel import encode
 from raftd.slot.protocol.frames import AttemptReport, RunRequest, SlotReady
 from raftd.slot.protocol.reports import add_result
-from raftd.slot.system.syscalls import boottime_ms
+from raftd.slot.system.lease_clock import boottime_ms
 from raftd.tasks import builtin
 from raftd.tasks.context import TaskContext, set_current_context
 from raftd.tasks.python.reporting.call_logging import begin_call  # noqa: F401  # a later import makes the client rescan its modules

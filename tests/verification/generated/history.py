@@ -39,11 +39,11 @@ from raftd.rpc.authentication.tokens import AttemptId
 from raftd.rpc.grpc_status import local_context
 from raftd.rpc.permissions import PERMISSIONS, AccessRole
 from raftd.rpc.principal import Principal, set_principal
+from raftd.scheduler.attach.messages import AttachDown
 from raftd.scheduler.planning.planner import InFlight, Observations, PlanningView, plan
 from raftd.scheduler.reads import demand, queries
 from raftd.scheduler.rules.state_machine import StateMachine
 from raftd.scheduler.rules.submission import validate_request
-from raftd.scheduler.state.attach import AttachDown
 from raftd.scheduler.state.commands import (
     Batch,
     CheckConsistency,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftd.scheduler.attach.messages import Assignment, AttachDown, AttachUp, Renewal, Welcome
 from raftd.scheduler.reads.queries import node_assignments
-from raftd.scheduler.state.attach import Assignment, AttachDown, AttachUp, Renewal, Welcome
 from raftd.spec.records import FencingToken
 from tests.verification.sim.network import AttachPipe
 

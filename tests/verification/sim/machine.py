@@ -38,8 +38,8 @@ from raftd.raft.messages import InstallSnapshot, Message
 from raftd.raft.raw_node import RawNode
 from raftd.raft.ready import Transition
 from raftd.raft.types import Configuration, Entry, HardState, LostEntries, Role, Snapshot
+from raftd.scheduler.attach.messages import DiskSpace
 from raftd.scheduler.rules.state_machine import StateMachine
-from raftd.scheduler.state.attach import DiskSpace
 from raftd.scheduler.state.replicated import State
 from raftd.scheduler.state.replies import Reply
 from raftd.storage.directory import DataDirectory, init_directory

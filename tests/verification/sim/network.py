@@ -14,7 +14,7 @@ from typing import Generic, Literal, Protocol, TypeVar, cast
 
 from raftd.errors import OutcomeUnknown, PeerUnreachable, RaftdError, Unavailable
 from raftd.raft.messages import AppendEntries, AppendEntriesReply, Message, RequestVote, RequestVoteReply
-from raftd.scheduler.state.attach import AttachDown, AttachUp
+from raftd.scheduler.attach.messages import AttachDown, AttachUp
 from tests.verification.sim.loop import NO_PROCESS, Process, SimulatedLoop, sleep
 from tests.verification.sim.trace import Trace
 

@@ -23,7 +23,7 @@ from raftd.executor.slot_states import AttemptState
 from raftd.output.program_stdout import ProgramStdout
 from raftd.output.segments import SegmentWriter
 from raftd.output.store import STDOUT, OutputStore
-from raftd.scheduler.state.attach import Assignment, AttemptFinished
+from raftd.scheduler.attach.messages import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.protocol.frames import AttemptReport, Frame, RunRequest
 from raftd.spec.reasons import Reason, ReasonCode

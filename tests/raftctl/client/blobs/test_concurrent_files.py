@@ -12,8 +12,8 @@ from raftctl.client.connection import get_connection
 from raftctl.client.models import BlobRef
 from raftd.base.cancellation import cancel_and_wait
 from raftd.base.digests import digest_of
+from raftd.files.packing import pack
 from raftd.spec.arrays import ArrayRange
-from raftd.tasks.files import pack
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster

@@ -34,7 +34,7 @@ from raftd.pb.consensus_pb2_grpc import ConsensusStub
 from raftd.pb.scheduler_pb2_grpc import SchedulerStub
 from raftd.rpc.permissions import AccessRole
 from raftd.rpc.principal import Principal
-from raftd.scheduler.state.attach import AttachUp
+from raftd.scheduler.attach.messages import AttachUp
 from raftd.scheduler.state.commands import NodeLost, RegisterNode
 from raftd.scheduler.state.model import NodeRole
 from raftd.security import join_file

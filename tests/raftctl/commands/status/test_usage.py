@@ -4,7 +4,7 @@ import pytest
 
 from raftctl import Client
 from raftd.executor.slot_states import USAGE_TTL_MS
-from raftd.scheduler.state.attach import UsageSample
+from raftd.scheduler.attach.messages import UsageSample
 from raftd.spec.resources import MIB
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster

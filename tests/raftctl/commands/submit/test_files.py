@@ -16,9 +16,10 @@ from pathlib import Path
 import pytest
 
 from raftd.errors import ExitCode
+from raftd.files.extraction import unpack
+from raftd.files.trees import list_files
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.limits import MAX_PAYLOAD_BYTES
-from raftd.tasks.files import list_files, unpack
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 

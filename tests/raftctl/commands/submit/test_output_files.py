@@ -25,8 +25,10 @@ from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.connection import get_connection
 from raftctl.commands.waiting.downloads import Downloader
 from raftd.errors import ExitCode
+from raftd.files.names import is_output
+from raftd.files.packing import pack
+from raftd.files.trees import list_files
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.files import is_output, list_files, pack
 from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until

@@ -7,7 +7,7 @@ from typing import Any
 from raftd.errors import (
     RaftdError,
 )
-from raftd.scheduler.state.attach import (
+from raftd.scheduler.attach.messages import (
     Assignment,
     Hello,
 )

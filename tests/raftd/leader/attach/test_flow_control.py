@@ -28,7 +28,7 @@ from raftd.leader.attach.session import (
     MESSAGE_BYTES,
     Session,
 )
-from raftd.scheduler.state.attach import (
+from raftd.scheduler.attach.messages import (
     Assignment,
     AttachDown,
     AttachUp,

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftd import __version__
 from raftd.base.formats import BASE_FORMAT, FORMAT, MIN_FORMAT
 from raftd.errors import IncompatibleVersion, VersionTooOld
-from raftd.scheduler.state.attach import AttachUp, AttemptFinished
+from raftd.scheduler.attach.messages import AttachUp, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.scheduler.state.replies import Accepted
 from raftd.spec.attempt_stats import AttemptStats

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftd.leader.attach.session import (
     MAX_PROGRESS_CHARS,
 )
-from raftd.scheduler.state.attach import (
+from raftd.scheduler.attach.messages import (
     AttachUp,
     AttemptFinished,
     AttemptProgress,

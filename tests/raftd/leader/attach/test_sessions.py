@@ -18,7 +18,7 @@ import pytest
 from raftd.errors import (
     Unavailable,
 )
-from raftd.scheduler.state.attach import (
+from raftd.scheduler.attach.messages import (
     AttachDown,
     AttachUp,
 )

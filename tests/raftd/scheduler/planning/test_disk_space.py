@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
+from raftd.scheduler.attach.messages import AttemptFinished, DiskSpace
 from raftd.scheduler.planning.disk_space import FIRST_PAUSE_MS
 from raftd.scheduler.reads.explain import Explanation, explain
-from raftd.scheduler.state.attach import AttemptFinished, DiskSpace
 from raftd.scheduler.state.commands import Occupy, RecordBlob, Submit
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.spec.editions import Edition

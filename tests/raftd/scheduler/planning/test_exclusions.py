@@ -6,11 +6,11 @@ node can take the work. Nodes have one slot.
 
 import pytest
 
+from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.scheduler.planning import exclusions
 from raftd.scheduler.planning.exclusions import MAX_BACKOFF_MS, MAX_FAILURES
 from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.rules.occupy_vacate import REQUEUE_BACKOFF_MAX_MS
-from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.commands import Vacate
 from raftd.scheduler.state.model import AttemptOutcome, Eligibility, TaskSpec
 from raftd.spec.limits import MAX_ATTEMPT_HISTORY

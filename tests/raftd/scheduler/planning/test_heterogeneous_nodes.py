@@ -7,11 +7,11 @@ If a call fails because a module is missing, the leader excludes that node for a
 from msgspec.structs import replace
 
 from raftd.leader.attach.results import vacate_command
+from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.scheduler.planning.exclusions import MAX_BACKOFF_MS, MAX_UNCHARGED_ATTEMPTS
 from raftd.scheduler.reads.demand import WorkerOffer, estimate_demand
 from raftd.scheduler.reads.explain import explain
 from raftd.scheduler.rules.occupy_vacate import REQUEUE_BACKOFF_MAX_MS
-from raftd.scheduler.state.attach import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome, TaskSpec, TaskState
 from raftd.spec.reason_messages import describe_reason
 from tests.raftd.scheduler.planning.leader import Leader, place_in_batch

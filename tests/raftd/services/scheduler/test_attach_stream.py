@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftd.errors import NoLeader, Unavailable
-from raftd.scheduler.state.attach import AttachDown, AttachUp, Heartbeat, Hello
+from raftd.scheduler.attach.messages import AttachDown, AttachUp, Heartbeat, Hello
 from raftd.transport.attach_client import GrpcAttachStream, GrpcAttachTransport
 from raftd.transport.partitions import FaultTable
 from raftd.transport.peer_client import PeerClient

@@ -56,9 +56,9 @@ def test_attempt_that_skips_its_outputs_cannot_succeed(
     context = link.begin_attempt(REQUEST)
     node.send(StopRequest(REQUEST.token, is_timeout=True))
 
-    link.store_outputs(REQUEST, context)
+    link.outputs.store(REQUEST, context)
 
-    assert link.stopped
+    assert link.stops.stopped
 
 
 def test_late_timeout_does_not_end_the_upload_of_partial_files(
@@ -78,7 +78,7 @@ def test_late_timeout_does_not_end_the_upload_of_partial_files(
     slot.receive()
     with ThreadPoolExecutor(1) as pool:
         served = pool.submit(store)
-        link.store_partial_files(REQUEST, AttemptReport(REQUEST.token, "failed"))
+        link.outputs.store_partial_files(REQUEST, AttemptReport(REQUEST.token, "failed"))
         served.result()
 
     stored = node.wait_for(PartialFiles)

@@ -21,10 +21,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.state.attach import AttemptFinished
+from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.python.interpreter import MAX_CHILDREN
-from raftd.slot.system.syscalls import process_table
+from raftd.slot.system.proc_table import process_table
 from raftd.tasks.context import current_context
 from raftd.tasks.environment.runtime_env import RuntimeEnv
 from raftd.tasks.python.runners import chunks

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raftd.base import capacity
 from raftd.executor.oom_monitor import OomMonitor
-from raftd.scheduler.state.attach import AttemptFinished
+from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.slot.attempt import oom_kills
 from raftd.spec.reasons import ReasonCode
 from raftd.tasks.python.reporting import call_warnings

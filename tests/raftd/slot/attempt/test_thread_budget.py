@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftd.base import capacity
 from raftd.slot.attempt.launch import Launch, ThreadBudget
 from raftd.slot.protocol.frames import RunRequest
-from raftd.slot.system import syscalls
+from raftd.slot.system import conventions, proc_table
 from raftd.tasks.context import TaskContext
 from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import ExecutorHarness
@@ -37,7 +37,7 @@ def test_thread_budget_divides_cores_among_slots(
     monkeypatch: pytest.MonkeyPatch, cores: int, slots_on_machine: int, task_slots: int, threads: int
 ) -> None:
     monkeypatch.setattr(capacity, "cores", lambda: cores)
-    monkeypatch.setattr(syscalls, "count_slots", lambda: slots_on_machine)
+    monkeypatch.setattr(proc_table, "count_slots", lambda: slots_on_machine)
     assert ThreadBudget().threads_for(task_slots) == threads
 
 
@@ -92,8 +92,8 @@ async def test_slots_of_all_nodes_are_counted(tmp_path: Path) -> None:
         ExecutorHarness(tmp_path / "two") as second,
     ):
         for pid in (slot_pid(first, 0), slot_pid(first, 1), slot_pid(second)):
-            assert process_name(pid) == syscalls.SLOT_NAME
-        assert syscalls.count_slots() >= 3
+            assert process_name(pid) == conventions.SLOT_NAME
+        assert proc_table.count_slots() >= 3
 
 
 @pytest.mark.ci

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.attach.messages import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
-from raftd.slot.system.syscalls import process_table
+from raftd.slot.system.proc_table import process_table
 from raftd.spec.reason_messages import describe_reason
 from raftd.spec.task_variables import SHELL_VARIABLE
 from raftd.tasks.environment.runtime_env import RuntimeEnv

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftd.scheduler.state.attach import Assignment
+from raftd.scheduler.attach.messages import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.task_variables import SINGLE_CALL_VARIABLE
 from tests.raftd.executor.fakes import token

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from raftd.slot.python.interpreter_pool import MAX_IDLE
-from raftd.slot.system.syscalls import ProcessId, boottime_ms, is_running, process_id
+from raftd.slot.system.lease_clock import boottime_ms
+from raftd.slot.system.proc_table import ProcessId, is_running, process_id
 from raftd.spec.editions import Edition
 from tests.raftd.executor.fakes import WAIT_S
 from tests.raftd.slot.small_node import GETPID_TASK, SmallNode, as_function, as_program

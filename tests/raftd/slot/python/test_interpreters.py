@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from raftd.slot.python import interpreter_pool
-from raftd.slot.system import syscalls
+from raftd.slot.system import lease_clock, syscalls
 from raftd.spec.submitter_ids import MAX_VARIANTS, with_variant
 from raftd.tasks.environment.runtime_env import MainProgram, RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment
@@ -164,11 +164,11 @@ async def test_interpreters_inherit_clock_choice(
 ) -> None:
     """If the node's clock pauses during system suspend, so does the interpreter's."""
     # `exclude_suspend` changes this global. Patching it with its own value restores it after the test.
-    monkeypatch.setattr(syscalls._Clock, "clock_id", syscalls._Clock.clock_id)
-    syscalls.exclude_suspend()
+    monkeypatch.setattr(lease_clock._Clock, "clock_id", lease_clock._Clock.clock_id)
+    lease_clock.exclude_suspend()
     runtime_env = RuntimeEnv(env=dict(os.environb), main=MainProgram(options=options))
     async with make_harness(tmp_path) as harness:
-        task = with_runtime_env(harness, python_task(1, syscalls.includes_suspend), runtime_env)
+        task = with_runtime_env(harness, python_task(1, lease_clock.includes_suspend), runtime_env)
         assert await run_call(harness, task) is False
 
 

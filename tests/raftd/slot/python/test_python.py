@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.errors import BlobNotFound, NoLeader, PeerUnreachable
-from raftd.scheduler.state.attach import AttemptFinished
+from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.file_names import STDIN
 from raftd.spec.reason_messages import describe_reason

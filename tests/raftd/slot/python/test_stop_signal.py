@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftd.scheduler.state.model import StopReason
-from raftd.slot.system import syscalls
+from raftd.slot.system import proc_table
 from tests.raftd.executor.fakes import WAIT_S
 from tests.raftd.slot.small_node import SmallNode, as_function
 from tests.support.waiting import eventually
@@ -41,7 +41,7 @@ print("cleaned up", flush=True)
 
 def read_thread_states(pid: int) -> set[bytes]:
     files = Path(f"/proc/{pid}/task").glob("*/stat")
-    return {syscalls.parse_stat(file.read_bytes())[0] for file in files}
+    return {proc_table.parse_stat(file.read_bytes())[0] for file in files}
 
 
 @pytest.mark.parametrize("code", [WAIT_FOR_LOCK, WAIT_FOR_SIGNAL_THREAD], ids=["lock", "signal thread"])

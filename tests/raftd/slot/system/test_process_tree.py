@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.slot.system import process_tree, syscalls
+from raftd.slot.system import proc_table, process_tree
 from raftd.slot.system.process_tree import FINAL_PROBE_POLLS, ProcessTree
 
 SLOT, PROGRAM = 2_000, 2_001
@@ -31,7 +31,7 @@ class FakeProc:
 
     def _find_roots(self, parents: Mapping[int, int]) -> set[int]:
         self.read_pids = set(parents)
-        return syscalls.children(SLOT, parents)
+        return proc_table.children(SLOT, parents)
 
     def write_stat(self, pid: int, parent: int) -> None:
         (self.path / str(pid)).mkdir(exist_ok=True)
@@ -129,11 +129,11 @@ def test_threads_are_not_processes() -> None:
 
 POLL_LEFTOVER = """
 import os, subprocess
-from raftd.slot.system import syscalls
+from raftd.slot.system import proc_table
 from raftd.slot.system.children import ChildReaper
 
-scans, child_pids = [], syscalls.child_pids
-syscalls.child_pids = lambda: scans.append(None) or child_pids()
+scans, child_pids = [], proc_table.child_pids
+proc_table.child_pids = lambda: scans.append(None) or child_pids()
 reaper = ChildReaper(os.getppid())
 with subprocess.Popen(["cat"], stdin=subprocess.PIPE):
     assert all(reaper.has_task_processes() for _ in range(10))

@@ -10,14 +10,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftd.slot.system import syscalls
+from raftd.slot.system import killing, syscalls
 
 WAIT_S = 30
 MARKED_PROGRAM = """
 import sys
-from raftd.slot.system import syscalls
+from raftd.slot.system import killing
 
-syscalls.mark_process(int(sys.argv[1]))
+killing.mark_process(int(sys.argv[1]))
 print(flush=True)
 sys.stdin.read()
 """
@@ -44,7 +44,7 @@ def program(mark: int) -> Iterator[subprocess.Popen[bytes]]:
 
 
 def test_marked_process_is_killed(program: subprocess.Popen[bytes], mark: int) -> None:
-    assert syscalls.kill_marked(mark, exclude=()) == {program.pid}
+    assert killing.kill_marked(mark, exclude=()) == {program.pid}
     assert program.wait(WAIT_S) == -signal.SIGKILL
 
 

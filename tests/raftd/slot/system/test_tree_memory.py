@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from raftd.slot.system import resource_limits
+from raftd.slot.system.proc_table import process_table
 from raftd.slot.system.process_tree import ProcessTree
 from raftd.slot.system.resource_limits import UsageMonitor, total_pss_bytes
-from raftd.slot.system.syscalls import process_table
 from raftd.spec.resources import MIB
 from tests.support.waiting import wait_until
 

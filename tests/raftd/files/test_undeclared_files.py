@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.tasks.undeclared_files import find_undeclared, scan_directory
+from raftd.files.undeclared_files import find_undeclared, scan_directory
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftd.tasks import files
+from raftd.files import output_search, trees
 
 
 def link_mutually(root: Path, *names: str) -> None:
@@ -22,7 +22,7 @@ def link_mutually(root: Path, *names: str) -> None:
 
 def walk(root: Path, limit: int = 5000) -> set[str]:
     """Return the file names under ``root``. The limit keeps an endless walk from hanging the test."""
-    return {name for name, _ in islice(files.iter_files(root), limit)}
+    return {name for name, _ in islice(trees.iter_files(root), limit)}
 
 
 def test_symlink_cycle_is_followed_once(tmp_path: Path) -> None:
@@ -30,9 +30,9 @@ def test_symlink_cycle_is_followed_once(tmp_path: Path) -> None:
     (tmp_path / "a/up").symlink_to("../..")
     expected = {"file", "b/file", "c/file", "b/c/file", "c/b/file"}
     assert walk(tmp_path / "a", limit=10) == expected
-    assert files.find_outputs(["**/file"], tmp_path / "a").keys() == expected
+    assert output_search.find_outputs(["**/file"], tmp_path / "a").keys() == expected
     # Links that lead back to an ancestor are reported instead of followed.
-    assert files.list_special_files(tmp_path / "a").keys() >= {"up", "b/a", "b/c/b"}
+    assert trees.list_special_files(tmp_path / "a").keys() >= {"up", "b/a", "b/c/b"}
 
 
 @pytest.mark.ci
@@ -75,7 +75,7 @@ def test_unreadable_directory_raises(tmp_path: Path, monkeypatch: pytest.MonkeyP
     with pytest.raises(PermissionError):
         walk(tmp_path)
     with pytest.raises(PermissionError):
-        files.find_outputs(["**/file"], tmp_path)
+        output_search.find_outputs(["**/file"], tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -110,6 +110,6 @@ def test_patterns_match_like_glob(tmp_path: Path, pattern: str) -> None:
     (tmp_path / "a/empty").mkdir()
     (tmp_path / "link").symlink_to("a")
     for text in (pattern, f"{glob.escape(str(tmp_path))}/{pattern}"):
-        assert files.expand_pattern(text, tmp_path) == sorted(
+        assert trees.expand_pattern(text, tmp_path) == sorted(
             glob.glob(text, root_dir=tmp_path, recursive=True)
         )

@@ -1,0 +1,236 @@
+"""Extracts an untrusted archive, rejecting any entry that ``packing`` would not produce."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Container, Iterator
+from functools import partial
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, BinaryIO, TypeAlias
+
+from raftd.base.digests import digest_of_file
+from raftd.base.paths import is_dir
+from raftd.base.replacing import make_temp_path, replacing
+from raftd.files.names import TASK_DIR
+from raftd.files.packing import blocked_bits, resolve_downward_link, resolve_link
+from raftd.files.staging import copy_stream
+
+if TYPE_CHECKING:
+    import tarfile
+
+
+Installer: TypeAlias = Callable[["tarfile.TarInfo", Path, Path], object]
+"""Renames an entry's complete temporary file, its second argument, to its destination."""
+
+
+def ignore_size(_: int) -> None:
+    """Do nothing. This is the default for callbacks that receive a size."""
+
+
+def unpack(
+    archive: Path,
+    directory: Path,
+    before_write: Callable[[int], None] = ignore_size,
+    *,
+    exact_modes: bool = False,
+) -> None:
+    """Extract an archive into a directory, creating it if necessary. New files are not atomic; see ``unpack_to``."""
+    with archive.open("rb") as file:
+        unpack_to(
+            file,
+            directory.joinpath,
+            archive.name,
+            in_place=True,
+            before_write=before_write,
+            exact_modes=exact_modes,
+        )
+    directory.mkdir(parents=True, exist_ok=True)
+
+
+def unpack_to(
+    archive: BinaryIO,
+    resolve: Callable[[str], Path | None],
+    title: str,
+    *,
+    in_place: bool = False,
+    before_write: Callable[[int], None] = ignore_size,
+    any_links: bool = False,
+    exact_modes: bool = False,
+    install: Installer | None = None,
+) -> None:
+    """Extract an archive, overwriting existing files.
+
+    Files and new directories keep their mtimes, and their modes as far as ``replacing`` allows. Each file is written
+    atomically, and symlinks are created last. The extracted size never exceeds the archive size.
+
+    Args:
+        resolve: maps an entry name to its destination, or to None to skip it. Directory names end in ``/``, and the
+            root's name is empty. It may raise.
+        title: the archive's name in error messages.
+        in_place: write new files under their final names, which is faster. Nobody may read them meanwhile.
+        before_write: called with the size of each write, and with 1 for a directory.
+        any_links: accept a symlink to any entry, as in a checkpoint, even if `resolve` skips its target.
+        exact_modes: ignore the umask.
+        install: replaces the final rename of each file and symlink.
+
+    Raises:
+        OSError: the archive is corrupt or has an entry that ``pack`` would not produce, or a write failed.
+    """
+    import tarfile
+
+    remaining_bytes = archive.seek(0, os.SEEK_END)
+    archive.seek(0)
+    extractor = _Extractor(
+        resolve, title, before_write, install, in_place=in_place, any_links=any_links, exact_modes=exact_modes
+    )
+    try:
+        with tarfile.open(fileobj=archive, mode="r:") as tar:
+            end = 0
+            while (member := tar.next()) is not None:
+                end = tar.offset
+                tar.members.clear()  # type: ignore[attr-defined]  # as in `pack`
+                # A sparse file can claim any size, and a negative size sends tarfile into an infinite loop.
+                fits = 0 <= member.size <= remaining_bytes
+                remaining_bytes -= member.size
+                is_relative = {"", ".", ".."}.isdisjoint(member.name.split("/"))
+                is_root = member.isdir() and member.name == "."
+                if not (fits and (is_relative or is_root)):
+                    raise extractor.entry_error(member)
+                extractor.add(tar, member)
+            # tarfile silently stops at a corrupt or missing header, so verify the end-of-archive marker.
+            archive.seek(end)
+            if archive.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
+                raise tarfile.ReadError(f"no valid header at byte {end}")
+            extractor.finish(tar)
+    except (tarfile.TarError, ValueError, OverflowError, MemoryError, RecursionError) as error:
+        # tarfile validates neither numeric header fields nor the number of headers per entry.
+        raise OSError(f"{title} is not a valid archive: {error!r}") from error
+
+
+class _Extractor:
+    """Extracts one archive's entries. See ``unpack_to`` for the arguments."""
+
+    def __init__(
+        self,
+        resolve: Callable[[str], Path | None],
+        title: str,
+        before_write: Callable[[int], None],
+        install: Installer | None,
+        *,
+        in_place: bool,
+        any_links: bool,
+        exact_modes: bool,
+    ) -> None:
+        self._before_write, self._exact_modes = before_write, exact_modes
+        self._install = install or (lambda _, temp_path, path: temp_path.replace(path))
+        self._any_links = any_links
+        self._link_target = resolve_link if any_links else resolve_downward_link
+        self._resolve, self._title, self._in_place = resolve, title, in_place
+        self._selected: dict[str, bool] = {}  # regular file name -> whether it has a destination
+        self._masks: dict[str, int] = {}  # directory name -> mode bits to clear on its entries
+        self._links: list[tarfile.TarInfo] = []
+        self._times_ns: dict[Path, int] = {}
+
+    def entry_error(self, member: tarfile.TarInfo) -> OSError:
+        """Return the error for an entry that ``pack`` would not produce."""
+        return OSError(f"{self._title} has a forbidden entry: {member.name[:80]!r}")
+
+    def add(self, tar: tarfile.TarFile, member: tarfile.TarInfo) -> None:
+        """Extract a file or directory. Symlinks are deferred to ``finish``."""
+        mode = member.mode & 0o1777 & ~self._masks.get(os.path.dirname(member.name) or ".", 0)
+        if member.issym() and self._link_target(member.name, member.linkname):
+            self._links.append(member)
+        elif member.isdir():
+            self._masks[member.name] = blocked_bits(mode)
+            if path := self._resolve(f"{member.name}/".removeprefix(TASK_DIR)):
+                if (is_new := not is_dir(path)) and (time_ns := _mtime_ns(member)):
+                    self._times_ns[path] = time_ns
+                self._before_write(1)
+                # An existing directory may belong to another user, so restrict the new files instead of changing it.
+                path.mkdir(mode | 0o700, parents=True, exist_ok=True)
+                if is_new and self._exact_modes:
+                    path.chmod(mode | 0o700)
+                self._masks[member.name] &= ~blocked_bits(path.stat().st_mode)
+        elif member.isreg() and (source := tar.extractfile(member)):
+            if path := self._resolve(member.name):
+                self._write_file(member, source, path, mode)
+            self._selected[member.name] = path is not None
+        else:
+            raise self.entry_error(member)
+
+    def _write_file(self, member: tarfile.TarInfo, source: IO[bytes], path: Path, mode: int) -> None:
+        time_ns = _mtime_ns(member)
+        if not (self._in_place and _create_file(path, source, mode, time_ns, self._before_write)):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            install = partial(self._install, member)
+            # Task directories do not outlive a reboot, and a download syncs all its files together.
+            with (
+                source,
+                replacing(path, mode=mode, modified_ns=time_ns, durable=False, install=install) as file,
+            ):
+                copy_stream(source, file, self._before_write)
+        if self._exact_modes:
+            path.chmod(mode & 0o777)
+
+    def _write_link(self, link: tarfile.TarInfo, path: Path) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        (temp_path := make_temp_path(path)).symlink_to(link.linkname)
+        try:
+            os.utime(temp_path, ns=(_mtime_ns(link),) * 2, follow_symlinks=False)
+            self._install(link, temp_path, path)
+        finally:
+            temp_path.unlink(missing_ok=True)
+
+    def finish(self, tar: tarfile.TarFile) -> None:
+        """Create the symlinks, then set directory mtimes, which every new entry would have reset."""
+        names = {link.name for link in self._links}
+        # If its target was skipped, a link could point to one of the user's own files.
+        targets = self._selected
+        if self._any_links:
+            targets = dict.fromkeys((*self._selected, *self._masks, *names), True)
+        for link in self._links:
+            target = self._link_target(link.name, link.linkname)
+            # Below another link, its ``..`` could lead out of the destination.
+            is_nested = not names.isdisjoint(map(str, Path(link.name).parents))
+            if target not in targets or link.name in self._selected or is_nested:
+                raise self.entry_error(link)
+            if targets[target] and (path := self._resolve(link.name)):
+                self._write_link(link, path)
+        for path, time_ns in self._times_ns.items():
+            os.utime(path, ns=(time_ns, time_ns), follow_symlinks=False)
+
+
+def _create_file(
+    path: Path, source: IO[bytes], mode: int, modified_ns: int, before_write: Callable[[int], None]
+) -> bool:
+    """Write a new file in place. Return False if its name exists, even as a symlink, or its directory does not."""
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode & 0o777)
+    except (FileExistsError, FileNotFoundError):
+        return False
+    try:
+        with open(descriptor, "wb") as file:
+            copy_stream(source, file, before_write)
+        os.utime(path, ns=(modified_ns, modified_ns))
+    except BaseException as error:
+        path.unlink()
+        if isinstance(error, OSError):
+            error.filename = str(path)  # identifies the full disk
+        raise
+    return True
+
+
+def _mtime_ns(member: tarfile.TarInfo) -> int:
+    """Return an entry's exact mtime. ``member.mtime`` is a float and loses precision."""
+    seconds, _, fraction = member.pax_headers.get("mtime", str(member.mtime)).partition(".")
+    return int(f"{seconds}{fraction[:9]:0<9}")
+
+
+def hash_entries(archive: Path, prefix: str, names: Container[str]) -> Iterator[tuple[str, str]]:
+    """Yield (name, digest) for these files of an input archive. `prefix` is the directory that it was extracted to."""
+    import tarfile
+
+    with tarfile.open(archive, "r:") as tar:
+        for member in tar:
+            if prefix + member.name in names and (file := tar.extractfile(member)):
+                yield prefix + member.name, digest_of_file(file)

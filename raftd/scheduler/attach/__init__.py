@@ -1,0 +1,1 @@
+"""The Attach protocol between an executor and the leader: its ``messages`` and ``leases``. Neither is replicated."""
