@@ -40,7 +40,7 @@ class SpaceHold:
         if (totals := state.indexes.uncollected.by_owner.get(self.owner)) is None:
             return text
         size, names = format_memory(totals.stored_bytes / MIB), ", ".join(totals.largest())
-        return f"{text}, and {self.owner or 'the owner'} has {size} uncollected, mostly in {names}"
+        return f"{text}, and {self.owner or 'the owner'} has {size} uncollected, including {names}"
 
 
 class LowSpacePolicy:

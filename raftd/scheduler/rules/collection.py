@@ -77,7 +77,7 @@ def _validate_totals(state: State, owner: str) -> Rejection | None:
             names = totals.largest(by_count=setting != "max_uncollected_bytes")
             return Rejection(
                 "rejected",
-                f"{owner or 'this owner'} has {used} {unit} (limit: {setting}={limit}), mostly in {', '.join(names)}",
+                f"{owner or 'this owner'} has {used} {unit} (limit: {setting}={limit}), including {', '.join(names)}",
                 f"raftctl result {names[0]} (with --into DIR for files), or raftctl task purge {' '.join(names)}; "
                 f"to list all: raftctl task list --mine --uncollected; {_NO_KEEP}",
             )

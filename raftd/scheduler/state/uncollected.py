@@ -19,6 +19,9 @@ from raftd.spec.task_variables import BACKGROUND_JOB, SINGLE_CALL_VARIABLE
 MAX_NAMED = 3
 """How many jobs and tasks a message names."""
 
+MAX_COMPARED_JOBS = 200
+"""A message considers only an owner's oldest jobs, because one entry can reject thousands of submissions."""
+
 
 def is_uncollected(task: Task) -> bool:
     """Return whether a finished task has something that must stay until its owner collects or purges it."""
@@ -69,36 +72,38 @@ class OwnerTotals:
         stored_bytes: the size of their blobs. A blob counts once per task.
         jobs: the number of tasks and their ``stored_bytes``, by job id.
         tasks: (negated ``stored_bytes``, id) for the tasks outside jobs, so that the largest is first.
+        job_ids: the keys of ``jobs``, in order.
     """
 
     count: int = 0
     stored_bytes: int = 0
     jobs: dict[int, tuple[int, int]] = field(default_factory=dict)
     tasks: OrderedKeys[tuple[int, int]] = field(default_factory=OrderedKeys)
-    _names: dict[bool, list[str]] = field(default_factory=dict, compare=False)
+    job_ids: OrderedKeys[int] = field(default_factory=OrderedKeys)
 
     def largest(self, *, by_count: bool = False) -> list[str]:
-        """Name the jobs and tasks with the most bytes, or tasks. Cached, because one request can be rejected often."""
-        if by_count not in self._names:
-            groups = [(-count, -size, job_id, "j") for job_id, (count, size) in self.jobs.items()]
-            groups += [(-1, order, task_id, "t") for order, task_id in islice(self.tasks, MAX_NAMED)]
-            largest = nsmallest(MAX_NAMED, groups, None if by_count else lambda group: (group[1], group))
-            self._names[by_count] = [f"{letter}{number}" for _, _, number, letter in largest]
-        return self._names[by_count]
+        """Name the jobs and tasks with the most bytes, or tasks."""
+        jobs = ((job_id, *self.jobs[job_id]) for job_id in islice(self.job_ids, MAX_COMPARED_JOBS))
+        groups = [(-count, -size, job_id, "j") for job_id, count, size in jobs]
+        groups += [(-1, order, task_id, "t") for order, task_id in islice(self.tasks, MAX_NAMED)]
+        largest = nsmallest(MAX_NAMED, groups, None if by_count else lambda group: (group[1], group))
+        return [f"{letter}{number}" for _, _, number, letter in largest]
 
     def add(self, task: Task, sign: Literal[1, -1]) -> bool:
         """Add or subtract a task. Return whether it is the first or the last of a job."""
         size_bytes = stored_bytes(task)
         self.count += sign
         self.stored_bytes += sign * size_bytes
-        self._names.clear()
         if task.job_id is None:
             (self.tasks.add if sign > 0 else self.tasks.remove)((-size_bytes, task.id))
             return False
         count, job_bytes = self.jobs.pop(task.job_id, (0, 0))
         if count + sign:
             self.jobs[task.job_id] = count + sign, job_bytes + sign * size_bytes
-        return not count or not count + sign
+        if count and count + sign:
+            return False
+        (self.job_ids.add if sign > 0 else self.job_ids.remove)(task.job_id)
+        return True
 
 
 class UncollectedIndex:
