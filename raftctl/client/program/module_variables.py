@@ -13,8 +13,9 @@ from typing import Any
 from raftd.tasks.environment.runtime_env import own_places
 from raftd.tasks.environment.snapshot import Place
 from raftd.tasks.python.pickling import module_index, pickles
+from raftd.tasks.python.pickling.generators import is_generator
 from raftd.tasks.python.pickling.module_index import read_variable
-from raftd.tasks.python.pickling.variable_pickles import has_identity, is_generator
+from raftd.tasks.python.pickling.variable_pickles import has_identity
 
 _PROCESS_MODULES = ("os", "posix", "sys")
 """Their variables, such as ``sys.path``, describe a process."""

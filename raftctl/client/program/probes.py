@@ -16,11 +16,11 @@ from raftd.tasks.environment.runtime_env import own_places
 from raftd.tasks.environment.snapshot import Place
 from raftd.tasks.python import type_hints
 from raftd.tasks.python.pickling import pickles
+from raftd.tasks.python.pickling.generators import is_generator
 from raftd.tasks.python.pickling.module_index import SCALAR_TYPES, UNBOUND, read_variable
 from raftd.tasks.python.pickling.variable_pickles import (
     CONSTANT_TYPES,
     VariablePickler,
-    is_generator,
     is_special,
     iter_places,
 )

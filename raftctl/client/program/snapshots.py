@@ -23,8 +23,9 @@ from raftd.tasks.environment import cipher
 from raftd.tasks.environment.runtime_env import entered
 from raftd.tasks.environment.snapshot import Patch, Place, Snapshot
 from raftd.tasks.python.pickling import pickles
+from raftd.tasks.python.pickling.generators import is_generator
 from raftd.tasks.python.pickling.module_index import iter_own_variables, read_variable
-from raftd.tasks.python.pickling.variable_pickles import has_identity, is_generator
+from raftd.tasks.python.pickling.variable_pickles import has_identity
 from raftd.tasks.python.reporting.call_warnings import issue_once
 from raftd.tasks.python.runners.call_parts import FutureValue
 from raftd.tasks.python.state import unsent_state

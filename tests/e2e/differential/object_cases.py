@@ -129,7 +129,8 @@ def can_send(call):
     return True
 
 def main(steps):
-    import json
+    import json, warnings
+    warnings.filterwarnings("ignore", "calls may not see")  # one case must not break the pool for all others
     run_all(steps['guard'])
     failed = {{call[0] for call in steps['init'] if not can_send(call)}}
     with Pool(initializer=run_all, initargs=([call for call in steps['init'] if call[0] not in failed],)) as pool:

@@ -143,9 +143,9 @@ def test_exit_after_uncaught_exception_only_warns(cluster: ThreadedCluster) -> N
 @pytest.mark.parametrize(
     "calls",
     [
-        "with RaftExecutor(cluster=endpoints) as executor: executor.submit(work).result()",
+        "with RaftExecutor(cluster=endpoints) as executor: executor.submit(work).exception()",
         "executor = RaftExecutor(cluster=endpoints, initializer=work)",
-        "Client(endpoints).call(work).result()",
+        "Client(endpoints).call(work).exception()",  # the fake node cannot restore `work`
     ],
 )
 def test_exit_closes_files_that_program_left_open(

@@ -32,18 +32,7 @@ CONSTANT_TYPES = SCALAR_TYPES | {ModuleType}
 
 _DEFAULTS = "__defaults__", "__kwdefaults__"
 _RECORD_MODULES = "argparse", "collections", "functools", "types"
-_METHOD_TYPES = MethodType, BuiltinFunctionType
 _LOCKS: dict[type, Any] = {type(factory()): factory for factory in (threading.Lock, threading.RLock)}
-_GENERATORS = {
-    "random.Random",
-    "numpy.RandomState",
-    "numpy.Generator",
-    "numpy.BitGenerator",
-    "torch.Generator",
-}
-"""By top-level package and class name."""
-
-_GENERATOR_NAMES = {name.partition(".")[2] for name in _GENERATORS}
 
 
 @pickled
@@ -118,16 +107,6 @@ def has_identity(value: object) -> bool:
     if cls in CONSTANT_TYPES or cls is BuiltinFunctionType:
         return False
     return cls.__hash__ in (None, object.__hash__) or bool(cls.__dictoffset__)
-
-
-def is_generator(value: Any) -> bool:
-    """Return whether a value is a random number generator, or a method of one. This imports no library."""
-    owner = value.__self__ if type(value) in _METHOD_TYPES else value
-    return any(
-        cls.__name__ in _GENERATOR_NAMES
-        and f"{cls.__module__.partition('.')[0]}.{cls.__name__}" in _GENERATORS
-        for cls in type(owner).__mro__
-    )
 
 
 def is_special(name: str) -> bool:

@@ -12,8 +12,9 @@ from types import BuiltinFunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any
 
 from raftd.tasks.environment.runtime_env import MISMATCHED_PACKAGES
+from raftd.tasks.python.pickling.generators import is_generator
 from raftd.tasks.python.pickling.module_index import SCALAR_TYPES, Home, namespace_of, read_variable
-from raftd.tasks.python.pickling.variable_pickles import VariablePickler, has_identity, is_generator
+from raftd.tasks.python.pickling.variable_pickles import VariablePickler, has_identity
 
 _TRANSPARENT_TYPES = object, SimpleNamespace, dict, OrderedDict, defaultdict, list, deque, bytearray, set
 _HEAP_TYPE = 1 << 9  # the flag of a class that is not built in

@@ -24,12 +24,12 @@ from raftd.tasks.environment.runtime_env import SETUP, own_places
 from raftd.tasks.environment.snapshot import Link, Place, Record, Snapshot
 from raftd.tasks.failure import InputError, safe_str
 from raftd.tasks.python.pickling import pickles, reconstructors
+from raftd.tasks.python.pickling.generators import is_generator
 from raftd.tasks.python.pickling.module_index import UNBOUND, read_variable
 from raftd.tasks.python.pickling.variable_pickles import (
     LinkPickler,
     NotSent,
     describe_kind,
-    is_generator,
     is_special,
     not_sent_message,
     read_place,

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 
 from raftd.tasks.environment.import_hooks import when_imported
-from raftd.tasks.python.pickling.variable_pickles import is_generator
+from raftd.tasks.python.pickling.generators import is_generator
 from raftd.tasks.python.state.checksums import STATE_SUFFIX, checksum_module, read_variables
 
 MESSAGE = "calls may not see your program's value of {}: their process imports the module again, without your changes"

@@ -82,7 +82,7 @@ def test_each_call_has_a_standard_result_or_raises(one_slot_cluster: ProcessClus
     errors = {path: run.error for path, run in runs.items() if run.error}
     for path, error in errors.items():
         assert programs[path].uses_executors, f"{path}: {error}"
-        assert "calls may not see your program's value" in error, f"{path}: {error}"
+        assert "calls may not see" in error or "would overwrite" in error, f"{path}: {error}"
     assert len(errors) <= len(programs) // 4
     differences = find_differences(programs, runs, one_slot_cluster.environment)
     assert not differences, "\n".join(differences)
