@@ -24,7 +24,8 @@ import warnings
 from typing import Any
 
 # Not lazy: a signal handler could interrupt the import, and then need the same modules.
-from raftctl.client.checkpoints.attempt import OUTSIDE_TASK, AttemptCheckpoint, is_in_task
+from raftctl.client.checkpoints.attempt import AttemptCheckpoint
+from raftctl.client.checkpoints.outside_task import OUTSIDE_TASK, is_in_task
 
 __all__ = ["restore", "restore_files", "save", "save_files"]
 

@@ -67,11 +67,10 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
-        from raftctl.client.diagnostics import brief_status
 
         target = {name: value for name, value in self.backend_kwargs.items() if name in _TARGET_OPTIONS}
         with raftctl.Client(**target) as client:
-            nodes = client._thread.run(brief_status(client)).nodes  # noqa: SLF001  # it has no blocking version
+            nodes = client._thread.run(client._internal.cluster.brief_status()).nodes  # noqa: SLF001  # it has no blocking version
         slots = sum(node.slots for node in nodes if node.health == "up" and "python" in node.kinds)
         return max(1, (slots or _ASSUMED_SLOTS) + 1 + (n_jobs or -1))
 

@@ -2,6 +2,8 @@
 
 import re
 
+DIGEST = re.compile(r"[0-9a-f]{64}")
+
 LAST = "last"
 ALL = "all"  # only for `raftctl cancel`
 MAX_RANGE = 10_000

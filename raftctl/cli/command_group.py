@@ -31,7 +31,6 @@ from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.parsing import AliasGroup, BaseCommand
 from raftctl.cli.runner import run
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.discovery import last
 from raftd.errors import NodeUnreachable, RaftdError
 
@@ -74,7 +73,7 @@ def _make_callback(command: Command) -> Callable[..., None]:
             except RaftdError as error:
                 # After a response, the error may name a submission, which matters more than its cause.
                 is_unreachable = any(isinstance(item, NodeUnreachable) for item in (error, error.__cause__))
-                if is_unreachable and not get_connection(client).router.latency.has_response:
+                if is_unreachable and not client._internal.cluster.has_responded:
                     await check_ports(options)
                 raise
 
@@ -108,7 +107,7 @@ def _create_client(options: GlobalOptions) -> AsyncClient:
         # Try the cached leader first, so that an unreachable first node does not delay every command.
         endpoints = replace(endpoints, last_leader=last.load_leader(), save_leader=last.save_leader)
     client = AsyncClient(endpoints, timeout=options.configured_timeout_s())
-    get_connection(client).collector.is_automatic = False  # commands collect once they have written a result
+    client._internal.tasks.collect_manually()  # commands collect once they have written a result
     return client
 
 

@@ -11,8 +11,8 @@ from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.reads import selectors
-from raftctl.client.reads.dependencies import DependencyResolver
+from raftctl.client.internal.selectors import DependencyResolver
+from raftctl.client.reads.resolutions import Resolution
 
 _IDS = typer.Argument(metavar="ID", help="Tasks and jobs: t17, j3, t3-t9, t1,t4, a name, or last.")
 Ids = Annotated[list[str], _IDS]
@@ -31,7 +31,7 @@ async def resolve_ids(
     client: AsyncClient, args: Iterable[str], kind: IdKind = IdKind.ALL, **flags: Any
 ) -> list[str]:
     """Resolve selectors to unique ids. `flags` are forwarded to the SDK's resolver, and its errors propagate."""
-    resolutions = await selectors.resolve(client, args, prefer_jobs=kind is IdKind.JOBS, **flags)
+    resolutions = await client._internal.selectors.resolve(args, prefer_jobs=kind is IdKind.JOBS, **flags)
     ids, stale = [ident for item in resolutions for ident in item.ids], flags.get("stale", False)
     return list(
         dict.fromkeys([item for ident in ids for item in await _convert_id(client, ident, kind, stale=stale)])
@@ -40,19 +40,19 @@ async def resolve_ids(
 
 async def resolve_newest(
     options: GlobalOptions, client: AsyncClient, args: Iterable[str], **flags: Any
-) -> dict[str, selectors.Resolution]:
+) -> dict[str, Resolution]:
     """Resolve selectors by id, keeping only the newest match for each name and warning about the rest."""
-    resolutions = await selectors.resolve(client, args, newest_only=True, **flags)
+    resolutions = await client._internal.selectors.resolve(args, newest_only=True, **flags)
     warn_ambiguous(options, resolutions)
     return {resolution.newest: resolution for resolution in resolutions}
 
 
 def create_resolver(options: GlobalOptions, client: AsyncClient) -> DependencyResolver:
     """Return a dependency resolver that prints the notes of `warn_ambiguous`."""
-    return DependencyResolver(client, partial(warn_ambiguous, options))
+    return client._internal.selectors.create_resolver(partial(warn_ambiguous, options))
 
 
-def warn_ambiguous(options: GlobalOptions, resolutions: Iterable[selectors.Resolution]) -> None:
+def warn_ambiguous(options: GlobalOptions, resolutions: Iterable[Resolution]) -> None:
     """Warn about names that matched long-finished work, or that skip unfinished work."""
     for resolution in resolutions:
         if resolution.age:

@@ -9,11 +9,12 @@ from pathlib import Path
 from raftctl.base.arguments import Duration, to_ms, to_s, validate_methods
 from raftctl.base.hints import prog
 from raftctl.client import wire
-from raftctl.client.blobs.backups import IDLE_TIMEOUT_S, write_backup
-from raftctl.client.nodes import Invitation, Leadership, Membership, Setting
+from raftctl.client.blobs.backups import write_backup
+from raftctl.client.nodes import Invitation, Leadership, Membership, Setting, find_leader
 from raftctl.client.routing import diagnosis, probe, timeouts
 from raftctl.client.routing.latency import limit_extensions
 from raftctl.client.routing.sender import Sender
+from raftctl.client.routing.timeouts import BACKUP_IDLE_S
 from raftd import errors
 from raftd.pb import admin_pb2 as admin
 from raftd.spec.resources import check_labels
@@ -48,9 +49,9 @@ class Administration:
     async def _read_members(self, limit_s: float) -> Membership:
         probe_s = min(limit_s, timeouts.CLUSTER_PROBE_S)
         results = await probe.probe_all(self._router, probe_s)
-        if probe.find_leader(results.direct_infos.values()) is None:
+        if find_leader(results.direct_infos.values()) is None:
             await results.query_reported_leader()
-        leader = probe.find_leader(results.direct_infos.values())
+        leader = find_leader(results.direct_infos.values())
         source = leader or max(
             results.direct_infos.values(), key=lambda info: info.last_applied, default=None
         )
@@ -58,7 +59,7 @@ class Administration:
             raise diagnosis.unreachable_error(self._router, results.failures())
         address = await probe.resolve_address(self._router, source.name, limit_s)
         confirmed_by = ""
-        if leader is None and (proxied_leader := probe.find_leader(results.infos.values())):
+        if leader is None and (proxied_leader := find_leader(results.infos.values())):
             # After any linearizable read, the follower is up to date. If it fails, the result is marked stale.
             with suppress(errors.Unavailable):
                 request = admin.GetSettingsRequest()
@@ -92,7 +93,7 @@ class Administration:
         allow_missing: bool = False,
         without_results: bool = False,
         force: bool = False,
-        timeout: Duration = IDLE_TIMEOUT_S,
+        timeout: Duration = BACKUP_IDLE_S,
     ) -> BackupReport:
         """Take an online backup of everything the cluster has accepted, and return a summary of its contents.
 

@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequenc
 from contextlib import aclosing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Never, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Never, Self, TypeVar
 
 from raftctl.base.arguments import Duration, on_empty_list, to_ms, to_s, validate_call, validate_methods
 from raftctl.base.hints import prog
@@ -79,6 +79,9 @@ from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
+
+if TYPE_CHECKING:
+    from raftctl.client.internal.api import InternalApi
 
 log = logging.getLogger(__name__)
 
@@ -169,6 +172,13 @@ class AsyncClient(AsyncCaller, FileTransfers):
 
     def _save_last(self) -> None:
         self._connection.last.save()
+
+    @property
+    def _internal(self) -> InternalApi:
+        """The undocumented methods for the CLI and the dashboard. Storing them would create a reference cycle."""
+        from raftctl.client.internal.api import InternalApi  # lazy: most programs never need it
+
+        return InternalApi(self._connection, self, self._retry)
 
     # --- submit and cancel --------------------------------------------------------------------------------------------
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Protocol
-
 from raftctl.client.blobs.cache import CachingBlobStore
 from raftctl.client.blobs.collector import Collector
 from raftctl.client.blobs.files import Uploader
@@ -49,14 +47,3 @@ class Connection:
         """After `stop`, report the collected tasks and disconnect."""
         await self.collector.close()
         await self.router.close()
-
-
-class Connected(Protocol):
-    """A `Client` or an `AsyncClient`."""
-
-    _connection: Connection
-
-
-def get_connection(client: Connected) -> Connection:
-    """Return a client's connection, for use within raftctl."""
-    return client._connection  # noqa: SLF001  # a public attribute would become part of the SDK

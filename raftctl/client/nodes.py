@@ -1,6 +1,6 @@
 """Response types for administration and autoscaling, mirroring the messages in ``protos/raftd/pb``."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from raftctl.base.record import Record
 
@@ -331,3 +331,10 @@ class Demand(Record):
     classes: tuple[DemandClass, ...]
     workers: int
     expiring_workers: tuple[str, ...] = ()
+
+
+def find_leader(infos: Iterable[NodeInfo]) -> NodeInfo | None:
+    """Return the leader, or None. If several nodes claim leadership, those with older terms are stale."""
+    return max(
+        (info for info in infos if info.raft_role == "leader"), key=lambda info: info.term, default=None
+    )

@@ -10,15 +10,13 @@ from typing import NamedTuple
 
 from raftctl.base.hints import prog
 from raftctl.base.temp_files import temp_dir_errors
-from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.files import resolve_project
+from raftctl.client.blobs.inputs import resolve_project
 from raftctl.client.blobs.projects import list_project_files
 from raftctl.client.blobs.store import BlobStore
-from raftctl.client.connection import get_connection
+from raftctl.client.connection import Connection
 from raftctl.client.models import Requeued
 from raftctl.client.process.edition import current_edition
 from raftctl.client.requeue import preview
-from raftctl.client.submit.request_ids import new_request_id
 from raftd.base.digests import digest_of_file
 from raftd.base.paths import is_file
 from raftd.errors import InvalidRequest
@@ -43,19 +41,15 @@ class Selection(NamedTuple):
     groups: Sequence[str]
 
 
-async def retry_with_uploads(
-    client: AsyncClient,
+async def prepare_retry(
+    connection: Connection,
     ids: Sequence[str],
     overrides: pb.RetryItem,
     files: Mapping[str, Path],
     selection: Selection,
 ) -> list[Requeued]:
-    """Upload files, which may include `PROJECT`, and retry these tasks and jobs with them.
-
-    Raises:
-        RaftdError: the project cannot be replaced in one of them, or the tasks would run old code. Nothing was retried.
-    """
-    connection, options = get_connection(client), ProjectOptions()
+    """Upload files, which may include `PROJECT`, and add them to `overrides`. If no id can be retried, return why."""
+    options = ProjectOptions()
     overrides.replaces_project = PROJECT in files
     overrides.files.update(dict.fromkeys(files, _UNKNOWN_DIGEST))
     overrides.file_stats = join_stats(overrides.files.items(), {})
@@ -74,8 +68,7 @@ async def retry_with_uploads(
     digests = await connection.uploader.upload(files, options)
     overrides.files.update(digests)
     overrides.file_stats = connection.uploader.metadata.join(digests)
-    request_ids = {ident: new_request_id() for ident in ids}
-    return await client._retry(request_ids, overrides)  # noqa: SLF001  # the public method cannot replace a project
+    return []
 
 
 async def _compare_projects(

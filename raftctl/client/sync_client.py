@@ -11,7 +11,7 @@ import inspect
 import re
 import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from raftctl.base.arguments import Duration, to_s, validate_call
 from raftctl.client.administration import Administration
@@ -32,6 +32,9 @@ from raftctl.client.stream.outages import UNREACHABLE_TIMEOUT_S
 from raftctl.client.stream.task_stream import MAX_IN_FLIGHT
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
+
+if TYPE_CHECKING:
+    from raftctl.client.internal.api import InternalApi
 
 A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
@@ -202,6 +205,11 @@ class Client(BlockingCaller, _SyncWrapper[AsyncClient]):
         self._finalizer = weakref.finalize(lifetime, self._blocking.abandon)
         self._finalizer.atexit = False
         self.cluster = endpoints.cluster  # the cluster's name; empty if only addresses are known
+
+    @property
+    def _internal(self) -> InternalApi:
+        """See `AsyncClient._internal`. Its coroutines must run on this client's event loop."""
+        return self._async._internal
 
     def __enter__(self) -> Self:
         return self

@@ -17,6 +17,7 @@ from raftctl.base.hints import prog, with_target_note
 from raftctl.base.record import Record
 from raftctl.client import models as m
 from raftctl.client import nodes as n
+from raftctl.client.models import ExecutingRow, Task
 from raftctl.client.process.edition import current_edition
 from raftctl.client.submission import Graph, Submission
 from raftd.base import cron
@@ -24,6 +25,7 @@ from raftd.errors import BlobNotFound, InvalidRequest, PermissionDenied, RaftdEr
 from raftd.pb import admin_pb2
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import ArrayRange
+from raftd.spec.file_names import MAP_INPUT
 from raftd.spec.resources import Resources, new_resources
 from raftd.wire.proto_mapper import ProtoMapper
 
@@ -363,3 +365,13 @@ def decode_raft_event(
     return _RAFT_EVENT.from_message(
         message, node=response.node, started_at_ms=response.started_at_ms, at_ms=at_ms
     )
+
+
+def find_map_marker(task: Task) -> str:
+    """Return the input name that marks a task as part of a named map, or "" for any other task."""
+    return next((file for file in task.files if file.startswith(MAP_INPUT)), "")
+
+
+def with_progress(task: Task, row: ExecutingRow | None) -> Task:
+    """Add the progress from a task's status row, which a task listing omits."""
+    return task if row is None else replace(task, progress=row.progress, progress_message=row.message)

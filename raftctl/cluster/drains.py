@@ -11,7 +11,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from raftctl.base.hints import prog
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import NodeRow
 from raftctl.client.routing.polling import Poller
@@ -46,8 +45,8 @@ async def find_responsive(
     if down.issuperset(names) or not directory.require().has_quorum_without(down):
         return []
     try:
-        async with asyncio.timeout(diagnostics.extend_timeout(client, QUORUM_TIMEOUT_S)):
-            rows = (await diagnostics.brief_status(client)).nodes
+        async with asyncio.timeout(client._internal.cluster.extend_timeout(QUORUM_TIMEOUT_S)):
+            rows = (await client._internal.cluster.brief_status()).nodes
     except (RaftdError, TimeoutError):
         return []
     live = {*names} - down
@@ -76,7 +75,7 @@ async def undo(client: AsyncClient, directory: ClusterDirectory, warn: Callable[
     if not names or not directory.require().has_quorum_without(list_down(directory)):
         return
     try:
-        for row in (await diagnostics.brief_status(client)).nodes:
+        for row in (await client._internal.cluster.brief_status()).nodes:
             if row.name in names and row.eligibility == "draining" and not row.is_removed:
                 with suppress(FileNotFoundError):  # another command has restored it
                     eligibility = _marker(directory, row.name).read_text() or "ready"

@@ -9,11 +9,9 @@ from contextlib import suppress
 
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
-from raftctl.client import admin_steps, diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.nodes import Membership, NodeInfo
+from raftctl.client.nodes import Membership, NodeInfo, find_leader
 from raftctl.client.routing.polling import Poller
-from raftctl.client.routing.probe import find_leader
 from raftctl.discovery.endpoints import ProbeFailure, local_start_hint
 from raftd import errors
 
@@ -36,12 +34,12 @@ async def resolve_node(client: AsyncClient, selector: str, timeout_s: float = PR
     """
     if selector != LEADER:
         return selector
-    leader = await diagnostics.probe_leader(client, timeout=timeout_s)
+    leader = await client._internal.cluster.probe_leader(timeout=timeout_s)
     if leader is not None:
         return leader.name
     members = await client.admin.members()  # with --address, this also finds a leader at another address
     if not members._current_leader:
-        raise await diagnostics.diagnose(client)
+        raise await client._internal.cluster.diagnose()
     return members._current_leader
 
 
@@ -62,14 +60,14 @@ async def resolve_nodes(
 async def probe_node(client: AsyncClient, node: str, timeout_s: float = PROBE_TIMEOUT_S) -> NodeInfo | None:
     """Query a node by name or address. Return None if it is unknown or unreachable."""
     try:
-        return await diagnostics.node_info(client, node, timeout=timeout_s)
+        return await client._internal.cluster.node_info(node, timeout=timeout_s)
     except (errors.Unavailable, errors.NodeNotFound):
         return None
 
 
 async def is_worker(client: AsyncClient, name: str) -> bool:
     """Return whether `name` is a registered worker."""
-    nodes = (await diagnostics.brief_status(client, stale=True)).nodes
+    nodes = (await client._internal.cluster.brief_status(stale=True)).nodes
     return any(node.name == name and node.role == "worker" for node in nodes)
 
 
@@ -147,8 +145,8 @@ async def add_member(
         store_id = (await _await_node(client, poller, name, address)).store_id
         poller.progress(f"adding {name}")
         try:
-            index = await admin_steps.add_member(
-                client, name, store_id, address, learner=learner, replaces=old, timeout=poller.remaining_s
+            index = await client._internal.members.add_member(
+                name, store_id, address, learner=learner, replaces=old, timeout=poller.remaining_s
             )
         except errors.OutcomeUnknown:
             raise
@@ -160,7 +158,7 @@ async def add_member(
     async def poll(members: Membership) -> str:
         nonlocal target_index
         # The client also discovers the new address here, which it needs if the only member is being replaced.
-        infos, _ = await diagnostics.probe_nodes(client)
+        infos, _ = await client._internal.cluster.probe_nodes()
         if members.member(name) is None:
             return f"{name} is not a member yet"
         if (info := infos.get(name)) is None:
@@ -189,7 +187,7 @@ async def _poll_replacement(client: AsyncClient, poller: Poller, old: str, new: 
     try:
         if not force:
             return (await _poll_decommission(client, poller, old, new))[0]
-        await admin_steps.promote_member(client, new, force=True, timeout=poller.remaining_s)
+        await client._internal.members.promote_member(new, force=True, timeout=poller.remaining_s)
     except errors.InvalidChange as error:
         if (member := (await client.admin.members()).member(new)) is None or not member.voter:
             problem = f"{error.message}. {new} stays a learner, and replaces {old} as soon as that is safe"
@@ -202,7 +200,7 @@ async def _await_node(client: AsyncClient, poller: Poller, name: str, address: s
 
     async def poll() -> str:
         try:
-            infos.append(await diagnostics.node_info(client, address, timeout=PROBE_TIMEOUT_S))
+            infos.append(await client._internal.cluster.node_info(address, timeout=PROBE_TIMEOUT_S))
         except errors.Unavailable as error:
             return f"{name} has not started: {error.message}"
         return ""
@@ -221,7 +219,7 @@ async def wait_for_worker(client: AsyncClient, poller: Poller, name: str) -> Nod
 
     async def poll() -> str:
         try:
-            infos.append(await diagnostics.node_info(client, name, timeout=PROBE_TIMEOUT_S))
+            infos.append(await client._internal.cluster.node_info(name, timeout=PROBE_TIMEOUT_S))
         except errors.NodeNotFound:
             return f"{name} has not registered"
         return "" if infos[-1].slots_ready else f"{name} is still starting slots"
@@ -239,7 +237,7 @@ async def promote_member(client: AsyncClient, poller: Poller, name: str) -> Memb
     member = (await client.admin.members()).member(name)
     if member is None or not member.voter:
         poller.progress(f"waiting for {name} to catch up")
-        await admin_steps.promote_member(client, name, timeout=poller.remaining_s)
+        await client._internal.members.promote_member(name, timeout=poller.remaining_s)
     return await _poll_members(client, poller, poll)
 
 
@@ -287,13 +285,13 @@ async def remove_member(
                 await client.admin.settings(timeout=poller.remaining_s)
                 members = await client.admin.members()
             if not members._current_leader:
-                raise await diagnostics.diagnose(client)
-            infos, failures = await diagnostics.probe_nodes(client, timeout=SLOW_PROBE_TIMEOUT_S)
+                raise await client._internal.cluster.diagnose()
+            infos, failures = await client._internal.cluster.probe_nodes(timeout=SLOW_PROBE_TIMEOUT_S)
             check_quorum_without(name, members, infos, failures, start_hint)
             await decommission(client, poller, name)
         poller.progress(f"removing {name}")
         with suppress(errors.NodeNotFound):  # an interrupted command's request just removed it
-            await admin_steps.remove_member(client, name, force=force, timeout=poller.remaining_s)
+            await client._internal.members.remove_member(name, force=force, timeout=poller.remaining_s)
     elif not members._current_leader and not force:
         raise errors.Unavailable("there is no leader", f"{prog()} node remove {name} --force")
     return await _await_removal(client, poller, name, force=force)
@@ -327,7 +325,7 @@ async def _poll_decommission(
     client: AsyncClient, poller: Poller, name: str, successor: str
 ) -> tuple[str, ReplicaDeficit]:
     """Return a progress message ("" when done) and the current replica deficit."""
-    is_done, count, output_count = await admin_steps.decommission(client, name, successor)
+    is_done, count, output_count = await client._internal.members.decommission(name, successor)
     deficit = ReplicaDeficit(count, output_count)
     if is_done:
         return "", deficit
@@ -371,7 +369,7 @@ async def _await_removal(
             return "the membership change is in progress"
         if force and members._current_leader:
             return ""
-        infos, _ = await diagnostics.probe_nodes(client)
+        infos, _ = await client._internal.cluster.probe_nodes()
         if not index and members.served_by in infos:
             index = infos[members.served_by].last_applied
         has_applied = {node: info.last_applied >= index > 0 for node, info in infos.items()}
@@ -406,7 +404,7 @@ async def wait_for_name_release(client: AsyncClient, poller: Poller, name: str) 
     """Wait until a removed member's node and task leases expire, which frees its name."""
 
     async def poll() -> str:
-        nodes = (await diagnostics.brief_status(client)).nodes
+        nodes = (await client._internal.cluster.brief_status()).nodes
         is_listed = any(node.name == name for node in nodes)
         return f"{name} is removed, but its tasks may run until their leases expire" if is_listed else ""
 
@@ -425,7 +423,7 @@ async def remove_worker(client: AsyncClient, poller: Poller, name: str, *, is_de
             with suppress(errors.NodeNotFound):  # already deregistered
                 if is_dead:
                     await client.admin.declare_dead(name, timeout=PROBE_TIMEOUT_S)
-                await admin_steps.delete_node(client, name, timeout=PROBE_TIMEOUT_S)
+                await client._internal.members.delete_node(name, timeout=PROBE_TIMEOUT_S)
         except (errors.Unavailable, errors.Rejected) as error:
             return f"{name} is down but still registered: {error.message}"
         return ""
@@ -445,7 +443,7 @@ async def _poll_members(
 
     async def poll() -> str:
         nonlocal members
-        members = await client.admin.members(timeout=diagnostics.extend_timeout(client, PROBE_TIMEOUT_S))
+        members = await client.admin.members(timeout=client._internal.cluster.extend_timeout(PROBE_TIMEOUT_S))
         return (
             await condition(members) if members._current_leader or not needs_leader else "there is no leader"
         )

@@ -4,7 +4,6 @@ from contextlib import closing, suppress
 
 from raftctl.base.hints import prog
 from raftctl.base.text import join_names
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster import readiness
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -50,7 +49,7 @@ async def _fetch_versions(directory: ClusterDirectory, record: ClusterRecord) ->
         with suppress(
             RaftdError
         ):  # there is no leader, or it is too old to list the nodes that others started
-            nodes = (await diagnostics.brief_status(client)).nodes
+            nodes = (await client._internal.cluster.brief_status()).nodes
             versions |= {node.name: node._version for node in nodes if node._version}
         return versions
 

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import NodeInfo
 from raftctl.client.reads.cluster_view import ClusterView
@@ -34,7 +33,9 @@ async def probe_nodes(
             return
         with suppress(RaftdError):  # omit the node from the result
             target = node.name if node.worker else node.address
-            info = await diagnostics.node_info(client, target, timeout=min(timeout_s, SLOW_PROBE_TIMEOUT_S))
+            info = await client._internal.cluster.node_info(
+                target, timeout=min(timeout_s, SLOW_PROBE_TIMEOUT_S)
+            )
             infos[info.name] = info
 
     await asyncio.gather(*map(probe, nodes))

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.nodes import find_leader
 from raftctl.client.routing.polling import Poller
-from raftctl.client.routing.probe import find_leader
 from raftctl.cluster import join_files, readiness, start_errors
 from raftctl.cluster.backend import Backend, LaunchStatus
 from raftctl.cluster.start_errors import NodesFailed, NotReady, StartFailed

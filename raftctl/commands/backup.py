@@ -15,7 +15,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.backups import IDLE_TIMEOUT_S
+from raftctl.client.routing import timeouts
 from raftctl.cluster.offline import validate_backup
 from raftctl.errors import UsageError
 from raftctl.views.data import dump_fields
@@ -64,7 +64,7 @@ async def backup(
                 allow_missing=allow_missing,
                 without_results=without_results,
                 force=force,
-                timeout=options.timeout_s(IDLE_TIMEOUT_S),
+                timeout=options.timeout_s(timeouts.BACKUP_IDLE_S),
             )
     payload = {
         "file": str(file),

@@ -15,6 +15,7 @@ import typer
 from raftctl import views
 from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
+from raftctl.base.identifiers import DIGEST
 from raftctl.base.temp_files import temp_dir_errors
 from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import interrupts, output
@@ -23,8 +24,6 @@ from raftctl.cli.input_files import iter_chunks
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.store import DIGEST
-from raftctl.client.connection import get_connection
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.errors import CliError, UsageError
 from raftd import errors
@@ -59,7 +58,7 @@ async def put(
             spool.writelines(iter_chunks(sys.stdin.buffer))
             spool.flush()
             async with show_transfers(options):
-                ref = await get_connection(client).blobs.put_file(Path(spool.name), "standard input")
+                ref = await client._internal.files.upload_stdin(Path(spool.name))
         if name:
             await client.blobs.name(ref, name)
     else:
@@ -92,7 +91,7 @@ async def get(
       raftctl blob get data --into -
     """
     if into == "-":
-        async with show_transfers(options), get_connection(client).blobs.open(blob) as spool:
+        async with show_transfers(options), client._internal.files.open_blob(blob) as spool:
             _print_file(spool)
         return
     target = Path(into)
@@ -104,7 +103,7 @@ async def get(
         raise CliError(f"{target} already exists", f"--into {target} to overwrite it", ExitCode.REJECTED)
     # A rename would replace /dev/null, or the symlink /dev/stdout, itself.
     if not into_directory and (is_symlink(target) or target.is_char_device() or target.is_fifo()):
-        async with show_transfers(options), get_connection(client).blobs.open(blob) as spool:
+        async with show_transfers(options), client._internal.files.open_blob(blob) as spool:
             with interrupts.interruptible(), attach_filename(target), target.open("wb") as stream:
                 shutil.copyfileobj(spool, stream)
                 stream.flush()
@@ -158,7 +157,7 @@ async def name(
       raftctl blob name data data-v1
       raftctl blob name data backup
     """
-    digest = (await get_connection(client).blobs.stat(blob)).blob.digest
+    digest = (await client.blobs.list(blob))[0].blob.digest
     _print_ref(options, await client.blobs.name(digest, new))
 
 
@@ -198,15 +197,15 @@ async def verify(
     if not all_:
         for blob in targets:
             # Fail early, so that a typo is not reported as a lost blob.
-            await get_connection(client).blobs.stat(blob)
+            await client.blobs.list(blob)
     results: dict[str, dict[str, bool]] = {}
     failed: list[str] = []
     for blob in targets:
         try:
-            results[blob] = await get_connection(client).blobs.verify(blob)
+            results[blob] = await client._internal.files.verify_blob(blob)
         except (errors.BlobNotFound, errors.Unavailable) as error:
             with suppress(errors.BlobNotFound):  # deleted concurrently
-                await get_connection(client).blobs.stat(blob)  # aborts the command if there is no leader
+                await client.blobs.list(blob)  # aborts the command if there is no leader
                 output.notify(options, f"{sanitize(blob)}: {error.message}")
                 failed.append(blob)
     corrupt = {

@@ -12,7 +12,7 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.checkpoints.attempt import OUTSIDE_TASK, is_in_task
+from raftctl.client.checkpoints.outside_task import OUTSIDE_TASK, is_in_task
 from raftctl.client.models import now_ms
 
 app = CommandGroup("Save a task's state, so that its next attempt continues from there.")

@@ -34,7 +34,6 @@ from raftctl.cli import interrupts, output
 from raftctl.cli.blocked_ports import check_ports
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import BlobStat, TaskState
 from raftctl.client.reads.cluster_view import ClusterView
@@ -120,12 +119,12 @@ async def _run_checks(options: GlobalOptions, client: AsyncClient) -> list[Findi
     try:
         await check_ports(options)
         view = await wait_for_repairs(
-            lambda: diagnostics.cluster_view(client, recent_count=0, must_probe=lambda _: True)
+            lambda: client._internal.cluster.view(recent_count=0, must_probe=lambda _: True)
         )
         findings += _describe_cluster(view)
         for finding in diagnose(view):
             if finding.code.is_leaderless:
-                cause = await diagnostics.diagnose(client)
+                cause = await client._internal.cluster.diagnose()
                 findings.append(structs.replace(finding, message=cause.message, hint=cause.hint))
             else:
                 findings.append(finding)

@@ -17,7 +17,6 @@ from raftctl.base.hints import prog, with_target_note
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.errors import CliError
 from raftd.errors import ExitCode, InvalidArguments, RaftdError
@@ -68,8 +67,8 @@ async def _fetch_offers(options: GlobalOptions, client: AsyncClient) -> dict[str
     """Map each task kind to the nodes that offer it, or return None if the default cluster is unavailable."""
     try:
         timeout_s = options.timeout_s(PROBE_TIMEOUT_S)
-        view = await diagnostics.cluster_view(
-            client, timeout=timeout_s, recent_count=0, leader_timeout=timeout_s
+        view = await client._internal.cluster.view(
+            timeout=timeout_s, recent_count=0, leader_timeout=timeout_s
         )
     except RaftdError:
         if not options.target.is_default:

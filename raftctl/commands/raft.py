@@ -10,7 +10,6 @@ from raftctl import views
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import timeouts
 from raftctl.cluster.membership import LEADER, check_member, resolve_node
@@ -33,7 +32,7 @@ async def status(options: GlobalOptions, client: AsyncClient) -> None:
       raftctl raft status
       raftctl raft status -o wide
     """
-    probe = diagnostics.probe_nodes(client, timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S))
+    probe = client._internal.cluster.probe_nodes(timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S))
     (infos, failures), membership = await asyncio.gather(probe, client.admin.members())
     unreachable = tuple(failures)
     payload = views.data.dump_raft(infos, unreachable, client.cluster)
@@ -72,15 +71,15 @@ async def log(
     """
     timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
     if node is None:
-        infos, failures = await diagnostics.probe_nodes(client, timeout=timeout_s)
+        infos, failures = await client._internal.cluster.probe_nodes(timeout=timeout_s)
         names = sorted(
-            name for name in infos if diagnostics.is_connected(client, name)
+            name for name in infos if client._internal.cluster.is_connected(name)
         )  # logs are not proxied
         unreachable = (*failures, *sorted(infos.keys() - names))
     else:
         names, unreachable = [await _resolve_member(client, node)], ()
     logs = await asyncio.gather(
-        *(diagnostics.read_log(client, name, entry_count=lines, timeout=timeout_s) for name in names)
+        *(client._internal.cluster.read_log(name, entry_count=lines, timeout=timeout_s) for name in names)
     )
     payload = {"logs": [views.data.dump(node_log) for node_log in logs], "unresponsive": sorted(unreachable)}
     output.emit(options, payload, names, lambda: views.raft_log.render_logs(logs, unreachable, lines))
@@ -104,7 +103,7 @@ async def transfer_leader(
     previous = membership._current_leader or None
     target = "" if node is None else await _resolve_member(client, node)
     if target == previous:
-        leader, term = target, (await diagnostics.node_info(client, membership.served_by)).term
+        leader, term = target, (await client._internal.cluster.node_info(membership.served_by)).term
     else:
         if target:
             await _require_reachable(options, client, target)
@@ -130,7 +129,7 @@ async def snapshot(
       raftctl raft snapshot n2
     """
     name = await _resolve_member(client, LEADER if node is None else node)
-    result = await diagnostics.take_snapshot(client, name, timeout=options.timeout_s(SNAPSHOT_TIMEOUT_S))
+    result = await client._internal.cluster.take_snapshot(name, timeout=options.timeout_s(SNAPSHOT_TIMEOUT_S))
     payload = views.data.dump_snapshot(result, client.cluster)
     output.emit(options, payload, [result.node], lambda: views.raft.format_snapshot(result))
 
@@ -139,15 +138,15 @@ async def _resolve_member(client: AsyncClient, selector: str) -> str:
     """Resolve a selector to a node that has a Raft log. Raises CliError for a worker or an unknown node."""
     name, membership = await resolve_node(client, selector), await client.admin.members()
     # A node that is still joining, or was removed, can be queried too.
-    if membership.member(name) is None and name not in (await diagnostics.probe_nodes(client))[0]:
+    if membership.member(name) is None and name not in (await client._internal.cluster.probe_nodes())[0]:
         await check_member(client, membership, name)
     return name
 
 
 async def _require_reachable(options: GlobalOptions, client: AsyncClient, target: str) -> None:
     """Raise CliError if `target` is unreachable, rather than let the transfer stall for an election timeout."""
-    infos, failures = await diagnostics.probe_nodes(
-        client, timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S)
+    infos, failures = await client._internal.cluster.probe_nodes(
+        timeout=options.timeout_s(timeouts.CLUSTER_PROBE_S)
     )
     if target not in infos:
         state, hint = failures.get(target, ProbeFailure()).explain(target, options.locate().wake)

@@ -9,7 +9,6 @@ import raftctl
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import NodeInfo
 from raftd.errors import NodeUnreachable, RaftdError
@@ -46,8 +45,8 @@ async def version(options: GlobalOptions, client: AsyncClient) -> None:
 async def _fetch_node_infos(options: GlobalOptions, client: AsyncClient) -> dict[str, NodeInfo]:
     try:
         # The cluster view also covers workers.
-        view = await diagnostics.cluster_view(
-            client, timeout=options.timeout_s(1.0), recent_count=0, stale=True, must_probe=lambda _: True
+        view = await client._internal.cluster.view(
+            timeout=options.timeout_s(1.0), recent_count=0, stale=True, must_probe=lambda _: True
         )
     except NodeUnreachable:
         return {}  # all nodes are down

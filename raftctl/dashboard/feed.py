@@ -18,9 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftctl.base.identifiers import parse_id
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.models import Job, Principal, Task, TaskState, now_ms
 from raftctl.client.nodes import NodeInfo, RaftEvent
 from raftctl.client.reads.cluster_view import POLL_DELAY_PER_NODE_S, ClusterView
@@ -69,7 +67,7 @@ class Feed:
         self, client: AsyncClient, cluster: str, node_actions: Sequence[str] = (), *, is_slow: bool = False
     ) -> None:
         self._client = client
-        self._follower = get_connection(client).follower
+        self._follower = client._internal.tasks.follower
         self._metadata = {"cluster": cluster, "node_actions": node_actions, "slow": is_slow}
         self._subscribers: set[asyncio.Queue[bytes]] = set()
         self._collectors: list[asyncio.Task[None]] = []
@@ -182,7 +180,7 @@ class Feed:
                     return
 
     async def _read_history(self) -> tuple[AttemptHistory, int]:
-        history = await diagnostics.attempt_history(self._client)
+        history = await self._client._internal.cluster.attempt_history()
         for states, limit in (((), MAX_TITLES), ((TaskState.FAILED,), MAX_REASONS)):
             tasks = self._client.tasks(states=states, limit=limit, newest_first=True, stale=True)
             for task in reversed([task async for task in tasks]):
@@ -198,7 +196,7 @@ class Feed:
             self._resync(queue)
 
     async def _follow_raft(self) -> None:
-        async with aclosing(diagnostics.watch_raft(self._client)) as updates:
+        async with aclosing(self._client._internal.cluster.watch_raft()) as updates:
             async for update in updates:
                 self._set_error("elections")
                 events = {(event.node, event.started_at_ms, event.number): event for event in update.events}
@@ -223,7 +221,7 @@ class Feed:
             logs = await read_logs(
                 self._client,
                 members,
-                self._follower.process_states(),
+                self._client._internal.cluster.process_states(),
                 self._logs,
                 infos,
                 self._last_contacts_ms,
@@ -253,8 +251,8 @@ class Feed:
                 jobs = tuple({job.job_id: job for job in jobs + unfinished}.values())
             # Only the job estimates are used, but the leader fills every task list up to the same length.
             estimate_count = sum(job.finished_at_ms is None for job in jobs)
-            view = await diagnostics.cluster_view(
-                self._client, timeout=LEADER_TIMEOUT_S, recent_count=estimate_count, leader_timeout=0
+            view = await self._client._internal.cluster.view(
+                timeout=LEADER_TIMEOUT_S, recent_count=estimate_count, leader_timeout=0
             )
             self._infos, self._last_contacts_ms = view.infos, find_last_contacts(view.status)
             self._infos_updated.set()
@@ -273,7 +271,7 @@ class Feed:
         """Replace the last state with what is known while no node responds."""
         if self._last_poll is not None and isinstance(error, Unavailable):
             view, jobs, identity = self._last_poll
-            states = self._follower.process_states()
+            states = self._client._internal.cluster.process_states()
             view = replace(view, infos={}, presumed_up=frozenset(), process_states=states, problem=error)
             self._publish_state(dump_state(view, jobs, identity))
 

@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Status, now_ms
 from raftctl.client.nodes import NodeInfo
@@ -83,8 +82,8 @@ async def read_logs(
             return extended
         with suppress(Unavailable, NodeNotFound):  # the cluster state reports the outage
             if node not in process_states:
-                log = await diagnostics.read_log(
-                    client, node, entry_count=TAIL_LENGTH, only_terms=True, timeout=timeouts.CLUSTER_PROBE_S
+                log = await client._internal.cluster.read_log(
+                    node, entry_count=TAIL_LENGTH, only_terms=True, timeout=timeouts.CLUSTER_PROBE_S
                 )
                 terms = tuple(entry.term for entry in log.entries)
                 return LogTail(node, terms, log.last_index, log.commit_index)

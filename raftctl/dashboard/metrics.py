@@ -7,10 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raftctl.base.text import sanitize
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import TaskState
-from raftctl.client.reads.selectors import resolve_job
 from raftctl.views.result_table import MAX_METRICS, build_table, parse_number, sort_rows
 
 MAX_TASKS = 5_000
@@ -26,11 +24,10 @@ async def read_metrics(client: AsyncClient, job: str, query: Mapping[str, str]) 
     Args:
         query: the columns ``sort``, ``x`` and ``y``, which have defaults, and ``descending`` if it is not empty.
     """
-    found = diagnostics.search_tasks(
-        client,
+    found = client._internal.tasks.search(
         "",
         states=[TaskState.SUCCEEDED],
-        job_id=await resolve_job(client, job, stale=True),
+        job_id=await client._internal.selectors.resolve_job(job, stale=True),
         task_ids=(),
         owner="",
         limit=MAX_TASKS,

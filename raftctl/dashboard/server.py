@@ -23,13 +23,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raftctl.base.hints import command_prefix, prog
 from raftctl.base.text import pluralize
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.models import Affected, TaskState, now_ms
 from raftctl.client.reads.explanations import format_summary
-from raftctl.client.reads.selectors import resolve_task
-from raftctl.client.reads.task_output import PREVIEW_BYTES, AttemptReader, describe_gap
+from raftctl.client.reads.output_cursor import PREVIEW_BYTES, describe_gap
 from raftctl.dashboard.access import AccessMiddleware
 from raftctl.dashboard.feed import Feed
 from raftctl.dashboard.metrics import read_metrics
@@ -69,7 +66,7 @@ class Dashboard:
         is_slow: bool = False,
     ) -> None:
         self._client = client
-        get_connection(client).collector.is_automatic = False  # a page in a browser is not a copy
+        client._internal.tasks.collect_manually()  # a page in a browser is not a copy
         self._node_actions = node_actions
         self.feed = Feed(client, cluster, tuple(node_actions), is_slow=is_slow)
         self._queries = TaskQueries(client)
@@ -117,7 +114,7 @@ class Dashboard:
         task = await self._client.task(request.path_params["id"])
         explanation = None if task.state.terminal else await self._client.explain(task.task_id)
         argv = task.args if task.kind == "shell" and task.args else (task.kind, *task.args)
-        rows = await diagnostics.executing_rows(self._client, [task])
+        rows = await self._client._internal.cluster.executing_rows([task])
         details = {
             "waits": explanation and format_summary(explanation),
             "command": shlex.join(argv),
@@ -142,8 +139,8 @@ class Dashboard:
 
     async def _iter_output(self, task_id: str) -> AsyncGenerator[bytes, None]:
         try:
-            task_id = await resolve_task(self._client, task_id, runs=True)
-            reader = AttemptReader(get_connection(self._client).router, task_id, 0)
+            task_id = await self._client._internal.selectors.resolve_task(task_id, runs=True)
+            reader = self._client._internal.output.open_reader(task_id, 0)
             async with aclosing(reader.read(follow=True, window_bytes=PREVIEW_BYTES)) as chunks:
                 async for chunk in chunks:
                     yield f"\n{describe_gap(chunk)}\n".encode() if chunk.gap_bytes else chunk.data
@@ -167,7 +164,9 @@ class Dashboard:
         return Response(result, media_type="application/octet-stream")
 
     async def _get_node(self, request: Request) -> Response:
-        return JSONResponse(data.dump(await diagnostics.node_info(self._client, request.path_params["name"])))
+        return JSONResponse(
+            data.dump(await self._client._internal.cluster.node_info(request.path_params["name"]))
+        )
 
     async def _apply(self, operation: Callable[..., Awaitable[list[Affected]]], request: Request) -> Response:
         """Cancel, pause or resume the tasks and jobs listed in the request body."""

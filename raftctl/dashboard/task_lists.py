@@ -10,10 +10,8 @@ from typing import Any, Literal
 import msgspec
 
 from raftctl.base.identifiers import parse_id
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task, TaskState
-from raftctl.client.reads.selectors import resolve_job, resolve_tasks
 from raftctl.views.failure_groups import group_failures, shorten_reason
 from raftctl.views.status import format_activity
 from raftctl.views.task_times import format_run_count
@@ -61,12 +59,17 @@ class TaskQueries:
     ) -> AsyncGenerator[Task, None]:
         """Yield matching tasks, newest first. Unlimited queries drive bulk actions, so they must not be stale."""
         stale = limit is not None
-        job_id = await resolve_job(self._client, query.job, stale=stale) if query.job else ""
-        task_ids = await resolve_tasks(self._client, query.ids.split(","), stale=stale) if query.ids else []
+        job_id = (
+            await self._client._internal.selectors.resolve_job(query.job, stale=stale) if query.job else ""
+        )
+        task_ids = (
+            await self._client._internal.selectors.resolve_tasks(query.ids.split(","), stale=stale)
+            if query.ids
+            else []
+        )
         if query.ids and not task_ids:
             return  # an empty filter would match all tasks
-        tasks = diagnostics.search_tasks(
-            self._client,
+        tasks = self._client._internal.tasks.search(
             query.search,
             states=states,
             job_id=job_id,
@@ -109,8 +112,12 @@ class TaskQueries:
 
     async def list_activities(self, query: TaskFilter) -> Data:
         """Return the phase or last output line of each running task in `query.ids`. Only the leader has them."""
-        task_ids = await resolve_tasks(self._client, query.ids.split(","), stale=True) if query.ids else []
-        rows = (await diagnostics.brief_status(self._client, task_ids)).executing if task_ids else ()
+        task_ids = (
+            await self._client._internal.selectors.resolve_tasks(query.ids.split(","), stale=True)
+            if query.ids
+            else []
+        )
+        rows = (await self._client._internal.cluster.brief_status(task_ids)).executing if task_ids else ()
         return {row.task_id: format_activity(row) for row in rows}
 
     async def list_failures(self, query: TaskFilter) -> Data:

@@ -17,10 +17,18 @@ import msgspec
 
 from raftctl.base.durations import format_iso
 from raftctl.client import models as m
-from raftctl.client.nodes import Member, Membership, NodeInfo, PeerProgress, RaftEvent, Setting, SnapshotTaken
+from raftctl.client.nodes import (
+    Member,
+    Membership,
+    NodeInfo,
+    PeerProgress,
+    RaftEvent,
+    Setting,
+    SnapshotTaken,
+    find_leader,
+)
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import diagnose, is_degraded
-from raftctl.client.routing.probe import find_leader
 from raftctl.views import task_times
 from raftctl.views.failure_groups import FailureGroup
 from raftctl.views.occupancy import classify_nodes

@@ -9,9 +9,8 @@ from rich.table import Table
 from rich.text import Text
 
 from raftctl.base.text import format_size, join_names, natural_key, pluralize
-from raftctl.client.nodes import Member, Membership, NodeInfo, SnapshotTaken
+from raftctl.client.nodes import Member, Membership, NodeInfo, SnapshotTaken, find_leader
 from raftctl.client.reads.health import check_logs
-from raftctl.client.routing.probe import find_leader
 from raftctl.views import style
 
 _COLUMNS = ("NODE", "ROLE", ">TERM", "LEADER", ">COMMIT", ">APPLIED", "LOG", ">SNAPSHOT")

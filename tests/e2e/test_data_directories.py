@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
-from raftctl.client import admin_steps
 from raftctl.client.submission import Submission
 from raftd.app.process import STORAGE_EXIT_CODE
 from raftd.errors import ExitCode, Unavailable
@@ -182,7 +181,9 @@ def test_adding_node_of_another_cluster_is_rejected(make_cluster: ClusterFactory
     ):
         run_on(
             client,
-            admin_steps.add_member(client, "foreign", foreign["store_id"], foreign["address"], timeout=2),
+            client._internal.members.add_member(
+                "foreign", foreign["store_id"], foreign["address"], timeout=2
+            ),
         )
 
     cluster.run("submit", "noop", "--wait")

@@ -8,7 +8,6 @@ import sys
 from functools import partial
 
 from raftctl import Client
-from raftctl.client import admin_steps
 from raftd.errors import ExitCode
 from raftd.security.join_file import read
 from tests.support.blocking import run_on
@@ -43,7 +42,7 @@ def test_rotation_survives_leader_failure_at_each_step(make_cluster: ClusterFact
             """Start the next phase if all nodes have completed the last. Return whether the keys changed."""
             before = read(cluster.join_file).signing_certificates
             # An empty string starts a rotation, and the current certificates advance it.
-            response = run_on(client, admin_steps.rotate_key(client, "" if is_first_phase else before))
+            response = run_on(client, client._internal.members.rotate_key("" if is_first_phase else before))
             return response.certificates != before
 
         # Kill the leader in each of the three phases. The rotation waits until that member is back.

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from raftctl import AsyncClient, Submission
-from raftctl.client import diagnostics
 from raftctl.client.reads.health import diagnose, is_degraded
 from raftctl.client.routing.channels import ChannelPool
 from raftctl.views.occupancy import classify_nodes, find_unhealthy
@@ -43,17 +42,17 @@ async def test_rpc_count_does_not_grow_with_workers(
         return (await fleet.counts()).running == TASK_COUNT
 
     async def have_all_failed() -> bool:
-        return len(find_unhealthy(await diagnostics.cluster_view(client))) == WORKER_COUNT
+        return len(find_unhealthy(await client._internal.cluster.view())) == WORKER_COUNT
 
     monkeypatch.setattr(ChannelPool, "call_node", count)
     async with AsyncClient(cluster.endpoints(*addresses), timeout=TIMEOUT_S) as client:
-        await diagnostics.cluster_view(client)
+        await client._internal.cluster.view()
         control = requests.copy()
         async with simulate_workers(WORKER_COUNT, ENDLESS_S, cluster.environment) as fleet:
             await client.submit(Submission("noop", array=range(TASK_COUNT)))
             await eventually(are_all_running, TIMEOUT_S, "all tasks run")
             requests.clear()
-            view = await diagnostics.cluster_view(client, max_executing=MAX_ROWS)
+            view = await client._internal.cluster.view(max_executing=MAX_ROWS)
             assert requests == control
             assert not is_degraded(diagnose(view))
             assert len(view.versions) == 1 + WORKER_COUNT

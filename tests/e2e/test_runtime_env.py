@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from raftctl import Client, RaftExecutor
 from raftctl.cli.dispatch import run
-from raftctl.client import diagnostics
 from raftctl.client.models import Accepted
 from raftctl.client.submission import Graph, Submission
 from raftd.errors import ExitCode
@@ -288,7 +287,7 @@ def test_environment_secrets_are_never_stored_or_returned_in_plaintext(
 
         # Write snapshots for the search on disk below.
         for node in small_cluster.nodes():
-            run_on(client, diagnostics.take_snapshot(client, node))
+            run_on(client, client._internal.cluster.take_snapshot(node))
 
         # No response contains the secret: status, tasks, one task's whole event history, and all blobs.
         responses: list[Any] = [client.status(), client.task(ids[0]), client.explain(ids[0]), *client.tasks()]

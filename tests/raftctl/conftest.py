@@ -66,7 +66,7 @@ def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeouts, "STOP_INTERPRETERS_S", 10.0)
     monkeypatch.setattr(timeouts, "OUTPUT_IDLE_S", 10.0)
     monkeypatch.setattr(messages, "EXPLAIN_TIMEOUT_S", 10.0)
-    monkeypatch.setattr("raftctl.client.reads.explanations.EXPLAIN_TIMEOUT_S", 10.0)
+    monkeypatch.setattr("raftctl.client.reads.pending.EXPLAIN_TIMEOUT_S", 10.0)
     monkeypatch.setattr(kinds, "PROBE_TIMEOUT_S", 10.0)
 
 

@@ -20,7 +20,6 @@ from google.protobuf.message_factory import GetMessageClass
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftd.base.digests import digest_of
 from raftd.base.formats import FORMAT
@@ -156,11 +155,11 @@ class HostileWorker:
 
         async def check() -> None:
             async with AsyncClient(self.cluster.endpoints) as client:
-                view = await diagnostics.cluster_view(client)
+                view = await client._internal.cluster.view()
                 assert {row.name: row.role for row in view.status.nodes}["w1"] == "worker"
                 assert view.infos["n1"].raft_role == "leader"
                 assert view.infos["n2"].raft_role == "follower"
-                await diagnostics.take_snapshot(client, "n1")
+                await client._internal.cluster.take_snapshot("n1")
                 assert [task async for task in client.tasks()]
             async for _ in self.leader.backups.create():
                 pass
@@ -218,7 +217,7 @@ def test_waiting_report_for_foreign_attempts_is_not_logged(attacker: HostileWork
 def test_spoofed_address_does_not_shadow_other_node(attacker: HostileWorker) -> None:
     async def responsive_nodes() -> set[str]:
         async with AsyncClient(attacker.cluster.endpoints) as client:
-            return set((await diagnostics.cluster_view(client)).infos)
+            return set((await client._internal.cluster.view()).infos)
 
     for name in ("n2", "a2"):
         assert attacker.attach(address=attacker.cluster.nodes[name].address) == ""

@@ -9,8 +9,9 @@ from pathlib import Path
 
 from raftctl.base.arguments import Duration, on_empty_list, to_s, validate_methods
 from raftctl.base.hints import prog
+from raftctl.base.identifiers import DIGEST
 from raftctl.client.blobs.progress import track
-from raftctl.client.blobs.store import DIGEST, BlobStore, decode_stat
+from raftctl.client.blobs.store import BlobStore, decode_stat
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.client.routing.sender import Sender
 from raftd import errors

@@ -24,9 +24,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
-IDLE_TIMEOUT_S = 60.0
-"""The maximum gap between frames. A node sends empty keepalive frames every few seconds while it prepares data."""
-
 
 async def write_backup(
     router: Router, path: Path, request: admin.BackupRequest, idle_timeout_s: float, *, force: bool

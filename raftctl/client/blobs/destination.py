@@ -7,13 +7,17 @@ chooses the root directory; `Destination.resolve_path` validates every component
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from raftctl.base.identifiers import parse_id
-from raftctl.client.models import Task, Value
+from raftctl.client.models import BlobRef, Task, Value
 from raftctl.client.submission import Submission, get_array
+from raftd.base.digests import digest_of_file
 from raftd.base.paths import exists, is_symlink
 from raftd.errors import UnsafePath
 from raftd.files.names import TASK_DIR, is_output
@@ -178,3 +182,22 @@ def _resolve_within(link: Path, directory: Path) -> Path | None:
 
 def _is_unsafe_path(text: str) -> bool:
     return os.path.isabs(text) or ".." in text.split("/") or "\0" in text
+
+
+def with_partial_files(task: Task) -> Task:
+    """Return a record whose `output_files` are its partial files, if it has any, so that they can be downloaded."""
+    return replace(task, output_files=task.partial_files) if task.partial_files else task
+
+
+def is_unchanged(path: Path, ref: BlobRef) -> bool:
+    """Return whether a regular file has an output's digest, and a download would not fix its permissions."""
+    try:
+        status = path.lstat()
+        if not stat.S_ISREG(status.st_mode) or status.st_size != ref.size_bytes:
+            return False
+        if status.st_mode & ~ref.mode & 0o077 or ref.mode & ~status.st_mode & stat.S_IXUSR:
+            return False
+        with path.open("rb") as file:
+            return digest_of_file(file) == ref.digest
+    except OSError:  # it is missing or unreadable; the download reports any real problem
+        return False

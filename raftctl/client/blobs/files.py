@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import io
 import os
-import stat
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -13,20 +12,23 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from msgspec.structs import replace
-
 from raftctl.base.arguments import validate_methods
 from raftctl.base.git_ignore import Listing
 from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.client import wire
 from raftctl.client.blobs.collector import Collector
 from raftctl.client.blobs.conflicts import ConflictGuard, conflict_error
-from raftctl.client.blobs.destination import Destination
-from raftctl.client.blobs.inputs import input_name, is_renamed, resolve_inputs
+from raftctl.client.blobs.destination import Destination, with_partial_files
+from raftctl.client.blobs.inputs import (
+    check_input_limits,
+    is_renamed,
+    resolve_inputs,
+    resolve_project,
+)
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.blobs.metadata import UploadMetadata, read_stat
 from raftctl.client.blobs.progress import track, track_batch
-from raftctl.client.blobs.projects import list_project_files, options_entry, select_optional
+from raftctl.client.blobs.projects import list_project_files, options_entry
 from raftctl.client.blobs.read_ahead import ReadAhead, write_order
 from raftctl.client.blobs.store import BlobStore
 from raftctl.client.models import BlobRef, Selector, Task
@@ -34,9 +36,8 @@ from raftctl.client.process.omitted_files import record_omitted
 from raftctl.client.submission import Submission, get_array
 from raftd import errors
 from raftd.base.cancellation import task_group
-from raftd.base.digests import digest_of_file
 from raftd.base.durability import sync_file_systems
-from raftd.base.paths import exists, is_file
+from raftd.base.paths import is_file
 from raftd.base.replacing import replacing
 from raftd.files.extraction import unpack_to
 from raftd.files.names import TASK_DIR
@@ -44,8 +45,7 @@ from raftd.files.packing import INPUT_DIGEST_HEADER, pack
 from raftd.files.trees import archive_entries
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_layout import FileStat
-from raftd.spec.file_names import PROJECT, RUNTIME_ENV, without_index
-from raftd.spec.input_files import check_file_limits
+from raftd.spec.file_names import PROJECT, without_index
 from raftd.tasks.projects import ProjectOptions
 
 if TYPE_CHECKING:
@@ -158,11 +158,6 @@ class FileTransfers(ABC):
         return paths
 
 
-def check_input_limits(names: Iterable[str], array: ArrayRange | None) -> None:
-    """Raise `InvalidRequest` if the cluster would reject so many input files."""
-    check_file_limits(tuple((name, "") for name in (*names, RUNTIME_ENV)), array)
-
-
 class Uploader:
     """Uploads input files concurrently, and keeps them alive until they are submitted."""
 
@@ -242,25 +237,6 @@ def _read_stat(name: str, path: Path, options: ProjectOptions) -> FileStat:
     if name == PROJECT and options.script:  # the directory that its names are relative to
         path = Path() if not is_renamed(path) else path.parent
     return read_stat(path, is_directory=name.endswith("/"))
-
-
-def with_partial_files(task: Task) -> Task:
-    """Return a record whose `output_files` are its partial files, if it has any, so that they can be downloaded."""
-    return replace(task, output_files=task.partial_files) if task.partial_files else task
-
-
-def is_unchanged(path: Path, ref: BlobRef) -> bool:
-    """Return whether a regular file has an output's digest, and a download would not fix its permissions."""
-    try:
-        status = path.lstat()
-        if not stat.S_ISREG(status.st_mode) or status.st_size != ref.size_bytes:
-            return False
-        if status.st_mode & ~ref.mode & 0o077 or ref.mode & ~status.st_mode & stat.S_IXUSR:
-            return False
-        with path.open("rb") as file:
-            return digest_of_file(file) == ref.digest
-    except OSError:  # it is missing or unreadable; the download reports any real problem
-        return False
 
 
 async def download_outputs(
@@ -366,20 +342,3 @@ def _reject_join_files(paths: Iterable[Path]) -> None:
                         f"{path} is a join file: uploading it would expose its secrets to viewers and workers",
                         "move it out of the uploaded directory",
                     )
-
-
-def resolve_project(
-    project: str | os.PathLike[str] | None, extras: Iterable[str], groups: Iterable[str]
-) -> ProjectOptions:
-    """Return a project's options. A script has the name in the task that it would have as an input file.
-
-    Raises:
-        InvalidRequest: the project does not exist, or does not have one of the extras or groups.
-    """
-    path = None if project is None else Path(project)
-    if path is not None and not exists(path):
-        raise errors.InvalidRequest(f"project {path} does not exist", "a directory or a script")
-    script = input_name(path) if path is not None and is_file(path) else ""
-    return ProjectOptions(
-        script, select_optional(path, "extra", extras), select_optional(path, "group", groups)
-    )

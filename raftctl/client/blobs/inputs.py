@@ -7,13 +7,16 @@ import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from raftctl.client.blobs.projects import select_optional
 from raftd import errors
-from raftd.base.paths import exists, is_dir
+from raftd.base.paths import exists, is_dir, is_file
 from raftd.files.names import TASK_DIR, check_name
 from raftd.files.trees import expand_pattern, reject_special_file
 from raftd.spec.arrays import ArrayRange
-from raftd.spec.file_names import name_for_index
+from raftd.spec.file_names import RUNTIME_ENV, name_for_index
+from raftd.spec.input_files import check_file_limits
 from raftd.spec.placeholders import fill, has_placeholder
+from raftd.tasks.projects import ProjectOptions
 
 _Path = str | os.PathLike[str]
 
@@ -87,3 +90,25 @@ def input_name(path: Path) -> str:
     if not is_dir(path):
         return check_name(name)
     return TASK_DIR if name == "." else check_name(f"{name}/")
+
+
+def check_input_limits(names: Iterable[str], array: ArrayRange | None) -> None:
+    """Raise `InvalidRequest` if the cluster would reject so many input files."""
+    check_file_limits(tuple((name, "") for name in (*names, RUNTIME_ENV)), array)
+
+
+def resolve_project(
+    project: str | os.PathLike[str] | None, extras: Iterable[str], groups: Iterable[str]
+) -> ProjectOptions:
+    """Return a project's options. A script has the name in the task that it would have as an input file.
+
+    Raises:
+        InvalidRequest: the project does not exist, or does not have one of the extras or groups.
+    """
+    path = None if project is None else Path(project)
+    if path is not None and not exists(path):
+        raise errors.InvalidRequest(f"project {path} does not exist", "a directory or a script")
+    script = input_name(path) if path is not None and is_file(path) else ""
+    return ProjectOptions(
+        script, select_optional(path, "extra", extras), select_optional(path, "group", groups)
+    )

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import io
 import os
-import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
+from raftctl.base.identifiers import DIGEST
 from raftctl.base.temp_files import open_temp_file, temp_dir_errors
 from raftctl.base.text import format_size
 from raftctl.client.blobs.keepalive import BlobKeepalive
@@ -27,8 +27,6 @@ from raftd.base.replacing import remove_abandoned
 from raftd.files.trees import reject_special_file
 from raftd.pb import blobs_pb2 as pb
 from raftd.pb.admin_pb2 import Member, MembersRequest, NodeInfoRequest
-
-DIGEST = re.compile(r"[0-9a-f]{64}")
 
 _UNCHECKED_BYTES = 256 * 1024 * 1024
 """Hashing a smaller file takes less time than asking all members whether it could fit."""

@@ -11,7 +11,8 @@ from typing import Any
 from raftctl.client import wire
 from raftctl.client.calls.futures import Future
 from raftctl.client.models import Explanation, Task
-from raftctl.client.reads.explanations import describe_pending
+from raftctl.client.reads.explanations import HEALTH_POLL_S
+from raftctl.client.reads.pending import describe_pending
 from raftctl.client.routing.channels import attempt_token
 from raftctl.client.routing.sender import Sender
 from raftctl.discovery.endpoints import Endpoints
@@ -22,7 +23,6 @@ from raftd.spec.explanation_codes import ExplanationCode
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
 STALL_S = 3.0
-HEALTH_POLL_S = 10.0
 
 _PARENT_LIMIT_NOTE = (
     "note: the nested call %s needs the limit %s, which its parent %s holds even while it waits, so it may never "

@@ -35,15 +35,8 @@ from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, IN_CHUNK, RESTORED_MARKE
 from raftd.spec.editions import Edition
 from raftd.tasks.environment.runtime_env import SETUP
 
-OUTSIDE_TASK = "checkpoints have no effect outside a task"
-
 _KINDS = {True: "an object", False: "files"}
 _BUFFER_BYTES = 1024 * 1024
-
-
-def is_in_task() -> bool:
-    """Return whether this process belongs to a task."""
-    return "RAFTD_TASK_ID" in os.environ
 
 
 class AttemptCheckpoint:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from raftctl.client.models import Dependency
 from raftctl.client.process.user import current_user
 from raftctl.client.reads import selectors
+from raftctl.client.reads.resolutions import ForeignName, Resolution
 from raftctl.client.submission import Graph, Submission
 from raftctl.client.wire import Edge, LinkedTask
 from raftd.errors import InvalidRequest, UnknownName
@@ -35,7 +36,7 @@ class DependencyResolver:
     def __init__(
         self,
         client: selectors.TaskReader,
-        on_lookup: Callable[[Sequence[selectors.Resolution]], None] | None = None,
+        on_lookup: Callable[[Sequence[Resolution]], None] | None = None,
     ) -> None:
         self._client = client
         self._on_lookup = on_lookup
@@ -98,7 +99,7 @@ class DependencyResolver:
                     else:
                         sources += await self._lookup(reference, positions, owner)
                 return [source + text[end:] for source in sources]
-            except selectors.ForeignName as error:
+            except ForeignName as error:
                 foreign_name = error  # a longer prefix may be one of the user's names
             except UnknownName:
                 continue
@@ -127,12 +128,12 @@ class DependencyResolver:
             self._cache[selector, owner] = [resolution.newest for resolution in resolutions]
         return self._cache[selector, owner]
 
-    async def _resolve_for(self, owner: str, selector: str) -> list[selectors.Resolution]:
+    async def _resolve_for(self, owner: str, selector: str) -> list[Resolution]:
         """Resolve a selector with the user's names, or else with those of `owner`, if given."""
         resolve = partial(selectors.resolve_unambiguous, self._client, [selector])
         try:
             return await resolve(own_names=True)
-        except selectors.ForeignName:
+        except ForeignName:
             if owner:
                 with suppress(UnknownName):
                     return await resolve(owner=owner)

@@ -15,10 +15,9 @@ from raftctl.base.hints import prog
 from raftctl.base.record import Record
 from raftctl.base.text import join_names, pluralize, sanitize
 from raftctl.client.models import NodeRow, Status, Throttle, now_ms
-from raftctl.client.nodes import NodeInfo
+from raftctl.client.nodes import NodeInfo, find_leader
 from raftctl.client.reads.cluster_view import ClusterView, describe_responders
 from raftctl.client.reads.explanations import suggest_collecting
-from raftctl.client.routing.probe import find_leader
 from raftctl.discovery.endpoints import NO_FILES, Cause, ProbeFailure, local_start_hint, remote_start_hint
 from raftctl.discovery.partitions import format_blocked_links
 from raftd.base.formats import version_key

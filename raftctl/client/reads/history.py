@@ -5,21 +5,12 @@ Uses such as plotting need many rows, and one object per attempt would cost far 
 
 from __future__ import annotations
 
-from array import array
 from collections.abc import Sequence
-from contextlib import aclosing
 
 from raftctl.base.record import Record
 from raftctl.client.models import AttemptOutcome
-from raftctl.client.routing.failover import Failover
-from raftctl.client.routing.router import Router
-from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 
-_COLUMNS = (
-    "task_ids", "numbers", "nodes", "slots", "started_at_ms", "finished_at_ms", "outcomes", "job_ids",
-    "array_indexes", "names",
-)  # fmt: skip
 OUTCOMES: dict[int, AttemptOutcome] = {
     number: AttemptOutcome(name.removeprefix("ATTEMPT_OUTCOME_").lower())
     if number
@@ -96,33 +87,3 @@ class AttemptHistory(Record):
             array_index=None if index < 0 else index,
             name=self.strings[self.names[position]],
         )
-
-
-async def read_history(router: Router, timeout_s: float) -> AttemptHistory:
-    """Fetch all retained attempts, preferably from a follower to keep load off the leader.
-
-    Raises:
-        RaftdError: the download made no progress for `timeout_s` seconds.
-    """
-    failover = Failover(router, timeout_s, prefer="follower")
-    while True:
-        try:
-            return await _receive(router, await failover.next(), failover)
-        except errors.Unavailable as error:
-            await failover.on_failure(error)
-
-
-async def _receive(router: Router, address: str, failover: Failover) -> AttemptHistory:
-    columns = {name: array("q") for name in _COLUMNS}
-    strings: list[str] = []
-    next_index = 0
-    request, idle_s = pb.ListAttemptsRequest(), min(failover.remaining_s, failover.rpc_s)
-    responses = router.download(address, lambda s: s.scheduler.ListAttempts, request, idle_s)
-    async with aclosing(responses):
-        async for response in responses:
-            for name, column in columns.items():
-                column.extend(getattr(response, name))
-            strings += response.new_strings
-            next_index = response.next_index
-            failover.progress(len(columns["task_ids"]))
-    return AttemptHistory(**columns, strings=tuple(strings), next_index=next_index)

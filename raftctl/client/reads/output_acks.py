@@ -7,8 +7,9 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from raftctl.client.reads.output_cursor import LogCursor, LogUpdate
 from raftctl.client.reads.output_events import TaskReader
-from raftctl.client.reads.task_output import LogCursor, LogUpdate, ack_output, release_output
+from raftctl.client.reads.task_output import ack_output, release_output
 from raftctl.client.routing.router import Router
 from raftd.errors import RaftdError
 

@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from raftctl.base.record import Record
 from raftctl.client.models import AttemptOutcome, LogChunk
-from raftctl.client.reads.task_output import LogCursor, LogUpdate, describe_unknown_length
+from raftctl.client.reads.output_cursor import LogCursor, LogUpdate, describe_unknown_length
 from raftd import errors
 
 BUSY_BYTES = 32 * 1024

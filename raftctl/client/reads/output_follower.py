@@ -17,8 +17,9 @@ from contextlib import aclosing
 from itertools import islice
 
 from raftctl.client.reads.output_acks import Acknowledger
+from raftctl.client.reads.output_cursor import LogCursor, LogUpdate
 from raftctl.client.reads.output_events import Done, OutputEvent, TaskReader
-from raftctl.client.reads.task_output import LogCursor, LogUpdate, read_updates
+from raftctl.client.reads.task_output import read_updates
 from raftctl.client.routing.failover import Failover
 from raftctl.client.routing.router import Router
 from raftd import errors

@@ -7,7 +7,7 @@ from contextlib import aclosing
 from typing import Protocol, TypeVar
 
 from raftctl.client import wire
-from raftctl.client.models import Task, TaskState
+from raftctl.client.models import Task
 from raftctl.client.routing.channels import Req, Res, UnaryRpc
 from raftd.pb import scheduler_pb2 as pb
 
@@ -47,26 +47,3 @@ async def list_tasks(
         async for page in pages:
             for task in wire.decode_tasks(page):
                 yield task
-
-
-async def read_task_page(
-    source: PageSource,
-    state: TaskState,
-    job_id: str,
-    *,
-    cursor: str,
-    size: int,
-    newest_first: bool,
-    stale: bool,
-) -> tuple[list[Task], str]:
-    """Return one page of a state's tasks past the task id `cursor`, and the next cursor, which is empty at the end."""
-    request = pb.ListTasksRequest(
-        states=[wire.encode_state(state)],
-        job_id=job_id,
-        page_size=size,
-        page_token=cursor,
-        newest_first=newest_first,
-        options=pb.ReadOptions(stale=stale),
-    )
-    page = await source.call(lambda s: s.scheduler.ListTasks, request)
-    return wire.decode_tasks(page), page.next_page_token

@@ -19,7 +19,6 @@ from typing import Any, Protocol
 from raftctl.base.durations import format_age
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import ID_RANGE, LAST, MAX_RANGE, is_job, parse_id
-from raftctl.base.record import Record
 from raftctl.client import wire
 from raftctl.client.models import (
     ACCEPT_POLL_S,
@@ -32,6 +31,7 @@ from raftctl.client.models import (
     now_ms,
     selector_text,
 )
+from raftctl.client.reads.resolutions import ForeignName, Resolution, no_run_error
 from raftd.errors import (
     AmbiguousName,
     InvalidRequest,
@@ -56,10 +56,6 @@ AGE_WARNING_MS = 3_600_000
 """Warn if a name resolves to work that finished longer ago than this: a newer record may have been purged."""
 
 
-class ForeignName(UnknownName):
-    """Only another owner has used this name, and the operation accepts their work only by id."""
-
-
 class TaskReader(Protocol):
     """The subset of `AsyncClient` that this module needs."""
 
@@ -74,48 +70,6 @@ class TaskReader(Protocol):
     async def whoami(self) -> Principal: ...
     async def task(self, task_id: str, *, stale: bool = False) -> Task: ...
     async def job(self, job_id: str, *, stale: bool = False) -> Job: ...
-
-
-class Resolution(Record):
-    """The tasks and jobs that one id, name or ``last`` selects.
-
-    Attributes:
-        newest: the id for commands that need exactly one.
-        name, owner: whose name matched. These and the following fields are set only for names.
-        unfinished: the unfinished submissions, oldest first. Empty with ``newest_only``.
-        running: those of `unfinished` that occupy a slot.
-        conflicts: the last few unfinished submissions that using only `newest` would miss, oldest first.
-        more_conflicts: whether there are more.
-        age: how long ago `newest` finished, if that exceeds `AGE_WARNING_MS`.
-    """
-
-    newest: str
-    name: str = ""
-    owner: str = ""
-    unfinished: tuple[str, ...] = ()
-    running: frozenset[str] = frozenset()
-    conflicts: tuple[str, ...] = ()
-    more_conflicts: bool = False
-    age: str = ""
-
-    @property
-    def ids(self) -> tuple[str, ...]:
-        """The ids to display: `unfinished` and `newest`."""
-        return (*(ident for ident in self.unfinished if ident != self.newest), self.newest)
-
-    @property
-    def targets(self) -> tuple[str, ...]:
-        """The ids to modify: `unfinished`, or else `newest`, whose reply then reports that it has finished."""
-        return self.unfinished or (self.newest,)
-
-    @property
-    def ambiguity_warning(self) -> str:
-        """The warning to show when only `newest` is used; empty if nothing would be missed."""
-        listing = " ".join(self.conflicts)
-        if self.more_conflicts:
-            listing += " and more"
-        warning = f"{self.name} selects only {self.newest}; also unfinished with this name: {listing}"
-        return warning if self.conflicts else ""
 
 
 async def resolve(
@@ -274,17 +228,6 @@ def get_id(item: Task | Job) -> str:
     return item.task_id if isinstance(item, Task) else item.job_id
 
 
-def last_run_id(schedule: Task) -> str:
-    """Return the id of a schedule's latest run. Raises NotFound if it has not run yet."""
-    if schedule.schedule is None or schedule.schedule.last_run is None:
-        raise _no_run_error(schedule.task_id)
-    return schedule.schedule.last_run
-
-
-def _no_run_error(schedule_id: str) -> NotFound:
-    return NotFound(f"schedule {schedule_id} has no runs", f"{prog()} task info {schedule_id}")
-
-
 # --- names -----------------------------------------------------------------------------------------------------------
 
 
@@ -327,7 +270,7 @@ def _report_foreign_name(
 def _validate_name(name: str, found: pb.ResolveNameResponse, *, runs: bool, will_wait: bool) -> None:
     """Raise if a name's match does not satisfy the flags of `resolve`."""
     if runs and found.newest_id == found.schedule_id:
-        raise _no_run_error(found.schedule_id)
+        raise no_run_error(found.schedule_id)
     if will_wait and found.includes_caller:
         message = f"a task cannot wait for itself: {name!r} selects {found.newest_id}"
         raise InvalidRequest(message, "the ids of the other tasks, or give them another name")

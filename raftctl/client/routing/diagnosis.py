@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
 from raftctl.base.hints import prog
-from raftctl.client.nodes import NodeInfo
+from raftctl.client.nodes import NodeInfo, find_leader
 from raftctl.client.routing import probe, timeouts
 from raftctl.client.routing.router import Router
 from raftctl.discovery import endpoints
@@ -76,7 +76,7 @@ async def _diagnose(router: Router, failure: errors.Unavailable) -> errors.Raftd
         return unreachable_error(router, prober.failures())
     members = await probe.discover_members(router, timeouts.CLUSTER_PROBE_S)
     unprobed = [member.address for member in members if member.voter and member.address not in prober.queried]
-    if unprobed and probe.find_leader(infos.values()) is None:
+    if unprobed and find_leader(infos.values()) is None:
         return _partial_probe_error(failure, list(infos.values()), unprobed)
     await prober.query_new()
     voters = [member.name for member in members if member.voter]

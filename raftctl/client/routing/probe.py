@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from raftctl.base.hints import prog
 from raftctl.client import wire
 from raftctl.client.models import Status
-from raftctl.client.nodes import Member, NodeInfo
+from raftctl.client.nodes import Member, NodeInfo, find_leader
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.polling import POLL_INTERVAL_S
 from raftctl.client.routing.router import Router
@@ -238,13 +238,6 @@ async def discover_members(router: Router, timeout_s: float) -> tuple[Member, ..
     for member in response.members:
         router.nodes.learn(member.name, member.address)
     return wire.decode_membership(response, "", is_leader=False).members
-
-
-def find_leader(infos: Iterable[NodeInfo]) -> NodeInfo | None:
-    """Return the leader, or None. If several nodes claim leadership, those with older terms are stale."""
-    return max(
-        (info for info in infos if info.raft_role == "leader"), key=lambda info: info.term, default=None
-    )
 
 
 def clock_correction_ms(sent_ms: float, remote_ms: float, received_ms: float) -> float:

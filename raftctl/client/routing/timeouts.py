@@ -52,3 +52,6 @@ REFRESH_S = 1.0
 
 STOP_INTERPRETERS_S = 1.5
 """How long an executor's shutdown looks for a responsive member. Its processes eventually exit without the request."""
+
+BACKUP_IDLE_S = 60.0
+"""The maximum gap between a backup's frames. A node sends empty ones every few seconds while it prepares data."""

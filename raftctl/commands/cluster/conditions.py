@@ -8,7 +8,6 @@ import typer
 from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, progress
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import ERROR, Code, Finding, diagnose, has_leader, summarize
@@ -46,7 +45,7 @@ async def wait(
     async def poll() -> str:
         nonlocal target_index
         latest.clear()  # if the cluster becomes unreachable, the previous view's hints no longer apply
-        latest.append(await diagnostics.cluster_view(client, timeout=PROBE_TIMEOUT_S))
+        latest.append(await client._internal.cluster.view(timeout=PROBE_TIMEOUT_S))
         view = latest[0]
         if for_ == "healthy" and not view.stale:
             # Followers always lag under load, so wait only for the first commit index observed.

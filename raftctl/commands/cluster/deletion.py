@@ -8,7 +8,6 @@ from contextlib import aclosing, suppress
 from raftctl.base.text import join_names, pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import TaskState
 from raftctl.cluster import drains
@@ -55,7 +54,7 @@ async def _find_work(directory: ClusterDirectory, record: ClusterRecord) -> list
         return None
     with suppress(RaftdError):
         async with AsyncClient(directory.endpoints(record), timeout=drains.QUORUM_TIMEOUT_S) as client:
-            await diagnostics.brief_status(client, stale=True)  # one timeout is enough if none responds
+            await client._internal.cluster.brief_status(stale=True)  # one timeout is enough if none responds
             if record.has_quorum_without(down):
                 with suppress(Unavailable):
                     return await _describe_work(client, stale=False)
@@ -64,7 +63,7 @@ async def _find_work(directory: ClusterDirectory, record: ClusterRecord) -> list
 
 
 async def _describe_work(client: AsyncClient, *, stale: bool) -> list[str]:
-    status = await diagnostics.brief_status(client, stale=stale)
+    status = await client._internal.cluster.brief_status(stale=stale)
     file_count = checkpoint_count = 0
     finished = [TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELLED]
     async with aclosing(client.tasks(states=finished, stale=stale)) as tasks:

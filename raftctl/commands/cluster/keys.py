@@ -10,7 +10,6 @@ from raftctl.base.hints import prog, with_target_note
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, notify, progress
-from raftctl.client import admin_steps
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import join_files
@@ -48,7 +47,7 @@ async def rotate_key(options: GlobalOptions, client: AsyncClient) -> None:
 
     async def poll() -> str:
         nonlocal certificates
-        step = await admin_steps.rotate_key(client, certificates, timeout=STEP_TIMEOUT_S)
+        step = await client._internal.members.rotate_key(certificates, timeout=STEP_TIMEOUT_S)
         if client.cluster:  # fetch the members' join files from their hosts
             await Launcher(ClusterDirectory(client.cluster)).refresh()
         certificates = _save_certificates(options, client, step.certificates)

@@ -6,7 +6,6 @@ from typing import Any
 from raftctl import views
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.ports import metrics_address
@@ -101,7 +100,7 @@ async def _build_list_row(name: str) -> dict[str, Any]:
 async def _collect_info(directory: ClusterDirectory, client: AsyncClient) -> dict[str, Any]:
     record = directory.require()
     await Launcher(directory).refresh()
-    options, leader = record.options, await diagnostics.probe_leader(client)
+    options, leader = record.options, await client._internal.cluster.probe_leader()
     return {
         "cluster": directory.name,
         "cluster_id": record.cluster_id,

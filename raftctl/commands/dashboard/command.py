@@ -13,7 +13,6 @@ import typer
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NodesFailed
 from raftctl.commands.dashboard.http_server import DEFAULT_PORT, require_web_extra, serve_app
@@ -81,7 +80,7 @@ async def dashboard(
     record = ClusterDirectory(options.cluster_name()).read() if options.target.is_local else None
     actions = _build_actions(options, record) if record else {}
     is_slow = record is not None and record.options.slow
-    name = get_connection(client).endpoints.heading or get_connection(client).endpoints.title
+    name = client._internal.endpoints.heading or client._internal.endpoints.title
     server = Dashboard(client, name, actions, is_slow=is_slow)
     make_app = partial(server.create_app, url=url)
     await serve_app(options, port, make_app, open_browser=open_, url=url)

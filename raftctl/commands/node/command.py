@@ -6,7 +6,6 @@ from raftctl import views
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, ClusterView
 from raftctl.cluster.membership import PROBE_TIMEOUT_S, resolve_node
@@ -55,8 +54,7 @@ async def _fetch_nodes(
     """Return the cluster view (None if a local cluster is unreachable) and the node rows by name."""
     directory = ClusterDirectory(options.cluster_name()) if options.target.is_local else None
     try:
-        view = await diagnostics.cluster_view(
-            client,
+        view = await client._internal.cluster.view(
             timeout=options.timeout_s(PROBE_TIMEOUT_S),
             leader_timeout=options.timeout_s(LEADER_TIMEOUT_S),
             must_probe=lambda name: name == probed,

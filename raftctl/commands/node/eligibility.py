@@ -13,7 +13,6 @@ from raftctl.base.text import join_names, pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Explanation, ExplanationCode, NodeRow, Status
 from raftctl.client.routing.polling import Poller
@@ -62,7 +61,7 @@ async def uncordon(
         raise UsageError("specify either nodes or --all", f"{prog()} node uncordon --all")
     if all_:  # clear the setting first, or a node joining in between would stay cordoned
         await client.admin.set_settings({"cordon_new_nodes": 0})
-    rows = (await diagnostics.brief_status(client)).nodes
+    rows = (await client._internal.cluster.brief_status()).nodes
     cordoned = [row.name for row in rows if row.eligibility not in ("ready", "") and not row.is_removed]
     names = await resolve_nodes(client, nodes) if nodes else cordoned
     check_leader_alias(nodes or [], cordoned, "cordoned", "node uncordon", names)
@@ -192,7 +191,7 @@ async def wait_until_drained(
     async def poll() -> str:
         nonlocal last_text
         try:
-            status = await diagnostics.brief_status(client)
+            status = await client._internal.cluster.brief_status()
         except errors.Unavailable as error:  # `Poller` would retry, indefinitely without --timeout
             raise CliError(error.message, error.hint, error.exit_code, error.parameter) from error
         text = "; ".join(
@@ -235,7 +234,7 @@ async def _find_blocked_task(client: AsyncClient, status: Status, names: Sequenc
         return None  # a waiting task would have released its slot
     if not any(list_task_ids(status, node) for node in status.nodes if node.name in names):
         return None  # only prefetched tasks remain
-    for backlog in (await diagnostics.demand(client)).classes:
+    for backlog in (await client._internal.cluster.demand()).classes:
         with suppress(errors.TaskNotFound):  # finished and deleted in the meantime
             explanation = await client.explain(backlog.task_id)
             if explanation.code in (ExplanationCode.RESTART_REQUIRED, ExplanationCode.NODE_DRAINING):

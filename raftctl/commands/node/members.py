@@ -23,7 +23,6 @@ from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
-from raftctl.client import admin_steps, diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership
 from raftctl.client.routing.polling import Poller
@@ -170,7 +169,7 @@ async def remove(
             members = await membership.remove_member(client, poller, name, force=force, start_hint=start_hint)
         else:
             if not members._current_leader and not force:
-                raise await diagnostics.diagnose(client)
+                raise await client._internal.cluster.diagnose()
             is_dead = False
             if launcher and local:
                 with suppress(HostsFailed) if force else nullcontext():  # its host may be gone
@@ -214,7 +213,7 @@ async def _lock_out(options: GlobalOptions, client: AsyncClient, poller: Poller,
     invitations = await client.admin.invitations(timeout=poller.remaining_s)
     invitation = next((entry.name for entry in invitations if name in entry.workers), "NAME")
     with suppress(errors.NodeNotFound):  # a local worker that never registered
-        await admin_steps.delete_node(client, name, force=True, timeout=poller.remaining_s)
+        await client._internal.members.delete_node(name, force=True, timeout=poller.remaining_s)
     output.notify(
         options,
         f"note: {name} is locked out; its tasks restart elsewhere when their leases expire. Its join file "
@@ -346,7 +345,7 @@ async def _release_name(
         raise UsageError("--keep-data requires a new node name", f"{prog()} node replace {name} NEW")
     if local_nodes and (local is None or local.worker):
         await membership.check_member(client, members, name)
-    reachable, failures = await diagnostics.probe_nodes(client, timeout=membership.SLOW_PROBE_TIMEOUT_S)
+    reachable, failures = await client._internal.cluster.probe_nodes(timeout=membership.SLOW_PROBE_TIMEOUT_S)
     info = reachable.get(name)
     is_up = old is not None and info is not None and info.store_id == old.store_id
     if (local and not local.joined) or (old and old.promote and is_up):

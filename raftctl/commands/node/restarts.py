@@ -12,7 +12,6 @@ from raftctl.base.durations import format_duration
 from raftctl.base.text import join_names, pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import NodeRow
 from raftctl.cluster import drains
@@ -126,7 +125,7 @@ class RestartPolicy:
             return
         try:
             async with asyncio.timeout(COUNT_TIMEOUT_S):
-                status = await diagnostics.brief_status(self.client, stale=True)  # needs no quorum
+                status = await self.client._internal.cluster.brief_status(stale=True)  # needs no quorum
         except (RaftdError, TimeoutError):
             output.notify(
                 self.options, "note: cannot query the cluster; any running tasks will be interrupted"

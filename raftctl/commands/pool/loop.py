@@ -15,7 +15,6 @@ from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import TICKET_LABEL
 from raftctl.commands.pool.core import Plan, Pool
@@ -123,8 +122,7 @@ class PoolLoop:
                 "the pool is running on one of its own workers, which would never become idle",
                 "submit it with --require and a label that only other nodes have",
             )
-        demand = await diagnostics.demand(
-            self._client,
+        demand = await self._client._internal.cluster.demand(
             slots=spec.slots,
             labels={
                 VERSION_LABEL: MAJOR_VERSION,
@@ -143,7 +141,7 @@ class PoolLoop:
         return self._pool.plan(allocations, demand.workers, runnable, demand.expiring_workers)
 
     async def _poll_nodes(self) -> None:
-        status = await diagnostics.brief_status(self._client)
+        status = await self._client._internal.cluster.brief_status()
         self._pool.observe_nodes(status.nodes, find_busy_nodes(status), time.monotonic())
 
     async def _watch_nodes(self) -> None:

@@ -22,7 +22,6 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.input_files import read_file
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.models import Accepted, Task, TaskState
 from raftctl.client.options.option_parsers import split_pair
 from raftctl.client.submission import Submission
@@ -149,7 +148,7 @@ async def render(
         frame = parse_frame_args(_format_args(tiles=tiles) + args)
         if bundle is not None:
             files[SCENE_PIN] = digest = (await client.blobs.put(bundle)).digest
-            await get_connection(client).blobs.keep(digest)
+            await client._internal.files.keep_blob(digest)
             args += ["--scene", f"blob:{digest}"]
         submission = Submission(
             kind=image.KIND,
@@ -319,7 +318,7 @@ async def _finish_render(
         raise
     except OSError as error:
         raise CliError(messages.post_submit_error(error, job.job_id).message, hint) from error
-    get_connection(client).collector.add_results(tasks)
+    client._internal.tasks.collect_results(tasks)
     return {
         "output": str(file),
         "sha256": hashlib.sha256(await asyncio.to_thread(file.read_bytes)).hexdigest(),
@@ -369,7 +368,7 @@ async def _collect_tiles(
 
     try:
         async with show_preview(options, client, job.job_id, preview), task_group() as fetches:
-            tasks = await get_connection(client).watcher.wait_tasks(
+            tasks = await client._internal.tasks.wait(
                 job.task_ids,
                 job_id=job.job_id,
                 on_finished=on_finished,

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.cluster_view import POLL_DELAY_PER_NODE_S
 from raftctl.commands.waiting.progress import POLL_INTERVAL_S, watch_for_pause
@@ -44,8 +43,8 @@ async def _poll_health(client: AsyncClient, preview: Preview) -> None:
     start_s = time.monotonic()
     while True:
         try:
-            view = await diagnostics.cluster_view(
-                client, timeout=POLL_TIMEOUT_S, recent_count=0, leader_timeout=0
+            view = await client._internal.cluster.view(
+                timeout=POLL_TIMEOUT_S, recent_count=0, leader_timeout=0
             )
         except RaftdError as error:
             preview.record_error(error.message)

@@ -13,9 +13,7 @@ from raftctl.cli import output
 from raftctl.cli.blocked_ports import check_ports
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.models import now_ms
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, ClusterView
 from raftctl.client.reads.health import diagnose, is_degraded
@@ -58,8 +56,7 @@ async def status(
         raise UsageError("--check cannot be used with --watch", f"{prog()} status --check")
     # By default, wait only briefly for a leader: a stale status is better than none.
     fetch = partial(
-        diagnostics.cluster_view,
-        client,
+        client._internal.cluster.view,
         stale=stale,
         leader_timeout=options.timeout_s(LEADER_TIMEOUT_S),
         max_executing=None if options.for_scripts or options.format is OutputFormat.WIDE else MAX_EXECUTING,
@@ -80,7 +77,7 @@ async def status(
 
 
 async def _print_status(options: GlobalOptions, client: AsyncClient, view: ClusterView) -> None:
-    name, details = get_connection(client).endpoints.heading, views.status.Details()
+    name, details = client._internal.endpoints.heading, views.status.Details()
     if not options.for_scripts and not options.quiet:
         details = await read_details(client, view.status, details)
         details = replace(details, recent_jobs=await read_recent_jobs(client, view.status))
@@ -115,7 +112,7 @@ async def _print_and_follow(
 
     started_at_ms, view = await retry(timed_fetch, should_retry)
     if options.for_scripts:
-        output.write_json_line(views.data.dump_status(view, get_connection(client).endpoints.heading))
+        output.write_json_line(views.data.dump_status(view, client._internal.endpoints.heading))
     else:
         await _print_status(options, client, view)
     async with watch_raft(options, client, follow=True) as updates:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Explanation, Job, Principal, Status, now_ms
 from raftctl.views.status import Details, count_standalone
@@ -36,7 +35,7 @@ async def read_details(client: AsyncClient, status: Status, previous: Details) -
     if count_standalone(status) != 0:
         job_ids.append("")
     try:
-        async with asyncio.timeout(diagnostics.extend_timeout(client, TIMEOUT_S)):
+        async with asyncio.timeout(client._internal.cluster.extend_timeout(TIMEOUT_S)):
             resources = {}
             if status.memory_requested or status.gpus_requested:
                 task_ids = list(dict.fromkeys(row.task_id for row in status.executing))
@@ -54,7 +53,7 @@ async def read_recent_jobs(client: AsyncClient, status: Status) -> dict[str, Job
     job_ids = {task.job_id for task in status.recent if task.job_id} - {row.job_id for row in status.jobs}
     jobs = []
     with suppress(TimeoutError, Unavailable):
-        async with asyncio.timeout(diagnostics.extend_timeout(client, TIMEOUT_S)):
+        async with asyncio.timeout(client._internal.cluster.extend_timeout(TIMEOUT_S)):
             for job_id in job_ids:
                 with suppress(NotFound):  # evicted since the status was read
                     jobs.append(await client.job(job_id, stale=status.read.stale))

@@ -11,7 +11,6 @@ from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task, stop_when_stdout_closes
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Event
 from raftctl.client.nodes import RaftEvent, RaftUpdate
@@ -40,7 +39,7 @@ def watch_raft(
 ) -> aclosing[AsyncGenerator[RaftUpdate, None]]:
     """Open a stream of all nodes' Raft events. Its first update contains the past ones."""
     timeout_s = options.timeout_s(timeouts.CLUSTER_PROBE_S)
-    return aclosing(diagnostics.watch_raft(client, follow=follow, response_timeout=timeout_s))
+    return aclosing(client._internal.cluster.watch_raft(follow=follow, response_timeout=timeout_s))
 
 
 async def follow_raft(options: GlobalOptions, updates: AsyncIterator[RaftUpdate]) -> None:

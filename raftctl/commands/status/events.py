@@ -11,7 +11,6 @@ from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.selectors import IdKind, resolve_ids
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.commands.status.event_lines import (
     EventPrinter,
@@ -64,7 +63,7 @@ async def events(
     is_filtered = from_index is not None or bool(ids)
     # A bounded read prints the history up to the current commit index; --follow then resumes from there.
     is_bounded = not follow or not is_filtered or tail is not None
-    last_index = (await diagnostics.brief_status(client)).commit_index if is_bounded else 0
+    last_index = (await client._internal.cluster.brief_status()).commit_index if is_bounded else 0
     printer = EventPrinter(options, client, ids, tail, show_leader=follow and is_filtered)
     if is_filtered:
         await printer.print_events(from_index or 1, last_index, warn_on_gap=from_index is not None)

@@ -4,9 +4,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.models import Job, Task, TaskState
-from raftctl.client.reads.pagination import read_task_page
 from raftctl.views.bindings import Kind, Row
 from raftctl.views.task_list import FAILURES, PENDING, TaskList, count_states, make_row, rank_state
 
@@ -67,10 +65,9 @@ class ListReader:
 
     async def _scan(self, state: TaskState, cursor: int, *, descending: bool) -> AsyncGenerator[Task, None]:
         """Yield a state's tasks past the task number `cursor`. For a summary, read at most one page of each job."""
-        sender, token = get_connection(self._client).sender, f"t{cursor}" if cursor else ""
+        token = f"t{cursor}" if cursor else ""
         while True:
-            tasks, token = await read_task_page(
-                sender,
+            tasks, token = await self._client._internal.tasks.read_page(
                 state,
                 self._job_id,
                 cursor=token,

@@ -20,15 +20,13 @@ from raftctl.cli.output import notify
 from raftctl.cli.selectors import create_resolver
 from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.files import check_input_limits, resolve_project
-from raftctl.client.blobs.inputs import is_renamed, resolve_inputs
+from raftctl.client.blobs.inputs import check_input_limits, is_renamed, resolve_inputs, resolve_project
 from raftctl.client.blobs.projects import list_project_files
-from raftctl.client.connection import get_connection
+from raftctl.client.internal.selectors import DependencyResolver
 from raftctl.client.models import Condition
 from raftctl.client.options.placeholders import find_placeholders, reject_path_traversal
 from raftctl.client.process.omitted_files import find_omitted
-from raftctl.client.reads.dependencies import DependencyResolver
-from raftctl.client.reads.selectors import ForeignName
+from raftctl.client.reads.resolutions import ForeignName
 from raftctl.client.submission import Submission, get_array
 from raftctl.commands.submit.command_words import QUOTED
 from raftctl.commands.submit.named_files import MAX_CHECKED_TASKS, find_named_files, iter_commands
@@ -83,8 +81,8 @@ async def attach_files(
     check_input_limits(uploads, get_array(submission))
     submission = replace(UserDefaults(options, client).apply(replace(submission, files=uploads)), files={})
     if submission.kind == "shell":
-        directory = get_connection(client).runtime_env.resolve_cwd(replace(submission, files=uploads))
-        _check_log_files(submission, directory, is_local=get_connection(client).runtime_env.is_local)
+        directory = client._internal.files.resolve_cwd(replace(submission, files=uploads))
+        _check_log_files(submission, directory, is_local=client._internal.files.is_local)
         _check_redirects(submission, directory)
         if not directory:
             list_project = partial(_list_project, local.project, project_options)
@@ -104,16 +102,16 @@ async def attach_files(
         with spool_stdin(options, local.stdin) as stdin:
             if isinstance(stdin, Path):
                 async with show_transfers(options):
-                    ref = await get_connection(client).blobs.put_file(stdin, "standard input")
+                    ref = await client._internal.files.upload_stdin(stdin)
                 files[STDIN] = ref.digest
-                await get_connection(client).blobs.keep(files[STDIN])
+                await client._internal.files.keep_blob(files[STDIN])
             else:
                 submission = replace(submission, stdin=stdin)
     if local.project is not None:
         names = {PROJECT: Path(local.project), **names}
     if names:
         async with show_transfers(options):
-            files |= await get_connection(client).uploader.upload(names, project_options)
+            files |= await client._internal.files.upload(names, project_options)
     if omitted := git_ignored.top_directories(find_omitted(files, submission.inputs, submission.outputs)):
         hint = git_ignored.format_paths("--in", omitted)
         notify(options, f"note: {git_ignored.describe(omitted)}; if the task needs that: {hint}")

@@ -15,10 +15,7 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task, capture_signals, stop_when_stdout_closes
 from raftctl.cli.transfers import show_transfers
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.read_ahead import ReadAhead
-from raftctl.client.connection import get_connection
 from raftctl.client.models import AttemptOutcome, Task, TaskState
 from raftctl.client.submission import Submission
 from raftctl.commands.submit.retry_hints import find_retry_target
@@ -82,7 +79,7 @@ class AttachedProgram:
             return
         async with (  # signal handlers are restored, so Ctrl-C aborts a long download
             show_transfers(self._options),
-            ReadAhead(get_connection(self._client).blobs, task) as downloads,
+            self._client._internal.files.read_ahead(task) as downloads,
         ):
             await downloader.fetch(task, downloads)
         await downloader.finish()
@@ -115,7 +112,7 @@ class AttachedProgram:
                 with contextlib.suppress(RaftdError, TimeoutError):
                     await asyncio.wait_for(
                         self._client.cancel(task_id, missing_ok=True),
-                        diagnostics.extend_timeout(self._client, _CANCEL_TIMEOUT_S),
+                        self._client._internal.cluster.extend_timeout(_CANCEL_TIMEOUT_S),
                     )
                 return 128 + signal.SIGPIPE
             except OutputMismatch:
@@ -131,7 +128,7 @@ class AttachedProgram:
             await asyncio.wait({submit_task, signal_task}, return_when=asyncio.FIRST_COMPLETED)
             if signal_task.done():
                 await asyncio.wait(
-                    {submit_task}, timeout=diagnostics.extend_timeout(self._client, _SUBMIT_GRACE_S)
+                    {submit_task}, timeout=self._client._internal.cluster.extend_timeout(_SUBMIT_GRACE_S)
                 )
                 signals.put_nowait(signal_task.result())
             if not submit_task.done():

@@ -11,7 +11,6 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.programs import looks_like_program
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.models import Accepted, Job
 from raftctl.client.submission import Graph, Submission, get_array
 from raftctl.client.submit.batches import split_batches
@@ -88,7 +87,7 @@ def prepare_for_wait(client: AsyncClient, submission: Submission, *, follow: boo
     Nested submissions get a higher priority, which keeps the number of blocked parent tasks low.
     """
     _reject_schedules(submission)
-    priority = submission.priority + get_connection(client).notifier.priority
+    priority = submission.priority + client._internal.tasks.nested_priority
     return replace(submission, priority=priority, complete_output=follow)
 
 

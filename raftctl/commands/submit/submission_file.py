@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from raftctl.cli.input_files import decode_input, name_input, read_input
-from raftctl.client.reads.dependencies import DependencyResolver
+from raftctl.client.internal.selectors import DependencyResolver
 from raftctl.client.submission import OPTIONS, Graph, Submission, reject_unknown
 from raftctl.client.submit.validation import validate_submission
 from raftctl.errors import CliError, UsageError

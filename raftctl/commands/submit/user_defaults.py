@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.submission import Submission
 from raftctl.discovery.defaults import task_defaults
 from raftd.errors import InvalidRequest
@@ -34,6 +33,6 @@ class UserDefaults:
 
     def _replace_if_valid(self, submission: Submission, **changes: object) -> Submission:
         with suppress(InvalidRequest):
-            get_connection(self._client).runtime_env.resolve_cwd(candidate := replace(submission, **changes))
+            self._client._internal.files.resolve_cwd(candidate := replace(submission, **changes))
             return candidate
         return submission

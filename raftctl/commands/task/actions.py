@@ -17,10 +17,8 @@ from raftctl.cli.selectors import IdKind, Ids, OptionalIds, resolve_ids, resolve
 from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.inputs import glob_paths, resolve_inputs
+from raftctl.client.internal.tasks import Selection
 from raftctl.client.models import TaskState
-from raftctl.client.reads import selectors
-from raftctl.client.requeue import encode_overrides
-from raftctl.client.retry_uploads import Selection, retry_with_uploads
 from raftctl.client.wire import reject_redacted, reject_schedule
 from raftctl.commands.task.bulk import (
     cancel_all,
@@ -227,10 +225,11 @@ async def retry(
     files = resolve_inputs(paths or ()) | ({PROJECT: Path(project)} if project else {})
     samples = await sample_retry_targets(client, targets, has_files=bool(files))
     if files:
-        overrides = encode_overrides(mem, run_timeout, fresh=fresh, resume=resume)
         selection = Selection(project_extras or (), project_groups or ())
         async with show_transfers(options):
-            replies = await retry_with_uploads(client, targets, overrides, files, selection)
+            replies = await client._internal.tasks.retry_with_uploads(
+                targets, files, selection, mem=mem, run_timeout=run_timeout, fresh=fresh, resume=resume
+            )
     else:
         replies = await client.retry(
             *targets, mem=mem, run_timeout=run_timeout, missing_ok=True, fresh=fresh, resume=resume
@@ -320,13 +319,12 @@ async def cancel(
             )
         await cancel_all(options, client, all_owners=all_owners)
     else:
-        replies = await selectors.cancel(
-            client,
+        replies = await client._internal.selectors.cancel(
             ids or (),
             lambda targets: client.cancel(*targets, missing_ok=True),
             prefer_jobs=options.prefer_jobs,
         )
-        show_cancelled(options, [reply for batch in replies for reply in batch])
+        show_cancelled(options, replies)
 
 
 @app.command()

@@ -14,9 +14,9 @@ from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.selectors import IdKind, Ids, OptionalIds, resolve_ids
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, TaskState, now_ms
+from raftctl.client.wire import with_progress
 from raftctl.commands.task import listing
 from raftctl.commands.task.bulk import show_affected
 from raftctl.commands.waiting.bulk_read import raise_if_missing, read_each, read_tasks
@@ -107,8 +107,8 @@ async def info(options: GlobalOptions, client: AsyncClient, ids: Ids, stale: Sta
     """
     task_ids = await resolve_ids(client, ids, IdKind.TASKS, stale=stale)
     tasks = await read_tasks(client, task_ids, stale=stale)
-    rows = await diagnostics.executing_rows(client, tasks, stale=stale)
-    tasks = [diagnostics.with_progress(task, rows.get(task.task_id)) for task in tasks]
+    rows = await client._internal.cluster.executing_rows(tasks, stale=stale)
+    tasks = [with_progress(task, rows.get(task.task_id)) for task in tasks]
     document = output.unwrap_single(
         [views.data.dump_task(task) | views.data.dump_current_usage(rows.get(task.task_id)) for task in tasks]
     )

@@ -21,12 +21,10 @@ from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.conflicts import conflict_error
-from raftctl.client.blobs.files import with_partial_files
-from raftctl.client.blobs.read_ahead import ReadAhead
-from raftctl.client.calls.maps.named_map import find_map_marker
-from raftctl.client.connection import get_connection
+from raftctl.client.blobs.destination import with_partial_files
 from raftctl.client.models import Task, TaskResult, TaskState
 from raftctl.client.serialization.pickling import load_plain
+from raftctl.client.wire import find_map_marker
 from raftctl.commands.render import image
 from raftctl.commands.task.listing import print_csv
 from raftctl.commands.task.metrics import warn_omitted
@@ -110,7 +108,7 @@ def _collect(client: AsyncClient, tasks: Sequence[Task]) -> None:
     """Collect the tasks whose results were printed, unless the last of them cannot be written."""
     with interrupts.interruptible():
         sys.stdout.flush()
-    get_connection(client).collector.add_results(tasks)
+    client._internal.tasks.collect_results(tasks)
 
 
 def _check_map_format(options: GlobalOptions, task: Task) -> None:
@@ -299,7 +297,7 @@ async def save_outputs(
         try:
             async with show_transfers(options):
                 outdated = await downloader.skip_unchanged(sources)
-                async with ReadAhead(get_connection(client).blobs, *outdated) as downloads:
+                async with client._internal.files.read_ahead(*outdated) as downloads:
                     files = {
                         task.task_id: list(map(str, await downloader.save(task, downloads)))
                         for task in sources

@@ -8,7 +8,7 @@ from raftctl.base.identifiers import is_job
 from raftctl.base.text import sanitize
 from raftctl.cli import output
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.reads.selectors import Resolution
+from raftctl.client.reads.resolutions import Resolution
 from raftd.errors import IncompatibleVersion
 
 MAX_COMPARED_TASKS = 10_000

@@ -13,8 +13,7 @@ from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.blobs.read_ahead import ReadAhead
-from raftctl.client.connection import get_connection
+from raftctl.client.internal.files import ReadAhead
 from raftctl.client.models import LogChunk, Task, TaskState
 from raftctl.client.reads.output_text import decode_chunks
 from raftctl.client.reads.resumed_output import has_earlier_stdout
@@ -59,7 +58,7 @@ class ArrayPrinter:
         """Print a job's tasks as they finish, and return them."""
         finished = asyncio.Queue[Task | None]()
         order = deque(task_ids if self.keep_order else ())
-        downloads = ReadAhead(get_connection(self.client).blobs)
+        downloads = self.client._internal.files.read_ahead()
 
         def on_finished(task: Task) -> None:
             if self.downloader is not None and self.downloader.should_fetch(task):
@@ -71,7 +70,7 @@ class ArrayPrinter:
             async with downloads, syncing, task_group() as group:
                 spool = Spool(self.client, file, group)
                 group.create_task(self._print_all(spool, downloads, finished, order))
-                tasks = await get_connection(self.client).watcher.wait_tasks(
+                tasks = await self.client._internal.tasks.wait(
                     task_ids, job_id=job_id, on_update=spool.update, on_finished=on_finished
                 )
                 finished.put_nowait(None)

@@ -6,9 +6,8 @@ from typing import Any, TypeVar
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.client.async_client import AsyncClient
+from raftctl.client.internal.tasks import MAX_CONCURRENT_READS, PAGE_SIZE
 from raftctl.client.models import Task
-from raftctl.client.reads.pagination import PAGE_SIZE
-from raftctl.client.reads.snapshots import MAX_CONCURRENT_READS
 from raftd.base.cancellation import task_group
 from raftd.errors import EVICTED, TaskNotFound
 

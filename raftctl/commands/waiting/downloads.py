@@ -19,11 +19,9 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.transfers import show_transfers
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.conflicts import ConflictGuard, conflict_error
-from raftctl.client.blobs.destination import Destination
-from raftctl.client.blobs.files import download_outputs, is_unchanged
+from raftctl.client.blobs.destination import Destination, is_unchanged
 from raftctl.client.blobs.progress import track, track_batch
-from raftctl.client.blobs.read_ahead import ReadAhead
-from raftctl.client.connection import get_connection
+from raftctl.client.internal.files import ReadAhead
 from raftctl.client.models import Task, TaskState
 from raftctl.client.submission import Submission, get_array
 from raftctl.client.submit.request_ids import is_generated_id
@@ -73,7 +71,7 @@ class Downloader:
         self, options: GlobalOptions, client: AsyncClient, into: str, submission: Submission | None
     ) -> None:
         self._options = options
-        self._collector = get_connection(client).collector
+        self._client = client
         self._into = into
         self._submission = submission
         array = get_array(submission) if submission and into else None
@@ -150,7 +148,7 @@ class Downloader:
         claim = partial(self._claim_path, task, destination.directory)
         destination.defer_sync = True
         guard = ConflictGuard(task, destination.directory, may_repeat=self._may_repeat)
-        paths = await download_outputs(
+        paths = await self._client._internal.files.write_outputs(
             downloads, task, destination, guard, claim, self.unchanged[task.task_id]
         )
         self.conflicts |= guard.conflicts
@@ -222,7 +220,7 @@ class Downloader:
                 f"the downloaded files may be incomplete: cannot sync {format_os_error(error)}",
                 f"check the disk, then download them again: {prog()} result ID --into DIR",
             ) from error
-        self._collector.add_files(self._saved_tasks[self._synced_count : count])
+        self._client._internal.tasks.collect_files(self._saved_tasks[self._synced_count : count])
         self._synced_count = count
 
     async def finish(self) -> None:

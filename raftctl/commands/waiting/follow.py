@@ -15,17 +15,10 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.cli.runner import background_task
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
+from raftctl.client.reads.output_cursor import LogCursor, describe_unknown_length, tail_window_bytes
 from raftctl.client.reads.output_events import describe_rerun
 from raftctl.client.reads.resumed_output import describe_resume
-from raftctl.client.reads.task_output import (
-    LogCursor,
-    describe_unknown_length,
-    release_output,
-    tail_window_bytes,
-)
-from raftctl.client.reads.watch import WatchFilter
 from raftctl.client.wire import reject_redacted
 from raftctl.commands.waiting.messages import report_pending
 from raftctl.commands.waiting.task_output import (
@@ -33,7 +26,6 @@ from raftctl.commands.waiting.task_output import (
     LogWriter,
     last_lines,
     note_earlier_output,
-    open_reader,
 )
 from raftctl.commands.waiting.transcript import Transcript, redirected_streams
 from raftd import errors
@@ -150,8 +142,7 @@ async def watch_task(options: GlobalOptions, client: AsyncClient, task_id: str) 
     loop, notice_timer = asyncio.get_running_loop(), contextlib.ExitStack()
 
     async def receive() -> None:
-        scope = WatchFilter(task_ids=[initial.task_id])
-        updates = get_connection(client).watcher.list_and_watch(read, scope, from_index=index + 1)
+        updates = client._internal.tasks.list_and_watch(read, [initial.task_id], from_index=index + 1)
         async with aclosing(updates):
             while not watch.task.state.terminal:
                 update = await anext(updates)
@@ -188,7 +179,7 @@ async def follow_logs(
             note_earlier_output(options, watch.task)
             task = await follow_task(options, client, watch, tail=tail)
             if tail is None:
-                get_connection(client).collector.add_results([task])
+                client._internal.tasks.collect_results([task])
 
 
 async def follow_task(
@@ -244,7 +235,7 @@ async def follow_task(
             await _follow_attempt(options, client, watch, last_printed, tail, transcript)
         except BaseException:  # includes cancellation by a signal or a closed pipe
             if transcript is not None:
-                await release_output(get_connection(client).router, task.task_id, last_printed)
+                await client._internal.output.release(task.task_id, last_printed)
             raise
         tail = None
 
@@ -296,7 +287,7 @@ async def _print_attempt(
 ) -> None:
     """Stream an attempt's output until it finishes, reconnecting if the stream breaks."""
     task_id, transcript = watch.task.task_id, printer.transcript
-    reader = open_reader(client, task_id, attempt_no)
+    reader = client._internal.output.open_reader(task_id, attempt_no)
     if tail is not None:
         with contextlib.suppress(errors.OutputLost):  # no output yet
             for chunk in last_lines(

@@ -16,12 +16,10 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.models import Attempt, LogChunk, OutputStream, Task, TaskState
+from raftctl.client.reads.output_cursor import LogCursor, describe_gap, tail_window_bytes
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent, Rerun
-from raftctl.client.reads.output_follower import OutputFollower
 from raftctl.client.reads.output_text import TextDecoder, decode_chunks
-from raftctl.client.reads.task_output import LogCursor, describe_gap, tail_window_bytes
 from raftctl.client.wire import reject_redacted
 from raftctl.commands.waiting.bulk_read import raise_if_missing
 from raftctl.commands.waiting.messages import warn_evicted
@@ -84,7 +82,7 @@ async def print_outputs(
             await asyncio.get_running_loop().run_in_executor(OUTPUT_THREAD, lines.finish_attempt)
         await print_task(options, task, () if is_tagged else chunks, snapshot.error)
         if tail is None and not attempt and not snapshot.error:
-            get_connection(client).collector.add_results([task])
+            client._internal.tasks.collect_results([task])
         if chunks and not attempt:
             note_old_attempt(options, task, snapshot.cursor.attempt)
     if omitted := len(tasks) - len(distinct):
@@ -152,8 +150,8 @@ async def _read_batch(
             elif isinstance(event, Missing):
                 snapshot.error = event.reason
 
-    follower = OutputFollower(
-        get_connection(client).router, collect, UNAVAILABLE_TIMEOUT_S, window_bytes=tail_window_bytes(tail)
+    follower = client._internal.output.create_follower(
+        collect, UNAVAILABLE_TIMEOUT_S, window_bytes=tail_window_bytes(tail)
     )
     for task in tasks:
         attempt = _find_attempt(task, number)
@@ -211,7 +209,7 @@ class LiveLogs:
         self._options = options
         self._client = client
         self._attempt = attempt
-        self._follower = OutputFollower(get_connection(client).router, self._on_events, UNAVAILABLE_TIMEOUT_S)
+        self._follower = client._internal.output.create_follower(self._on_events, UNAVAILABLE_TIMEOUT_S)
         self._lines: dict[str, TaggedLines] = {}  # the values are used on the output thread
         self._finished_ids: set[str] = set()
         self._incomplete_ids: set[str] = set()
@@ -230,9 +228,7 @@ class LiveLogs:
             async with task_group() as group:
                 waits = [
                     group.create_task(
-                        get_connection(self._client).watcher.wait_tasks(
-                            task_ids, job_id=job_id, on_update=self._on_update
-                        )
+                        self._client._internal.tasks.wait(task_ids, job_id=job_id, on_update=self._on_update)
                     )
                     for job_id, task_ids in groups.items()
                 ]
@@ -243,7 +239,7 @@ class LiveLogs:
         tasks = [task for wait in waits for task in wait.result()]
         if tail is None and not self._attempt:
             complete = (task for task in tasks if task.task_id not in self._incomplete_ids)
-            get_connection(self._client).collector.add_results(complete)
+            self._client._internal.tasks.collect_results(complete)
         raise_if_missing(expected_ids, tasks)
 
     async def _print_tails(self, ids: Sequence[str], tail: int) -> None:

@@ -11,12 +11,9 @@ from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls.wait_monitor import HEALTH_POLL_S
-from raftctl.client.connection import get_connection
 from raftctl.client.models import Accepted, Affected, Explanation, Job, TaskState, now_ms
-from raftctl.client.reads.explanations import EXPLAIN_TIMEOUT_S, describe_pending
+from raftctl.client.reads.explanations import EXPLAIN_TIMEOUT_S, HEALTH_POLL_S
 from raftctl.client.routing.polling import poll_for
 from raftctl.client.submission import Submission
 from raftctl.errors import CliError
@@ -120,7 +117,7 @@ async def warn_unschedulable(
         requests = (submission.cpus, submission.mem, submission.gpus)
         samples.setdefault((submission.kind, labels, requests, tuple(submission.after)), task_id)
     try:
-        async with asyncio.timeout(diagnostics.extend_timeout(client, EXPLAIN_TIMEOUT_S)):
+        async with asyncio.timeout(client._internal.cluster.extend_timeout(EXPLAIN_TIMEOUT_S)):
             reports = [await client.explain(task_id) for task_id in list(samples.values())[:MAX_EXPLANATIONS]]
     except (RaftdError, TimeoutError):
         return False
@@ -156,9 +153,7 @@ async def report_pending(
     options: GlobalOptions, client: AsyncClient, report: Explanation, prefix: str = ""
 ) -> None:
     """Print why a task is pending."""
-    reason, *notes = await describe_pending(
-        get_connection(client).sender, report, lambda arguments: f"{prog()} {arguments}"
-    )
+    reason, *notes = await client._internal.cluster.describe_pending(report)
     for line in (prefix + reason, *notes):
         output.notify(options, line)
 

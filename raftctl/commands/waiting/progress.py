@@ -18,7 +18,6 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
 from raftctl.cli.transfers import TransferDisplay
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.progress import observe
 from raftctl.client.models import Job, Task, TaskState, now_ms
@@ -92,7 +91,7 @@ def _make_poller(
         nonlocal line
         jobs = [await client.job(ident) for ident in ids if ident not in task_ids]
         unfinished = task_ids - finished.keys()
-        status = await diagnostics.brief_status(client, unfinished) if unfinished else None
+        status = await client._internal.cluster.brief_status(unfinished) if unfinished else None
         rows = status.executing if status else ()
         paused = status and status.paused and await _find_paused(client, sorted(unfinished))
         running = {row.task_id for row in rows} & task_ids - finished.keys()

@@ -14,11 +14,9 @@ from msgspec.structs import replace
 
 from raftctl.cli.input_files import MIN_FREE_BYTES
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.models import LogChunk, Task, TaskState
+from raftctl.client.reads.output_cursor import LogCursor
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent
-from raftctl.client.reads.output_follower import OutputFollower
-from raftctl.client.reads.task_output import LogCursor, release_output
 from raftctl.commands.waiting import follow
 from raftctl.commands.waiting.transcript import redirected_streams
 
@@ -91,10 +89,11 @@ class Spool:
 
     def __init__(self, client: AsyncClient, file: IO[bytes], group: asyncio.TaskGroup) -> None:
         self._client = client
-        self._router = get_connection(client).router
         self._file = SpoolFile(file)
         self._drains: dict[str, _Drain] = {}
-        self._follower = OutputFollower(self._router, self._store, follow.LOST_NODE_TIMEOUT_S, consume=True)
+        self._follower = client._internal.output.create_follower(
+            self._store, follow.LOST_NODE_TIMEOUT_S, consume=True
+        )
         self._reader = group.create_task(self._read())
 
     def update(self, task: Task) -> None:
@@ -135,7 +134,7 @@ class Spool:
         finally:
             tasks = (drain.task for drain in self._drains.values() if drain.task.state is TaskState.RUNNING)
             by_node = {task.attempts[-1].node: (task.task_id, task.attempts[-1].number) for task in tasks}
-            await asyncio.gather(*(release_output(self._router, *key) for key in by_node.values()))
+            await asyncio.gather(*(self._client._internal.output.release(*key) for key in by_node.values()))
 
     async def _store(self, events: list[OutputEvent]) -> None:
         for event in events:

@@ -19,16 +19,10 @@ from raftctl.base.text import sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
+from raftctl.client.reads.output_cursor import describe_gap, describe_unknown_length, tail_window_bytes
+from raftctl.client.reads.resolutions import last_run_id
 from raftctl.client.reads.resumed_output import describe_resume
-from raftctl.client.reads.selectors import last_run_id
-from raftctl.client.reads.task_output import (
-    AttemptReader,
-    describe_gap,
-    describe_unknown_length,
-    tail_window_bytes,
-)
 from raftd.errors import OutputLost, RaftdError
 from raftd.spec.file_names import from_utf8
 
@@ -108,11 +102,6 @@ async def resolve_last_runs(client: AsyncClient, ids: Sequence[str]) -> list[str
     return list(dict.fromkeys(runs.get(ident, ident) for ident in ids))
 
 
-def open_reader(client: AsyncClient, task_id: str, attempt: int) -> AttemptReader:
-    """Return a reader for an attempt's output; 0 is the latest attempt."""
-    return AttemptReader(get_connection(client).router, task_id, attempt)
-
-
 async def print_output(
     options: GlobalOptions, client: AsyncClient, task_id: str, attempt: int = 0, *, tail: int | None = None
 ) -> None:
@@ -123,7 +112,7 @@ async def print_output(
         tail: the number of trailing lines to print; None for all.
     """
     # Fetch a log whole, so that other messages are not interleaved with it. Only long stdout is printed in parts.
-    reader, chunks, failure = open_reader(client, task_id, attempt), list[LogChunk](), None
+    reader, chunks, failure = client._internal.output.open_reader(task_id, attempt), list[LogChunk](), None
     try:
         async for chunk in reader.read(window_bytes=tail_window_bytes(tail)):
             if tail is None and len(chunks) == _MAX_BUFFERED_CHUNKS:
@@ -145,7 +134,7 @@ async def print_output(
         # A stale read, so that output stays available without a leader.
         async for task in client.tasks(ids=task_id, stale=True):
             if tail is None and reader.status.cursor.has_read_all(task):
-                get_connection(client).collector.add_results([task])
+                client._internal.tasks.collect_results([task])
             note_old_attempt(options, task, reader.status.cursor.attempt)
             if note := describe_resume(task):
                 output.notify(options, note)

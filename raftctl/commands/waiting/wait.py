@@ -17,7 +17,7 @@ from raftctl.cli.runner import background_task
 from raftctl.cli.selectors import IdKind, resolve_ids, warn_ambiguous
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Task, TaskState
-from raftctl.client.reads import selectors
+from raftctl.client.reads.resolutions import Resolution
 from raftctl.client.submission import Submission
 from raftctl.commands.waiting.array_printer import ArrayPrinter
 from raftctl.commands.waiting.bulk_read import describe_missing, format_subject, raise_if_missing
@@ -58,8 +58,8 @@ async def wait_for_selectors(
     options: GlobalOptions, client: AsyncClient, args: Sequence[str]
 ) -> list[Task | Job]:
     """Wait for the selected tasks and jobs, and return them. A name selects its newest submission."""
-    resolutions = await selectors.resolve_unambiguous(
-        client, args, runs=True, will_wait=True, prefer_jobs=options.prefer_jobs
+    resolutions = await client._internal.selectors.resolve_unambiguous(
+        args, runs=True, will_wait=True, prefer_jobs=options.prefer_jobs
     )
     warn_ambiguous(options, resolutions)
     for resolution in resolutions:
@@ -85,9 +85,7 @@ async def _suggest_download(options: GlobalOptions, client: AsyncClient, items: 
     mention_files(options, ids)
 
 
-async def _warn_older_failure(
-    options: GlobalOptions, client: AsyncClient, resolution: selectors.Resolution
-) -> None:
+async def _warn_older_failure(options: GlobalOptions, client: AsyncClient, resolution: Resolution) -> None:
     failed = client.tasks(
         name=resolution.name,
         owner=resolution.owner,

@@ -14,7 +14,6 @@ from contextlib import contextmanager
 from statistics import median
 
 from raftctl import AsyncClient, Submission
-from raftctl.client import diagnostics
 from scripts.lib.bench.clusters import raftctl
 from scripts.lib.bench.fleet import BUSY_TASK_S, simulate_workers
 from scripts.lib.bench.processes import cpu_ms
@@ -42,7 +41,7 @@ def slotless_cluster(count: int = 3) -> Iterator[None]:
 async def find_leader(client: AsyncClient) -> tuple[int, int]:
     """Return the leader's pid and term."""
     status = await client.status()
-    return (await diagnostics.node_info(client, status.leader or "")).pid, status.term
+    return (await client._internal.cluster.node_info(status.leader or "")).pid, status.term
 
 
 async def time_submits_ms(client: AsyncClient, duration_s: float, pause_s: float = 0.0) -> list[float]:

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable
 from statistics import median
 
 from raftctl import AsyncClient, Submission
-from raftctl.client import diagnostics
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NodesFailed
 from raftctl.discovery.cluster_files import ClusterDirectory
@@ -68,8 +67,8 @@ async def _measure(submit: Submitter, count: int) -> Figures:
         batches = [range(count)[first : first + BATCH_SIZE] for first in range(0, count, BATCH_SIZE)]
         fill_s = sum([await _time_s(submit(client, batch)) for batch in batches])
 
-        snapshots_s = [await _time_s(diagnostics.take_snapshot(client, member)) for member in MEMBERS]
-        infos = [await diagnostics.node_info(client, member) for member in MEMBERS]
+        snapshots_s = [await _time_s(client._internal.cluster.take_snapshot(member)) for member in MEMBERS]
+        infos = [await client._internal.cluster.node_info(member) for member in MEMBERS]
         memory_mib = median(resident_mib(info.pid) for info in infos)
 
         kills = [await _fail_over(client) for _ in range(KILLS)]

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from raftctl.client import admin_steps, diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.health import diagnose, is_degraded
 from raftctl.client.routing.router import Router
@@ -60,8 +59,8 @@ async def test_node_with_stale_addresses_is_reported_once(cluster: ThreadedClust
     async def assert_unresponsive(expected: tuple[str, ...]) -> None:
         endpoints = replace(cluster.endpoints, addresses=(*stale, *cluster.endpoints.addresses))
         async with AsyncClient(endpoints) as client:
-            _, failed_probes = await diagnostics.probe_nodes(client)
-            view = await diagnostics.cluster_view(client)
+            _, failed_probes = await client._internal.cluster.probe_nodes()
+            view = await client._internal.cluster.view()
         assert tuple(failed_probes) == expected
         assert view.unresponsive == expected
 
@@ -74,7 +73,7 @@ async def test_node_with_stale_addresses_is_reported_once(cluster: ThreadedClust
 async def test_replaced_member_in_stale_join_file_is_ignored(cluster: ThreadedCluster) -> None:
     endpoints = replace(cluster.endpoints, addresses=(("old", "127.0.0.1:1"), *cluster.endpoints.addresses))
     async with AsyncClient(endpoints) as client:
-        view = await diagnostics.cluster_view(client)
+        view = await client._internal.cluster.view()
         assert view.unresponsive == ()
         assert is_degraded(diagnose(view)) is False
 
@@ -84,7 +83,7 @@ async def test_change_is_retried_if_it_had_no_effect(cluster: ThreadedCluster) -
         node.failures["RemoveMember"] = [Failure("no_leader"), Failure("not_leader")]
     cluster.nodes["n1"].failures["RemoveMember"] += [Failure("change_pending")]
     async with make_client(cluster) as client:
-        await admin_steps.remove_member(client, "n3")
+        await client._internal.members.remove_member("n3")
 
         assert (await client.admin.members()).member("n3") is None
 
@@ -96,13 +95,13 @@ async def test_change_waits_for_pending_change_until_timeout(cluster: ThreadedCl
     async with make_client(cluster) as client:
         await client.admin.members()  # connect first, outside the short timeout
         with pytest.raises(errors.ChangePending, match="n9 is being added"):
-            await admin_steps.add_member(client, *NEW_MEMBER, timeout=1.0)
+            await client._internal.members.add_member(*NEW_MEMBER, timeout=1.0)
 
         # Once the pending change completes, the retry gets its own response.
         cluster.fail_rpcs("AddMember", None)
         cluster.nodes["n1"].failures["AddMember"] = [Failure("change_pending"), Failure("invalid_change")]
         with pytest.raises(errors.InvalidChange):
-            await admin_steps.add_member(client, *NEW_MEMBER)
+            await client._internal.members.add_member(*NEW_MEMBER)
 
 
 @pytest.mark.parametrize("code", ["invalid_change", "name_taken", "store_removed", "transfer_failed"])
@@ -122,7 +121,7 @@ async def test_change_is_not_retried_after_lost_response(cluster: ThreadedCluste
     cluster.nodes["n1"].failures["RemoveMember"] = [failure]
     async with make_client(cluster) as client:
         with pytest.raises(errors.OutcomeUnknown, match="outcome unknown") as exc_info:
-            await admin_steps.remove_member(client, "n2")
+            await client._internal.members.remove_member("n2")
         assert exc_info.value.hint == "raftctl raft status"
     assert sum(node.rpc_counts["RemoveMember"] for node in cluster.nodes.values()) == 1
 
@@ -159,7 +158,7 @@ async def test_read_is_retried_after_lost_response(cluster: ThreadedCluster, rpc
 async def test_change_is_not_sent_to_hung_node(cluster: ThreadedCluster) -> None:
     cluster.nodes["n1"].hangs.add("NodeInfo")  # the liveness probe that precedes a change
     async with make_client(cluster) as client:
-        await admin_steps.remove_member(client, "n3")
+        await client._internal.members.remove_member("n3")
     assert cluster.nodes["n1"].rpc_counts["RemoveMember"] == 0
 
 
@@ -168,7 +167,7 @@ async def test_change_without_quorum_raises_no_quorum(cluster: ThreadedCluster) 
     cluster.clear_leader()
     async with make_client(cluster, timeout_s=0.5) as client:
         with pytest.raises(errors.NoQuorum, match="1 of 3 voters are up"):
-            await admin_steps.add_member(client, *NEW_MEMBER)
+            await client._internal.members.add_member(*NEW_MEMBER)
 
 
 async def test_leadership_transfers_to_named_or_any_voter(cluster: ThreadedCluster) -> None:

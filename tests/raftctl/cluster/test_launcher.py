@@ -18,7 +18,6 @@ from pathlib import Path
 import pytest
 
 from raftctl import AsyncClient, Client, LocalCluster
-from raftctl.client import admin_steps
 from raftctl.cluster import ports, readiness, startup
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NotReady
@@ -331,7 +330,9 @@ def test_start_tolerates_partitioned_hung_and_removed_nodes(
 
     # For a removed node, `start` suggests completing the removal.
     with Client("c") as client:
-        run_on(client, admin_steps.remove_member(client, "n3"))  # as an interrupted `node remove n3` does
+        run_on(
+            client, client._internal.members.remove_member("n3")
+        )  # as an interrupted `node remove n3` does
     wait_until(lambda: directory.live_process("n3") is None, TIMEOUT_S, "the removed node to exit")
     assert "raftctl node remove n3" in raftctl("cluster start").err
     raftctl("node remove n3")

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl import AsyncClient, Client, __version__
-from raftctl.client import diagnostics
+from raftctl.client.internal.cluster import ClusterInspector
 from raftctl.client.models import Quorum, Throttle, now_ms
 from raftctl.client.nodes import PeerProgress
 from raftctl.client.reads.cluster_view import ClusterView
@@ -160,7 +160,7 @@ def test_presenters_agree(
     async def fetch_view(*_: object, **__: object) -> ClusterView:
         return view
 
-    monkeypatch.setattr(diagnostics, "cluster_view", fetch_view)
+    monkeypatch.setattr(ClusterInspector, "view", fetch_view)
     monkeypatch.setattr("raftctl.cluster.readiness.REPAIR_TIMEOUT_S", 0.0)
 
     # `status` and `doctor` list the same findings, and fail only on errors.
@@ -288,10 +288,10 @@ async def test_workers_are_queried_through_the_leader(cluster: ThreadedCluster) 
     """A former leader may be partitioned, which would make every worker appear unreachable."""
     cluster.start_worker("w1")
     async with AsyncClient(cluster.endpoints) as client:
-        await diagnostics.probe_nodes(client)  # the client learns that n1 is the leader
+        await client._internal.cluster.probe_nodes()  # the client learns that n1 is the leader
         cluster.make_leader("n2")
         calls_before = cluster.nodes["n1"].rpc_counts["NodeInfo"]
-        assert "w1" in (await diagnostics.cluster_view(client, leader_timeout=0)).infos
+        assert "w1" in (await client._internal.cluster.view(leader_timeout=0)).infos
     assert cluster.nodes["n1"].rpc_counts["NodeInfo"] == calls_before + 1, (
         "n1 must be asked only about itself"
     )

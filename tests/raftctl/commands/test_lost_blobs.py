@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Submission
 from raftctl.cluster.readiness import wait_for_repairs
@@ -115,7 +114,7 @@ async def test_only_operators_see_lost_blob_digests(cluster: ThreadedCluster) ->
     cluster.put_blob(DATA)
     lose_blob(cluster)
     async with AsyncClient(cluster.invite("ann", "submitter")) as client:
-        findings = await doctor._list_unavailable_blobs(client, await diagnostics.cluster_view(client))
+        findings = await doctor._list_unavailable_blobs(client, await client._internal.cluster.view())
     assert [finding.code for finding in findings] == ["check_failed"]
     assert DIGEST[:12] not in repr(findings)
 
@@ -145,7 +144,7 @@ async def test_health_check_waits_for_ongoing_repair(
     cluster.propose(DropReplicas("n1", (DIGEST,)))
 
     async with AsyncClient(cluster.endpoints) as client:
-        view = await wait_for_repairs(lambda: diagnostics.cluster_view(client))
+        view = await wait_for_repairs(client._internal.cluster.view)
     assert view.status.under_replicated_blobs == 0
 
 

@@ -3,7 +3,6 @@
 import pytest
 
 from raftctl import AsyncClient
-from raftctl.client import diagnostics
 from raftctl.client.nodes import NodeInfo
 from raftctl.dashboard import logs
 from raftd.spec.arrays import ArrayRange
@@ -71,7 +70,7 @@ async def test_updated_tail_matches_log_after_append(cluster: ThreadedCluster) -
         cluster.submit()
         previous = await read_tail(client)
         cluster.submit()
-        info = await diagnostics.node_info(client, "n1")
+        info = await client._internal.cluster.node_info("n1")
 
         assert await update_tail(client, previous, info) == await read_tail(client)
 
@@ -87,7 +86,7 @@ async def test_updated_tail_matches_log_after_elections(cluster: ThreadedCluster
         cluster.make_leader("n2")
         cluster.make_leader("n1")
         cluster.submit()
-        info = await diagnostics.node_info(client, "n1")
+        info = await client._internal.cluster.node_info("n1")
 
         assert await update_tail(client, previous, info) == await read_tail(client)
 
@@ -97,7 +96,7 @@ async def test_updated_tail_matches_log_after_elections(cluster: ThreadedCluster
 @pytest.mark.ci
 async def test_node_info_older_than_tail_is_ignored(cluster: ThreadedCluster) -> None:
     async with AsyncClient(cluster.endpoints) as client:
-        stale_info = await diagnostics.node_info(client, "n1")
+        stale_info = await client._internal.cluster.node_info("n1")
         cluster.submit()
         previous = await read_tail(client)
         cluster.submit()

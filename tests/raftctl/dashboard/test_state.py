@@ -1,6 +1,5 @@
 """The cluster state that the dashboard displays."""
 
-from raftctl.client import diagnostics
 from raftctl.dashboard.state import dump_state
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import ArrayRange
@@ -15,7 +14,7 @@ async def test_job_has_no_eta_after_a_retry(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
 
         async def has_eta() -> bool:
-            view = await diagnostics.cluster_view(client)
+            view = await client._internal.cluster.view()
             job = await client.job("j1")
             state = dump_state(view, [job], await client.whoami())
             return state["jobs"][0]["eta"] is not None

@@ -35,6 +35,7 @@ from raftctl.client.routing.retry import retry
 from raftctl.client.serialization.map_input import MapInput
 from raftctl.client.stream.task_stream import MAX_IN_FLIGHT
 from raftctl.client.submit.request_ids import new_request_id
+from raftctl.client.wire import find_map_marker
 from raftd import errors
 from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
@@ -67,11 +68,6 @@ class MapLayout(Record):
         """Return each task's item indexes."""
         items = range(self.item_count)
         return [items[start : start + self.chunksize] for start in items[:: self.chunksize]]
-
-
-def find_map_marker(task: Task) -> str:
-    """Return the input name that marks a task as part of a named map, or "" for any other task."""
-    return next((file for file in task.files if file.startswith(MAP_INPUT)), "")
 
 
 class MapRegistry:

@@ -8,7 +8,6 @@ import pytest
 
 from raftctl.client.blobs.limiter import MAX_CONCURRENT_BYTES, MAX_CONCURRENT_FILES, TransferLimiter
 from raftctl.client.blobs.store import BlobStore
-from raftctl.client.connection import get_connection
 from raftctl.client.models import BlobRef
 from raftd.base.cancellation import cancel_and_wait
 from raftd.base.digests import digest_of
@@ -71,7 +70,7 @@ async def test_uploads_and_downloads_share_the_limit(
         await cancel_and_wait(upload, download)
 
         assert cluster.rpc_count("BlobPut") == 2
-        await get_connection(client).blobs.limiter.acquire(MAX_CONCURRENT_BYTES + 1)  # all were released
+        await client._connection.blobs.limiter.acquire(MAX_CONCURRENT_BYTES + 1)  # all were released
 
 
 async def test_sweep_uploads_each_file_once(cluster: ThreadedCluster) -> None:

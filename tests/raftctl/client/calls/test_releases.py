@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from raftctl.client.calls import releases
-from raftctl.client.connection import get_connection
 from raftctl.client.sync_client import Client
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
@@ -173,6 +172,6 @@ def test_rejected_release_does_not_fail_the_program(cluster: ThreadedCluster, cl
 def test_submitter_cannot_release_another_owners_call(cluster: ThreadedCluster, client: Client) -> None:
     client.with_options(name="kept").call(bytes, PACKED_BYTES).result(TIMEOUT_S)
     with Client(cluster.invite("anna", "submitter")) as anna:
-        connection, request = get_connection(anna), pb.ReleaseRequest(task_ids=["t1"])
+        connection, request = anna._connection, pb.ReleaseRequest(task_ids=["t1"])
         anna._thread.run(connection.sender.call(lambda s: s.scheduler.Release, request))
     assert count_large(cluster) == 1

@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl import AsyncClient
-from raftctl.client.connection import get_connection
 from raftd import errors
 from raftd.pb import scheduler_pb2 as pb
 from raftd.security.certificates import create_signer
@@ -19,7 +18,7 @@ from tests.raftctl.harness.cluster import ThreadedCluster
 
 async def test_read_fails_when_only_node_is_down(cluster: ThreadedCluster) -> None:
     async with make_client(cluster) as client:
-        reads = get_connection(client).follower
+        reads = client._connection.follower
         assert await reads.newest_jobs(count=1) == ()
         cluster.stop("n1")
         with pytest.raises(errors.NodeUnreachable, match="unreachable"):
@@ -34,7 +33,7 @@ async def test_lagging_follower_is_used_only_as_a_last_resort(cluster: ThreadedC
     cluster.nodes["n2"].override_response("ListJobs", jobs=[], read=pb.ReadInfo(applied_index=1))
     async with make_client(cluster) as client:
         await client.status()  # finds the leader
-        reads = get_connection(client).follower
+        reads = client._connection.follower
         assert await reads.newest_jobs(count=1) == ()
         reads.min_index = cluster.index
         assert len(await reads.newest_jobs(count=1)) == 1
@@ -47,4 +46,4 @@ async def test_client_of_a_replaced_cluster_is_told_to_restart(cluster: Threaded
     cluster.stop("n1")
     async with AsyncClient(replace(cluster.endpoints, reload=lambda: successor)) as client:
         with pytest.raises(errors.NodeUnreachable, match="prod now refers to a new cluster"):
-            await get_connection(client).follower.newest_jobs(count=1)
+            await client._connection.follower.newest_jobs(count=1)

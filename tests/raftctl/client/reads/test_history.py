@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import pytest
 
-from raftctl.client import diagnostics
 from raftctl.client.models import AttemptOutcome
 from raftctl.client.reads.history import AttemptRow
 from raftctl.client.submission import Submission
@@ -39,7 +38,7 @@ def populated_cluster(cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch)
 
 async def test_history_is_read_from_follower(populated_cluster: ThreadedCluster) -> None:
     async with make_client(populated_cluster) as client:
-        history = await diagnostics.attempt_history(client)
+        history = await client._internal.cluster.attempt_history()
         lost, rerun, standalone = (history.row(number) for number in range(len(history)))
         first_attempt = (await client.task("t1")).attempts[0]
 
@@ -87,8 +86,8 @@ async def test_history_is_read_from_follower(populated_cluster: ThreadedCluster)
 async def test_history_read_fails_over(populated_cluster: ThreadedCluster) -> None:
     populated_cluster.stop("n2")
     async with make_client(populated_cluster) as client:
-        assert len(await diagnostics.attempt_history(client)) == 3
+        assert len(await client._internal.cluster.attempt_history()) == 3
 
         populated_cluster.stop("n1")
         with pytest.raises(errors.NodeUnreachable):
-            await diagnostics.attempt_history(client, timeout=0.1)
+            await client._internal.cluster.attempt_history(timeout=0.1)

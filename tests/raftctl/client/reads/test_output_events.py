@@ -8,8 +8,8 @@ attempt's output, and finally `Done`. In a response, `complete` means that the a
 from typing import Any
 
 from raftctl.client.models import AttemptOutcome
+from raftctl.client.reads.output_cursor import LogCursor, LogUpdate
 from raftctl.client.reads.output_events import SUPERSEDED_TIMEOUT_S, Done, Missing, Rerun, TaskReader
-from raftctl.client.reads.task_output import LogCursor, LogUpdate
 from raftd.errors import OutputLost, PeerUnreachable
 
 TIMEOUT_S = 60.0

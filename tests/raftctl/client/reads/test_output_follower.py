@@ -11,7 +11,6 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftctl.cli.runner import background_task
-from raftctl.client.connection import get_connection
 from raftctl.client.reads import output_follower
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent
 from raftctl.client.reads.output_follower import OutputFollower
@@ -54,7 +53,7 @@ async def start_follower(
 ) -> AsyncIterator[tuple[OutputFollower, Sink]]:
     async with make_client(cluster) as client:
         sink = Sink()
-        follower = OutputFollower(get_connection(client).router, sink, timeout_s)
+        follower = OutputFollower(client._connection.router, sink, timeout_s)
         async with background_task(follower.run()):
             yield follower, sink
 

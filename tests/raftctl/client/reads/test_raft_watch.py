@@ -9,7 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import RaftEvent
 from raftctl.client.reads import raft_watch
@@ -49,7 +48,7 @@ async def test_events_are_merged_in_time_order(cluster: ThreadedCluster) -> None
     cluster.stop("n3")
 
     async with make_client(cluster) as client:
-        async with aclosing(diagnostics.watch_raft(client, follow=False)) as updates:
+        async with aclosing(client._internal.cluster.watch_raft(follow=False)) as updates:
             (update,) = [update async for update in updates]
         assert [(event.node, event.message) for event in update.events] == [
             ("n1", "first"),
@@ -74,7 +73,7 @@ async def test_events_are_deduplicated_after_reconnect(
         return [event.node for event in events if event.event == "became_leader"]
 
     async def follow(client: AsyncClient) -> None:
-        async with aclosing(diagnostics.watch_raft(client)) as updates:
+        async with aclosing(client._internal.cluster.watch_raft()) as updates:
             async for update in updates:
                 events.extend(update.events)
                 unresponsive.extend(update.unresponsive)
@@ -103,7 +102,7 @@ async def test_watch_fails_if_no_node_responds(cluster: ThreadedCluster) -> None
     cluster.stop(*cluster.nodes)
     async with make_client(cluster) as client:
         with pytest.raises(errors.NodeUnreachable, match="no node is reachable"):
-            await anext(diagnostics.watch_raft(client))
+            await anext(client._internal.cluster.watch_raft())
 
 
 async def test_reader_exception_fails_watch(
@@ -111,7 +110,7 @@ async def test_reader_exception_fails_watch(
 ) -> None:
     async with (
         make_client(cluster) as client,
-        aclosing(diagnostics.watch_raft(client, follow=True)) as updates,
+        aclosing(client._internal.cluster.watch_raft(follow=True)) as updates,
     ):
         await anext(updates)
         # Simulate a bug in the background task that reads a node's events.

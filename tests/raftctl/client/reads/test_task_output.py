@@ -6,9 +6,9 @@ from contextlib import aclosing
 import pytest
 
 from raftctl.client.async_client import AsyncClient
-from raftctl.client.connection import get_connection
 from raftctl.client.reads import task_output
-from raftctl.client.reads.task_output import LogCursor, LogUpdate, read_updates
+from raftctl.client.reads.output_cursor import LogCursor, LogUpdate
+from raftctl.client.reads.task_output import read_updates
 from raftctl.client.routing import timeouts
 from raftd import errors
 from raftd.services.scheduler.output_reads import handler
@@ -26,7 +26,7 @@ def no_peer_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def poll(cluster: ThreadedCluster, client: AsyncClient, *cursors: LogCursor) -> list[LogUpdate]:
     """Send one Logs RPC to n1 and return all its updates."""
-    responses = read_updates(get_connection(client).router, cluster.nodes["n1"].address, cursors, probe_s=0.5)
+    responses = read_updates(client._connection.router, cluster.nodes["n1"].address, cursors, probe_s=0.5)
     return [update async for updates in responses for update in updates]
 
 

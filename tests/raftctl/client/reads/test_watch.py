@@ -13,7 +13,6 @@ from contextlib import aclosing
 
 import pytest
 
-from raftctl.client.connection import get_connection
 from raftctl.client.models import EventBatch
 from raftctl.client.reads import watch
 from raftctl.client.routing import timeouts
@@ -159,7 +158,7 @@ async def test_list_and_watch_resumes_from_each_snapshot(
         return list(cluster.tasks), cluster.index
 
     async with make_client(cluster) as client, asyncio.timeout(30):
-        connection = get_connection(client)
+        connection = client._connection
         watcher = connection.watcher if source == "leader" else connection.follower.watcher
         async with aclosing(watcher.list_and_watch(read)) as updates:
             # The three failed reads are reported as one interruption, and the fourth returns a snapshot.
@@ -254,9 +253,7 @@ async def test_wait_skips_unmaterialized_tasks_of_cancelled_job(
         accepted = await client.submit(Submission("noop", array=range(3)))
         if cancel_first:
             await client.cancel("j1")
-        wait_task = asyncio.create_task(
-            get_connection(client).watcher.wait_tasks(accepted.task_ids, job_id="j1")
-        )
+        wait_task = asyncio.create_task(client._connection.watcher.wait_tasks(accepted.task_ids, job_id="j1"))
         if not cancel_first:
             await eventually(lambda: cluster.watch_stream_count() == 1, TIMEOUT_S, "a watch is open")
             await client.cancel("j1")

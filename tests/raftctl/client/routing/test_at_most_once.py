@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 import pytest
 from grpc import ChannelConnectivity
 
-from raftctl.client import admin_steps, diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftd import errors
 from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
@@ -19,18 +18,18 @@ from tests.support.waiting import eventually
 DIGEST = "ab" * 32
 
 AT_MOST_ONCE: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
-    "AddMember": lambda client: admin_steps.add_member(client, "n9", "ab", "127.0.0.1:1"),
-    "PromoteMember": lambda client: admin_steps.promote_member(client, "n1"),
-    "RemoveMember": lambda client: admin_steps.remove_member(client, "n1"),
+    "AddMember": lambda client: client._internal.members.add_member("n9", "ab", "127.0.0.1:1"),
+    "PromoteMember": lambda client: client._internal.members.promote_member("n1"),
+    "RemoveMember": lambda client: client._internal.members.remove_member("n1"),
     "TransferLeadership": lambda client: client.admin.transfer_leadership("n2"),
-    "TakeSnapshot": lambda client: diagnostics.take_snapshot(client, "n1"),
+    "TakeSnapshot": lambda client: client._internal.cluster.take_snapshot("n1"),
     "SetEligibility": lambda client: client.admin.set_eligibility("n1", "ready"),
     "SetLabels": lambda client: client.admin.set_labels("n1", remove=["gpu"]),
     "DeclareDead": lambda client: client.admin.declare_dead("w1"),
-    "DeleteNode": lambda client: admin_steps.delete_node(client, "w1"),
+    "DeleteNode": lambda client: client._internal.members.delete_node("w1"),
     "Invite": lambda client: client.admin.invite("anna", "viewer"),
     "RevokeInvitation": lambda client: client.admin.revoke("anna"),
-    "RotateKey": admin_steps.rotate_key,
+    "RotateKey": lambda client: client._internal.members.rotate_key(),
     "SetSettings": lambda client: client.admin.set_settings({"max_queue": 7}),
     "SetPaused": lambda client: client.pause("t1"),
     "SetPriority": lambda client: client.set_priority("t1", priority=5),

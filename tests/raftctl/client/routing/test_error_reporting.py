@@ -14,7 +14,6 @@ from dataclasses import replace
 import grpc
 import pytest
 
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import diagnosis
 from raftctl.client.routing.rpc_errors import select_error
@@ -83,7 +82,7 @@ async def test_no_quorum_hint_skips_nodes_without_data(cluster: ThreadedCluster)
 
     async def diagnose_with(**process_states: str) -> errors.RaftdError:
         async with AsyncClient(replace(cluster.endpoints, process_states=lambda: process_states)) as client:
-            return await diagnostics.diagnose(client)
+            return await client._internal.cluster.diagnose()
 
     error = await diagnose_with(n2=NO_FILES, n3="down")
     assert error.hint == "raftctl node start n3"

@@ -12,7 +12,6 @@ from contextlib import aclosing
 
 import pytest
 
-from raftctl.client import admin_steps
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.wait_notifier import WaitNotifier
@@ -80,7 +79,7 @@ async def test_request_to_slow_leader_is_not_resent(
 
         # A membership change wakes the leader watch, but the leader stays the same.
         learner = cluster.start_node("n3")
-        await admin_steps.add_member(client, "n3", learner.store_id, learner.address, learner=True)
+        await client._internal.members.add_member("n3", learner.store_id, learner.address, learner=True)
         await eventually(
             lambda: len(client._router.nodes.addresses) == 3, TIMEOUT_S, "the client discovers n3"
         )

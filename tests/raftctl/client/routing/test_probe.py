@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.health import ERROR, Finding, diagnose
 from raftctl.client.routing import timeouts
@@ -23,7 +22,7 @@ from tests.raftctl.harness.faults import ALL_METHODS, Failure
 
 async def find_errors(client: AsyncClient) -> list[Finding]:
     return [
-        finding for finding in diagnose(await diagnostics.cluster_view(client)) if finding.severity is ERROR
+        finding for finding in diagnose(await client._internal.cluster.view()) if finding.severity is ERROR
     ]
 
 
@@ -86,7 +85,7 @@ async def test_silent_nodes_are_not_told_to_start(cluster: ThreadedCluster, sile
 
     cluster.nodes["n1"].response_hooks["NodeInfo"] = fail_proxied_probes
     async with make_client(cluster) as client:
-        error = await diagnostics.diagnose(client)
+        error = await client._internal.cluster.diagnose()
     assert "not responding to this client" in error.message
     assert "start" not in error.hint
 

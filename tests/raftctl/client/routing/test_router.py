@@ -14,7 +14,6 @@ from typing import Any
 import grpc
 import pytest
 
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.health import diagnose, is_degraded
 from raftctl.client.routing import timeouts
@@ -95,7 +94,7 @@ async def test_slow_handshake_succeeds_on_first_attempt(cluster: ThreadedCluster
         _, proxy_port = proxy.sockets[0].getsockname()
         address = f"127.0.0.1:{proxy_port}"
         async with AsyncClient(Endpoints((("n1", address),), cluster.token, CERTIFICATES)) as client:
-            assert (await diagnostics.node_info(client, "n1", timeout=20.0)).name == "n1"
+            assert (await client._internal.cluster.node_info("n1", timeout=20.0)).name == "n1"
 
 
 @pytest.mark.cluster(3)
@@ -139,8 +138,8 @@ async def test_node_is_reached_at_new_address(cluster: ThreadedCluster) -> None:
         # The client now knows both addresses. It prefers the stale one until that has failed.
         client._router.nodes.learn("n1", cluster.nodes["n1"].address)
         with pytest.raises(errors.NodeUnreachable):
-            await diagnostics.node_info(client, "n1", timeout=1.0)
-        assert (await diagnostics.node_info(client, "n1", timeout=20.0)).name == "n1"
+            await client._internal.cluster.node_info("n1", timeout=1.0)
+        assert (await client._internal.cluster.node_info("n1", timeout=20.0)).name == "n1"
 
 
 @pytest.mark.cluster(3)
@@ -169,12 +168,12 @@ async def test_removed_node_is_no_longer_probed(
     monkeypatch.setattr(timeouts, "REFRESH_INTERVAL_S", 0.0)
     async with make_client(cluster) as client:
         cluster.stop("n3")
-        assert (await diagnostics.cluster_view(client)).unresponsive == ("n3",)
-        assert (await diagnostics.cluster_view(client)).unresponsive == ("n3",)  # n3 is still a member
+        assert (await client._internal.cluster.view()).unresponsive == ("n3",)
+        assert (await client._internal.cluster.view()).unresponsive == ("n3",)  # n3 is still a member
 
         cluster.remove("n3")
         await client.status()  # any request triggers the membership refresh
-        assert not is_degraded(diagnose(await diagnostics.cluster_view(client)))
+        assert not is_degraded(diagnose(await client._internal.cluster.view()))
 
 
 async def test_unknown_outcome_is_retried_with_same_request_id(cluster: ThreadedCluster) -> None:
@@ -231,10 +230,10 @@ async def test_frozen_node_is_probed_and_skipped(
     # A node that has responded before gets one more attempt, because it may only be slow.
     async with make_client(cluster, timeout_s=attempts * timeouts.INITIAL_RPC_S) as client:
         if was_contacted:
-            assert (await diagnostics.node_info(client, "n1")).name == "n1"
+            assert (await client._internal.cluster.node_info("n1")).name == "n1"
         cluster.hang_node("n1")
 
-        view = await diagnostics.cluster_view(client)
+        view = await client._internal.cluster.view()
         accepted = await client.submit(NOOP)
         leadership = await client.admin.transfer_leadership("n3")
 

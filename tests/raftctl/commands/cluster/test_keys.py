@@ -24,7 +24,6 @@ from msgspec.structs import replace
 
 from raftctl import Client
 from raftctl.cli.dispatch import run
-from raftctl.client import admin_steps
 from raftctl.client.nodes import KeyRotation
 from raftd import errors
 from raftd.app.credentials import accept_invitation
@@ -81,12 +80,12 @@ def read_join_file(name: str) -> join_file.JoinFile:
 def advance_rotation(name: str = "n1") -> KeyRotation:
     """Advance the current key rotation by one step."""
     with Client(address=f"@{name}.join") as client:
-        return run_on(client, admin_steps.rotate_key(client, read_join_file(name).signing_certificates))
+        return run_on(client, client._internal.members.rotate_key(read_join_file(name).signing_certificates))
 
 
 def start_rotation() -> KeyRotation:
     with Client(address="@n1.join") as client:
-        return run_on(client, admin_steps.rotate_key(client))
+        return run_on(client, client._internal.members.rotate_key())
 
 
 def rotate_key(raftctl: Raftctl, name: str = "n1") -> CommandResult:

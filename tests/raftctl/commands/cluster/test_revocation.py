@@ -13,7 +13,6 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl import Client, Submission
-from raftctl.client import admin_steps
 from raftctl.discovery.endpoints import Endpoints
 from raftd.base.formats import FORMAT
 from raftd.errors import RaftdError, StoreRemoved, Unauthenticated
@@ -239,8 +238,8 @@ def test_worker_cannot_be_added_as_member(cluster: ThreadedCluster) -> None:
         with pytest.raises(RaftdError, match="is a worker"):
             run_on(
                 client,
-                admin_steps.add_member(
-                    client, "w1", worker.store_id, worker.address, learner=True, timeout=1
+                client._internal.members.add_member(
+                    "w1", worker.store_id, worker.address, learner=True, timeout=1
                 ),
             )
         assert client.admin.members().member("w1") is None

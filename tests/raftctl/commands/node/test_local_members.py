@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from raftctl.cli.dispatch import run
-from raftctl.client import admin_steps, diagnostics
+from raftctl.client.internal.cluster import ClusterInspector
+from raftctl.client.internal.members import MemberSteps
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd import errors
 from raftd.errors import ExitCode
@@ -47,7 +48,7 @@ def inject_admin_error(
         raise error
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(f"{operation.__module__}.{operation.__name__}", fail)
+        patch.setattr(f"{operation.__module__}.{operation.__qualname__}", fail)
         yield
 
 
@@ -62,20 +63,20 @@ def list_nodes() -> list[str]:
 @pytest.mark.ci
 def test_failed_add_deletes_node_only_if_outcome_is_known(raftctl: Raftctl) -> None:
     # A rejected node is deleted.
-    with inject_admin_error(admin_steps.add_member, errors.InvalidChange("no"), has_effect=False):
+    with inject_admin_error(MemberSteps.add_member, errors.InvalidChange("no"), has_effect=False):
         assert raftctl("node add").code == ExitCode.REJECTED
     assert list_nodes() == ["n1"]
 
     # A node that may have been added is kept.
-    with inject_admin_error(admin_steps.add_member, errors.OutcomeUnknown("n1 was lost"), has_effect=False):
+    with inject_admin_error(MemberSteps.add_member, errors.OutcomeUnknown("n1 was lost"), has_effect=False):
         assert raftctl("node add --learner").err.endswith("try: raftctl node add --learner\n")
     assert list_nodes() == ["n1", "n2"]
 
-    with inject_admin_error(admin_steps.add_member, errors.NoLeader("no leader"), has_effect=False):
+    with inject_admin_error(MemberSteps.add_member, errors.NoLeader("no leader"), has_effect=False):
         assert raftctl("node add n2").code == ExitCode.UNAVAILABLE
     assert list_nodes() == ["n1", "n2"]  # the earlier request may still arrive
 
-    with inject_admin_error(diagnostics.probe_nodes, errors.PermissionDenied("no"), has_effect=False):
+    with inject_admin_error(ClusterInspector.probe_nodes, errors.PermissionDenied("no"), has_effect=False):
         assert raftctl("node add n3 --learner").code != ExitCode.OK
     assert list_nodes() == ["n1", "n2", "n3"]  # n3 was added before the error
 
@@ -86,7 +87,7 @@ def test_failed_add_deletes_node_only_if_outcome_is_known(raftctl: Raftctl) -> N
 
 @pytest.mark.ci
 def test_replace_and_remove_resume_after_lost_response(raftctl: Raftctl) -> None:
-    with inject_admin_error(admin_steps.add_member, errors.OutcomeUnknown("n1 was lost"), has_effect=True):
+    with inject_admin_error(MemberSteps.add_member, errors.OutcomeUnknown("n1 was lost"), has_effect=True):
         assert raftctl("node replace leader").err.endswith("try: raftctl node replace n1\n")
     assert raftctl("node replace leader").out.startswith("added n2 in place of n1 as a voter in ")
     assert list_nodes() == ["n2"]
@@ -94,7 +95,7 @@ def test_replace_and_remove_resume_after_lost_response(raftctl: Raftctl) -> None
     # An interrupted removal keeps the node until the command is repeated.
     assert raftctl("node add n3 --learner").code == ExitCode.OK
 
-    with inject_admin_error(admin_steps.remove_member, KeyboardInterrupt(), has_effect=True):
+    with inject_admin_error(MemberSteps.remove_member, KeyboardInterrupt(), has_effect=True):
         result = raftctl("node remove n3 --keep-data")
     assert result.code == ExitCode.INTERRUPTED
     assert result.err.endswith("to continue: raftctl node remove n3 --keep-data\n")

@@ -4,7 +4,6 @@ import re
 
 import pytest
 
-from raftctl.client import diagnostics
 from raftctl.commands.status import command
 from raftctl.commands.waiting import progress
 from raftctl.views.history import History
@@ -43,7 +42,7 @@ def test_only_the_default_table_is_limited(cli: CliRunner, monkeypatch: pytest.M
 
 async def test_nodes_without_rows_are_still_busy(cluster: ThreadedCluster) -> None:
     async with make_client(cluster, TIMEOUT_S) as client:
-        view = await diagnostics.cluster_view(client, max_executing=1)
+        view = await client._internal.cluster.view(max_executing=1)
     assert find_busy_nodes(view.status) == {"a1", "n1"}
     screen = "\n".join(map(str, render_screen(Frame(view, Details(), History(), "prod", 0), (80, 24))))
     assert "Executing 4" in screen
@@ -56,7 +55,7 @@ async def test_unhealthy_node_does_not_use_up_the_rows(
     sessions = cluster.nodes["n1"].leadership.sessions
     monkeypatch.setattr(sessions, "health_error", lambda name: "read-only disk" if name == "a1" else "")
     async with make_client(cluster, TIMEOUT_S) as client:
-        occupancy = classify_nodes(await diagnostics.cluster_view(client, max_executing=1))
+        occupancy = classify_nodes(await client._internal.cluster.view(max_executing=1))
     assert [row.task_id for row in occupancy.executing] == ["t3"]
     assert [row.task_ids for row in occupancy.unavailable] == [("t1", "t2")]
 

@@ -11,7 +11,6 @@ from dataclasses import replace
 
 import pytest
 
-from raftctl.client import diagnostics
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Quorum
 from raftctl.client.routing import timeouts
@@ -102,7 +101,7 @@ async def test_status_skips_frozen_node(cluster: ThreadedCluster) -> None:
     cluster.nodes["n2"].hangs.add("Status")  # the client must ask the leader, n1
     endpoints = replace(cluster.endpoints, process_states=lambda: {"n3": "frozen"})
     async with AsyncClient(endpoints) as client:
-        view = await diagnostics.cluster_view(client)
+        view = await client._internal.cluster.view()
 
     assert view.unresponsive == ("n3",)
     assert view.process_states == {"n3": "frozen"}
@@ -117,7 +116,7 @@ async def test_status_queries_leader_after_thaw(cluster: ThreadedCluster) -> Non
     states = iter([{"n1": "frozen"}])
     endpoints = replace(cluster.endpoints, process_states=lambda: next(states, {}))
     async with AsyncClient(endpoints) as client:
-        assert not (await diagnostics.cluster_view(client, leader_timeout=60)).stale
+        assert not (await client._internal.cluster.view(leader_timeout=60)).stale
 
 
 def test_stale_task_list_is_marked(cli: CliRunner) -> None:

@@ -22,7 +22,6 @@ from raftctl import Client, Submission
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.read_ahead import ReadAhead
-from raftctl.client.connection import get_connection
 from raftctl.commands.waiting.downloads import Downloader
 from raftd.errors import ExitCode
 from raftd.files.names import is_output
@@ -264,7 +263,7 @@ def test_interrupted_download_suggests_result_command(
 ) -> None:
     async def interrupt() -> None:
         async with AsyncClient(cluster.endpoints) as client:
-            downloads = ReadAhead(get_connection(client).blobs)
+            downloads = ReadAhead(client._connection.blobs)
             download = asyncio.create_task(
                 Downloader(GlobalOptions(), client, ".", submission=None).fetch(
                     await client.task("t1"), downloads

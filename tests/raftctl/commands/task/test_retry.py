@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client.connection import get_connection
 from raftctl.client.models import TaskState
 from raftd.errors import ExitCode, OutcomeUnknown, Rejected
 from raftd.pb import scheduler_pb2 as pb
@@ -225,7 +224,7 @@ async def test_wait_does_not_omit_a_task_whose_failure_it_missed(cluster: Thread
         finished = asyncio.Event()
         cluster.fail_rpcs("Watch", Failure("unavailable"))
         waiter = asyncio.create_task(
-            get_connection(client).watcher.wait_tasks(
+            client._connection.watcher.wait_tasks(
                 ["t1", "t2"], job_id="j1", on_finished=lambda _: finished.set()
             )
         )

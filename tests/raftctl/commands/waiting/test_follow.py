@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, OutputStream, Task, TaskState
-from raftctl.client.reads.task_output import LogCursor, LogUpdate
+from raftctl.client.reads.output_cursor import LogCursor, LogUpdate
 from raftctl.commands.waiting import follow
 from raftctl.commands.waiting.follow import Printer, TaskWatch, follow_task, open_transcript
 from raftctl.commands.waiting.transcript import OutputMismatch, Transcript
@@ -50,8 +50,12 @@ class ScriptedClient:
         self.watch = TaskWatch(make_running_task())
         self.responses = list(responses)
         self.released: list[int] = []
+        self._internal = SimpleNamespace(output=self)
 
-    async def release_output(self, task_id: str, attempt: int) -> None:
+    def open_reader(self, task_id: str, attempt: int) -> ScriptedReader:
+        return ScriptedReader(self, task_id, attempt)
+
+    async def release(self, task_id: str, attempt: int) -> None:
         self.released.append(attempt)
 
 
@@ -81,14 +85,6 @@ class ScriptedReader:
             yield chunk
             if watch.outcome(number) is not RUNNING:
                 return
-
-
-@pytest.fixture(autouse=True)
-def _scripted_reader(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Route the module's two cluster operations, reading and releasing output, to the `ScriptedClient`."""
-    monkeypatch.setattr(follow, "open_reader", ScriptedReader)
-    monkeypatch.setattr(follow, "get_connection", lambda client: SimpleNamespace(router=client))
-    monkeypatch.setattr(follow, "release_output", ScriptedClient.release_output)
 
 
 def make_running_task(*earlier_attempts: Attempt) -> Task:

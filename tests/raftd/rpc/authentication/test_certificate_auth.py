@@ -16,7 +16,6 @@ from google.protobuf import descriptor_pool
 from msgspec.structs import replace
 
 from raftctl import AsyncClient
-from raftctl.client import diagnostics
 from raftctl.discovery.endpoints import Endpoints
 from raftd.base.addresses import node_port
 from raftd.errors import NodeUnreachable, PeerUnreachable
@@ -210,7 +209,7 @@ async def test_handshake_error_explains_certificate_problem(
     endpoints = Endpoints((("n1", host.address),), token="", certificates=certificates)
     async with serving(host), AsyncClient(endpoints) as client:
         with pytest.raises(NodeUnreachable, match=f"^n1 .*{reason}") as exc_info:
-            await diagnostics.cluster_view(client, timeout=30)
+            await client._internal.cluster.view(timeout=30)
         assert exc_info.value.hint
 
 

@@ -1,0 +1,59 @@
+"""File and blob transfers in the separate steps that commands report on."""
+
+from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import BinaryIO
+
+from raftctl.client.blobs.files import download_outputs
+from raftctl.client.blobs.read_ahead import ReadAhead
+from raftctl.client.connection import Connection
+from raftctl.client.models import BlobRef, Task
+from raftctl.client.submission import Submission
+from raftd.tasks.projects import ProjectOptions
+
+__all__ = ["FileOperations", "ReadAhead"]
+
+
+class FileOperations:
+    """``client._internal.files``."""
+
+    write_outputs = staticmethod(download_outputs)
+
+    def __init__(self, connection: Connection) -> None:
+        self._store = connection.blobs
+        self._uploader = connection.uploader
+        self._runtime_env = connection.runtime_env
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the nodes run on this machine."""
+        return self._runtime_env.is_local
+
+    def resolve_cwd(self, submission: Submission) -> str:
+        """Return a task's working directory, or "" for a temporary one. Raises InvalidRequest if options conflict."""
+        return self._runtime_env.resolve_cwd(submission)
+
+    async def upload(self, files: Mapping[str, Path], options: ProjectOptions) -> dict[str, str]:
+        """Upload input files under the given names, and return their digests by name."""
+        return await self._uploader.upload(files, options)
+
+    async def upload_stdin(self, spool: Path) -> BlobRef:
+        """Upload the file that holds standard input. Progress and errors omit its temporary name."""
+        return await self._store.put_file(spool, "standard input")
+
+    async def keep_blob(self, digest: str) -> None:
+        """Protect a blob from garbage collection until the client is closed."""
+        await self._store.keep(digest)
+
+    def open_blob(self, blob: str) -> AbstractAsyncContextManager[BinaryIO]:
+        """Download a blob to a temporary file, and verify it."""
+        return self._store.open(blob)
+
+    async def verify_blob(self, blob: str) -> dict[str, bool]:
+        """Verify each replica, and replace corrupt ones. Return whether each was intact, by node name."""
+        return await self._store.verify(blob)
+
+    def read_ahead(self, *tasks: Task) -> ReadAhead:
+        """Return a queue that downloads these tasks' output files for `write_outputs`."""
+        return ReadAhead(self._store, *tasks)
