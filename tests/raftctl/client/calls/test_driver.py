@@ -85,7 +85,7 @@ def test_map_captures_environment_once(
 
 
 def test_runtime_env_error_fails_every_future(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail_to_pack(_: object) -> None:
+    def fail_to_pack(*_: object) -> None:
         raise OSError("the disk is full")
 
     monkeypatch.setattr(CallEnvPacker, "pack", fail_to_pack)
