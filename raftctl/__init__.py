@@ -95,21 +95,23 @@ _MODULES = (
     "raftctl.client.models",
     "raftctl.client.nodes",
     "raftctl.client.submission",
-    "raftctl.client.calls.futures",
-    "raftctl.client.calls.caller",
+    "raftctl.calls.futures",
+    "raftctl.api.caller",
     "raftd.wire.backup_archive",
-    "raftctl.client.async_client",
-    "raftctl.client.sync_client",
-    "raftctl.client.executor",
+    "raftctl.api.async_client",
+    "raftctl.api.sync_client",
+    "raftctl.api.executor",
     "raftctl.cluster.local_cluster",
-    "raftctl.client.process_pool.pool",
+    "raftctl.api.process_pool.pool",
 )
 
 if TYPE_CHECKING:
-    from raftctl.client.async_client import AsyncClient
-    from raftctl.client.calls.caller import AsyncCaller, BlockingCaller, Caller
-    from raftctl.client.calls.futures import Future
-    from raftctl.client.executor import ExecutorOptions, RaftExecutor
+    from raftctl.api.async_client import AsyncClient
+    from raftctl.api.caller import AsyncCaller, BlockingCaller, Caller
+    from raftctl.api.executor import ExecutorOptions, RaftExecutor
+    from raftctl.api.process_pool.pool import Pool
+    from raftctl.api.sync_client import Client
+    from raftctl.calls.futures import Future
     from raftctl.client.models import (
         Accepted,
         Affected,
@@ -151,9 +153,7 @@ if TYPE_CHECKING:
         Value,
     )
     from raftctl.client.nodes import Invitation, Leadership, Member, Membership, Setting
-    from raftctl.client.process_pool.pool import Pool
     from raftctl.client.submission import Graph, Submission
-    from raftctl.client.sync_client import Client
     from raftctl.cluster.local_cluster import LocalCluster
     from raftd.errors import (
         ClientClosed,

@@ -102,7 +102,7 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
         return 1
 
     def _start_executor(self) -> None:
-        from raftctl.client.executor import SharedProcessExecutor  # lazy: nodes load this module too
+        from raftctl.api.executor import SharedProcessExecutor  # lazy: nodes load this module too
 
         self._executor = SharedProcessExecutor(**self._options)
         self._state = self._executor._executor_state  # noqa: SLF001  # nodes load this module, so it cannot import an accessor
@@ -144,7 +144,7 @@ class RaftBackend(backends.AutoBatchingMixin, backends.ParallelBackendBase):  # 
 
 def _select_executor_options(hints: dict[str, Any]) -> dict[str, Any]:
     """Return the `Parallel` arguments that are meant for `RaftExecutor`. ``require`` is joblib's own there."""
-    from raftctl.client.executor import ExecutorOptions, RaftExecutor
+    from raftctl.api.executor import ExecutorOptions, RaftExecutor
 
     names = {*inspect.signature(RaftExecutor).parameters, *ExecutorOptions.__optional_keys__} - {"require"}
     return {name: value for name, value in hints.items() if name in names}

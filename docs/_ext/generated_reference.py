@@ -22,8 +22,8 @@ import stubs
 import typer.main
 
 import raftctl
+from raftctl.api.sync_client import BlockingAdministration, BlockingBlobs
 from raftctl.cli.root import get_root
-from raftctl.client.sync_client import BlockingAdministration, BlockingBlobs
 from raftd.app import cli as raftd_cli
 from raftd.base.config import SETTINGS, NodeConfig
 from raftd.scheduler.rules.settings import SETTING_RANGES
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
 PUBLIC_OBJECTS = {
     **{f"raftctl.{name}": getattr(raftctl, name) for name in raftctl.__all__},
-    "raftctl.client.sync_client.BlockingAdministration": BlockingAdministration,
-    "raftctl.client.sync_client.BlockingBlobs": BlockingBlobs,
+    "raftctl.api.sync_client.BlockingAdministration": BlockingAdministration,
+    "raftctl.api.sync_client.BlockingBlobs": BlockingBlobs,
 }
 
 CLASS_PAGES = {

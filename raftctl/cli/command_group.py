@@ -26,11 +26,11 @@ from typing import Any, NoReturn, TypeVar, cast
 import typer
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli.blocked_ports import check_ports
 from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.parsing import AliasGroup, BaseCommand
 from raftctl.cli.runner import run
-from raftctl.client.async_client import AsyncClient
 from raftctl.discovery import last
 from raftd.errors import NodeUnreachable, RaftdError
 

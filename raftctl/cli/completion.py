@@ -22,11 +22,11 @@ from typing import Any, TypeAlias
 
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.text import sanitize
 from raftctl.cli import root
 from raftctl.cli.aliases import get_aliases
 from raftctl.cli.options import GlobalOptions, OutputFormat
-from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.up_options import ALLOW_NONE
 from raftctl.discovery.cluster_files import ClusterDirectory, cluster_names
 from raftctl.discovery.cluster_record import DEFAULT_ALLOW

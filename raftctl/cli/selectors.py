@@ -7,11 +7,11 @@ from typing import Annotated, Any
 
 import typer
 
+from raftctl.api.async_client import AsyncClient
+from raftctl.api.internal.selectors import DependencyResolver
 from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
-from raftctl.client.internal.selectors import DependencyResolver
 from raftctl.client.reads.resolutions import Resolution
 
 _IDS = typer.Argument(metavar="ID", help="Tasks and jobs: t17, j3, t3-t9, t1,t4, a name, or last.")

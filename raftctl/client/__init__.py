@@ -1,6 +1,4 @@
-"""The Python SDK. Clients discover the leader and retry requests idempotently.
+"""The task client. It discovers the leader, retries requests idempotently, and treats payloads as bytes.
 
-Start with `connection`, then `async_client`. `sync_client` wraps it in blocking methods, and `executor` builds on that.
-
-This module imports nothing, because task processes import `serialization` and must not load gRPC.
+Start with `connection`. This module imports nothing, because task processes import `models` and must not load gRPC.
 """

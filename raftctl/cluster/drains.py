@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import NodeRow
 from raftctl.client.routing.polling import Poller
 from raftctl.discovery.cluster_files import ClusterDirectory, replace_file

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.failures import attach_filename
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import now_ms
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord

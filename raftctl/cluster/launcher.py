@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.durations import format_duration, format_iso
 from raftctl.base.failures import format_os_error, hint_for_message
 from raftctl.base.hints import prog
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import drains, join_files, ports, start_errors
 from raftctl.cluster.backend import STATE_BY_SIGNAL, STOP_GRACE_S, Backend, LocalBackend

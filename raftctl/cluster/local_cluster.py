@@ -8,15 +8,15 @@ import secrets
 from collections.abc import Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+from raftctl.api.executor import RaftExecutor
+from raftctl.api.sync_client import Client
 from raftctl.base.arguments import Duration, attribute_error, to_s, validate_call
 from raftctl.base.text import pluralize
-from raftctl.client.calls import interrupts
-from raftctl.client.calls.executor.state import wait_at_exit
-from raftctl.client.calls.session import fail_calls_on
-from raftctl.client.executor import RaftExecutor
+from raftctl.calls import interrupts
+from raftctl.calls.executor.state import wait_at_exit
+from raftctl.calls.session import fail_calls_on
 from raftctl.client.process.identity import ForkGuard
 from raftctl.client.process.loop_thread import LoopThread
-from raftctl.client.sync_client import Client
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.resource_split import count_slots
 from raftctl.cluster.start_errors import NotReady, StartFailed

@@ -7,9 +7,9 @@ only the remaining steps, so it can be retried with the same arguments after an 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.base.record import Record
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership, NodeInfo, find_leader
 from raftctl.client.routing.polling import Poller
 from raftctl.discovery.endpoints import ProbeFailure, local_start_hint

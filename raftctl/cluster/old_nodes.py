@@ -2,9 +2,9 @@
 
 from contextlib import closing, suppress
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.base.text import join_names
-from raftctl.client.async_client import AsyncClient
 from raftctl.cluster import readiness
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftctl.discovery.cluster_record import ClusterRecord

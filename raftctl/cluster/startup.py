@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.nodes import find_leader
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import join_files, readiness, start_errors

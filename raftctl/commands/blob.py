@@ -13,6 +13,7 @@ from typing import Annotated, BinaryIO
 import typer
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import DIGEST
@@ -23,7 +24,6 @@ from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.input_files import iter_chunks
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.transfers import show_transfers
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import BlobRef, BlobStat
 from raftctl.errors import CliError, UsageError
 from raftd import errors

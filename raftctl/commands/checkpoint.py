@@ -7,11 +7,11 @@ from typing import Annotated
 import typer
 
 from raftctl import checkpoint, views
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli import interrupts, output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.transfers import show_transfers
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.checkpoints.outside_task import OUTSIDE_TASK, is_in_task
 from raftctl.client.models import now_ms
 

@@ -28,13 +28,13 @@ from rich.console import Group
 from rich.text import Text
 
 import raftctl
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.base.text import format_size, join_names, sanitize
 from raftctl.cli import interrupts, output
 from raftctl.cli.blocked_ports import check_ports
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import BlobStat, TaskState
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import (

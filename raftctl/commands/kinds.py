@@ -13,11 +13,11 @@ from typing import Annotated, Any
 import typer
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog, with_target_note
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.errors import CliError
 from raftd.errors import ExitCode, InvalidArguments, RaftdError
 from raftd.tasks import registry

@@ -7,10 +7,10 @@ import typer
 from rich.console import Group
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.routing import timeouts
 from raftctl.cluster.membership import LEADER, check_member, resolve_node
 from raftctl.discovery.endpoints import ProbeFailure

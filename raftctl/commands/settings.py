@@ -11,12 +11,12 @@ from rich.console import Group
 from rich.text import Text
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.durations import format_duration, parse_duration_ms
 from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Setting
 from raftctl.errors import UsageError
 from raftd.spec.settings import describe_settings

@@ -6,10 +6,10 @@ import platform
 from typing import Any
 
 import raftctl
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import NodeInfo
 from raftd.errors import NodeUnreachable, RaftdError
 

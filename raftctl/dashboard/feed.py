@@ -17,8 +17,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.identifiers import parse_id
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Principal, Task, TaskState, now_ms
 from raftctl.client.nodes import NodeInfo, RaftEvent
 from raftctl.client.reads.cluster_view import POLL_DELAY_PER_NODE_S, ClusterView

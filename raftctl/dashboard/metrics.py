@@ -6,8 +6,8 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.text import sanitize
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import TaskState
 from raftctl.views.result_table import MAX_METRICS, build_table, parse_number, sort_rows
 

@@ -21,9 +21,9 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import command_prefix, prog
 from raftctl.base.text import pluralize
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, TaskState, now_ms
 from raftctl.client.reads.explanations import format_summary
 from raftctl.client.reads.output_cursor import PREVIEW_BYTES, describe_gap

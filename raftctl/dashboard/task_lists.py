@@ -9,8 +9,8 @@ from typing import Any, Literal
 
 import msgspec
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.identifiers import parse_id
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task, TaskState
 from raftctl.views.failure_groups import group_failures, shorten_reason
 from raftctl.views.status import format_activity

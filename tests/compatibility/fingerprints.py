@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 
-from raftctl.client.calls.fingerprint import fingerprint
+from raftctl.calls.fingerprint import fingerprint
 from raftd.scheduler.rules.request_ids import fingerprint_digest
 
 

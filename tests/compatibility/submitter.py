@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from raftctl import Client, TaskState
-from raftctl.client.serialization import map_input, parts, pickling
+from raftctl.calls.serialization import map_input, parts, pickling
 from raftd import errors
 from raftd.base.digests import digest_of
 from raftd.tasks import builtin, failure

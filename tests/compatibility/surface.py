@@ -31,10 +31,10 @@ MODULES = (
 """The modules whose ``__all__`` is public."""
 
 NAMESPACES = {
-    "raftctl.client.administration:Administration": "raftctl.AsyncClient.admin",
+    "raftctl.api.administration:Administration": "raftctl.AsyncClient.admin",
     "raftctl.client.blobs.api:Blobs": "raftctl.AsyncClient.blobs",
-    "raftctl.client.sync_client:BlockingAdministration": "raftctl.Client.admin",
-    "raftctl.client.sync_client:BlockingBlobs": "raftctl.Client.blobs",
+    "raftctl.api.sync_client:BlockingAdministration": "raftctl.Client.admin",
+    "raftctl.api.sync_client:BlockingBlobs": "raftctl.Client.blobs",
     "raftd.tasks.files:TaskFiles": "raftd.tasks.context.TaskContext.files",
 }
 """Classes that users reach only through an attribute, and that attribute."""

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import raftctl
-from raftctl.client.serialization import pickling
+from raftctl.calls.serialization import pickling
 from raftd import errors
 from raftd.base.formats import version_key
 from raftd.security import attempt_tokens

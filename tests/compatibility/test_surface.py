@@ -111,7 +111,14 @@ def test_python_reference_mentions_only_exported_classes() -> None:
     pages = repository_files("docs/reference/api.md", "docs/guide/python.md", "docs/reference/python.md")
     code = " ".join(span for page in pages for span in re.findall(r"`[^`\n]+`", page.read_text()))
 
-    sources = repository_files("raftctl/client/**/*.py", "raftctl/errors.py", "raftd/spec/*.py")
+    sources = repository_files(
+        "raftctl/api/**/*.py",
+        "raftctl/backends/**/*.py",
+        "raftctl/calls/**/*.py",
+        "raftctl/client/**/*.py",
+        "raftctl/errors.py",
+        "raftd/spec/*.py",
+    )
     class_names = {name for path in sources for name in re.findall(r"(?m)^class (\w+)", path.read_text())}
     assert class_names.intersection(re.findall(r"\w+", code)) <= set(raftctl.__all__)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client
-from raftctl.client.calls.output import forwarding
+from raftctl.calls.output import forwarding
 from tests.support.process_cluster import ClusterFactory
 from tests.support.waiting import wait_until
 

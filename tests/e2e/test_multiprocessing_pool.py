@@ -155,8 +155,8 @@ def test_imap_continues_after_errors_and_yields_while_its_input_blocks(run: Runn
 @with_both_pools
 def test_join_runs_an_imap_that_nobody_reads(run: Runner, kind: str) -> None:
     program = """
-        import raftctl.client.process_pool.pool
-        raftctl.client.process_pool.pool.READ_AHEAD_ITEMS = 5
+        import raftctl.api.process_pool.pool
+        raftctl.api.process_pool.pool.READ_AHEAD_ITEMS = 5
         pool = Pool(2)
         pool.imap_unordered(Path.touch, (Path(f"{number}.done") for number in range(50)))
         pool.close()

@@ -58,7 +58,9 @@ def test_page_lists_every_file_that_registers_a_hook() -> None:
     """An interpreter cannot list its fork, exit and audit hooks, and installs some finders only on demand."""
     registration = re.compile(r"register_at_fork\(|atexit\.register\b|addaudithook\(|meta_path\.insert\(")
     paths = repository_files(*(f"raftd/{package}/**/*.py" for package in ("base", "slot", "tasks")))
-    paths += repository_files("raftctl/client/**/*.py")
+    paths += repository_files(
+        "raftctl/api/**/*.py", "raftctl/backends/**/*.py", "raftctl/calls/**/*.py", "raftctl/client/**/*.py"
+    )
     names = [
         path.relative_to(ROOT).as_posix() for path in paths if registration.search(path.read_text("utf-8"))
     ]

@@ -25,8 +25,8 @@ from typing import Any
 import pytest
 
 from raftctl import Client, RaftExecutor
+from raftctl.calls.serialization import pickling
 from raftctl.client.models import OutputStream
-from raftctl.client.serialization import pickling
 from raftctl.client.submission import Submission
 from raftd import errors
 from tests.compatibility import surface

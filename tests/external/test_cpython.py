@@ -30,10 +30,10 @@ PACKAGE = "test.test_concurrent_futures"
 
 NOT_APPLICABLE = {
     "test_interpreter_shutdown": "its program looks for a task's output in its own output, but a cluster stores it "
-    "with the task; tests/raftctl/client/test_executor.py tests the same with results",
+    "with the task; tests/raftctl/api/test_executor.py tests the same with results",
     "test_submit_after_interpreter_shutdown": "as test_interpreter_shutdown",
     "test_cancel_futures": "expects one of 50 calls to start before an immediate shutdown, but a cluster may start "
-    "it later; tests/raftctl/client/test_executor.py waits for the first call",
+    "it later; tests/raftctl/api/test_executor.py waits for the first call",
     "test_hang_gh83386": "as test_interpreter_shutdown, with shutdown(wait=False)",
 }
 

@@ -46,7 +46,7 @@ TEXT_OPERATIONS = {
 
 FOREIGN_MESSAGES = {
     "raftctl/base/failures.py": "strerror, as quoted by a node that failed to start",
-    "raftctl/client/serialization/pickling.py": "multiprocessing",
+    "raftctl/calls/serialization/pickling.py": "multiprocessing",
     "raftd/tasks/python/execution.py": "pickle",
     "raftd/tasks/python/reporting/missing_files.py": "NumPy",
     "raftd/tasks/render/tile.py": "Mitsuba",
@@ -54,6 +54,9 @@ FOREIGN_MESSAGES = {
 """Modules that parse another library's message, because no error code is available."""
 
 SHARED_CODE = (
+    "raftctl/api/**/*.py",
+    "raftctl/backends/**/*.py",
+    "raftctl/calls/**/*.py",
     "raftctl/client/**/*.py",
     "raftctl/discovery/find.py",
     "raftctl/discovery/target.py",
@@ -74,7 +77,7 @@ SHARED_CODE = (
 """Code whose errors reach both the CLI and the SDK."""
 
 PYTHON_ONLY = re.compile(
-    r"raftctl/client/(calls/|executor|models|serialization/|process/|program/(main_|setup|snapshots|records))"
+    r"raftctl/(calls/|backends/|api/(caller|executor)|client/(models|process/|stream/))"
     r"|raftd/tasks/(builtin|python/)"
     r"|raftd/scheduler/planning/exclusions"
 )
@@ -189,6 +192,9 @@ def test_error_parameters_exist_in_sdk_and_cli() -> None:
     parameters = set(error_parameters())
 
     sdk = (
+        "raftctl/api/**/*.py",
+        "raftctl/backends/**/*.py",
+        "raftctl/calls/**/*.py",
         "raftctl/client/**/*.py",
         "raftctl/cluster/local_cluster.py",
         "raftd/spec/arrays.py",

@@ -3,7 +3,7 @@
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from raftctl.client.sync_client import Client
+from raftctl.api.sync_client import Client
 
 T = TypeVar("T")
 

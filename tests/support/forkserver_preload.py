@@ -10,7 +10,7 @@ for module in (
     "grpc._channel",
     "plumbum",
     "raftctl.cli.app",
-    "raftctl.client.executor",
+    "raftctl.api.executor",
     "raftd.security.certificates",
 ):
     importlib.import_module(module)

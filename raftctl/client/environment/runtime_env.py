@@ -5,7 +5,7 @@
 On a local cluster, ``shell`` and ``python`` tasks inherit everything, including the umask and resource limits. Remote
 machines have different software and paths, so tasks there inherit only `FORWARDED_VARIABLES`, the time zone, the local
 Python modules, and the working directory if it is on a network file system. Other task kinds receive only
-`Submission.env`. ``raftctl.client.program.call_env`` adds what only Python calls inherit.
+`Submission.env`. ``raftctl.calls.capture.call_env`` adds what only Python calls inherit.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Collection
 from contextlib import closing, suppress
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
-from raftctl.client.async_client import AsyncClient
 from raftctl.cluster import readiness, ssh
 from raftctl.cluster.hosts import SshBackend
 from raftctl.cluster.install.bundle import PYTHON

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, notify
-from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import TIMEOUT_S, Launcher
 from raftctl.cluster.ports import metrics_address
 from raftctl.cluster.resource_split import count_slots

@@ -5,10 +5,10 @@ from typing import Annotated
 
 import typer
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, progress
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.client.reads.health import ERROR, Code, Finding, diagnose, has_leader, summarize
 from raftctl.client.routing.polling import Poller

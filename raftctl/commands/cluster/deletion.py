@@ -5,10 +5,10 @@ import os
 import sys
 from contextlib import aclosing, suppress
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.text import join_names, pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import TaskState
 from raftctl.cluster import drains
 from raftctl.discovery.cluster_files import ClusterDirectory

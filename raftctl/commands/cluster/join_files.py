@@ -10,12 +10,12 @@ import typer
 from msgspec.structs import replace
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.durations import format_duration, parse_duration_ms
 from raftctl.base.hints import prog
 from raftctl.cli import interrupts
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, notify
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import TaskState
 from raftctl.client.nodes import Membership
 from raftctl.cluster import join_files

@@ -4,9 +4,9 @@ import asyncio
 from typing import Any
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit
-from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.ports import metrics_address
 from raftctl.commands.cluster.local import Name

@@ -7,11 +7,11 @@ from typing import Annotated
 
 import typer
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.membership import PROBE_TIMEOUT_S, probe_node
 from raftctl.commands.cluster.local import local_directory, open_launcher
 from raftctl.commands.node.names import Nodes, check_leader_alias, resolve_local_node, resolve_local_nodes

@@ -3,10 +3,10 @@
 from typing import Any
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, ClusterView
 from raftctl.cluster.membership import PROBE_TIMEOUT_S, resolve_node
 from raftctl.commands.node import eligibility, logs, members, processes

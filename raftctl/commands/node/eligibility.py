@@ -7,13 +7,13 @@ from typing import Annotated
 
 import typer
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.durations import parse_duration_ms
 from raftctl.base.hints import prog
 from raftctl.base.text import join_names, pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Explanation, ExplanationCode, NodeRow, Status
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import drains

@@ -9,10 +9,10 @@ from typing import Annotated, BinaryIO
 
 import typer
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import show_log
-from raftctl.client.async_client import AsyncClient
 from raftctl.commands.node.names import Node, resolve_local_node
 from raftctl.discovery.cluster_files import ClusterDirectory
 

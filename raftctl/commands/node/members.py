@@ -17,13 +17,13 @@ from typing import Annotated
 import msgspec
 import typer
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.base.text import format_flags
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.nodes import Membership
 from raftctl.client.routing.polling import Poller
 from raftctl.cluster import join_files, membership

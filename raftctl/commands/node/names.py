@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.membership import LEADER, PROBE_TIMEOUT_S, resolve_nodes
 from raftctl.discovery.cluster_record import ClusterRecord
 from raftctl.errors import UsageError

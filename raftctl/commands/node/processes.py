@@ -7,10 +7,10 @@ from typing import Annotated
 
 import typer
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.cluster.launcher import Launcher
 from raftctl.cluster.start_errors import NodesFailed
 from raftctl.commands.cluster.local import open_launcher

@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.durations import format_duration
 from raftctl.base.text import join_names, pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import NodeRow
 from raftctl.cluster import drains
 from raftctl.commands.node.eligibility import wait_until_drained

@@ -9,11 +9,11 @@ from typing import Annotated, Any
 import typer
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.durations import parse_duration_ms
 from raftctl.base.hints import prog
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import POOL_LABEL, TICKET_LABEL
 from raftctl.client.options.option_parsers import split_pair
 from raftctl.commands.pool import engines

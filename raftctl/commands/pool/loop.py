@@ -10,12 +10,12 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.durations import format_duration, format_time
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import TICKET_LABEL
 from raftctl.commands.pool.core import Plan, Pool
 from raftctl.commands.pool.engines import CommandFailed, EngineClient, WorkerSpec

@@ -13,6 +13,7 @@ from typing import Annotated, Any
 import typer
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.durations import format_duration
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_selector
@@ -21,7 +22,6 @@ from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.input_files import read_file
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Accepted, Task, TaskState
 from raftctl.client.options.option_parsers import split_pair
 from raftctl.client.submission import Submission

@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.cluster_view import POLL_DELAY_PER_NODE_S
 from raftctl.commands.waiting.progress import POLL_INTERVAL_S, watch_for_pause
 from raftd.errors import RaftdError

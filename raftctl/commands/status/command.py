@@ -8,12 +8,12 @@ import typer
 from msgspec.structs import replace
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.blocked_ports import check_ports
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import now_ms
 from raftctl.client.reads.cluster_view import LEADER_TIMEOUT_S, ClusterView
 from raftctl.client.reads.health import diagnose, is_degraded

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.models import Explanation, Job, Principal, Status, now_ms
 from raftctl.views.status import Details, count_standalone
 from raftd.errors import NotFound, Unavailable

@@ -7,11 +7,11 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task, stop_when_stdout_closes
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Event
 from raftctl.client.nodes import RaftEvent, RaftUpdate
 from raftctl.client.routing import timeouts

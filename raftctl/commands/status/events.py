@@ -7,11 +7,11 @@ from typing import Annotated
 
 import typer
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.selectors import IdKind, resolve_ids
-from raftctl.client.async_client import AsyncClient
 from raftctl.commands.status.event_lines import (
     EventPrinter,
     follow_raft,

@@ -7,9 +7,9 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.cli import output
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task
 from raftctl.commands.status.controller import LoadPane, Quit, Scroll, handle_key, handle_loaded_list
 from raftctl.commands.status.list_reader import WINDOW_ROWS, ListReader

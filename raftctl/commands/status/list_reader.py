@@ -3,7 +3,7 @@
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.models import Job, Task, TaskState
 from raftctl.views.bindings import Kind, Row
 from raftctl.views.task_list import FAILURES, PENDING, TaskList, count_states, make_row, rank_state

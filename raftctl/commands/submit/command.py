@@ -6,12 +6,12 @@ from typing import Annotated, Any
 import typer
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, resolve_options
 from raftctl.cli.output import is_interactive, notify
 from raftctl.cli.selectors import create_resolver
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Graph, Panel
 from raftctl.client.submit.request_ids import new_request_id
 from raftctl.commands.submit.common_mistakes import warn_detached

@@ -12,6 +12,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
+from raftctl.api.internal.selectors import DependencyResolver
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import sanitize
@@ -19,10 +21,8 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.cli.selectors import create_resolver
 from raftctl.cli.transfers import show_transfers
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.inputs import check_input_limits, is_renamed, resolve_inputs, resolve_project
 from raftctl.client.blobs.projects import list_project_files
-from raftctl.client.internal.selectors import DependencyResolver
 from raftctl.client.models import Condition
 from raftctl.client.options.placeholders import find_placeholders, reject_path_traversal
 from raftctl.client.process.omitted_files import find_omitted

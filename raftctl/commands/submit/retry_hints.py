@@ -1,7 +1,7 @@
 """The target of a suggested ``raftctl retry``."""
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.identifiers import is_job
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task
 
 _MAX_DEPTH = 100

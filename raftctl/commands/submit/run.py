@@ -8,13 +8,13 @@ from typing import Annotated, Any
 import typer
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import emit, notify
 from raftctl.cli.programs import looks_unsplit
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Panel, Submission, get_array
 from raftctl.commands.submit.common_mistakes import (
     warn_conda_activate,

@@ -9,13 +9,13 @@ import sys
 import typer
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.durations import format_duration
 from raftctl.base.hints import prog
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task, capture_signals, stop_when_stdout_closes
 from raftctl.cli.transfers import show_transfers
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import AttemptOutcome, Task, TaskState
 from raftctl.client.submission import Submission
 from raftctl.commands.submit.retry_hints import find_retry_target

@@ -5,12 +5,12 @@ import asyncio
 from msgspec.structs import replace
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.programs import looks_like_program
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Accepted, Job
 from raftctl.client.submission import Graph, Submission, get_array
 from raftctl.client.submit.batches import split_batches

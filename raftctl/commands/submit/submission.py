@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Submission, get_array
 from raftctl.client.submit.request_ids import new_request_id
 from raftctl.client.submit.validation import validate_submission

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from raftctl.api.internal.selectors import DependencyResolver
 from raftctl.cli.input_files import decode_input, name_input, read_input
-from raftctl.client.internal.selectors import DependencyResolver
 from raftctl.client.submission import OPTIONS, Graph, Submission, reject_unknown
 from raftctl.client.submit.validation import validate_submission
 from raftctl.errors import CliError, UsageError

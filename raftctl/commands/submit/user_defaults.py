@@ -5,8 +5,8 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.submission import Submission
 from raftctl.discovery.defaults import task_defaults
 from raftd.errors import InvalidRequest

@@ -7,6 +7,8 @@ from typing import Annotated
 
 import typer
 
+from raftctl.api.async_client import AsyncClient
+from raftctl.api.internal.tasks import Selection
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import ALL, LAST, is_job
 from raftctl.cli import output
@@ -15,9 +17,7 @@ from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.runner import stop_when_stdout_closes
 from raftctl.cli.selectors import IdKind, Ids, OptionalIds, resolve_ids, resolve_newest
 from raftctl.cli.transfers import show_transfers
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.inputs import glob_paths, resolve_inputs
-from raftctl.client.internal.tasks import Selection
 from raftctl.client.models import TaskState
 from raftctl.client.wire import reject_redacted, reject_schedule
 from raftctl.commands.task.bulk import (

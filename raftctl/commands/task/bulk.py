@@ -5,12 +5,12 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, parse_id
 from raftctl.base.text import join_names, pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, Requeued, Task, TaskState
 from raftctl.commands.waiting.messages import format_cancelled
 from raftctl.commands.waiting.project_hints import suggest_new_project

@@ -6,6 +6,7 @@ from typing import Annotated
 import typer
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.durations import parse_duration_ms
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
@@ -14,7 +15,6 @@ from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.selectors import IdKind, Ids, OptionalIds, resolve_ids
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Affected, TaskState, now_ms
 from raftctl.client.wire import with_progress
 from raftctl.commands.task import listing

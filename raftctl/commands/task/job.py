@@ -5,12 +5,12 @@ from typing import Annotated, Any
 import typer
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.identifiers import is_job
 from raftctl.cli import output
 from raftctl.cli.command_group import CommandGroup
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.selectors import IdKind, resolve_ids
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Task, now_ms
 from raftctl.commands.task.listing import Mine, Owner, resolve_owner
 from raftctl.commands.waiting.wait import fetch_failures

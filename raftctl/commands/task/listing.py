@@ -11,13 +11,13 @@ from typing import Annotated
 import typer
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.csv_cells import format_cell
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, parse_id
 from raftctl.base.text import pluralize, sanitize, to_json
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions, OutputFormat
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Task, TaskState, now_ms
 from raftctl.errors import UsageError
 from raftd.errors import EVICTED, IncompatibleVersion, TaskNotFound

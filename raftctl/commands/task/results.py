@@ -13,17 +13,17 @@ from itertools import groupby
 from pathlib import Path
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.failures import attach_filename
 from raftctl.base.hints import prog
 from raftctl.base.text import sanitize
+from raftctl.calls.serialization.pickling import load_plain
 from raftctl.cli import interrupts, output
 from raftctl.cli.options import GlobalOptions, OutputFormat
 from raftctl.cli.transfers import show_transfers
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.conflicts import conflict_error
 from raftctl.client.blobs.destination import with_partial_files
 from raftctl.client.models import Task, TaskResult, TaskState
-from raftctl.client.serialization.pickling import load_plain
 from raftctl.client.wire import find_map_marker
 from raftctl.commands.render import image
 from raftctl.commands.task.listing import print_csv

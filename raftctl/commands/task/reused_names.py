@@ -3,11 +3,11 @@
 from collections.abc import Hashable
 from contextlib import aclosing, suppress
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import sanitize
 from raftctl.cli import output
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.reads.resolutions import Resolution
 from raftd.errors import IncompatibleVersion
 

@@ -8,12 +8,12 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
+from raftctl.api.async_client import AsyncClient
+from raftctl.api.internal.files import ReadAhead
 from raftctl.base.temp_files import open_temp_file
 from raftctl.base.text import pluralize
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
-from raftctl.client.async_client import AsyncClient
-from raftctl.client.internal.files import ReadAhead
 from raftctl.client.models import LogChunk, Task, TaskState
 from raftctl.client.reads.output_text import decode_chunks
 from raftctl.client.reads.resumed_output import has_earlier_stdout

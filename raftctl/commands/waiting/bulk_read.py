@@ -3,10 +3,10 @@
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
+from raftctl.api.async_client import AsyncClient
+from raftctl.api.internal.tasks import MAX_CONCURRENT_READS, PAGE_SIZE
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize
-from raftctl.client.async_client import AsyncClient
-from raftctl.client.internal.tasks import MAX_CONCURRENT_READS, PAGE_SIZE
 from raftctl.client.models import Task
 from raftd.base.cancellation import task_group
 from raftd.errors import EVICTED, TaskNotFound

@@ -11,17 +11,17 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
+from raftctl.api.internal.files import ReadAhead
 from raftctl.base.failures import format_os_error
 from raftctl.base.hints import prog
 from raftctl.base.text import pluralize, sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.transfers import show_transfers
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.conflicts import ConflictGuard, conflict_error
 from raftctl.client.blobs.destination import Destination, is_unchanged
 from raftctl.client.blobs.progress import track, track_batch
-from raftctl.client.internal.files import ReadAhead
 from raftctl.client.models import Task, TaskState
 from raftctl.client.submission import Submission, get_array
 from raftctl.client.submit.request_ids import is_generated_id

@@ -10,11 +10,11 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.cli.runner import background_task
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Attempt, AttemptOutcome, LogChunk, Task
 from raftctl.client.reads.output_cursor import LogCursor, describe_unknown_length, tail_window_bytes
 from raftctl.client.reads.output_events import describe_rerun

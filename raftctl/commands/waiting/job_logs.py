@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Attempt, LogChunk, OutputStream, Task, TaskState
 from raftctl.client.reads.output_cursor import LogCursor, describe_gap, tail_window_bytes
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent, Rerun

@@ -5,13 +5,13 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.failures import format_os_error
 from raftctl.base.hints import prog, with_target_note
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import pluralize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Accepted, Affected, Explanation, Job, TaskState, now_ms
 from raftctl.client.reads.explanations import EXPLAIN_TIMEOUT_S, HEALTH_POLL_S
 from raftctl.client.routing.polling import poll_for

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli import output
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Task, TaskState
 from raftd.errors import RaftdError
 from raftd.spec.reasons import ReasonCode

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.durations import format_rough_duration
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job, parse_id
@@ -18,7 +19,6 @@ from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
 from raftctl.cli.runner import background_task
 from raftctl.cli.transfers import TransferDisplay
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.progress import observe
 from raftctl.client.models import Job, Task, TaskState, now_ms
 from raftctl.client.reads.explanations import format_summary

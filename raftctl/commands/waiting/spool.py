@@ -12,8 +12,8 @@ from typing import IO
 
 from msgspec.structs import replace
 
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli.input_files import MIN_FREE_BYTES
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import LogChunk, Task, TaskState
 from raftctl.client.reads.output_cursor import LogCursor
 from raftctl.client.reads.output_events import Done, Missing, Output, OutputEvent

@@ -13,12 +13,12 @@ from concurrent.futures import ThreadPoolExecutor
 from msgspec.structs import replace
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.base.text import sanitize
 from raftctl.cli import output
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import LogChunk, OutputStream, Task, TaskState
 from raftctl.client.reads.output_cursor import describe_gap, describe_unknown_length, tail_window_bytes
 from raftctl.client.reads.resolutions import last_run_id

@@ -8,6 +8,7 @@ from functools import partial
 import typer
 
 from raftctl import views
+from raftctl.api.async_client import AsyncClient
 from raftctl.base.hints import prog
 from raftctl.base.identifiers import is_job
 from raftctl.cli import output
@@ -15,7 +16,6 @@ from raftctl.cli.options import GlobalOptions
 from raftctl.cli.output import notify
 from raftctl.cli.runner import background_task
 from raftctl.cli.selectors import IdKind, resolve_ids, warn_ambiguous
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.models import Job, Task, TaskState
 from raftctl.client.reads.resolutions import Resolution
 from raftctl.client.submission import Submission

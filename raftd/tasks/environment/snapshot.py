@@ -1,6 +1,6 @@
 """The format of a *snapshot*: the variables that a program's calls need, pickled one by one.
 
-``raftctl.client.program.variables`` writes it, and ``raftd.tasks.python.state.restorer`` reads it.
+``raftctl.calls.capture.variables`` writes it, and ``raftd.tasks.python.state.restorer`` reads it.
 """
 
 from __future__ import annotations

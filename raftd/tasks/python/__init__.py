@@ -1,5 +1,5 @@
 """Python function calls: the code that clients and interpreters share. See docs/internals/calls.md.
 
-Submission belongs in ``raftctl.client.calls``, and process management in ``raftd.slot.python``.
+Submission belongs in ``raftctl.calls``, and process management in ``raftd.slot.python``.
 Start with ``execution``.
 """

@@ -18,8 +18,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls.futures import Future
+from raftctl.api.async_client import AsyncClient
+from raftctl.calls.futures import Future
 from raftctl.client.submission import Submission
 from raftd.errors import RaftdError
 from scripts.lib.bench import timing

@@ -23,7 +23,7 @@ SHELL = ("sh", "-e", "program.sh")
 
 MUTE_EXIT_WARNING = """
         import logging
-        logging.getLogger("raftctl.client.calls.futures").addFilter(lambda record: "exited" not in record.msg)"""
+        logging.getLogger("raftctl.calls.futures").addFilter(lambda record: "exited" not in record.msg)"""
 """A program prefix that hides an intended difference: only the SDK logs the traceback of a call's ``sys.exit()``."""
 
 _MARK = "RAFTCTL_TEST_PROGRAM"

@@ -122,7 +122,7 @@ def can_send(call):
         if sys.argv[1] == 'spawn':
             __import__('pickle').dumps(call)
         elif sys.argv[1] != 'fork':
-            from raftctl.client.serialization.pickling import dump_value
+            from raftctl.calls.serialization.pickling import dump_value
             dump_value(call, dict())
     except Exception:
         return False

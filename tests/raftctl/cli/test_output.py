@@ -13,7 +13,7 @@ from typing import TextIO
 import pytest
 from rich.text import Text
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.commands.status.terminal import AlternateScreen
 from raftd.errors import ExitCode, TaskNotFound, Unauthenticated
 from raftd.pb import scheduler_pb2 as pb

@@ -9,7 +9,7 @@ import pytest
 
 import raftctl
 from raftctl import Backoff, Client, RaftExecutor, Submission
-from raftctl.client.administration import Administration
+from raftctl.api.administration import Administration
 from raftctl.client.wire import encode_submission
 from tests.raftctl.harness.cluster import ThreadedCluster
 

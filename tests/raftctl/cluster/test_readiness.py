@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.cluster.readiness import find_unreachable
 from tests.raftctl.harness.cluster import ThreadedCluster
 

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftctl import AsyncClient, Client, __version__
-from raftctl.client.internal.cluster import ClusterInspector
+from raftctl.api.internal.cluster import ClusterInspector
 from raftctl.client.models import Quorum, Throttle, now_ms
 from raftctl.client.nodes import PeerProgress
 from raftctl.client.reads.cluster_view import ClusterView

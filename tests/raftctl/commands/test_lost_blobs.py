@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.submission import Submission
 from raftctl.cluster.readiness import wait_for_repairs
 from raftctl.commands import doctor

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftctl import BlobRef
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.submission import Submission
 from raftd.base.digests import digest_of
 from raftd.base.frame_size import MIN_FRAME_BYTES

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftctl.client.async_client import AsyncClient
-from raftctl.client.sync_client import Client
+from raftctl.api.async_client import AsyncClient
+from raftctl.api.sync_client import Client
 from tests.raftctl.harness.cluster import ThreadedCluster
 
 

@@ -91,7 +91,7 @@ def ignore_machine_load(nodes: Mapping[str, Node]) -> Iterator[None]:
         patch.setattr("raftctl.views.status.LAST_SEEN_WARNING_MS", LONG_MS)
         patch.setattr("raftctl.commands.submit.stdin._NOTICE_DELAY_S", LONG_MS / 1000)
         patch.setattr("raftctl.commands.waiting.follow._PENDING_NOTICE_DELAY_S", LONG_MS / 1000)
-        patch.setattr("raftctl.client.calls.wait_monitor.STALL_S", LONG_MS / 1000)
+        patch.setattr("raftctl.calls.wait_monitor.STALL_S", LONG_MS / 1000)
         yield
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client.serialization.pickling import dump_call
+from raftctl.calls.serialization.pickling import dump_call
 from raftd.base.cancellation import cancel_and_wait
 from raftd.errors import StorageError
 from raftd.executor.health import MAX_FREE_ATTEMPTS

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client.serialization.pickling import dump_call
+from raftctl.calls.serialization.pickling import dump_call
 from raftd import __version__
 from raftd.base import installation
 from raftd.scheduler.attach.messages import Assignment

@@ -19,8 +19,8 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client.calls.decoding import set_outcome
-from raftctl.client.calls.futures import Future
+from raftctl.calls.decoding import set_outcome
+from raftctl.calls.futures import Future
 from raftd.errors import InvalidRequest, NotRunning, Unavailable
 from raftd.executor import stack_dumps
 from raftd.pb import scheduler_pb2 as pb

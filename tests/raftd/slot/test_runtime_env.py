@@ -165,7 +165,7 @@ async def test_nested_call_ships_imported_module_version(tmp_path: Path) -> None
     def import_modules() -> tuple[Any, dict[str, bytes]]:
         import version  # type: ignore[import-not-found]  # shipped by the submitter
 
-        from raftctl.client.program.modules import MODULE_TRACKER
+        from raftctl.calls.capture.modules import MODULE_TRACKER
 
         MODULE_TRACKER.refresh()
         return version.TEXT, MODULE_TRACKER.sources()

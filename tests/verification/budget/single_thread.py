@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from raftctl.client.calls import futures
-from raftctl.client.calls.completer import WorkerThread
+from raftctl.calls import futures
+from raftctl.calls.completer import WorkerThread
 from raftctl.client.process.loop_thread import LoopThread
 from raftd.storage.writer_thread import StorageThread
 

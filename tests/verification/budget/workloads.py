@@ -16,8 +16,8 @@ from typing import Any
 from blake3 import blake3
 
 from raftctl import Client, RaftExecutor, Submission
+from raftctl.calls.capture import modules
 from raftctl.client.models import BlobRef
-from raftctl.client.program import modules
 from raftctl.discovery.endpoints import Endpoints
 from raftd.app.bootstrap import create_bootstrap_dir
 from raftd.app.member_server import MemberServer

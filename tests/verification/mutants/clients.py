@@ -23,9 +23,9 @@ MUTANTS = (
     Mutant(
         "cancel named calls on Ctrl-C",
         "an interrupt cancels only the calls that nobody can collect",
-        (Edit("raftctl/client/calls/interrupts.py", "not state_of(future).is_named and ", ""),),
+        (Edit("raftctl/calls/interrupts.py", "not state_of(future).is_named and ", ""),),
         checks=(TESTS,),
-        tests=("tests/raftctl/client/test_interrupts.py",),
+        tests=("tests/raftctl/calls/test_interrupts.py",),
     ),
     Mutant(
         "resolve a graph task's name to earlier work",
@@ -120,22 +120,22 @@ MUTANTS = (
     Mutant(
         "requeue a Dask task that already ran",
         "each task of a Dask graph runs once",
-        (Edit("raftctl/client/calls/dask/dask_core.py", "batch[len(durations_s) :]", "batch[1:]"),),
+        (Edit("raftctl/backends/dask/dask_core.py", "batch[len(durations_s) :]", "batch[1:]"),),
         checks=(TESTS,),
-        tests=("tests/raftctl/client/calls/dask/test_dask_core.py",),
+        tests=("tests/raftctl/backends/dask/test_dask_core.py",),
     ),
     Mutant(
         "resend a cancelled chunk",
         "calls whose task was cancelled do not run",
         (
             Edit(
-                "raftctl/client/calls/maps/chunks.py",
+                "raftctl/calls/maps/chunks.py",
                 "not isinstance(peek_error(task), TaskCancelled) and ",
                 "",
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/raftctl/client/calls/maps/test_chunks.py",),
+        tests=("tests/raftctl/calls/maps/test_chunks.py",),
     ),
     Mutant(
         "continue a chunk in a forked child",
@@ -146,21 +146,21 @@ MUTANTS = (
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/raftctl/client/calls/maps/test_chunks.py",),
+        tests=("tests/raftctl/calls/maps/test_chunks.py",),
     ),
     Mutant(
         "keep watching after a gap",
         "a watcher rereads the state when it has missed events",
         (Edit("raftctl/client/reads/watch.py", "if batch.gap:", "if False:"),),
         checks=(TESTS,),
-        tests=("tests/raftctl/client/calls/maps/test_named_map.py",),
+        tests=("tests/raftctl/calls/maps/test_named_map.py",),
     ),
     Mutant(
         "let a chunk with failed items succeed",
         "an item's exception reaches its future and fails its task",
         (Edit("raftd/tasks/python/runners/chunks.py", "if errors:", "if False:"),),
         checks=(TESTS,),
-        tests=("tests/raftctl/client/calls/maps/test_fixed_chunks.py",),
+        tests=("tests/raftctl/calls/maps/test_fixed_chunks.py",),
     ),
     Mutant(
         "pickle an SDK class by its internal module",
@@ -174,13 +174,13 @@ MUTANTS = (
         "a call's output is printed before its future completes",
         (
             Edit(
-                "raftctl/client/calls/output/forwarding.py",
+                "raftctl/calls/output/forwarding.py",
                 "task.completions.append((future, end, data))",
                 "set_outcome(future, end, data)",
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/raftctl/client/calls/output/test_forwarding.py",),
+        tests=("tests/raftctl/calls/output/test_forwarding.py",),
     ),
     Mutant(
         "omit running tasks on a resumed stream",

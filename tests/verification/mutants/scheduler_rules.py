@@ -15,7 +15,7 @@ SLOTS = "raftd/scheduler/state/node_slots.py"
 CREATION = "raftd/scheduler/rules/task_creation.py"
 SUBMISSION = "raftd/scheduler/rules/submission.py"
 DEFAULT_CHECKS = (SIMULATOR, TESTS)
-BACKGROUND_TESTS = ("tests/raftctl/client/calls/test_background.py",)
+BACKGROUND_TESTS = ("tests/raftctl/calls/test_background.py",)
 DEPENDENCY_TESTS = (
     "tests/raftd/scheduler/rules/test_dependencies.py",
     "tests/raftd/scheduler/rules/test_dependency_validation.py",

@@ -1,6 +1,6 @@
 """Stores a Dask graph's large intermediate values as blobs, so that only references pass through the client.
 
-The client side is ``raftctl.client.calls.dask.dask_references``.
+The client side is ``raftctl.backends.dask.dask_references``.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The blobs form one byte sequence, addressed by *spans* (offset and length). Each
 followed by a list of their spans. Pieces are deduplicated, because many calls may share a large argument. A trailing
 table holds the span of each list: first the function's, then one per call.
 
-``raftctl.client.serialization.map_input`` writes this format.
+``raftctl.calls.serialization.map_input`` writes this format.
 """
 
 from __future__ import annotations

@@ -18,13 +18,13 @@ from typing import Any
 
 import pytest
 
+from raftctl.api.sync_client import Client
 from raftctl.base.mounts import file_system_type, is_network_device
+from raftctl.calls.capture.call_env import CallEnvPacker
 from raftctl.client.environment import runtime_env as runtime_env_module
 from raftctl.client.environment.runtime_env import RuntimeEnvPacker
 from raftctl.client.models import Accepted
-from raftctl.client.program.call_env import CallEnvPacker
 from raftctl.client.submission import Submission
-from raftctl.client.sync_client import Client
 from raftd import __version__
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
@@ -433,7 +433,7 @@ def test_array_variables_are_not_part_of_the_request_digest(cluster: ThreadedClu
 
 PRINT_INTERPRETER = """
 import os, pathlib
-from raftctl.client.program.call_env import CallEnvPacker
+from raftctl.calls.capture.call_env import CallEnvPacker
 from raftd.tasks.environment.runtime_env import read
 
 os.remove("current")  # a deployment can repoint it while this program runs

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from raftctl.api.sync_client import Client
 from raftctl.client.process import identity
 from raftctl.client.process.identity import current_submitter_id
 from raftctl.client.submission import Submission
-from raftctl.client.sync_client import Client
 from raftd.spec.submitter_ids import MAX_VARIANTS
 from raftd.tasks.environment import runtime_env
 from tests.raftctl.harness.cluster import ThreadedCluster

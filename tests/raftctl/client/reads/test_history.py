@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import pytest
 
+from raftctl.api.sync_client import Client
 from raftctl.client.models import AttemptOutcome
 from raftctl.client.reads.history import AttemptRow
 from raftctl.client.submission import Submission
-from raftctl.client.sync_client import Client
 from raftd import errors
 from raftd.services.scheduler import attempt_list
 from tests.raftctl.harness.clients import make_client

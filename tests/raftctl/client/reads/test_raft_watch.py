@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.nodes import RaftEvent
 from raftctl.client.reads import raft_watch
 from raftctl.client.routing.probe import clock_correction_ms

@@ -5,7 +5,7 @@ from contextlib import aclosing
 
 import pytest
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.reads import task_output
 from raftctl.client.reads.output_cursor import LogCursor, LogUpdate
 from raftctl.client.reads.task_output import read_updates

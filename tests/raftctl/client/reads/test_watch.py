@@ -13,11 +13,11 @@ from contextlib import aclosing
 
 import pytest
 
+from raftctl.api.sync_client import Client
 from raftctl.client.models import EventBatch
 from raftctl.client.reads import watch
 from raftctl.client.routing import timeouts
 from raftctl.client.submission import Submission
-from raftctl.client.sync_client import Client
 from raftd import errors
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb

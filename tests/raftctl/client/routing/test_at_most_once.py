@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 from grpc import ChannelConnectivity
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftd import errors
 from raftd.pb import admin_pb2, blobs_pb2, scheduler_pb2
 from tests.raftctl.harness.clients import make_client

@@ -14,7 +14,7 @@ from dataclasses import replace
 import grpc
 import pytest
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.routing import diagnosis
 from raftctl.client.routing.rpc_errors import select_error
 from raftctl.client.submission import Submission

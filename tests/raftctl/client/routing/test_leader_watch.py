@@ -12,7 +12,7 @@ from contextlib import aclosing
 
 import pytest
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.wait_notifier import WaitNotifier
 from raftctl.client.submission import Submission

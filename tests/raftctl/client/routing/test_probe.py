@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.reads.health import ERROR, Finding, diagnose
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.latency import Latency

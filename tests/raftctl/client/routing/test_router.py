@@ -14,7 +14,7 @@ from typing import Any
 import grpc
 import pytest
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.reads.health import diagnose, is_degraded
 from raftctl.client.routing import timeouts
 from raftctl.client.routing.router import Router

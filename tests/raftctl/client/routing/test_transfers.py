@@ -13,7 +13,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.blobs import transfer
 from raftctl.client.submission import Submission
 from raftd import errors

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.routing.channels import ChannelPool
 from raftctl.discovery.endpoints import Endpoints
 from raftd.errors import ClientClosed, NodeUnreachable

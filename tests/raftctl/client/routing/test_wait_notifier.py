@@ -12,9 +12,9 @@ import pickle
 import grpc
 import pytest
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
+from raftctl.api.sync_client import Client
 from raftctl.client.submission import Submission
-from raftctl.client.sync_client import Client
 from raftd import errors
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftctl.client.calls.call import Call
-from raftctl.client.calls.futures import Future
-from raftctl.client.serialization.parts import PickledCall
+from raftctl.calls.call import Call
+from raftctl.calls.futures import Future
+from raftctl.calls.serialization.parts import PickledCall
 from raftctl.client.stream.core import Action, Send, StreamCore
 from raftd.pb import scheduler_pb2 as pb
 

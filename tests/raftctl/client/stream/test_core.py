@@ -7,9 +7,9 @@ request id X is t-X.
 
 from __future__ import annotations
 
-from raftctl.client.calls.call import Call
-from raftctl.client.calls.futures import Future
-from raftctl.client.serialization.parts import NO_CALL
+from raftctl.calls.call import Call
+from raftctl.calls.futures import Future
+from raftctl.calls.serialization.parts import NO_CALL
 from raftctl.client.stream.core import (
     INITIAL_BACKOFF_S,
     MAX_LINGER_S,

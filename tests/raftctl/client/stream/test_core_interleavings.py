@@ -13,7 +13,7 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftctl.client.calls.call import Call
+from raftctl.calls.call import Call
 from raftctl.client.stream.core import (
     Action,
     CancelTask,

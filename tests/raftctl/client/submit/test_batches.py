@@ -8,8 +8,8 @@ from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 
+from raftctl.calls.capture.call_env import CallEnvPacker
 from raftctl.client import wire
-from raftctl.client.program.call_env import CallEnvPacker
 from raftctl.client.submission import Submission
 from raftctl.client.submit.batches import MAX_BATCH_BYTES, MAX_BATCH_SIZE, MAX_BATCH_TASKS, split_batches
 from raftctl.client.submit.request_ids import new_request_id

@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client.sync_client import Client
+from raftctl.api.sync_client import Client
 from raftd import errors
 from raftd.errors import RaftdError
 from raftd.pb.admin_pb2 import BackupRequest

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from raftctl.api.internal.cluster import ClusterInspector
+from raftctl.api.internal.members import MemberSteps
 from raftctl.cli.dispatch import run
-from raftctl.client.internal.cluster import ClusterInspector
-from raftctl.client.internal.members import MemberSteps
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd import errors
 from raftd.errors import ExitCode

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.models import Quorum
 from raftctl.client.routing import timeouts
 from raftd.errors import ExitCode

@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 
 from raftctl import Client, Submission
+from raftctl.api.async_client import AsyncClient
 from raftctl.cli.options import GlobalOptions
-from raftctl.client.async_client import AsyncClient
 from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.commands.waiting.downloads import Downloader
 from raftd.errors import ExitCode

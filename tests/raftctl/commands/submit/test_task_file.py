@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from raftctl.client.async_client import AsyncClient
+from raftctl.api.async_client import AsyncClient
 from raftctl.client.submission import Submission
 from raftctl.client.submit import batches
 from raftd.errors import ExitCode, NoLeader

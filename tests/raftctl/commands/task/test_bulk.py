@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from raftctl.client import async_client
-from raftctl.client.async_client import PURGE_BATCH_SIZE
+from raftctl.api import async_client
+from raftctl.api.async_client import PURGE_BATCH_SIZE
 from raftctl.client.reads import selectors
 from raftctl.client.routing import timeouts
 from raftctl.commands.waiting import bulk_read

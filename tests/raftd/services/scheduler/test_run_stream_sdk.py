@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client.async_client import AsyncClient
-from raftctl.client.calls.call import Call
-from raftctl.client.calls.futures import Future
-from raftctl.client.serialization.parts import NO_CALL
+from raftctl.api.async_client import AsyncClient
+from raftctl.calls.call import Call
+from raftctl.calls.futures import Future
+from raftctl.calls.serialization.parts import NO_CALL
 from raftctl.client.stream import core as stream_core
 from raftctl.client.submission import Submission
 from raftctl.discovery.endpoints import Endpoints

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client.serialization.pickling import dump_call
+from raftctl.calls.serialization.pickling import dump_call
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.attempt_stats import BUILDING
 from raftd.spec.reason_messages import describe_reason

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client.serialization.pickling import dump_call
+from raftctl.calls.serialization.pickling import dump_call
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.reasons import ReasonCode, code_of
 from raftd.tasks.builtin import PYTHON_VERSION

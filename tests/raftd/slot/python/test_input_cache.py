@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftctl.client.serialization.parts import pickle_call
+from raftctl.calls.serialization.parts import pickle_call
 from raftd.base import capacity
 from raftd.slot.python import input_cache
 from raftd.slot.python.input_cache import InputCache, has_spare_memory

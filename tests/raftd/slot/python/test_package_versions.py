@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from raftctl.client.program.main_program import MAIN_TRACKER
-from raftctl.client.serialization.pickling import dump_call
+from raftctl.calls.capture.main_module import MAIN_TRACKER
+from raftctl.calls.serialization.pickling import dump_call
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.environment.runtime_env import RuntimeEnv
 from raftd.tasks.python.reporting import call_warnings
@@ -45,7 +45,7 @@ site_packages = sys.argv[1]
 sys.path.append(site_packages)
 
 from raftctl import RaftExecutor  # loads the SDK's own dependencies, which must not be reported
-from raftctl.client.program.call_env import CallEnvPacker
+from raftctl.calls.capture.call_env import CallEnvPacker
 from raftd.tasks.environment.runtime_env import read
 
 # No state directory means a remote cluster. Without modules, the runtime environment is the only blob.

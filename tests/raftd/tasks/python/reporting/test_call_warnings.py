@@ -3,7 +3,7 @@
 import pickle
 import warnings
 
-from raftctl.client.serialization.pickling import load_error, load_plain
+from raftctl.calls.serialization.pickling import load_error, load_plain
 from raftd.tasks.python.reporting import call_warnings
 
 

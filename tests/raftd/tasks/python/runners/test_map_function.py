@@ -18,8 +18,8 @@ pytestmark = pytest.mark.ci
 
 CLIENT = """
 import functools, pathlib, pickle, sys
-from raftctl.client.program.setup import InterpreterSetup
-from raftctl.client.serialization.parts import pickle_call
+from raftctl.calls.capture.setup import InterpreterSetup
+from raftctl.calls.serialization.parts import pickle_call
 
 TABLE, RATE, SEEN = {}, 1, []
 

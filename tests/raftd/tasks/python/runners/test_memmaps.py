@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from raftctl.client.program.probes import probe_small
-from raftctl.client.serialization.pickling import dump_call
+from raftctl.calls.capture.probes import probe_small
+from raftctl.calls.serialization.pickling import dump_call
 from raftd.errors import InvalidArguments
 from raftd.tasks.python.pickling.pickles import dump_result
 from raftd.tasks.python.runners import memmaps

@@ -10,7 +10,7 @@ from types import ModuleType
 
 import pytest
 
-from raftctl.client.program.main_program import MainTracker
+from raftctl.calls.capture.main_module import MainTracker
 from raftd.tasks.python.state import library_settings
 
 FAKE_TORCH = """

@@ -21,8 +21,8 @@ from raftd.tasks.python.state.main_program import PROCESS
 CLIENT = """
 def write_call():
     import pathlib, pickle, sys
-    from raftctl.client.program.call_env import CallEnvPacker
-    from raftctl.client.serialization.parts import pickle_call
+    from raftctl.calls.capture.call_env import CallEnvPacker
+    from raftctl.calls.serialization.parts import pickle_call
     call = pickle_call(function, (), {}, references := {})
     packed = CallEnvPacker(pathlib.Path("state"), "").pack(references)
     pickle.dump((dict(packed.env), *packed.blobs.values(), call.payload()), sys.stdout.buffer)

@@ -1,0 +1,85 @@
+"""A pickled function call, as the task client sends it."""
+
+from __future__ import annotations
+
+import concurrent.futures
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from msgspec import Struct, field
+
+from raftctl.calls.futures import Future, state_of
+from raftctl.calls.serialization.parts import NO_CALL, PickledCall
+from raftctl.client.stream.core import Stage
+from raftctl.client.submit.request_ids import new_request_id, set_request_age
+from raftd.pb import scheduler_pb2 as pb
+from raftd.spec.file_names import PINNED_PREFIX
+
+
+class Call(Struct, eq=False):
+    """A function call. Implements `AwaitedTask`, which describes the other attributes.
+
+    Attributes:
+        template: the task submission, without payload and request id.
+        pickled: the pickled call. Released once the cluster accepts it.
+        blobs: additional input blobs shared with other calls, by digest.
+        arguments: futures passed as arguments, which must complete before the call is sent.
+        refs: objects to keep alive until the call finishes.
+        parent: the task id and attempt number whose failure cancels the call.
+    """
+
+    future: Future[Any]
+    template: pb.Submission
+    pickled: PickledCall
+    blobs: Mapping[str, bytes] = field(default_factory=dict)
+    arguments: Sequence[concurrent.futures.Future[Any]] = ()
+    stage: Stage = Stage.WAITING
+    request_id: str = ""
+    stored_bytes: int = 0
+    refs: object = None
+    was_reuploaded: bool = False
+    is_attached: bool = False
+    parent: tuple[str, int] | None = None
+    may_be_retried: bool = False
+    parts: tuple[str, ...] = ()
+
+    @property
+    def is_tied(self) -> bool:
+        """Whether only this client collects the outcome, so that it may release the call's blobs."""
+        return bool(self.template.edition) and not self.is_attached and not state_of(self.future).is_named
+
+    def digests(self) -> Iterator[str]:
+        """Yield the digests of all input blobs."""
+        yield from self.blobs
+        yield from self.pickled.parts
+
+    def input_blobs(self) -> dict[str, bytes]:
+        """Return the contents of all input blobs, by digest."""
+        return {**self.blobs, **{digest: part.data for digest, part in self.pickled.parts.items()}}
+
+    def measure(self) -> None:
+        """Set `stored_bytes` and `parts`."""
+        self.stored_bytes = self.stored_bytes or self.pickled.count_new_bytes()
+        self.parts = tuple(self.pickled.parts)
+
+    def drop_payload(self) -> None:
+        """Free the pickle."""
+        self.pickled = NO_CALL
+
+    def encode(self) -> pb.Submission:
+        """Build the message to send or resend."""
+        submission = pb.Submission()
+        submission.CopyFrom(self.template)
+        if self.request_id:
+            submission.request_id = self.request_id
+            set_request_age(submission)
+        else:
+            # Generate the id as late as possible: it contains a timestamp, and the cluster rejects expired ids.
+            submission.request_id = self.request_id = new_request_id()
+            submission.request_age_ms = 0
+        submission.payload = self.pickled.payload()
+        if self.parent is not None:
+            submission.parent_id, submission.parent_attempt = self.parent
+        for digest in self.pickled.parts:
+            submission.files[PINNED_PREFIX + digest] = digest
+        return submission

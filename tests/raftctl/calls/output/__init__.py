@@ -1,0 +1,1 @@
+"""Tests for raftctl.calls.output."""

@@ -1,1 +1,0 @@
-"""Tests for raftctl.client.calls.maps."""
