@@ -23,9 +23,9 @@ from multiprocessing import get_context
 from typing import Any
 
 import raftctl  # its classes load lazily: task processes import this module too, and do not need gRPC
+from raftd.calls.coroutines import invoke
+from raftd.calls.wrappers import memmaps
 from raftd.spec.file_names import FILES_GUIDE
-from raftd.tasks.python.coroutines import invoke
-from raftd.tasks.python.runners import memmaps
 
 try:
     import joblib  # type: ignore[import-untyped]  # joblib has no types

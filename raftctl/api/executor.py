@@ -33,8 +33,8 @@ from raftctl.client.stream.task_stream import MAX_IN_FLIGHT
 from raftctl.client.submission import CallOptions, reject_unknown
 from raftctl.discovery.endpoints import Endpoints
 from raftctl.discovery.find import find_endpoints
-from raftd.tasks.environment.runtime_env import entered
-from raftd.tasks.python.runners.chunks import EachRow
+from raftd.calls.wrappers.chunks import EachRow
+from raftd.environment.submitted_code import entered
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext

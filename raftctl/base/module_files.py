@@ -9,8 +9,8 @@ from types import ModuleType
 
 from raftctl.base.git_ignore import GitIgnore, Listing
 from raftd.base.paths import is_dir, is_file
+from raftd.environment.user_modules import OF_PROJECT, module_file, own_modules, own_places
 from raftd.files.trees import iter_files
-from raftd.tasks.environment.runtime_env import OF_PROJECT, module_file, own_modules, own_places
 
 MODULE_SUFFIXES = tuple(SOURCE_SUFFIXES + EXTENSION_SUFFIXES)
 

@@ -14,13 +14,13 @@ from raftctl.calls.futures import (
 from raftctl.calls.serialization import pickling
 from raftctl.client.reasons import failure_error, int_field
 from raftd import errors
+from raftd.base.locations import ITEM_ATTRIBUTE
+from raftd.calls.reporting import call_warnings
+from raftd.calls.reporting.missing_packages import IN_PROJECT_ATTRIBUTE, USE_PROJECT
+from raftd.environment.user_modules import own_modules
 from raftd.errors.futures import TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.reasons import ReasonCode
-from raftd.tasks.environment.runtime_env import own_modules
-from raftd.tasks.python.reporting import call_warnings
-from raftd.tasks.python.reporting.locations import ITEM_ATTRIBUTE
-from raftd.tasks.python.reporting.missing_packages import IN_PROJECT_ATTRIBUTE, USE_PROJECT
 
 
 def set_outcome(future: Future[Any], task: pb.TaskFinished, data: bytes) -> None:
@@ -36,7 +36,7 @@ def set_outcome(future: Future[Any], task: pb.TaskFinished, data: bytes) -> None
     with contextlib.suppress(concurrent.futures.InvalidStateError):
         try:
             if report := call_warnings.issue(data):
-                from raftd.tasks.python.reporting.package_versions import check_report  # lazy: slow to import
+                from raftd.calls.reporting.package_versions import check_report  # lazy: slow to import
 
                 for subject, text in check_report(*report):
                     call_warnings.issue_once(subject, text)

@@ -19,8 +19,8 @@ from raftctl.calls.serialization import pickling
 from raftctl.calls.unretrieved import DroppedCalls
 from raftctl.calls.wait_monitor import WaitMonitor
 from raftd import errors
+from raftd.calls.reporting import call_warnings
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.python.reporting import call_warnings
 
 
 class ResultDelivery:

@@ -23,8 +23,8 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+from raftd.environment.submitted_code import entered
 from raftd.errors import InvalidArguments
-from raftd.tasks.environment.runtime_env import entered
 
 _SCALARS: Mapping[type, Callable[[Any], str]] = {
     int: hex,  # `str` limits the number of digits

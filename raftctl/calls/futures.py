@@ -26,8 +26,8 @@ from raftctl.calls.call_state import CallState, first_seen_s
 from raftctl.calls.unread_failures import UnreadFailures
 from raftctl.calls.unretrieved import mark_retrieved
 from raftd import errors
+from raftd.calls.wrappers.call_parts import FutureValue
 from raftd.errors.futures import TaskCancelled
-from raftd.tasks.python.runners.call_parts import FutureValue
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 

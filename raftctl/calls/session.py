@@ -72,7 +72,7 @@ class CallSession:
     def __init__(self, connection: Connection, unreachable_timeout_s: float, max_in_flight: int) -> None:
         if attempt_token() and in_function_task():
             # A nested call may first need them after an upgrade.
-            import_module("raftd.tasks.python.reporting.package_versions")
+            import_module("raftd.calls.reporting.package_versions")
             import_module("raftctl.calls.capture.snapshots")
         self.fork_guard = ForkGuard()
         self.connection = connection

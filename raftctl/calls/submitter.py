@@ -40,12 +40,12 @@ from raftctl.client.process.omitted_files import find_omitted
 from raftctl.client.reads.dependencies import find_unresolved
 from raftctl.client.submission import OPTIONS, CallOptions, EnqueueOptions, Submission, reject_unknown
 from raftctl.client.submit.validation import validate_submission
+from raftd.calls.wrappers.chunks import EachItem, EachRow
 from raftd.errors import InvalidArguments, InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import PROJECT, is_upload
 from raftd.spec.resources import MAJOR_VERSION, VERSION_LABEL
 from raftd.spec.task_variables import SINGLE_CALL_VARIABLE
-from raftd.tasks.python.runners.chunks import EachItem, EachRow
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 

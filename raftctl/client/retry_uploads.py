@@ -19,6 +19,7 @@ from raftctl.client.process.edition import current_edition
 from raftctl.client.requeue import preview
 from raftd.base.digests import digest_of_file
 from raftd.base.paths import is_file
+from raftd.environment.projects import ProjectOptions, take_options
 from raftd.errors import InvalidRequest
 from raftd.files.extraction import unpack_to
 from raftd.files.names import TASK_DIR
@@ -27,7 +28,6 @@ from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_layout import join_stats
 from raftd.spec.file_names import PROJECT, is_upload, to_utf8
 from raftd.spec.limits import MAX_FILE_NAME_CHARS, MAX_PROJECT_CHANGES
-from raftd.tasks.projects import ProjectOptions, take_options
 
 _UNKNOWN_DIGEST = "0" * 64
 

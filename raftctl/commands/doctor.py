@@ -66,8 +66,8 @@ from raftd.base.durability import full_fsync
 from raftd.base.extras import install_hint
 from raftd.base.paths import exists
 from raftd.errors import CorruptState, ExitCode, NotFound, RaftdError
+from raftd.render import PACKAGE
 from raftd.security.join_file import MAX_LEASE_MS, MULTI_HOST_LEASE_MS
-from raftd.tasks.render import PACKAGE
 
 MIN_FREE_BYTES = 200 * 1024**2
 LOW_FREE_BYTES = 2 * 1024**3

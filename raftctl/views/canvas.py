@@ -12,7 +12,7 @@ from rich.segment import ControlType, Segment
 from rich.style import Style
 
 from raftctl.base.text import sanitize
-from raftd.tasks.render.frame import TileRect
+from raftd.render.frame import TileRect
 
 Rgb = tuple[int, ...]
 

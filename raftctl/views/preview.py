@@ -11,7 +11,7 @@ from raftctl.views.canvas import Canvas, Rgb
 from raftctl.views.headline import render_headline
 from raftctl.views.occupancy import find_unhealthy
 from raftctl.views.outages import OutageLog
-from raftd.tasks.render.frame import FrameSpec, TileRect
+from raftd.render.frame import FrameSpec, TileRect
 
 RUNNING_COLOUR = (95, 215, 255)
 STRANDED_COLOUR = (255, 95, 95)

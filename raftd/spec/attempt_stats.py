@@ -34,7 +34,7 @@ class AttemptStats(Struct, frozen=True, gc=False, array_like=True):
             receive against it. None if the attempt was lost.
         killed_after_grace: whether it was killed because it did not stop within its grace period.
         undeclared_files_deleted: whether the program succeeded and created files in its temporary directory, but
-            returned none. For a call, see ``raftd.slot.python.undeclared_files``.
+            returned none. For a call, see ``raftd.calls.runner.undeclared_files``.
         staging_ms: how long it took to fetch, unpack and finally delete a program's inputs, and to install its
             project.
         storing_ms: how long it took to pack and store its output files.

@@ -21,7 +21,7 @@ MAP_INPUT = "blob:map-"
 """Input file prefix for the tasks of a named SDK ``map``."""
 
 RUNTIME_ENV = "blob:runtime_env"
-"""The encrypted blob that holds the submitter's runtime environment (``raftd.tasks.environment.runtime_env``)."""
+"""The encrypted blob that holds the submitter's runtime environment (``raftd.environment.runtime_env``)."""
 
 PRIVATE_CWD = "private"
 """The ``cwd`` value that runs a task in a private temporary directory."""

@@ -1,7 +1,6 @@
-"""What runs inside a task: task kinds and their API, the inherited ``environment``, and ``python`` calls.
+"""The plugin API for task kinds, the built-in kinds, and the names that stored pickles use.
 
-The names that third-party packages and pickles refer to are frozen (docs/internals/formats.md). Process management
-belongs in ``raftd.slot``.
+The names that third-party packages and pickles refer to are frozen (docs/internals/formats.md).
 
 Read ``builtin`` first, then ``context``. docs/guide/task-kinds.md shows how to add a kind.
 """

@@ -1,7 +1,7 @@
 """The built-in task kinds: noop, sleep, shell, render-tile and python.
 
 Servers import this module to validate submissions, so Mitsuba and cloudpickle are imported lazily.
-The ``python`` kind is implemented in ``raftd.tasks.python.execution``.
+The ``python`` kind is implemented in ``raftd.calls.execution``.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 
+from raftd import render
+from raftd.calls.execution import RemoteError as RemoteError  # noqa: PLC0414  # pickles look it up here
+from raftd.calls.execution import run_call
 from raftd.errors import InvalidArguments
+from raftd.render import frame
 from raftd.spec.file_names import from_utf8
-from raftd.tasks import render
 from raftd.tasks.context import TaskContext
 from raftd.tasks.kind import Args, TaskKind, task
-from raftd.tasks.python.execution import RemoteError as RemoteError  # noqa: PLC0414  # pickles look it up here
-from raftd.tasks.python.execution import run_call
-from raftd.tasks.render import frame
 
 MAX_SLEEP_S = 7 * 24 * 3600.0
 MAX_PROGRAM_NAME = 4096
@@ -143,7 +143,7 @@ def render_tile(ctx: TaskContext, args: Args) -> bytes:
       raftctl submit render-tile 42
       raftctl submit render-tile -- 42 --samples 16 --tiles 8x8
     """
-    from raftd.tasks.render.tile import run
+    from raftd.render.tile import run
 
     return run(ctx, args)
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
-from io import FileIO, RawIOBase
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -78,23 +77,6 @@ class Link(Protocol):
         ...
 
 
-class Leftovers:
-    """Tracks what failed calls leave running. This base class, for use outside an interpreter, finds nothing."""
-
-    def reset(self) -> None:
-        """Exempt everything that exists now."""
-
-    def begin_call(self) -> None:
-        """Note that a chunk's next call begins."""
-
-    def check_call(self) -> bool:
-        """Cancel the asyncio tasks of a chunk's failed call. Return whether the interpreter will be replaced."""
-        return False
-
-
-_NO_LEFTOVERS = Leftovers()
-
-
 class Blobs:
     """Access to the cluster's blob store. Use it only from the task's main thread."""
 
@@ -139,9 +121,8 @@ class TaskContext:
     """
 
     __slots__ = (
-        "_call_outcomes", "_digests", "_files", "_layout", "_leftovers", "_link", "_open_cached", "_payload",
-        "_remote_workdir", "_workdir", "array_index", "attempt", "blobs", "cancelled", "crashes", "fencing_token",
-        "task_id",
+        "_digests", "_files", "_layout", "_link", "_payload", "_workdir", "array_index", "attempt", "blobs",
+        "cancelled", "crashes", "fencing_token", "task_id",
     )  # fmt: skip
 
     def __init__(
@@ -160,15 +141,11 @@ class TaskContext:
         self.task_id = task_id
         self.attempt = attempt
         self.crashes = crashes
-        self._call_outcomes: tuple[bool, ...] = ()  # whether each call succeeded; set by `chunks.run_chunk`
         self.fencing_token = fencing_token
         self.array_index = array_index
         self.cancelled = False
         self.blobs = Blobs(link)
         self._link = link
-        self._open_cached: Callable[..., RawIOBase] | None = None  # an interpreter's `InputCache.open`
-        self._leftovers = _NO_LEFTOVERS
-        self._remote_workdir: Path | None = None  # set in a remote node's temporary directory
         self._payload = payload
         self._digests = files or {}
         self._layout = _layout
@@ -218,10 +195,6 @@ class TaskContext:
                 self._layout,
             )
         return self._files
-
-    def _open_input(self, digest: str) -> RawIOBase:
-        """Open an input blob, which consecutive attempts may have cached."""
-        return self._open_cached(digest, self.input) if self._open_cached else FileIO(self.input(digest))
 
     @property
     def _output_files(self) -> dict[str, tuple[str, int, int, int]]:

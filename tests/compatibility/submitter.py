@@ -21,14 +21,15 @@ import numpy as np
 from raftctl import Client, TaskState
 from raftctl.calls.serialization import map_input, parts, pickling
 from raftd import errors
+from raftd.base import locations
 from raftd.base.digests import digest_of
+from raftd.calls import coroutines, execution, type_hints
+from raftd.calls.pickling import pickles, reconstructors, variable_pickles
+from raftd.calls.reporting import call_warnings
+from raftd.calls.state import main_program
+from raftd.calls.wrappers import chunks, dask_values, memmaps
+from raftd.calls.wrappers.call_parts import FutureValue
 from raftd.tasks import builtin, failure
-from raftd.tasks.python import coroutines, execution, type_hints
-from raftd.tasks.python.pickling import pickles, reconstructors, variable_pickles
-from raftd.tasks.python.reporting import call_warnings, locations
-from raftd.tasks.python.runners import chunks, dask_values, memmaps
-from raftd.tasks.python.runners.call_parts import FutureValue
-from raftd.tasks.python.state import main_program
 
 FACTOR = 3
 MISSING = object()
@@ -139,7 +140,7 @@ class NameRecorder(pickle.Unpickler):
         self.names = names
 
     def find_class(self, module: str, name: str, /) -> type:
-        if module == "raftd.tasks.cloudpickle":  # its names belong to the installed cloudpickle
+        if module == "raftd.tasks.cloudpickle":  # a 1.x name; its names belong to the installed cloudpickle
             self.names[f"{module}:"] = set()
             facts = set[str]()
         else:

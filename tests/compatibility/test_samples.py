@@ -14,12 +14,12 @@ import raftctl
 from raftctl.calls.serialization import pickling
 from raftd import errors
 from raftd.base.formats import version_key
+from raftd.calls.pickling.pickles import dump_result
+from raftd.calls.reporting import call_output, call_warnings
+from raftd.environment import stored_env
 from raftd.security import attempt_tokens
 from raftd.spec.attempt_ids import format_attempt_id, parse_attempt_id
-from raftd.tasks.environment import runtime_env
 from raftd.tasks.pickled_names import STORED_NAMES
-from raftd.tasks.python.pickling.pickles import dump_result
-from raftd.tasks.python.reporting import call_output, call_warnings
 from tests.compatibility.calls import compute_fingerprints, run_call, run_submitter
 from tests.compatibility.generate.samples import write_samples
 from tests.compatibility.releases import LATEST, RELEASES, Release, release_fixture
@@ -103,7 +103,7 @@ def test_released_runtime_env_is_decrypted(release: Release, tmp_path: Path) -> 
     variables, blob = release.load("messages")["environment"]
     (tmp_path / "digest").write_text(blob)
     # The variables hold the key. The last argument maps a blob's digest to its file.
-    environment = runtime_env.read(variables, "digest", tmp_path.joinpath)
+    environment = stored_env.read(variables, "digest", tmp_path.joinpath)
     assert environment is not None
     assert environment.cwd == "/project"
     assert environment.env == {b"A": b"1"}

@@ -18,9 +18,9 @@ FIXTURE = Path(__file__).with_name("stored_calls.json")
 INTERPRETER = """
 import json, pickle, sys
 from msgspec import msgpack
-from raftd.tasks.environment.runtime_env import MainProgram
-from raftd.tasks.python.pickling.pickles import dump_result
-from raftd.tasks.python.state.main_program import PROCESS
+from raftd.environment.runtime_env import MainProgram
+from raftd.calls.pickling.pickles import dump_result
+from raftd.calls.state.main_program import PROCESS
 
 fixture = json.load(sys.stdin)
 sys.path.insert(0, sys.argv[1])

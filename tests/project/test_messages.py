@@ -47,9 +47,9 @@ TEXT_OPERATIONS = {
 FOREIGN_MESSAGES = {
     "raftctl/base/failures.py": "strerror, as quoted by a node that failed to start",
     "raftctl/calls/serialization/pickling.py": "multiprocessing",
-    "raftd/tasks/python/execution.py": "pickle",
-    "raftd/tasks/python/reporting/missing_files.py": "NumPy",
-    "raftd/tasks/render/tile.py": "Mitsuba",
+    "raftd/calls/execution.py": "pickle",
+    "raftd/calls/reporting/missing_files.py": "NumPy",
+    "raftd/render/tile.py": "Mitsuba",
 }
 """Modules that parse another library's message, because no error code is available."""
 
@@ -69,8 +69,8 @@ SHARED_CODE = (
     "raftd/spec/*.py",
     "raftd/tasks/*.py",
     "raftd/files/*.py",
-    "raftd/tasks/environment/*.py",
-    "raftd/tasks/python/**/*.py",
+    "raftd/environment/*.py",
+    "raftd/calls/**/*.py",
     "raftd/base/cron.py",
     "raftd/backup/create.py",
 )
@@ -78,7 +78,7 @@ SHARED_CODE = (
 
 PYTHON_ONLY = re.compile(
     r"raftctl/(calls/|backends/|api/(caller|executor)|client/(models|process/|stream/))"
-    r"|raftd/tasks/(builtin|python/)"
+    r"|raftd/(tasks/builtin|calls/)"
     r"|raftd/scheduler/planning/exclusions"
 )
 """Matches the modules whose advice concerns Python calls."""

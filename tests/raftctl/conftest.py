@@ -13,7 +13,7 @@ from raftctl.commands import kinds
 from raftctl.commands.waiting import messages
 from raftctl.discovery.cluster_files import ClusterDirectory
 from raftd.base import capacity
-from raftd.tasks.environment import runtime_env
+from raftd.environment import user_modules
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
@@ -106,8 +106,8 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterDirecto
 @pytest.fixture(autouse=True)
 def _treat_checkout_as_installed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep each client from uploading the whole test suite as local modules, which takes most of a second."""
-    directories = (*runtime_env._install_dirs(), os.path.join(ROOT, ""))
-    monkeypatch.setattr(runtime_env, "_install_dirs", lambda: directories)
+    directories = (*user_modules._install_dirs(), os.path.join(ROOT, ""))
+    monkeypatch.setattr(user_modules, "_install_dirs", lambda: directories)
 
 
 @pytest.fixture(autouse=True)

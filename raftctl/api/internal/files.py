@@ -10,7 +10,7 @@ from raftctl.client.blobs.read_ahead import ReadAhead
 from raftctl.client.connection import Connection
 from raftctl.client.models import BlobRef, Task
 from raftctl.client.submission import Submission
-from raftd.tasks.projects import ProjectOptions
+from raftd.environment.projects import ProjectOptions
 
 __all__ = ["FileOperations", "ReadAhead"]
 

@@ -33,8 +33,8 @@ from raftctl.backends.dask.dask_nodes import (
 from raftctl.backends.dask.dask_paths import GraphPaths, add_check
 from raftctl.backends.dask.dask_shuffle import SETTING
 from raftctl.backends.dask.dask_version import validate_version
+from raftd.calls.pickling.pickles import MAIN_NAMES
 from raftd.errors import InvalidArguments
-from raftd.tasks.python.pickling.pickles import MAIN_NAMES
 
 CHUNKS_AHEAD_PER_SLOT = 2
 """Limits the chunks that are computed ahead of their locked writes, and would otherwise accumulate."""

@@ -1,4 +1,4 @@
-"""Keeps the blobs of a Dask graph's intermediate values alive (see ``raftd.tasks.python.runners.dask_values``).
+"""Keeps the blobs of a Dask graph's intermediate values alive (see ``raftd.calls.wrappers.dask_values``).
 
 The producing attempt pins a blob until it finishes, however long its batch runs. The retention period starts only then,
 and the client renews it until Dask releases the key. Blobs are never removed, because other graphs may share them.
@@ -16,10 +16,10 @@ from raftctl.calls.call import Call
 from raftctl.client.blobs.keepalive import BlobKeepalive
 from raftctl.client.models import BlobRef
 from raftctl.client.process.loop_thread import LoopThread
+from raftd.calls.wrappers.dask_values import StoredValue, dask_tasks
 from raftd.errors import BlobNotFound, RaftdError
 from raftd.spec.file_names import PINNED_PREFIX
 from raftd.tasks.failure import InputError
-from raftd.tasks.python.runners.dask_values import StoredValue, dask_tasks
 
 MAX_PINNED_FILES = 100
 """Well below ``MAX_FILES``, because each file also takes about 140 bytes of ``max_args_bytes``."""

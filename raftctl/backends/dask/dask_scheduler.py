@@ -26,8 +26,8 @@ from raftctl.calls.maps.chunks import announce_exceeded_limit, iter_outcomes, ma
 from raftctl.calls.maps.map_env import MapEnv
 from raftctl.calls.serialization import pickling
 from raftctl.calls.submitter import CallSubmitter
+from raftd.calls.wrappers.chunks import dask_task, run_chunk
 from raftd.errors import RaftdError
-from raftd.tasks.python.runners.chunks import dask_task, run_chunk
 
 SLOT_POLL_S = 5.0
 """How often a running graph checks for added or lost slots."""

@@ -30,15 +30,11 @@ from raftctl.client.environment.runtime_env import (
 )
 from raftctl.client.process.identity import current_submitter_id, submitter_id_for
 from raftctl.client.submission import Submission
+from raftd.environment.runtime_env import NO_DECIMAL_CONTEXT, MainProgram, RuntimeEnv
+from raftd.environment.submitted_code import entered
 from raftd.spec.file_names import PINNED_PREFIX, PRIVATE_CWD
 from raftd.spec.submitter_ids import with_variant
 from raftd.spec.task_variables import GLOBALS_VARIABLE, RELOADS_VARIABLE
-from raftd.tasks.environment.runtime_env import (
-    NO_DECIMAL_CONTEXT,
-    MainProgram,
-    RuntimeEnv,
-    entered,
-)
 
 _DEFAULTS = EnvOptions(forward_output=True)
 _sent_variables: set[bytes] = set()  # the names in `os.environ` that calls have inherited
@@ -238,7 +234,7 @@ class CallEnvPacker(RuntimeEnvPacker):
                 spec.git_ignored = MODULE_TRACKER.git_ignored
             if not (self.is_local and options.send_modules):  # a project sends no modules
                 # Lazy: importlib.metadata is slow.
-                from raftd.tasks.python.reporting import package_versions
+                from raftd.calls.reporting import package_versions
 
                 spec.packages = package_versions.imported()
             self._encoded = _with_blobs(self._encode(spec, modules), spec, setup)

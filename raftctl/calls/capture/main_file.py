@@ -15,7 +15,7 @@ from types import CodeType, FrameType
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftd.base.paths import is_file
-from raftd.tasks.environment.runtime_env import is_installed
+from raftd.environment.user_modules import is_installed
 
 if TYPE_CHECKING:
     from multiprocessing.context import BaseContext

@@ -16,8 +16,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftd.base.paths import is_file
-from raftd.tasks.environment.runtime_env import Forwarding, MainProgram, entered, is_installed
-from raftd.tasks.python.state import library_settings
+from raftd.calls.state import library_settings
+from raftd.environment.runtime_env import Forwarding, MainProgram
+from raftd.environment.submitted_code import entered
+from raftd.environment.user_modules import is_installed
 
 _HASH_SEED = os.environ.get("PYTHONHASHSEED", "")
 """Read at import time, because later changes to the variable do not affect this process."""

@@ -10,12 +10,12 @@ from functools import lru_cache
 from types import BuiltinFunctionType, ModuleType
 from typing import Any
 
-from raftd.tasks.environment.runtime_env import own_places
-from raftd.tasks.environment.snapshot import Place
-from raftd.tasks.python.pickling import module_index, pickles
-from raftd.tasks.python.pickling.generators import is_generator
-from raftd.tasks.python.pickling.module_index import read_variable
-from raftd.tasks.python.pickling.variable_pickles import has_identity
+from raftd.calls.pickling import module_index, pickles
+from raftd.calls.pickling.generators import is_generator
+from raftd.calls.pickling.module_index import read_variable
+from raftd.calls.pickling.variable_pickles import has_identity
+from raftd.environment.snapshot import Place
+from raftd.environment.user_modules import own_places
 
 _PROCESS_MODULES = ("os", "posix", "sys")
 """Their variables, such as ``sys.path``, describe a process."""

@@ -24,19 +24,13 @@ from raftctl.base.git_ignore import GitIgnore, Listing
 from raftctl.base.module_files import MODULE_SUFFIXES, find_imported_paths, iter_importable, list_modules
 from raftd.base.digests import digest_of
 from raftd.base.paths import is_dir, is_file
+from raftd.calls.state.checksums import checksum_module
+from raftd.environment.module_bundle import encode_modules
+from raftd.environment.path_modules import FINDER, PathModule, search_meta_path
+from raftd.environment.submitted_code import entered, own_path
+from raftd.environment.user_modules import is_installed, module_file, own_modules, own_places
 from raftd.errors import InvalidRequest
 from raftd.spec.git_ignored import select_names
-from raftd.tasks.environment.path_modules import FINDER, PathModule, search_meta_path
-from raftd.tasks.environment.runtime_env import (
-    encode_modules,
-    entered,
-    is_installed,
-    module_file,
-    own_modules,
-    own_path,
-    own_places,
-)
-from raftd.tasks.python.state.checksums import checksum_module
 
 MAX_MODULES_BYTES = 32 * 1024 * 1024
 """The maximum total size of the local modules sent to other machines."""

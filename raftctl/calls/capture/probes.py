@@ -12,18 +12,18 @@ from types import CodeType, FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
 from raftd.base.digests import Hash
-from raftd.tasks.environment.runtime_env import own_places
-from raftd.tasks.environment.snapshot import Place
-from raftd.tasks.python import type_hints
-from raftd.tasks.python.pickling import pickles
-from raftd.tasks.python.pickling.generators import is_generator
-from raftd.tasks.python.pickling.module_index import SCALAR_TYPES, UNBOUND, read_variable
-from raftd.tasks.python.pickling.variable_pickles import (
+from raftd.calls import type_hints
+from raftd.calls.pickling import pickles
+from raftd.calls.pickling.generators import is_generator
+from raftd.calls.pickling.module_index import SCALAR_TYPES, UNBOUND, read_variable
+from raftd.calls.pickling.variable_pickles import (
     CONSTANT_TYPES,
     VariablePickler,
     is_special,
     iter_places,
 )
+from raftd.environment.snapshot import Place
+from raftd.environment.user_modules import own_places
 
 SMALL_BYTES = 64 * 1024
 """A larger variable is pickled only for a call that names it."""

@@ -13,9 +13,9 @@ from itertools import islice
 from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
-from raftd.tasks import cloudpickle
-from raftd.tasks.python.pickling.module_index import SCALAR_TYPES, namespace_of
-from raftd.tasks.python.pickling.pickles import DYNAMIC_LOOKUPS, MAIN_NAMES
+from raftd.calls import cloudpickle
+from raftd.calls.pickling.module_index import SCALAR_TYPES, namespace_of
+from raftd.calls.pickling.pickles import DYNAMIC_LOOKUPS, MAIN_NAMES
 
 _MAX_OBJECTS = 1000  # per variable
 _MAX_ROOTS = 1000

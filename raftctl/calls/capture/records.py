@@ -9,11 +9,9 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from raftd.base.digests import Hash, digest_of
-from raftd.tasks.environment import cipher
-from raftd.tasks.environment.snapshot import EncryptedBlob, Link, Place, Record
-from raftd.tasks.python.pickling import pickles
-from raftd.tasks.python.pickling.module_index import SCALAR_TYPES
-from raftd.tasks.python.pickling.variable_pickles import (
+from raftd.calls.pickling import pickles
+from raftd.calls.pickling.module_index import SCALAR_TYPES
+from raftd.calls.pickling.variable_pickles import (
     CONSTANT_TYPES,
     LinkPickler,
     NotSent,
@@ -21,7 +19,9 @@ from raftd.tasks.python.pickling.variable_pickles import (
     is_opaque,
     not_sent_message,
 )
-from raftd.tasks.python.reporting import shared_objects
+from raftd.calls.reporting import shared_objects
+from raftd.environment import cipher
+from raftd.environment.snapshot import EncryptedBlob, Link, Place, Record
 
 MAX_INLINE_BYTES = 128 * 1024
 """A larger pickle gets its own blob, which is not uploaded again when other variables change."""

@@ -23,9 +23,10 @@ from raftctl.calls.serialization.pickling import References
 from raftctl.client.process.edition import current_edition
 from raftctl.client.process.identity import new_submitter_id
 from raftd.base.instances import is_instance
+from raftd.calls.reporting import shared_objects
+from raftd.environment.runtime_env import MainProgram, Setup
+from raftd.environment.submitted_code import entered
 from raftd.spec.editions import Edition
-from raftd.tasks.environment.runtime_env import MainProgram, Setup, entered
-from raftd.tasks.python.reporting import shared_objects
 
 if TYPE_CHECKING:
     from raftctl.calls.capture.snapshots import SnapshotTracker
@@ -195,7 +196,7 @@ class InterpreterSetup:
         call = [self._initializer, *self._initargs]
         function, *args = tracker.link_to_variables(call, references) if tracker else call
         if self.max_tasks:
-            from raftd.tasks.python.state.main_program import set_max_tasks_per_child  # lazy: as above
+            from raftd.calls.state.main_program import set_max_tasks_per_child  # lazy: as above
 
             function, args = set_max_tasks_per_child, [self.max_tasks, function, tuple(args)]
         if function is not None:

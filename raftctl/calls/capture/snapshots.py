@@ -19,18 +19,18 @@ from raftctl.calls.capture.probes import Names
 from raftctl.calls.capture.reach import Reach
 from raftctl.calls.capture.variables import Change, Variables
 from raftctl.calls.serialization.pickling import References
-from raftd.tasks.environment import cipher
-from raftd.tasks.environment.runtime_env import entered
-from raftd.tasks.environment.snapshot import Patch, Place, Snapshot
-from raftd.tasks.python.pickling import pickles
-from raftd.tasks.python.pickling.generators import is_generator
-from raftd.tasks.python.pickling.module_index import iter_own_variables, read_variable
-from raftd.tasks.python.pickling.variable_pickles import has_identity
-from raftd.tasks.python.reporting.call_warnings import issue_once
-from raftd.tasks.python.runners.call_parts import FutureValue
-from raftd.tasks.python.state import unsent_state
-from raftd.tasks.python.state.checksums import STATE_SUFFIX
-from raftd.tasks.python.state.main_program import PROCESS
+from raftd.calls.pickling import pickles
+from raftd.calls.pickling.generators import is_generator
+from raftd.calls.pickling.module_index import iter_own_variables, read_variable
+from raftd.calls.pickling.variable_pickles import has_identity
+from raftd.calls.reporting.call_warnings import issue_once
+from raftd.calls.state import unsent_state
+from raftd.calls.state.checksums import STATE_SUFFIX
+from raftd.calls.state.main_program import PROCESS
+from raftd.calls.wrappers.call_parts import FutureValue
+from raftd.environment import cipher
+from raftd.environment.snapshot import Patch, Place, Snapshot
+from raftd.environment.submitted_code import entered
 
 MAX_PATCH_BYTES = 1024
 """Every later task repeats the patch, so a larger change uploads a new snapshot instead."""

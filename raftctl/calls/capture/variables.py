@@ -16,16 +16,16 @@ from raftctl.calls.capture import probes
 from raftctl.calls.capture.module_variables import ModuleVariables
 from raftctl.calls.capture.probes import Names, Probe
 from raftctl.calls.capture.records import Pickled, RecordWriter
-from raftd.tasks.environment.runtime_env import own_places
-from raftd.tasks.environment.snapshot import Link, Place, Snapshot
-from raftd.tasks.python.pickling import pickles
-from raftd.tasks.python.pickling.generators import is_generator
-from raftd.tasks.python.pickling.module_index import UNBOUND, read_variable
-from raftd.tasks.python.pickling.variable_pickles import (
+from raftd.calls.pickling import pickles
+from raftd.calls.pickling.generators import is_generator
+from raftd.calls.pickling.module_index import UNBOUND, read_variable
+from raftd.calls.pickling.variable_pickles import (
     CONSTANT_TYPES,
     has_identity,
     iter_places,
 )
+from raftd.environment.snapshot import Link, Place, Snapshot
+from raftd.environment.user_modules import own_places
 
 _DYNAMIC_LOOKUPS = frozenset(("__main__", name) for name in pickles.DYNAMIC_LOOKUPS)
 

@@ -1,7 +1,7 @@
 """Sends the chunks that `chunk_core` plans, and stores their calls' outcomes.
 
 The function is pickled once, and each call's arguments separately. A future takes 2 kB, so a call gets one only if it
-fails or warns. ``raftd.tasks.python.runners.chunks`` is the node side.
+fails or warns. ``raftd.calls.wrappers.chunks`` is the node side.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from raftctl.calls.maps.chunk_core import STRIPE_WIDTH, ChunkCore
 from raftctl.calls.maps.outcomes import Deferred, Outcomes
 from raftctl.calls.serialization import parts, pickling
 from raftd import errors
+from raftd.base.locations import TAG_BYTES, encode_item
+from raftd.calls.reporting import call_warnings
+from raftd.calls.wrappers.chunks import run_chunk, run_single
 from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.reasons import ReasonCode
-from raftd.tasks.python.reporting import call_warnings
-from raftd.tasks.python.reporting.locations import TAG_BYTES, encode_item
-from raftd.tasks.python.runners.chunks import run_chunk, run_single
 
 SETUP_FAILURES = ReasonCode.SETUP_FAILED, ReasonCode.MISSING_MODULE
 """With any other code, a ``BrokenExecutor`` comes from the call itself, for example from a nested executor."""

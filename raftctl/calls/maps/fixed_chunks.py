@@ -1,7 +1,7 @@
 """Chunks of a user-specified size (``chunksize``).
 
 Each chunk is one ordinary call. ``Client.map`` still returns a future per item, which `split_futures` derives from the
-chunk's future. ``raftd.tasks.python.runners.chunks.EachItem`` is the node side.
+chunk's future. ``raftd.calls.wrappers.chunks.EachItem`` is the node side.
 """
 
 # ruff: noqa: SLF001  # an item shares its chunk's internal state, which `Future` hides from users
@@ -19,9 +19,9 @@ from typing import Any, cast
 from raftctl.calls.decoding import set_outcome
 from raftctl.calls.futures import Future, add_inline_callback, notify_cancelled
 from raftctl.calls.serialization import pickling
+from raftd.calls.wrappers.chunks import EachRow, ItemsFailed
 from raftd.errors import DeserializationError
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.python.runners.chunks import EachRow, ItemsFailed
 
 Row = tuple[Any, ...]
 """One call's arguments."""

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from raftctl.client.models import LogChunk, OutputStream
-from raftd.tasks.python.reporting import call_output
-from raftd.tasks.python.reporting.call_logging import decode_record
+from raftd.calls.reporting import call_output
+from raftd.calls.reporting.call_logging import decode_record
 
 MAX_PARTIAL_LINE_BYTES = 64 * 1024
 """A longer line is printed in parts, which another call's output may separate."""

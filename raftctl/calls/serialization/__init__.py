@@ -1,1 +1,1 @@
-"""Turns calls into payloads and blobs, with the picklers in ``raftd.tasks.python``. Start with `pickling`."""
+"""Turns calls into payloads and blobs, with the picklers in ``raftd.calls``. Start with `pickling`."""

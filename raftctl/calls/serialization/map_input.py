@@ -1,12 +1,12 @@
-"""Writes the input of a named ``map``, in the format of ``raftd.tasks.python.runners.map_input``."""
+"""Writes the input of a named ``map``, in the format of ``raftd.calls.wrappers.map_input``."""
 
 from collections.abc import Iterable
 from itertools import groupby
 
 from raftctl.calls.serialization import pickling
-from raftd.tasks.python.pickling.pickle_parts import part_of
-from raftd.tasks.python.runners.call_parts import PART_BYTES
-from raftd.tasks.python.runners.map_input import SPAN, run_row
+from raftd.calls.pickling.pickle_parts import part_of
+from raftd.calls.wrappers.call_parts import PART_BYTES
+from raftd.calls.wrappers.map_input import SPAN, run_row
 
 MAX_BLOBS = 32
 """Kept small because every message about a task lists all its blobs."""

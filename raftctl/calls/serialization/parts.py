@@ -16,15 +16,15 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raftctl.calls.serialization import pickling
-from raftd.spec.limits import MAX_PAYLOAD_BYTES
-from raftd.tasks.python.pickling.pickle_parts import Part, part_of
-from raftd.tasks.python.runners.call_parts import (
+from raftd.calls.pickling.pickle_parts import Part, part_of
+from raftd.calls.wrappers.call_parts import (
     PART_BYTES,
     Step,
     call_in_parts,
     call_with_values,
     load_steps,
 )
+from raftd.spec.limits import MAX_PAYLOAD_BYTES
 
 MAX_PARTS = 100
 """The part size grows to stay within this count, not counting the small parts that can lie between large ones."""

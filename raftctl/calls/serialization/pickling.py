@@ -17,8 +17,8 @@ from functools import partial
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, TypeAlias
 
+from raftd.calls.pickling.pickle_parts import known_part
 from raftd.errors import DeserializationError
-from raftd.tasks.python.pickling.pickle_parts import known_part
 
 MAX_NAME_CHARS = 100
 
@@ -139,7 +139,7 @@ def dump_value(value: object, references: References | None) -> list[bytes]:
         references: receives what the pickle refers to by name. If None, the main file's definitions and the globals
             that they use are pickled by value.
     """
-    from raftd.tasks.python.pickling import pickles  # lazy: it loads cloudpickle
+    from raftd.calls.pickling import pickles  # lazy: it loads cloudpickle
 
     writer = _PieceWriter()
     try:
@@ -149,7 +149,7 @@ def dump_value(value: object, references: References | None) -> list[bytes]:
     except RuntimeError as error:
         if not pickles.is_sharing_error(error):
             raise
-        from raftd.tasks.python.reporting.shared_objects import HINT
+        from raftd.calls.reporting.shared_objects import HINT
 
         raise RuntimeError(
             f"a multiprocessing {str(error).split()[0]} cannot be sent to the cluster; try: {HINT}"

@@ -39,6 +39,7 @@ from raftd.base.cancellation import task_group
 from raftd.base.durability import sync_file_systems
 from raftd.base.paths import is_file
 from raftd.base.replacing import replacing
+from raftd.environment.projects import ProjectOptions
 from raftd.files.extraction import unpack_to
 from raftd.files.names import TASK_DIR
 from raftd.files.packing import INPUT_DIGEST_HEADER, pack
@@ -46,7 +47,6 @@ from raftd.files.trees import archive_entries
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_layout import FileStat
 from raftd.spec.file_names import PROJECT, without_index
-from raftd.tasks.projects import ProjectOptions
 
 if TYPE_CHECKING:
     from tarfile import TarInfo

@@ -10,13 +10,13 @@ from pathlib import Path
 from raftctl.client.blobs.projects import select_optional
 from raftd import errors
 from raftd.base.paths import exists, is_dir, is_file
+from raftd.environment.projects import ProjectOptions
 from raftd.files.names import TASK_DIR, check_name
 from raftd.files.trees import expand_pattern, reject_special_file
 from raftd.spec.arrays import ArrayRange
 from raftd.spec.file_names import RUNTIME_ENV, name_for_index
 from raftd.spec.input_files import check_file_limits
 from raftd.spec.placeholders import fill, has_placeholder
-from raftd.tasks.projects import ProjectOptions
 
 _Path = str | os.PathLike[str]
 

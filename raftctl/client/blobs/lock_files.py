@@ -15,8 +15,8 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from raftd.base.paths import is_file
+from raftd.environment.projects import normalize_name
 from raftd.errors import InvalidRequest
-from raftd.tasks.projects import normalize_name
 
 _Table = Mapping[str, Any]
 

@@ -19,14 +19,14 @@ from raftctl.base.module_files import find_imported_paths, iter_importable, list
 from raftctl.base.temp_files import temp_dir_errors
 from raftctl.client.blobs.lock_files import validate_project_lock, validate_script_lock
 from raftd.base.paths import is_dir, is_file
-from raftd.errors import InvalidRequest
-from raftd.tasks.projects import (
+from raftd.environment.projects import (
     OPTIONS_FILE,
     ProjectOptions,
     list_optional,
     normalize_name,
     read_script_metadata,
 )
+from raftd.errors import InvalidRequest
 
 _MANIFESTS = ("uv.lock", "requirements.txt")
 

@@ -1,6 +1,6 @@
 """Captures the runtime environment that tasks inherit: working directory, environment variables and modules.
 
-``raftd.tasks.environment.runtime_env`` defines the format and applies it in the task.
+``raftd.environment.runtime_env`` defines the format and applies it in the task.
 
 On a local cluster, ``shell`` and ``python`` tasks inherit everything, including the umask and resource limits. Remote
 machines have different software and paths, so tasks there inherit only `FORWARDED_VARIABLES`, the time zone, the local
@@ -32,17 +32,15 @@ from raftctl.client.process.omitted_files import find_omitted
 from raftctl.client.submission import Submission, get_array
 from raftd.base.cron import UTC_NAMES, local_timezone
 from raftd.base.digests import digest_of
+from raftd.calls.setup_status import SETUP
+from raftd.environment.runtime_env import RuntimeEnv
+from raftd.environment.stored_env import encrypt
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.arrays import SLURM_RANGE_VARIABLES
 from raftd.spec.file_names import PRIVATE_CWD, PROJECT, RUNTIME_ENV, input_files
 from raftd.spec.shells import USER_SHELLS
 from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE, SHELL_VARIABLE
-from raftd.tasks.environment.runtime_env import (
-    SETUP,
-    RuntimeEnv,
-    encrypt,
-)
 
 _CREDENTIALS = ("RAFTCTL_ADDRESS", "RAFTCTL_TOKEN", "RAFTCTL_TOKEN_FILE", "RAFTCTL_OWN_NODE")
 """Never inherited, because the node sets them for each task."""

@@ -10,8 +10,8 @@ import threading
 from raftctl.client.process.grpc_fork import FORK_HINT
 from raftd import errors
 from raftd.base.digests import digest_of
+from raftd.environment import submitted_code
 from raftd.spec.submitter_ids import MAX_VARIANTS, with_variant
-from raftd.tasks.environment import runtime_env
 
 log = logging.getLogger(__name__)  # warnings go to stderr by default
 
@@ -34,7 +34,7 @@ def current_submitter_id() -> str:
     """
     pid = os.getpid()
     # Unlike `functools.cache`, `setdefault` gives concurrent first callers the same value.
-    return runtime_env.entered()[0] or _ids.get(pid) or _ids.setdefault(pid, new_submitter_id())
+    return submitted_code.entered()[0] or _ids.get(pid) or _ids.setdefault(pid, new_submitter_id())
 
 
 def submitter_id_for(options: object) -> str:

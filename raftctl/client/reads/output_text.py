@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from raftctl.client.models import LogChunk, OutputStream
-from raftd.tasks.python.reporting import call_output
+from raftd.calls.reporting import call_output
 
 
 class TextDecoder:

@@ -17,12 +17,11 @@ from pathlib import Path
 import msgspec
 
 from raftctl.base.record import Record
-from raftd import __version__
+from raftd import __version__, render
 from raftd.base.bounded_read import decode
 from raftd.base.paths import is_file
 from raftd.base.replacing import replacing
 from raftd.errors import CorruptState, InvalidRequest
-from raftd.tasks import render
 
 PYTHON = "{}.{}".format(*sys.version_info)
 

@@ -32,11 +32,10 @@ from raftctl.discovery.cluster_record import ClusterRecord, NodeRecord
 from raftctl.discovery.find import resolve_cluster
 from raftctl.discovery.target import Target, find_override_variable, is_path, selected_cluster
 from raftctl.errors import CliError, UsageError
-from raftd import __version__
+from raftd import __version__, render
 from raftd.base.text_files import split_list
 from raftd.errors import ExitCode
 from raftd.security import join_file
-from raftd.tasks import render
 
 if TYPE_CHECKING:
     from raftctl.cluster.install.bundle import Bundle

@@ -43,7 +43,7 @@ from raftctl.errors import CliError, UsageError
 from raftd.base.cancellation import task_group
 from raftd.base.digests import digest_of
 from raftd.errors import ExitCode, InvalidRequest, TaskFailed, Unavailable
-from raftd.tasks.render.frame import FrameSpec, parse_frame_args
+from raftd.render.frame import FrameSpec, parse_frame_args
 
 app = CommandGroup()
 

@@ -1,6 +1,6 @@
 """Detection of scene features that tiled rendering changes or ignores.
 
-Tiles use Mitsuba's ``scalar_rgb`` variant, and ``raftd.tasks.render.bundle`` overrides the film and sampler. Every film
+Tiles use Mitsuba's ``scalar_rgb`` variant, and ``raftd.render.bundle`` overrides the film and sampler. Every film
 or sampler setting is therefore reported unless it is known to be harmless. One that changes the image's size or
 channels is an error.
 """

@@ -1,6 +1,6 @@
 """Tile decoding and image encoding for ``raftctl render`` and ``raftctl result``.
 
-``raftd.tasks.render.tile`` documents the tile format: a 76-byte header (magic, version, frame size, tile count and
+``raftd.render.tile`` documents the tile format: a 76-byte header (magic, version, frame size, tile count and
 number, rectangle, frame digest), followed by row-major linear RGB as little-endian float32. raftctl does not import
 that module; a test keeps the two in sync.
 
@@ -22,8 +22,8 @@ from raftctl.errors import CliError, UsageError
 from raftd.base.extras import install_hint
 from raftd.base.paths import is_dir
 from raftd.base.replacing import replacing
-from raftd.tasks.render import PACKAGE
-from raftd.tasks.render.frame import MAX_TILE_COUNT, TileRect
+from raftd.render import PACKAGE
+from raftd.render.frame import MAX_TILE_COUNT, TileRect
 
 KIND: Final = "render-tile"
 MAGIC: Final = b"RAFTTILE"

@@ -22,8 +22,8 @@ from raftctl.base.temp_files import temp_dir_errors
 from raftctl.cli.input_files import read_file
 from raftd.base.paths import is_dir, is_file
 from raftd.errors import InvalidRequest
-from raftd.tasks.render import bundle
-from raftd.tasks.render.bundle import DATA_SUFFIXES, MAX_UNPACKED_BYTES, MAX_XML_BYTES, filename_attribute
+from raftd.render import bundle
+from raftd.render.bundle import DATA_SUFFIXES, MAX_UNPACKED_BYTES, MAX_XML_BYTES, filename_attribute
 
 ROOT_NAME: Final = "scene.xml"
 MAX_SEARCH_PATHS: Final = 100

@@ -37,6 +37,7 @@ from raftctl.commands.submit.task_options import LocalFiles
 from raftctl.commands.submit.user_defaults import UserDefaults
 from raftctl.errors import UsageError
 from raftd.base.paths import exists, is_dir, lexists
+from raftd.environment.projects import ProjectOptions
 from raftd.errors import NotFound, UnknownName
 from raftd.files.names import check_pattern
 from raftd.files.trees import list_special_files
@@ -45,7 +46,6 @@ from raftd.spec.file_names import PRIVATE_CWD, PROJECT, STDIN
 from raftd.spec.input_files import group_files
 from raftd.spec.limits import MAX_FILES
 from raftd.spec.placeholders import fill
-from raftd.tasks.projects import ProjectOptions
 
 _PATH_LIKE = re.compile(r"[^:]*[/*?\[{].*|[\d,-]+", re.DOTALL)
 """``--in`` values treated as paths even if they do not exist: ``data/a``, ``*.csv``, ``{}.png``, ``2024-01``."""

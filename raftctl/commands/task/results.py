@@ -35,7 +35,7 @@ from raftctl.errors import CliError, UsageError
 from raftctl.views.result_table import build_table, find_versions, parse_metrics
 from raftd.base.durability import sync_in_place
 from raftd.errors import DataLost, TaskFailed
-from raftd.tasks.render.frame import TileRect
+from raftd.render.frame import TileRect
 
 _NO_RESULT = "no result, because only successful tasks have one"
 _IMAGE_SUFFIX = (

@@ -10,7 +10,7 @@ import { Terminal } from './terminal.js'
 const IMAGE_SIGNATURES = { '\x89PNG': 'image/png', '\xff\xd8\xff': 'image/jpeg', GIF8: 'image/gif' }
 const MAX_RESULT_BYTES = 10_000
 const MIN_IMAGE_HEIGHT = 280 // pixels
-const HEADER_BYTES = 76 // see `raftd/tasks/render/tile.py` for the tile format
+const HEADER_BYTES = 76 // see `raftd/render/tile.py` for the tile format
 const RETRY_DELAY_MS = 1_000
 const MAX_RETRY_DELAY_MS = 60_000
 const MAX_TILE_REQUESTS = 4 // browsers allow six connections per host, and the feed uses one

@@ -1,6 +1,6 @@
 """An attempt's launch parameters: environment variables, working directory, umask and rlimits.
 
-Most come from the submitter's runtime environment (``raftd.tasks.environment.runtime_env``), the rest from the node.
+Most come from the submitter's runtime environment (``raftd.environment.runtime_env``), the rest from the node.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ from msgspec import json
 from msgspec.structs import replace
 
 from raftd.base import capacity
+from raftd.environment import stored_env
+from raftd.environment.runtime_env import RuntimeEnv
 from raftd.slot.attempt.time_zone import describe_missing_zone
 from raftd.slot.protocol.frames import RunRequest, has_attempt_token
 from raftd.slot.system import environ, lease_clock, proc_table, syscalls
@@ -28,8 +30,6 @@ from raftd.spec.file_names import PROJECT, from_utf8
 from raftd.spec.task_variables import TOKEN_VARIABLE
 from raftd.tasks import builtin
 from raftd.tasks.context import AttemptFailed, TaskContext
-from raftd.tasks.environment import runtime_env
-from raftd.tasks.environment.runtime_env import RuntimeEnv
 
 _THREAD_VARIABLES = tuple(map(str.encode, capacity.THREAD_VARIABLES))
 
@@ -110,7 +110,7 @@ class Launch:
         threads: int,
         token_file: str = "",
     ) -> None:
-        runtime = runtime_env.read(request.env, request.runtime_env, context.input)
+        runtime = stored_env.read(request.env, request.runtime_env, context.input)
         if not request.allows_code:
             request, runtime = _strip_code(request, runtime)
         self.request = request

@@ -26,8 +26,8 @@ from functools import wraps
 from itertools import islice
 from typing import Any, NoReturn
 
+from raftd.base import locations
 from raftd.slot.system import fds, syscalls
-from raftd.tasks.python.reporting import locations
 
 # Both signals are ignored by default, so they cannot kill a task that has reset its handlers or called ``exec``.
 REQUEST_SIGNAL = signal.SIGWINCH

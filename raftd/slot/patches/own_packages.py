@@ -58,8 +58,9 @@ def import_first(name: str, path: Sequence[str], project_path: Sequence[str], ke
     sys.path[:] = [entry for entry in original_path if not entry.endswith("-packages")] + list(path)
     module = import_module(name)
     pin_sdk()
-    import_module("raftd.tasks.python.state.main_program")  # binds cloudpickle
-    import_module("raftd.tasks.environment.cipher")  # binds cryptography
+    for traits in import_module("raftd.tasks.kind_traits").TRAITS.values():
+        import_module(traits.runner.partition(":")[0])  # binds cloudpickle
+    import_module("raftd.environment.cipher")  # binds cryptography
     import_module("raftd.tasks.files")  # a task may first need it after an upgrade
     sys.path[:] = [*project_path, *original_path, *(path if keep_path else ())]
     if project_path:

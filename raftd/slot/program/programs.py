@@ -18,6 +18,7 @@ from typing import IO
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from raftd.environment.projects import read_import_hints
 from raftd.slot.attempt.attempt_link import AttemptLink
 from raftd.slot.attempt.launch import Launch, set_limits
 from raftd.slot.attempt.output_storage import OutputsNotStored
@@ -45,7 +46,6 @@ from raftd.spec.file_names import PROJECT, STDIN, from_utf8
 from raftd.spec.reasons import Reason, ReasonCode
 from raftd.spec.task_variables import SHELL_VARIABLE
 from raftd.tasks.context import AttemptFailed, TaskContext
-from raftd.tasks.projects import read_import_hints
 
 _INTERRUPT_GRACE_MS = 500
 """How long to wait for the descendants of a stopped or interrupted program, which received the same signal."""

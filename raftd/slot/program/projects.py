@@ -37,11 +37,7 @@ from raftd.base.durability import remove_file, sync_file_systems
 from raftd.base.paths import exists, is_dir, is_file
 from raftd.base.text_files import decode_text
 from raftd.base.tree_removal import remove_tree
-from raftd.files.names import check_name
-from raftd.slot.program import uv_cache
-from raftd.spec.editions import EDITION_VARIABLE
-from raftd.tasks.context import AttemptFailed
-from raftd.tasks.projects import (
+from raftd.environment.projects import (
     HINTS_FILE,
     ImportHints,
     ProjectOptions,
@@ -50,6 +46,10 @@ from raftd.tasks.projects import (
     read_script_metadata,
     take_options,
 )
+from raftd.files.names import check_name
+from raftd.slot.program import uv_cache
+from raftd.spec.editions import EDITION_VARIABLE
+from raftd.tasks.context import AttemptFailed
 
 MAX_ENVIRONMENTS = 10
 """The cache size. The least recently used environments are evicted first."""

@@ -10,6 +10,7 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
+from raftd.environment.projects import ImportHints
 from raftd.slot.system.proc_table import ProcessId
 from raftd.spec.arrays import SLURM_TASK_ID
 from raftd.spec.attempt_stats import NO_STATS, AttemptStats
@@ -24,7 +25,6 @@ from raftd.spec.task_variables import (
     TOKEN_FILE_VARIABLE,
     TOKEN_VARIABLE,
 )
-from raftd.tasks.projects import ImportHints
 
 # Bounded because a task can forge these values, and they must fit in the node's own messages.
 _Mode: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=0o777)]

@@ -20,6 +20,7 @@ from pathlib import Path
 from raftd.base import installation
 from raftd.base.paths import is_file
 from raftd.base.tree_removal import remove_tree
+from raftd.environment.runtime_env import MainProgram
 from raftd.slot.attempt.launch import Environment, Launch, with_gpus
 from raftd.slot.patches import shared_memory
 from raftd.slot.patches.own_packages import pin_sdk
@@ -29,6 +30,7 @@ from raftd.slot.protocol.channel import Channel
 from raftd.slot.protocol.frames import Frame, RunRequest
 from raftd.slot.protocol.owners import InterpreterOwner, interpreter_owner
 from raftd.slot.python.interpreter import Interpreter, main, serve
+from raftd.slot.python.runner import load_runner
 from raftd.slot.system import fds, lease_clock, oom_score, syscalls
 from raftd.slot.system.children import ChildReaper
 from raftd.slot.system.conventions import HASH_SEED
@@ -36,7 +38,6 @@ from raftd.slot.system.resource_limits import UsageMonitor
 from raftd.slot.system.stdio import task_fds
 from raftd.spec.file_names import PROJECT
 from raftd.spec.submitter_ids import MAX_VARIANTS, with_variant
-from raftd.tasks.environment.runtime_env import MainProgram
 from raftd.tasks.failure import AttemptFailed
 
 KEEP_ALIVE_MS = 60_000
@@ -57,7 +58,7 @@ _SKIP_FLAGS = ("-I", "-E", "-B")
 """Options that interpreters do not inherit.
 
 ``-I`` and ``-E`` ignore ``PYTHONHASHSEED``, so hashes would differ between slots. ``-B`` is applied at run time instead
-(``raftd.tasks.python.state.main_program``).
+(``raftd.calls.state.main_program``).
 """
 
 
@@ -66,7 +67,7 @@ class InterpreterProcess:
 
     Attributes:
         tmp_dir: its scratch directory.
-        program_fd: becomes readable when the submitting program exits; -1 if that program is remote.
+        submitter_fd: becomes readable when the submitting program exits; -1 if that program is remote.
         idle_since_ms: when it released the queue.
         is_isolated: whether it is dedicated to one attempt of an isolated kind.
         was_terminated: whether the slot was told to terminate since it handed over the queue.
@@ -79,14 +80,14 @@ class InterpreterProcess:
         pid: int,
         channel: Channel,
         tmp_dir: Path,
-        program_fd: int,
+        submitter_fd: int,
         stack: ExitStack,
     ) -> None:
         self.owner = owner
         self.pid = pid
         self.channel = channel
         self.tmp_dir = tmp_dir
-        self.program_fd = program_fd
+        self.submitter_fd = submitter_fd
         self.idle_since_ms = 0
         self.is_isolated = False
         self.was_terminated = False
@@ -186,12 +187,12 @@ class InterpreterPool:
                         pid = self._spawn(command, launch, child_sock.fileno(), pipe, tmp_dir, threads)
             fds.kill_group_on_hangup(pipe, pid)
             self._children.interpreter_pids.add(pid)
-            program_fd = _open_submitter_pidfd(launch)
-            if program_fd >= 0:
-                stack.callback(os.close, program_fd)
+            submitter_fd = _open_submitter_pidfd(launch)
+            if submitter_fd >= 0:
+                stack.callback(os.close, submitter_fd)
             channel = Channel(parent_sock.detach())
             stack.callback(channel.close)
-            process = InterpreterProcess(owner, pid, channel, tmp_dir, program_fd, stack.pop_all())
+            process = InterpreterProcess(owner, pid, channel, tmp_dir, submitter_fd, stack.pop_all())
         self._by_owner[owner] = process
         return process
 
@@ -210,8 +211,8 @@ class InterpreterPool:
         process.idle_since_ms = lease_clock.boottime_ms()
         if process.owner.token:
             self.remove(process)
-        elif process.program_fd >= 0:
-            self._children.submitter_fds[process.pid] = process.program_fd
+        elif process.submitter_fd >= 0:
+            self._children.submitter_fds[process.pid] = process.submitter_fd
 
     def retire_signalled(self) -> None:
         """Shut down the idle interpreters that were sent SIGTERM, which may still be pending, and wait for them."""
@@ -288,9 +289,7 @@ class InterpreterPool:
 
     def _fork(self, kind: str, slot_fd: int, pipe: int, tmp_dir: Path, threads: int) -> int:
         pin_sdk()
-        if kind == "python":
-            # Preload, so that all forks share the import.
-            importlib.import_module("raftd.tasks.python.state.main_program")
+        load_runner(kind)  # all forks share the import
         importlib.import_module("raftd.tasks.files")  # a task may first need it after an upgrade
         slot_pid = os.getpid()
         pid = os.fork()
@@ -306,6 +305,7 @@ class InterpreterPool:
                     Channel(slot_fd),
                     self._channel,
                     self._queue,
+                    kind,
                     self._run_dir,
                     tmp_dir,
                     self._environment,
@@ -344,7 +344,7 @@ class InterpreterPool:
         if launch.request.gpus:  # a kind's module may use the GPUs at import time
             env = with_gpus(env, launch.request, self._environment.original)
         process = subprocess.Popen(
-            [*command, *map(str, int_args), str(self._run_dir), str(tmp_dir)],
+            [*command, *map(str, int_args), launch.request.kind, str(self._run_dir), str(tmp_dir)],
             stdin=subprocess.DEVNULL,
             cwd=tmp_dir,
             env=env | {b"PYTHONHASHSEED": os.fsencode(_hash_seed(launch))},

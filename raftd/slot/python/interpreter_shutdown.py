@@ -19,7 +19,6 @@ from subprocess import Popen
 from raftd.slot.protocol.frames import KILLED_CHILDREN
 from raftd.slot.system import conventions, killing, proc_table, syscalls
 from raftd.slot.system.stdio import stderr_backup
-from raftd.tasks.python.reporting import call_output
 
 HOOK_THREAD = "raftd-exit-hook"
 
@@ -38,6 +37,9 @@ _POOL_HELPERS = {
     "joblib.externals.loky.backend.resource_tracker": "_resource_tracker._pid",
 }
 """Where these modules keep the pid of a process that does no work, and exits only after its parent."""
+
+Warn = Callable[[str], None]
+"""Prints a diagnostic: ``Runner.print_diagnostic``."""
 
 
 def exit_normally(on_joined: Callable[[], None] | None) -> None:
@@ -113,21 +115,21 @@ def discard_output() -> None:
         os.dup2(null, fd)
 
 
-def wait_for_children(pids: set[int], deadline_s: float) -> None:
+def wait_for_children(pids: set[int], deadline_s: float, warn: Warn) -> None:
     """Wait for these processes and their descendants, except pool helpers, until a ``time.monotonic`` deadline."""
     while pids and time.monotonic() < deadline_s:
-        table = _read_process_table()
+        table = _read_process_table(warn)
         if pids := ((pids | proc_table.descendants(pids, table)) & table.keys()) - _list_pool_helpers():
             time.sleep(_POLL_S)
 
 
-def describe_children() -> list[str]:
+def describe_children(warn: Warn) -> list[str]:
     """Return the name and pid of each descendant, except pool helpers."""
-    return [f"{proc_table.process_name(pid)} (pid {pid})" for pid in sorted(_list_descendants())]
+    return [f"{proc_table.process_name(pid)} (pid {pid})" for pid in sorted(_list_descendants(warn))]
 
 
-def _list_descendants() -> set[int]:
-    return proc_table.descendants((os.getpid(),), _read_process_table()) - _list_pool_helpers()
+def _list_descendants(warn: Warn) -> set[int]:
+    return proc_table.descendants((os.getpid(),), _read_process_table(warn)) - _list_pool_helpers()
 
 
 def _list_pool_helpers() -> set[int]:
@@ -138,29 +140,28 @@ def _list_pool_helpers() -> set[int]:
     return pids
 
 
-def _read_process_table() -> proc_table.ProcessTable:
+def _read_process_table(warn: Warn) -> proc_table.ProcessTable:
     try:
         return proc_table.process_table()
     except OSError as error:  # the job used up the descriptors
-        text = f"raftd: cannot list child processes, so any are killed: {error}\n"
-        call_output.WRITER.write(call_output.Diagnostic(text))
+        warn(f"raftd: cannot list child processes, so any are killed: {error}\n")
         return {}
 
 
-def _let_children_finish(deadline_s: float) -> None:
+def _let_children_finish(deadline_s: float, warn: Warn) -> None:
     """Wait for all descendants, and name those that remain."""
     for process in gc.get_objects():
         # A filter such as gzip finishes at the end of its input, which this process's exit would otherwise cause.
         if issubclass(type(process), Popen) and (stdin := getattr(process, "stdin", None)):
             with suppress(ValueError, OSError):  # it is detached, or the child has exited
                 stdin.close()
-    while _list_descendants() and time.monotonic() < deadline_s:
+    while _list_descendants(warn) and time.monotonic() < deadline_s:
         time.sleep(_POLL_S)
-    if names := ", ".join(describe_children()):
+    if names := ", ".join(describe_children(warn)):
         os.write(stderr_backup().fd, KILLED_CHILDREN + f"{names}\n".encode(errors="replace"))
 
 
-def final_cleanup(children_deadline_s: float | None) -> None:
+def final_cleanup(children_deadline_s: float | None, warn: Warn) -> None:
     """Run after the tasks' atexit handlers: flush their writes and kill any remaining descendants.
 
     Args:
@@ -168,7 +169,7 @@ def final_cleanup(children_deadline_s: float | None) -> None:
     """
     _flush_files()
     if children_deadline_s is not None and proc_table.child_pids():
-        _let_children_finish(children_deadline_s)
+        _let_children_finish(children_deadline_s, warn)
     denied: set[int] = set()
     while proc_table.child_pids() and (
         survivors := proc_table.descendants((os.getpid(),), proc_table.process_table()) - denied

@@ -4,10 +4,10 @@ import logging
 import tempfile
 from pathlib import Path
 
+from raftd.calls.reporting import call_logging, call_output
+from raftd.environment import runtime_env, stored_env
 from raftd.security import attempt_tokens
 from raftd.spec.attempt_ids import format_attempt_id
-from raftd.tasks.environment import runtime_env
-from raftd.tasks.python.reporting import call_logging, call_output
 from tests.compatibility.calls import compute_fingerprints, run_call, run_submitter
 from tests.compatibility.releases import Release
 
@@ -23,7 +23,7 @@ def write_samples(release: Release) -> None:
     record = logging.LogRecord("app", logging.INFO, "job.py", 7, "hello", None, None)
     stderr = call_output.encode(call_logging.encode_record(record))
     stderr += call_output.encode(call_output.Diagnostic("x" * 5_000))
-    key, blob = runtime_env.encrypt(runtime_env.RuntimeEnv(cwd="/project", env={b"A": b"1"}))
+    key, blob = stored_env.encrypt(runtime_env.RuntimeEnv(cwd="/project", env={b"A": b"1"}))
     token_verifier = attempt_tokens.new_token_verifier(b"secret")
     messages = {
         "environment": [{"RAFTD_RUNTIME_ENV": key}, blob.decode()],

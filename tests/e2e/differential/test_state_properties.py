@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import pytest
 
-from raftd.tasks.environment.runtime_env import MainProgram
-from raftd.tasks.python.state import library_settings
+from raftd.calls.state import library_settings
+from raftd.environment.runtime_env import MainProgram
 from tests.e2e.differential.start_methods import CLUSTER, run_program
 from tests.support.process_cluster import ProcessCluster
 
@@ -77,7 +77,7 @@ case@@ = x@@, change@@
 """
     main = f"""
 def main(pool):
-    from raftd.tasks.python.pickling.pickles import is_stateless
+    from raftd.calls.pickling.pickles import is_stateless
     for case, get in CASES.items():
         x, change = get()
         check(case, [pool.submit(remember, x, value).result() for value in "ab"], ["a", "b"])
@@ -189,7 +189,7 @@ def test_every_mirrored_setting_has_a_case() -> None:
 
 def test_setting_and_resetting_leaves_no_trace(one_slot_cluster: ProcessCluster, tmp_path: Path) -> None:
     imports = "import jax, mpmath, multiprocessing.managers, torch\n"
-    imports += "from raftd.tasks.python.state import library_settings\n"
+    imports += "from raftd.calls.state import library_settings\n"
     settings = [
         (name, f"def read@@(): return {read}\ndef write@@(v): {write}\nvalue@@ = {value}")
         for name, (read, write, value) in SETTINGS.items()

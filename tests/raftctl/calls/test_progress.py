@@ -21,9 +21,9 @@ from raftctl.calls.futures import Future
 from raftctl.calls.output.output_printer import OutputPrinter, hide_progress_bars
 from raftctl.calls.progress import CallProgress, show_progress
 from raftctl.client.models import LogChunk, OutputStream
+from raftd.calls.reporting import call_output
+from raftd.calls.reporting.call_logging import encode_record
 from raftd.errors.futures import ClusterLost
-from raftd.tasks.python.reporting import call_output
-from raftd.tasks.python.reporting.call_logging import encode_record
 from tests.support.waiting import wait_until
 
 TIMEOUT_S = 20

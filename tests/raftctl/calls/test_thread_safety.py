@@ -34,10 +34,10 @@ from raftctl.calls.submitter import CallSubmitter
 from raftctl.calls.waiting import iter_completed, wait_all
 from raftctl.client.environment.runtime_env import PackedEnv
 from raftctl.client.process import identity
+from raftd.environment.runtime_env import RuntimeEnv
 from raftd.errors import ClientClosed
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
-from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.tasks.runtime_env import decode_runtime_env

@@ -15,10 +15,10 @@ from raftctl.cli.aliases import ALIASES
 from raftctl.cli.completion import complete
 from raftctl.commands import kinds
 from raftd.errors import ExitCode, InvalidArguments
+from raftd.render import frame
 from raftd.tasks import registry
 from raftd.tasks.context import TaskContext
 from raftd.tasks.registry import Args, task
-from raftd.tasks.render import frame
 from tests.raftctl.cli import hint_validation
 from tests.raftctl.cli.command_tree import find_examples, iter_commands
 from tests.raftctl.harness.cli_runner import CliRunner

@@ -14,8 +14,8 @@ import pytest
 from raftctl.cli import dispatch
 from raftctl.cli.options import GlobalOptions
 from raftctl.discovery import defaults
+from raftd.environment.runtime_env import RuntimeEnv
 from raftd.errors import ExitCode
-from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 

@@ -383,7 +383,7 @@ def test_worker_is_found_after_an_unjoined_node_responded_first(
 def test_up_suggests_rendering_only_with_the_renderer(
     raftctl: Raftctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftd.tasks.render.PACKAGE", "no_such_package")
+    monkeypatch.setattr("raftd.render.PACKAGE", "no_such_package")
     assert "render-tile" not in raftctl("cluster up -n 1").err
-    monkeypatch.setattr("raftd.tasks.render.PACKAGE", "json")
+    monkeypatch.setattr("raftd.render.PACKAGE", "json")
     assert "render-tile" in raftctl("cluster up -n 1").err

@@ -25,6 +25,7 @@ from raftd.app.credentials import accept_invitation
 from raftd.base.config import ALLOW_ALL, NodeConfig
 from raftd.base.formats import FORMAT
 from raftd.codec.api import encode_task
+from raftd.environment import runtime_env, stored_env
 from raftd.pb import scheduler_pb2 as pb
 from raftd.rpc.authentication.tokens import InvitationToken
 from raftd.scheduler.state import commands
@@ -39,7 +40,6 @@ from raftd.spec.attempt_stats import AttemptStats, Usage
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.reasons import Reason
 from raftd.storage.identity import Identity
-from raftd.tasks.environment import runtime_env
 from raftd.wire.proto_mapper import parse_id
 from tests.raftctl.harness.faults import ALL_METHODS, Failure
 from tests.raftctl.harness.node import ELECTION_TICKS, Node, ignore_machine_load
@@ -398,7 +398,7 @@ class ThreadedCluster:
     def runtime_env(self, task_id: str) -> runtime_env.RuntimeEnv:
         """Return the runtime environment submitted with a task."""
         spec = self.spec(task_id)
-        environment = runtime_env.read(dict(spec.env), dict(spec.files)[RUNTIME_ENV], self.blob_path)
+        environment = stored_env.read(dict(spec.env), dict(spec.files)[RUNTIME_ENV], self.blob_path)
         assert environment is not None
         return environment
 

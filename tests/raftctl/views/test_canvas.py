@@ -14,7 +14,7 @@ from rich.text import Text
 
 from raftctl.views.canvas import Canvas
 from raftctl.views.style import SafeConsole
-from raftd.tasks.render.frame import FrameSpec, TileRect
+from raftd.render.frame import FrameSpec, TileRect
 from tests.support import EFFORT
 
 RED = (255, 0, 0)

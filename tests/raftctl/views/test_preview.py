@@ -11,7 +11,7 @@ from raftctl.client.reads.cluster_view import ClusterView
 from raftctl.views.headline import render_headline
 from raftctl.views.outages import OutageLog
 from raftctl.views.preview import Preview
-from raftd.tasks.render.frame import FrameSpec
+from raftd.render.frame import FrameSpec
 from tests.raftctl.views.samples import make_attempt, make_task, make_view, render_text
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftctl.commands.dashboard.http_server import PACKAGES
 from raftd.base.extras import install_hint
-from raftd.tasks.render import PACKAGE
+from raftd.render import PACKAGE
 from tests.support import ROOT
 
 

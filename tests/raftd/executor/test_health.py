@@ -18,13 +18,13 @@ from msgspec.structs import replace
 
 from raftctl.calls.serialization.pickling import dump_call
 from raftd.base.cancellation import cancel_and_wait
+from raftd.calls.wrappers.chunks import run_chunk
 from raftd.errors import StorageError
 from raftd.executor.health import MAX_FREE_ATTEMPTS
 from raftd.executor.slot_core import KILL_TIMEOUT_MS
 from raftd.scheduler.reads.queries import build_assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.python.runners.chunks import run_chunk
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.executor.slot_world import GRACE_MS, SlotWorld
 from tests.raftd.scheduler.world import SchedulerWorld
@@ -98,7 +98,7 @@ async def test_chunk_with_failed_call_is_requeued_if_probe_fails(tmp_path: Path)
     script = break_disk_and_fail(tmp_path)
     # On a busy machine, the time limit could end the chunk before its second call.
     disable_time_limit = """
-from raftd.tasks.python.runners import chunks
+from raftd.calls.wrappers import chunks
 chunks.SLOW_CALL_S = chunks.LIMIT_S = 100
 """
     failing_call = f"""

@@ -21,6 +21,10 @@ from msgspec.structs import replace
 
 from raftctl.calls.decoding import set_outcome
 from raftctl.calls.futures import Future
+from raftd.base.locations import encode_item
+from raftd.calls.reporting.call_output import Decoder, plain_text
+from raftd.calls.wrappers import chunks
+from raftd.calls.wrappers.chunks import EachRow, run_chunk
 from raftd.errors import InvalidRequest, NotRunning, Unavailable
 from raftd.executor import stack_dumps
 from raftd.pb import scheduler_pb2 as pb
@@ -30,10 +34,6 @@ from raftd.spec.reason_messages import describe_reason
 from raftd.spec.reasons import Reason
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
-from raftd.tasks.python.reporting.call_output import Decoder, plain_text
-from raftd.tasks.python.reporting.locations import encode_item
-from raftd.tasks.python.runners import chunks
-from raftd.tasks.python.runners.chunks import EachRow, run_chunk
 from tests.raftd.executor import buggy_calls
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.support.waiting import eventually

@@ -8,12 +8,14 @@ from typing import Any
 import cloudpickle
 from msgspec.structs import replace
 
+from raftd.environment.module_bundle import encode_modules
+from raftd.environment.runtime_env import RuntimeEnv
+from raftd.environment.stored_env import encrypt
 from raftd.scheduler.attach.messages import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.file_names import RUNTIME_ENV
 from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
-from raftd.tasks.environment.runtime_env import RuntimeEnv, encode_modules, encrypt
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 
 

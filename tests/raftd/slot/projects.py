@@ -6,11 +6,11 @@ from typing import Any
 from msgspec import json
 from msgspec.structs import replace
 
+from raftd.environment.projects import OPTIONS_FILE, ProjectOptions
 from raftd.files.packing import pack
 from raftd.files.trees import list_files
 from raftd.scheduler.attach.messages import Assignment
 from raftd.spec.file_names import PROJECT
-from raftd.tasks.projects import OPTIONS_FILE, ProjectOptions
 from tests.raftd.executor.fakes import ExecutorHarness
 
 LOCK = """

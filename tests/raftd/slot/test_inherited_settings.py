@@ -21,8 +21,8 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
+from raftd.environment.runtime_env import MainProgram, RuntimeEnv
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.environment.runtime_env import MainProgram, RuntimeEnv
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token
 from tests.raftd.slot.assignments import make_harness, python_task, run_call, with_runtime_env
 

@@ -16,6 +16,9 @@ from msgspec import json, msgpack
 from msgspec.structs import replace
 
 from raftd import __version__
+from raftd.environment import cipher
+from raftd.environment.runtime_env import MainProgram, RuntimeEnv
+from raftd.environment.user_modules import own_modules
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.protocol.frames import RunRequest
 from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, CheckpointContext
@@ -24,12 +27,6 @@ from raftd.spec.file_names import PROJECT, RUNTIME_ENV
 from raftd.spec.reason_messages import describe_reason
 from raftd.spec.task_variables import NOT_IN_BACKUP, RELOADS_VARIABLE, RUNTIME_ENV_VARIABLE
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.environment import cipher
-from raftd.tasks.environment.runtime_env import (
-    MainProgram,
-    RuntimeEnv,
-    own_modules,
-)
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import plugin_env
 from tests.raftd.slot.assignments import with_runtime_env

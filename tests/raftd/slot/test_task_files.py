@@ -12,6 +12,7 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
+from raftd.environment.runtime_env import RuntimeEnv
 from raftd.scheduler.attach.messages import Assignment
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.program.log_files import LogFiles
@@ -21,7 +22,6 @@ from raftd.spec.reason_messages import describe_reason
 from raftd.spec.records import BlobRef
 from raftd.tasks.builtin import PYTHON_VERSION
 from raftd.tasks.context import current_context
-from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import with_runtime_env
 from tests.support.waiting import eventually

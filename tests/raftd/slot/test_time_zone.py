@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from raftd.environment.runtime_env import RuntimeEnv
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.slot.attempt.time_zone import describe_missing_zone
-from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import make_harness, python_task, run_call, with_runtime_env
 

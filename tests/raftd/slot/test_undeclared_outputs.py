@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from raftd.environment.runtime_env import RuntimeEnv
 from raftd.files.names import TASK_DIR
 from raftd.files.packing import pack
 from raftd.files.trees import archive_entries
 from raftd.scheduler.attach.messages import Assignment, AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.file_layout import FileLayout
-from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import with_runtime_env
 

@@ -7,6 +7,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from raftd.calls.wrappers.call_parts import call_in_parts
+from raftd.calls.wrappers.chunks import run_chunk
+from raftd.calls.wrappers.map_input import run_row
 from raftd.errors import BlobUnreadable, StorageError
 from raftd.executor.health import MAX_FREE_ATTEMPTS
 from raftd.scheduler.state.model import AttemptOutcome
@@ -14,9 +17,6 @@ from raftd.spec.file_names import STDIN
 from raftd.spec.reasons import ReasonCode, code_of
 from raftd.tasks.context import TaskContext, set_current_context
 from raftd.tasks.failure import NotStarted
-from raftd.tasks.python.runners.call_parts import call_in_parts
-from raftd.tasks.python.runners.chunks import run_chunk
-from raftd.tasks.python.runners.map_input import run_row
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 
 pytestmark = pytest.mark.requires(files=["/proc/self/mem"])

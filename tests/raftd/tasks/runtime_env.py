@@ -6,8 +6,9 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 from raftd.base.digests import digest_of
+from raftd.environment.runtime_env import RuntimeEnv
+from raftd.environment.stored_env import read
 from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
-from raftd.tasks.environment.runtime_env import RuntimeEnv, read
 
 
 def decode_runtime_env(variable: str, blob: bytes) -> RuntimeEnv:

@@ -7,8 +7,8 @@ from importlib import import_module
 
 import pytest
 
+from raftd.calls.pickling.pickles import dump_result
 from raftd.tasks.pickled_names import ALIASES
-from raftd.tasks.python.pickling.pickles import dump_result
 from tests.support import ROOT
 
 LOAD_IN_NEW_PROCESS = r"""

@@ -14,6 +14,7 @@ from typing import Any, cast
 
 import msgspec
 
+from raftd.calls.reporting.call_logging import begin_call  # noqa: F401  # a later import makes the client rescan its modules
 from raftd.executor.config import ExecutorConfig
 from raftd.executor.slot_pool import SlotPool
 from raftd.executor.supervisor_client import SlotPipes
@@ -23,7 +24,6 @@ from raftd.slot.protocol.reports import add_result
 from raftd.slot.system.lease_clock import boottime_ms
 from raftd.tasks import builtin
 from raftd.tasks.context import TaskContext, set_current_context
-from raftd.tasks.python.reporting.call_logging import begin_call  # noqa: F401  # a later import makes the client rescan its modules
 from tests.raftd.tasks.fake_link import FakeLink
 from tests.verification.budget.counter import ROLE
 

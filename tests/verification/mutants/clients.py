@@ -12,13 +12,13 @@ MUTANTS = (
         "an initializer's library setting persists until the client changes it",
         (
             Edit(
-                "raftd/tasks/python/state/library_settings.py",
+                "raftd/calls/state/library_settings.py",
                 "if values.get(name) != previous.get(name):",
                 "if True:",
             ),
         ),
         checks=(TESTS,),
-        tests=("tests/raftd/tasks/python/state/test_library_settings.py",),
+        tests=("tests/raftd/calls/state/test_library_settings.py",),
     ),
     Mutant(
         "cancel named calls on Ctrl-C",
@@ -140,11 +140,7 @@ MUTANTS = (
     Mutant(
         "continue a chunk in a forked child",
         "each call of a chunk runs once",
-        (
-            Edit(
-                "raftd/tasks/python/runners/chunks.py", "RESULTS_BYTES or os.getpid() != pid", "RESULTS_BYTES"
-            ),
-        ),
+        (Edit("raftd/calls/wrappers/chunks.py", "RESULTS_BYTES or os.getpid() != pid", "RESULTS_BYTES"),),
         checks=(TESTS,),
         tests=("tests/raftctl/calls/maps/test_chunks.py",),
     ),
@@ -158,14 +154,14 @@ MUTANTS = (
     Mutant(
         "let a chunk with failed items succeed",
         "an item's exception reaches its future and fails its task",
-        (Edit("raftd/tasks/python/runners/chunks.py", "if errors:", "if False:"),),
+        (Edit("raftd/calls/wrappers/chunks.py", "if errors:", "if False:"),),
         checks=(TESTS,),
         tests=("tests/raftctl/calls/maps/test_fixed_chunks.py",),
     ),
     Mutant(
         "pickle an SDK class by its internal module",
         "pickles name only raftd.tasks and raftd.errors",
-        (Edit("raftd/tasks/python/pickling/pickles.py", "if _is_sdk_class(cls):", "if False:"),),
+        (Edit("raftd/calls/pickling/pickles.py", "if _is_sdk_class(cls):", "if False:"),),
         checks=(TESTS,),
         tests=("tests/compatibility/test_samples.py",),
     ),

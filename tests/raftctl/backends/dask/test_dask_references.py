@@ -8,9 +8,9 @@ import pytest
 from raftctl import RaftExecutor
 from raftctl.backends.dask.dask_references import MAX_PINNED_FILES, GraphReferences, pin_inputs
 from raftd.base.digests import digest_of
+from raftd.calls.wrappers.dask_values import StoredValue
 from raftd.errors import BlobNotFound
 from raftd.tasks.failure import InputError
-from raftd.tasks.python.runners.dask_values import StoredValue
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until
 

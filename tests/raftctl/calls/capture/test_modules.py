@@ -19,9 +19,9 @@ from raftctl.api.sync_client import Client
 from raftctl.calls.capture import modules as program_module
 from raftctl.calls.capture.call_env import CallEnvPacker
 from raftctl.calls.capture.modules import ModuleTracker
+from raftd.environment.user_modules import own_places
 from raftd.errors import InvalidRequest
 from raftd.spec.file_names import PROJECT, RUNTIME_ENV
-from raftd.tasks.environment.runtime_env import own_places
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
 

@@ -28,7 +28,7 @@ from raftctl.calls.maps.chunk_core import (
     WINDOW_DOUBLING_S,
     ChunkCore,
 )
-from raftd.tasks.python.runners.chunks import LIMIT_S, SLOW_CALL_S
+from raftd.calls.wrappers.chunks import LIMIT_S, SLOW_CALL_S
 from tests.support import EFFORT
 
 FAST_CALL_S = 0.00001

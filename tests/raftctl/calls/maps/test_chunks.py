@@ -31,9 +31,9 @@ from raftctl.calls.maps import chunk_core
 from raftctl.calls.maps.chunk_core import STRIPE_WIDTH, ChunkCore
 from raftctl.calls.serialization.pickling import dump_arguments, load_value
 from raftd import errors
+from raftd.calls.wrappers import chunks
 from raftd.errors.futures import ClusterLost, TaskCancelled
 from raftd.tasks.context import current_context
-from raftd.tasks.python.runners import chunks
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
 from tests.support.waiting import wait_until
@@ -319,7 +319,7 @@ def test_chunked_calls_fail_independently(executor: RaftExecutor) -> None:
         assert cause in str(exc_info.value.__cause__)
         assert "item 2 " in exc_info.value.__notes__[-1]
         # The remote traceback omits raftd's own frames.
-        assert "raftd/tasks" not in str(exc_info.value.__cause__)
+        assert "raftd/calls" not in str(exc_info.value.__cause__)
 
 
 def test_sys_exit_in_call_is_logged(executor: RaftExecutor, caplog: pytest.LogCaptureFixture) -> None:

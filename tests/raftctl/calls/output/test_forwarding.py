@@ -18,9 +18,9 @@ from raftctl import Client, RaftExecutor
 from raftctl.calls.maps.chunk_core import STRIPE_WIDTH, ChunkCore
 from raftctl.calls.output import forwarding
 from raftctl.client.reads import output_follower
+from raftd.calls.reporting.call_logging import encode_record
+from raftd.calls.reporting.call_output import Diagnostic, encode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.python.reporting.call_logging import encode_record
-from raftd.tasks.python.reporting.call_output import Diagnostic, encode
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.faults import Failure
 from tests.support.waiting import wait_until

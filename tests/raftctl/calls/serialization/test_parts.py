@@ -255,7 +255,7 @@ def test_task_side_does_not_require_blake3() -> None:
     code = textwrap.dedent("""
         import sys
         sys.modules["blake3"] = None  # makes its import fail
-        import raftd.tasks.python.runners.call_parts
-        import raftd.tasks.python.state.main_program
+        import raftd.calls.wrappers.call_parts
+        import raftd.calls.state.main_program
     """)
     subprocess.run((sys.executable, "-c", code), check=True)

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from raftctl.client.blobs.projects import list_project_files
+from raftd.environment.projects import ProjectOptions
 from raftd.errors import InvalidRequest
-from raftd.tasks.projects import ProjectOptions
 from tests.support.git import write_files
 
 PYPROJECT = """

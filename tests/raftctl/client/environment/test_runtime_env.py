@@ -26,11 +26,11 @@ from raftctl.client.environment.runtime_env import RuntimeEnvPacker
 from raftctl.client.models import Accepted
 from raftctl.client.submission import Submission
 from raftd import __version__
+from raftd.environment.runtime_env import RuntimeEnv
 from raftd.errors import InvalidRequest
 from raftd.pb import scheduler_pb2 as pb
 from raftd.spec.file_names import PROJECT, RUNTIME_ENV
 from raftd.spec.task_variables import RUNTIME_ENV_VARIABLE
-from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.tasks.runtime_env import decode_runtime_env
 
@@ -434,7 +434,7 @@ def test_array_variables_are_not_part_of_the_request_digest(cluster: ThreadedClu
 PRINT_INTERPRETER = """
 import os, pathlib
 from raftctl.calls.capture.call_env import CallEnvPacker
-from raftd.tasks.environment.runtime_env import read
+from raftd.environment.stored_env import read
 
 os.remove("current")  # a deployment can repoint it while this program runs
 packed = CallEnvPacker(pathlib.Path(), "default").pack()

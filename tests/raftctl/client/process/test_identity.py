@@ -13,8 +13,8 @@ from raftctl.api.sync_client import Client
 from raftctl.client.process import identity
 from raftctl.client.process.identity import current_submitter_id
 from raftctl.client.submission import Submission
+from raftd.environment import runtime_env, submitted_code
 from raftd.spec.submitter_ids import MAX_VARIANTS
-from raftd.tasks.environment import runtime_env
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftctl.harness.functions import FunctionRunner
 
@@ -42,7 +42,7 @@ def test_nested_submissions_inherit_submitter_id(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Pretend that this process runs a call that "program.7" submitted.
-    monkeypatch.setattr(runtime_env._program, "name", "program.7")
+    monkeypatch.setattr(submitted_code._submitter, "name", "program.7")
     assert submit_through_every_api(cluster) == {"program.7"}
 
 
@@ -114,7 +114,7 @@ def test_remote_nested_call_does_not_share_parent_process(
     cluster: ThreadedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It lacks the parent's ``env=``, and the parent's executor must not wait for it at shutdown."""
-    monkeypatch.setattr(runtime_env._program, "name", "program.7")
-    monkeypatch.setattr(runtime_env._program, "main", runtime_env.MainProgram())
+    monkeypatch.setattr(submitted_code._submitter, "name", "program.7")
+    monkeypatch.setattr(submitted_code._submitter, "main", runtime_env.MainProgram())
     with Client(cluster.endpoints) as client:
         assert find_submitter_id(cluster, client) != "program.7"

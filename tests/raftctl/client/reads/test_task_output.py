@@ -11,9 +11,9 @@ from raftctl.client.reads.output_cursor import LogCursor, LogUpdate
 from raftctl.client.reads.task_output import read_updates
 from raftctl.client.routing import timeouts
 from raftd import errors
+from raftd.calls.reporting import call_output
 from raftd.services.scheduler.output_reads import handler
 from raftd.spec.limits import MAX_LOG_CURSORS
-from raftd.tasks.python.reporting import call_output
 from tests.raftctl.harness.clients import make_client
 from tests.raftctl.harness.cluster import ThreadedCluster
 

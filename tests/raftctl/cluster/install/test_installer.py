@@ -47,7 +47,7 @@ def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     tag = f"macosx_11_0_{platform.machine()}.manylinux_2_17_{platform.machine()}"
     with zipfile.ZipFile(tmp_path / f"uv-1.0-py3-none-{tag}.whl", "w") as wheel:
         wheel.writestr("uv-1.0.data/scripts/uv", FAKE_UV)
-    monkeypatch.setattr("raftd.tasks.render.PACKAGE", "absent")
+    monkeypatch.setattr("raftd.render.PACKAGE", "absent")
     return f"--install --wheels {tmp_path}"
 
 

@@ -12,7 +12,7 @@ from rich.text import Text
 
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.render.frame import FrameSpec
+from raftd.render.frame import FrameSpec
 from tests.raftctl.commands.render.tiles import tile_bytes
 from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster

@@ -15,7 +15,7 @@ from raftctl.commands.render.image import load_mitsuba
 from raftctl.commands.render.scenes import make_bundle, read_bundle
 from raftd.errors import ExitCode
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.render.bundle import MAX_UNPACKED_BYTES
+from raftd.render.bundle import MAX_UNPACKED_BYTES
 from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until

@@ -25,7 +25,7 @@ from raftctl.commands.render.image import (
     write_image,
 )
 from raftctl.errors import UsageError
-from raftd.tasks.render.frame import FrameSpec
+from raftd.render.frame import FrameSpec
 from tests.raftctl.commands.render.png import decode_png
 from tests.raftctl.commands.render.tiles import pixel, tile_bytes
 from tests.raftctl.harness.cli_runner import CliRunner

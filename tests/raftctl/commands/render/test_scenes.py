@@ -10,8 +10,8 @@ import pytest
 
 from raftctl.commands.render.differences import Difference, find_differences
 from raftctl.commands.render.scenes import BundleError, make_bundle, read_bundle, read_frame_settings
-from raftd.tasks.render import bundle, tile
-from raftd.tasks.render.frame import TileRect
+from raftd.render import bundle, tile
+from raftd.render.frame import TileRect
 
 MESH = '<shape type="obj"><string name="filename" value="a.obj"/></shape>'
 SPECTRUM = '<emitter type="constant"><spectrum name="radiance" filename="a.spd"/></emitter>'

@@ -2,8 +2,8 @@
 
 import struct
 
-from raftd.tasks.render.frame import FrameSpec, TileRequest
-from raftd.tasks.render.tile import encode
+from raftd.render.frame import FrameSpec, TileRequest
+from raftd.render.tile import encode
 
 
 def pixel(x: int, y: int) -> bytes:

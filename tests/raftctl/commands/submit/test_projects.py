@@ -10,9 +10,9 @@ import pytest
 from msgspec import json
 
 from raftctl import Client, RaftExecutor
+from raftd.environment.projects import OPTIONS_FILE, ProjectOptions
 from raftd.errors import ExitCode, InvalidRequest
 from raftd.spec.file_names import PROJECT
-from raftd.tasks.projects import OPTIONS_FILE, ProjectOptions
 from tests.raftctl.harness.cli_runner import CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.raftd.slot.projects import LOCK, format_script, write_files

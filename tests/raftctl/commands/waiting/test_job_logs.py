@@ -6,8 +6,8 @@ Job j1 has the tasks t1, t2, .... With ``-f``, each line is tagged with its task
 import pytest
 
 from raftctl.client.reads import output_follower
+from raftd.calls.reporting import call_output
 from raftd.pb import scheduler_pb2 as pb
-from raftd.tasks.python.reporting import call_output
 from tests.raftctl.harness.cli_runner import BackgroundCommand, CliRunner
 from tests.raftctl.harness.cluster import ThreadedCluster
 from tests.support.waiting import wait_until

@@ -21,13 +21,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from raftd.calls.wrappers import chunks
+from raftd.environment.runtime_env import RuntimeEnv
 from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
-from raftd.slot.python.interpreter import MAX_CHILDREN
+from raftd.slot.python.runner import MAX_CHILDREN
 from raftd.slot.system.proc_table import process_table
 from raftd.tasks.context import current_context
-from raftd.tasks.environment.runtime_env import RuntimeEnv
-from raftd.tasks.python.runners import chunks
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import slot_pid, wait_until_started
 from tests.raftd.slot.assignments import make_harness, python_task, run_call, with_runtime_env

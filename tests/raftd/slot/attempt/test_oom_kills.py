@@ -9,12 +9,12 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.base import capacity
+from raftd.calls.reporting import call_warnings
+from raftd.calls.wrappers import chunks
 from raftd.executor.oom_monitor import OomMonitor
 from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.slot.attempt import oom_kills
 from raftd.spec.reasons import ReasonCode
-from raftd.tasks.python.reporting import call_warnings
-from raftd.tasks.python.runners import chunks
 from tests.raftd.slot.assignments import make_harness, python_task
 
 pytestmark = pytest.mark.ci

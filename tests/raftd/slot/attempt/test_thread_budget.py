@@ -11,11 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.base import capacity
+from raftd.environment.runtime_env import RuntimeEnv
 from raftd.slot.attempt.launch import Launch, ThreadBudget
 from raftd.slot.protocol.frames import RunRequest
 from raftd.slot.system import conventions, proc_table
 from raftd.tasks.context import TaskContext
-from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import ExecutorHarness
 from tests.raftd.executor.slot_processes import slot_pid
 from tests.raftd.slot.assignments import make_harness, python_task, run_call, with_runtime_env

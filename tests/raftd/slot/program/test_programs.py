@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from raftd.environment.runtime_env import RuntimeEnv
 from raftd.scheduler.attach.messages import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.system.proc_table import process_table
 from raftd.spec.reason_messages import describe_reason
 from raftd.spec.task_variables import SHELL_VARIABLE
-from raftd.tasks.environment.runtime_env import RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.slot.assignments import python_task, run_call, with_runtime_env
 from tests.support.waiting import eventually

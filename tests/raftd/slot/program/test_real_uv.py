@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from raftctl.client.blobs.projects import list_project_files, select_optional
+from raftd.environment.projects import ProjectOptions
 from raftd.errors import InvalidRequest
 from raftd.spec.reason_messages import describe_reason
-from raftd.tasks.projects import ProjectOptions
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.projects import format_script, with_project, write_files, write_options
 from tests.support.git import git

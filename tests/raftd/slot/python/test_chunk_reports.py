@@ -7,17 +7,17 @@ from pathlib import Path
 import pytest
 
 from raftctl.calls.serialization.pickling import dump_call
+from raftd.calls.wrappers.chunks import run_chunk
 from raftd.scheduler.state.model import AttemptOutcome
 from raftd.spec.reasons import ReasonCode, code_of
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.python.runners.chunks import run_chunk
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 
 pytestmark = pytest.mark.ci
 
 # The inputs are passed to exec(). This one also keeps the chunk from returning early on a slow machine.
 SUCCEEDS = """
-from raftd.tasks.python.runners import chunks
+from raftd.calls.wrappers import chunks
 
 chunks.SLOW_CALL_S = 100
 chunks.LIMIT_S = 100

@@ -17,10 +17,10 @@ from typing import Any
 
 import pytest
 
+from raftd.environment.runtime_env import MainProgram, RuntimeEnv
 from raftd.slot.python import interpreter_pool
 from raftd.slot.system import lease_clock, syscalls
 from raftd.spec.submitter_ids import MAX_VARIANTS, with_variant
-from raftd.tasks.environment.runtime_env import MainProgram, RuntimeEnv
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment
 from tests.raftd.executor.slot_processes import interpreters
 from tests.raftd.slot.assignments import make_harness, python_task, run_call, with_runtime_env

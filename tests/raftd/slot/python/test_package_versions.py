@@ -17,9 +17,9 @@ import pytest
 
 from raftctl.calls.capture.main_module import MAIN_TRACKER
 from raftctl.calls.serialization.pickling import dump_call
+from raftd.calls.reporting import call_warnings
+from raftd.environment.runtime_env import RuntimeEnv
 from raftd.tasks.builtin import PYTHON_VERSION
-from raftd.tasks.environment.runtime_env import RuntimeEnv
-from raftd.tasks.python.reporting import call_warnings
 from tests.raftd.executor.fakes import ExecutorHarness, make_assignment
 from tests.raftd.slot.assignments import with_runtime_env
 from tests.raftd.slot.projects import write_files
@@ -46,7 +46,7 @@ sys.path.append(site_packages)
 
 from raftctl import RaftExecutor  # loads the SDK's own dependencies, which must not be reported
 from raftctl.calls.capture.call_env import CallEnvPacker
-from raftd.tasks.environment.runtime_env import read
+from raftd.environment.stored_env import read
 
 # No state directory means a remote cluster. Without modules, the runtime environment is the only blob.
 packer = CallEnvPacker(state_dir=None, cluster="").with_options(send_modules=False)

@@ -13,6 +13,7 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
+from raftd.calls.reporting.call_output import Decoder, Diagnostic
 from raftd.errors import BlobNotFound, NoLeader, PeerUnreachable
 from raftd.scheduler.attach.messages import AttemptFinished
 from raftd.scheduler.state.model import AttemptOutcome
@@ -22,7 +23,6 @@ from raftd.spec.records import BlobRef
 from raftd.tasks.builtin import PYTHON_VERSION as VERSION
 from raftd.tasks.builtin import RemoteError
 from raftd.tasks.context import current_context
-from raftd.tasks.python.reporting.call_output import Decoder, Diagnostic
 from tests.raftd.executor.fakes import WAIT_S, make_assignment, token
 from tests.raftd.executor.slot_processes import has_first_interpreter
 from tests.raftd.slot.assignments import make_harness, python_task, run_call
@@ -122,7 +122,7 @@ async def test_exception_is_returned_with_its_traceback(tmp_path: Path) -> None:
         assert str(error) == "division by zero"
         assert describe_reason(report.reason) == "ZeroDivisionError: division by zero"
         assert "return 1 / value" in text or "in divide" in text
-        assert "raftd/tasks" not in text  # the traceback omits our own frames
+        assert "raftd/calls" not in text  # the traceback omits our own frames
         assert Decoder().feed(harness.output(1, "stderr")) == [Diagnostic(text)]
 
         error, _ = decode_error(await harness.run(python_task(2, raise_system_exit)))

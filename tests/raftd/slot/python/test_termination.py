@@ -20,11 +20,11 @@ import cloudpickle
 import pytest
 from msgspec.structs import replace
 
+from raftd.calls.wrappers.chunks import EachRow, run_chunk
 from raftd.scheduler.attach.messages import Assignment
 from raftd.scheduler.state.model import AttemptOutcome, StopReason
 from raftd.slot.system.killing import send_signal
 from raftd.slot.system.proc_table import descendants_in_order, process_table
-from raftd.tasks.python.runners.chunks import EachRow, run_chunk
 from tests.raftd.executor.fakes import WAIT_S, ExecutorHarness, make_assignment, token
 from tests.raftd.executor.slot_processes import plugin_env
 from tests.raftd.slot.assignments import python_task, run_call

@@ -1,0 +1,33 @@
+"""Explains a call's failure by a module or file that was not uploaded because git ignores it."""
+
+from __future__ import annotations
+
+import sys
+
+from raftd.calls import setup_status
+from raftd.environment import submitted_code
+from raftd.environment.projects import read_import_hints
+from raftd.spec import git_ignored
+from raftd.spec.file_names import FILES_GUIDE
+from raftd.tasks.failure import safe_str
+
+
+def add_note(error: BaseException) -> bool:
+    """Attach that explanation if it applies, and return whether it does."""
+    if not (names := submitted_code.git_ignored()):
+        return False
+    cause = setup_status.SETUP.error or error  # a failed initializer's error is wrapped
+    text, explanation = f"{type(cause).__name__}: {safe_str(cause)}", None
+    if isinstance(cause, ImportError):
+        explanation = git_ignored.explain_missing_module(text, names)
+    elif isinstance(cause, OSError):
+        in_project = read_import_hints(sys.prefix) is not None
+        if found := git_ignored.explain_missing_file(text, names, in_project=in_project):
+            problem, missing = found
+            explanation = problem, f"{git_ignored.format_paths('git add -f', missing[:1])}; or {FILES_GUIDE}"
+    if explanation is not None:
+        # Avoid `add_note`: the class may forbid attribute assignment. A nested call's error may have the note already.
+        note, notes = "\ntry: ".join(explanation), vars(error).setdefault("__notes__", [])
+        if note not in notes:
+            notes.append(note)
+    return explanation is not None

@@ -1,0 +1,1 @@
+"""The ``Runner`` for Python calls, which only interpreters load. Start with ``call_runner``."""

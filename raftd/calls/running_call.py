@@ -1,0 +1,48 @@
+"""What the call runner shares with the code of the running attempt.
+
+That code is reached through pickles, which cannot pass it an argument. So each process has one record, `RUNNING`.
+"""
+
+from collections.abc import Callable
+from io import FileIO, RawIOBase
+from pathlib import Path
+
+from raftd.tasks.context import current_context
+
+
+class Leftovers:
+    """Tracks what failed calls leave running. This base class, for use outside an interpreter, finds nothing."""
+
+    def reset(self) -> None:
+        """Exempt everything that exists now."""
+
+    def begin_call(self) -> None:
+        """Note that a chunk's next call begins."""
+
+    def check_call(self) -> bool:
+        """Cancel the asyncio tasks of a chunk's failed call. Return whether the interpreter will be replaced."""
+        return False
+
+
+class RunningCall:
+    """The state of a call's attempt. The defaults apply outside an interpreter.
+
+    Attributes:
+        open_cached: the interpreter's ``InputCache.open``.
+        remote_workdir: the working directory, if it is a temporary one on a remote node.
+        outcomes: whether each call in a chunk succeeded.
+    """
+
+    def __init__(self) -> None:
+        self.leftovers = Leftovers()
+        self.open_cached: Callable[[str, Callable[[str], Path]], RawIOBase] | None = None
+        self.remote_workdir: Path | None = None
+        self.outcomes: tuple[bool, ...] = ()
+
+    def open_input(self, digest: str) -> RawIOBase:
+        """Open an input blob, which consecutive attempts may have cached."""
+        fetch = current_context().input
+        return self.open_cached(digest, fetch) if self.open_cached else FileIO(fetch(digest))
+
+
+RUNNING = RunningCall()

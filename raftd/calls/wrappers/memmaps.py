@@ -1,0 +1,84 @@
+"""Pickles an ``np.memmap``, or a view of one, by file name, so that joblib calls can write to it.
+
+joblib's own implementation is private, and returns wrong values for transposed and reversed views.
+"""
+
+from __future__ import annotations
+
+import mmap
+import operator
+import os
+import pickle
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any
+
+from raftd.base.paths import exists
+from raftd.calls.pickling.pickles import Reducers, WithReducers, using
+from raftd.errors import InvalidArguments
+from raftd.spec.checkpoints import CHECKPOINT_VARIABLE, IN_CHUNK
+from raftd.tasks.pickled_names import pickled
+
+_HINT = "open it with mode='r' (np.load, joblib.load: mmap_mode='r'), and return values instead"
+
+
+def in_calls(*, is_local: bool) -> AbstractContextManager[None]:
+    """Share the memmaps in calls pickled within this block. Reject writable ones that cannot be shared."""
+    return using(_make_reducers(is_local=is_local, is_result=False))
+
+
+@pickled
+def joblib_batch(batch: Callable[[], Any], is_local: bool) -> WithReducers:
+    """Run a joblib batch in a task. Memmaps in its results are shared where possible, and copied otherwise."""
+    if operator.length_hint(batch) > 1:
+        os.environ[CHECKPOINT_VARIABLE] = IN_CHUNK
+    return WithReducers(batch(), _make_reducers(is_local=is_local, is_result=True))
+
+
+def _make_reducers(**options: bool) -> Reducers:
+    numpy = sys.modules.get("numpy")
+    return dict.fromkeys((numpy.ndarray, numpy.memmap), partial(_reduce, **options)) if numpy else {}
+
+
+def _reduce(array: Any, *, is_local: bool, is_result: bool) -> Any:
+    root = array
+    while root is not None and not isinstance(base := getattr(root, "base", None), mmap.mmap):
+        root = base
+    # In copy-on-write mode ("c"), this process's writes are not in the file.
+    if getattr(root, "mode", "c") == "c" or not array.size or array.dtype.hasobject:
+        return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    path = os.fspath(root.filename or "")
+    if is_local and exists(path):
+        mode = "r+" if array.flags.writeable else "r"
+        mapping = {"mode": mode, "offset": root.offset, "shape": root.nbytes}
+        start = array.ctypes.data - root.ctypes.data
+        view = {"shape": array.shape, "dtype": array.dtype, "offset": start, "strides": array.strides}
+        return _open, (type(array), path, os.stat(path).st_ino, mapping, view)
+    if not array.flags.writeable:
+        return *array.__reduce__(), None, None, _set_read_only
+    if is_result:
+        return array.__reduce__()
+    reason = "its file was deleted" if is_local else "the cluster is not local"
+    raise InvalidArguments(f"calls cannot write to memmap {path or 'without a name'}: {reason}", _HINT)
+
+
+@pickled
+def _open(cls: Any, path: str, inode: int, mapping: dict[str, Any], view: dict[str, Any]) -> Any:
+    import numpy as np  # imported lazily: joblib does not require NumPy
+
+    if os.stat(path).st_ino != inode:
+        raise InvalidArguments(f"memmap file {path} was replaced", "keep it until the calls finish")
+    root = np.memmap(path, **mapping)
+    array = np.ndarray.__new__(cls, buffer=root, **view)
+    if cls is np.memmap:
+        array.__array_finalize__(root)  # sets ``filename`` and ``mode``
+    return array
+
+
+@pickled
+def _set_read_only(array: Any, state: Any) -> None:
+    """Restore a copy as read-only, so that writes fail as they would on the original instead of being silently lost."""
+    array.__setstate__(state)
+    array.flags.writeable = False

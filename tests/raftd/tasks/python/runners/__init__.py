@@ -1,1 +1,0 @@
-"""Tests for raftd.tasks.python.runners."""
